@@ -30,7 +30,7 @@ use crate::{
     process::ProcessMetrics,
 };
 
-/// Why a node does not start.
+/// Why a node does not start, or cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServeError {
     #[error(transparent)]
@@ -87,6 +87,12 @@ pub(crate) async fn serve(config: Config) -> Result<(), ServeError> {
     tokio::select! {
         _ = terminate.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
+        // No drain: it would go on acknowledging, and hand over in the name of another process.
+        why = node.core.expelled() => {
+            // Shards may write until the process ends: so long the directory stays locked.
+            std::mem::forget(data_dir);
+            return Err(why.into());
+        }
     }
     node.drain().await;
     drop(data_dir);

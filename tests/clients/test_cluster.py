@@ -1,5 +1,6 @@
 """Processes become one cluster: how it forms, what each node knows, who is refused."""
 
+import shutil
 import signal
 import subprocess
 
@@ -91,6 +92,29 @@ def test_a_second_node_of_the_same_id_is_refused(three, tmp_path):
     assert code != 0, twin.log_tail()
     assert "under this node's own id 1" in twin.log_tail(3), twin.log_tail()
     three.wait_formed()
+
+
+@pytest.mark.parametrize("copy_lives", [True, False])
+def test_a_node_that_was_replaced_by_its_copy_ends_when_it_wakes(tmp_path, copy_lives):
+    """Else both would acknowledge at the same offsets of a partition with one replica."""
+    cluster = Cluster(tmp_path, 3)
+    try:
+        cluster.start()
+        original = cluster.nodes[3]
+        original.pause()
+        copy = cluster.nodes[4] = type(original)(cluster, 4, {})
+        copy.number = original.number
+        shutil.copytree(original.data_dir, copy.data_dir)
+        copy.start()
+        if not copy_lives:
+            copy.kill()
+        original.resume()
+        assert original.process.wait(LIMIT_S) == 1, original.log_tail()
+        told = original.log_path.read_text()
+        assert "cluster: node 3 runs already" in told or "has registered as node 3" in told, told
+        assert not copy_lives or copy.process.poll() is None, copy.log_tail()
+    finally:
+        cluster.kill()
 
 
 def test_the_metadata_leader_is_killed_and_another_leads(three):

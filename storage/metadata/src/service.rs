@@ -3,7 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use mainstem_env::Env;
-use mainstem_record::BrokerId;
+use mainstem_record::{BrokerId, Member};
 use tokio::sync::watch;
 
 use crate::{
@@ -266,6 +266,30 @@ impl Metadata {
             tracing::info!(reason = %error, "waiting for a metadata leader");
             env.sleep(INSIST_PAUSE).await;
         }
+    }
+
+    /// Waits until the cluster has no place for this process, which has registered as `me`; returns why.
+    /// Another one has its id, and would acknowledge other records at the same offsets: it must end at once.
+    pub async fn expelled(&self, me: Member) -> MetadataError {
+        let Some(hub) = &self.hub else {
+            return std::future::pending().await;
+        };
+        let mut changes = self.changes();
+        let superseded = changes.wait_for(|_| {
+            // To be declared lost ends a life, too, and nobody has the next one.
+            let image = self.image();
+            let known = image.brokers.get(&me.broker);
+            known.is_some_and(|it| it.incarnation > me.incarnation && !it.lost)
+        });
+        MetadataError::Refused(tokio::select! {
+            biased;
+            why = hub.expelled() => why,
+            Ok(_) = superseded => format!(
+                "another process has registered as node {} since this one did; only one may run, \
+                 with the data directory that has what came last",
+                me.broker
+            ),
+        })
     }
 
     /// The newest image. Load it once per request.

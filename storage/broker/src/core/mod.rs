@@ -239,6 +239,11 @@ impl Core {
         self.metadata.image()
     }
 
+    /// Waits until the cluster has no place for this process, see [`Metadata::expelled`].
+    pub async fn expelled(&self) -> mainstem_metadata::MetadataError {
+        self.metadata.expelled(self.replication.me()).await
+    }
+
     /// Notes that everything is synced, so that the next start need not doubt it: after [`Core::close`]
     /// and after the log has closed without an error.
     pub async fn note_clean_stop(&self) {

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env};
 use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 
 use super::{
     ClusterOptions, FoundAnswer, Hello, Promise, Standing,
@@ -54,6 +55,8 @@ pub(crate) struct Hub {
     log: Mutex<Option<Arc<RaftLog>>>,
     /// Why the cluster does not take this node.
     refusal: Mutex<Option<String>>,
+    /// Why its own cluster's leader does not. A seed that refuses may be the one who is wrong.
+    expulsion: SetOnce<String>,
 }
 
 // === impl Hub ===
@@ -85,6 +88,7 @@ impl Hub {
             promise: tokio::sync::Mutex::default(),
             log: Mutex::default(),
             refusal: Mutex::default(),
+            expulsion: SetOnce::new(),
         });
         if let Some(transport) = hub.links.transport() {
             transport.serve(Arc::clone(&hub) as Arc<dyn Handler>);
@@ -264,7 +268,9 @@ impl Hub {
                 Ok(Ok(promise))
             }
             Ok(JoinAnswer::Later(why)) => Ok(Err(why)),
-            Ok(JoinAnswer::Refused(why)) => Err(MetadataError::Refused(why)),
+            Ok(JoinAnswer::Refused(why) | JoinAnswer::WrongAddress(why)) => {
+                Err(MetadataError::Refused(why))
+            }
             Err(error) => match silence(error) {
                 Silence::Refused(why) => Err(MetadataError::Refused(why)),
                 Silence::Unreachable(why) => Ok(Err(why)),
@@ -275,21 +281,31 @@ impl Hub {
 
     /// Tells a member of the quorum that this node is to be in it, as it is now.
     pub(super) async fn rejoin(&self, seed: &str) -> Result<(), Silence> {
-        match self.ask(seed, Kind::Join, &self.join_request()).await {
-            Ok(JoinAnswer::Joined { .. }) => Ok(()),
-            Ok(JoinAnswer::Later(why)) => Err(Silence::Unreachable(why)),
-            Ok(JoinAnswer::Refused(why)) => Err(Silence::Refused(why)),
-            Err(error) => Err(silence(error)),
-        }
+        let answer = self.ask(seed, Kind::Join, &self.join_request()).await;
+        self.rejoined(answer.map_err(silence)?)
     }
 
     /// The same, through the leader that this node knows, itself perhaps.
     pub(super) async fn rejoin_by(&self, log: &RaftLog) -> Result<(), Silence> {
-        match log.join(self.join_request()).await {
+        self.rejoined(log.join(self.join_request()).await)
+    }
+
+    fn rejoined(&self, answer: JoinAnswer) -> Result<(), Silence> {
+        match answer {
             JoinAnswer::Joined { .. } => Ok(()),
             JoinAnswer::Later(why) => Err(Silence::Unreachable(why)),
-            JoinAnswer::Refused(why) => Err(Silence::Refused(why)),
+            JoinAnswer::WrongAddress(why) => Err(Silence::Refused(why)),
+            JoinAnswer::Refused(why) => {
+                // The first reason stands.
+                let _ = self.expulsion.set(why.clone());
+                Err(Silence::Refused(why))
+            }
         }
+    }
+
+    /// Waits until the leader has refused this node its place in the quorum; returns why.
+    pub(crate) async fn expelled(&self) -> String {
+        self.expulsion.wait().await.clone()
     }
 
     /// Before a cluster of one is left to itself: whether its seeds belong to another cluster.

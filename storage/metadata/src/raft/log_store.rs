@@ -14,6 +14,7 @@ use openraft::{
     LogState, OptionalSend, RaftLogReader,
     storage::{LogFlushed, RaftLogStorage},
 };
+use tokio::sync::watch;
 
 use super::{Entry, LogId, StorageResult, Types, Use, Vote, from_bytes, to_bytes};
 use crate::{
@@ -31,16 +32,24 @@ pub(crate) struct LogStore {
     store: Arc<dyn Store>,
     /// Index of the last entry known to be committed, for health.
     committed: Arc<AtomicU64>,
+    /// The last entry of the stored snapshot.
+    snapshot_covers: watch::Receiver<Option<LogId>>,
 }
 
 // === impl LogStore ===
 
 impl LogStore {
-    pub(crate) fn new(env: Env, store: Arc<dyn Store>, committed: Arc<AtomicU64>) -> Self {
+    pub(crate) fn new(
+        env: Env,
+        store: Arc<dyn Store>,
+        committed: Arc<AtomicU64>,
+        snapshot_covers: watch::Receiver<Option<LogId>>,
+    ) -> Self {
         Self {
             env,
             store,
             committed,
+            snapshot_covers,
         }
     }
 
@@ -168,6 +177,12 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> StorageResult<()> {
+        // openraft asks for this while a leader's snapshot is still being stored. A node that died in
+        // between would have neither.
+        let covered = self.snapshot_covers.wait_for(|last| *last >= Some(log_id));
+        if covered.await.is_err() {
+            return Err(Use::WriteLog.failed(StoreError::Missing { what: "snapshot" }));
+        }
         let purged =
             to_bytes("purged log id", &log_id).map_err(|error| Use::WriteLog.failed(error))?;
         self.on_store(Use::WriteLog, move |store| {

@@ -54,6 +54,8 @@ pub(crate) enum JoinAnswer {
     },
     /// Not now.
     Later(String),
+    /// Not at that address, where another node answers: a name may still stand for an address of before.
+    WrongAddress(String),
     /// Never, as it stands.
     Refused(String),
 }
@@ -131,8 +133,8 @@ impl RaftLog {
             Admission::Refused(why) => return JoinAnswer::Refused(why),
             Admission::Known => {}
             Admission::Change => {
-                if let Some(why) = self.objection(nodes.get(&request.node), &request).await {
-                    return JoinAnswer::Refused(why);
+                if let Some(answer) = self.objection(nodes.get(&request.node), &request).await {
+                    return answer;
                 }
                 let changed = BTreeMap::from([(request.node, request.me)]);
                 nodes.extend(changed.clone());
@@ -149,28 +151,32 @@ impl RaftLog {
 
     /// Why a node may not be known by its address: another one answers there, or it runs twice, from two copies of
     /// one data directory. Who is silent has moved.
-    async fn objection(&self, known: Option<&QuorumNode>, request: &JoinRequest) -> Option<String> {
+    async fn objection(
+        &self,
+        known: Option<&QuorumNode>,
+        request: &JoinRequest,
+    ) -> Option<JoinAnswer> {
         let JoinRequest { node, me, .. } = request;
         let (at_new, at_old) = tokio::join!(self.who_is_at(&me.addr), async {
             let moved = known.filter(|known| known.addr != me.addr && !known.addr.is_empty())?;
             self.who_is_at(&moved.addr).await
         });
         if let Some((other, _)) = at_new.filter(|(other, _)| other != node) {
-            return Some(format!(
+            return Some(JoinAnswer::WrongAddress(format!(
                 "its address {:?} is that of node {other}; set cluster.advertise of node {node} to its own",
                 me.addr
-            ));
+            )));
         }
         // A node that can still be reached by its old address says its new one.
         let twin = at_old.and_then(|(_, there)| there.filter(|there| Some(there) == known));
         // Where this node asks itself it cannot tell itself from a copy of itself.
         let twin = twin.or_else(|| (*node == self.node && *me != self.me).then(|| self.me.clone()));
         twin.map(|there| {
-            format!(
+            JoinAnswer::Refused(format!(
                 "node {node} runs already, at {:?}, with another copy of the same data directory; stop the one that \
                  lacks what came later, and remove its directory",
                 there.addr
-            )
+            ))
         })
     }
 

@@ -15,6 +15,7 @@ mod network;
 mod node;
 mod runtime;
 mod server;
+mod snapshots;
 mod state_machine;
 pub(crate) mod wire;
 

@@ -25,6 +25,7 @@ use super::{
     log_store::LogStore,
     network::{LinkError, Links, SNAPSHOT_CHUNK_MS, broker},
     runtime::EnvRaft,
+    snapshots::IncomingSnapshot,
     state_machine::{State, StateMachine},
     wire::Kind,
 };
@@ -98,6 +99,7 @@ pub(crate) struct RaftLog {
     pub(super) election: Arc<Mutex<Election>>,
     /// Where nodes are that have moved and cannot tell the quorum, by their seed addresses.
     pub(super) found_at: Mutex<BTreeMap<NodeId, String>>,
+    pub(super) incoming: Mutex<IncomingSnapshot>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) closing: AtomicBool,
     committed: Arc<AtomicU64>,
@@ -158,7 +160,12 @@ impl RaftLog {
             .await
             .map_err(raft_failed)?;
         let machine = StateMachine::new(env.clone(), Arc::clone(&store), published, state);
-        let log = LogStore::new(env.clone(), Arc::clone(&store), Arc::clone(&committed));
+        let log = LogStore::new(
+            env.clone(),
+            Arc::clone(&store),
+            Arc::clone(&committed),
+            machine.snapshot_covers(),
+        );
         let config = Arc::new(config());
         let making = Raft::new(node, config, links.clone(), log.clone(), machine);
         let raft = EnvRaft::start(&env, making).await.map_err(raft_failed)?;
@@ -175,6 +182,7 @@ impl RaftLog {
             voters_wanted,
             election,
             found_at: Mutex::default(),
+            incoming: Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
             closing: AtomicBool::new(false),
             committed,

@@ -1,26 +1,28 @@
 //! What other nodes ask of this one's Raft.
 
+use std::io::Cursor;
+
 use bytes::Bytes;
 use mainstem_record::BrokerId;
 use openraft::{
-    error::{InstallSnapshotError, RaftError},
-    raft::{
-        AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest,
-        InstallSnapshotResponse, VoteRequest,
-    },
+    LogIdOptionExt, Snapshot,
+    error::InstallSnapshotError,
+    raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotResponse, VoteRequest},
 };
 
 use super::{
-    NodeId, RaftLog, Types, Vote,
+    LogId, NodeId, RaftLog, Types, Vote,
     driver::PreVote,
     network::{SnapshotHead, broker, is_credible},
     node::{PROPOSE_MAX, Proposed},
     wire::{self, Kind, Request, WireError},
 };
-use crate::command::Envelope;
+use crate::{command::Envelope, error::StoreError, snapshot};
 
 /// Bytes of the largest snapshot that is taken from another node.
 const SNAPSHOT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// No log comes near this index, and from it on counting could overflow.
+const INDEX_MAX: u64 = 1 << 62;
 
 /// Why a request gets no answer.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +40,12 @@ pub(crate) enum ServeError {
         term: u64,
         ours: u64,
     },
+    #[error("no leader can have entry {0} at that place")]
+    NoSuchEntry(LogId),
+    #[error("node {0} acts as a leader and does not say that it was elected")]
+    NotElected(BrokerId),
+    #[error("snapshot cannot be read: {0}")]
+    Snapshot(StoreError),
     #[error("raft: {0}")]
     Raft(String),
     #[error("not a request for raft")]
@@ -104,12 +112,36 @@ impl RaftLog {
         })
     }
 
+    /// A leader has no entries of later leaders, and none that came after what is applied here in its place.
+    /// openraft takes both for granted.
+    fn check_leader(
+        &self,
+        from: BrokerId,
+        vote: &Vote,
+        named: impl IntoIterator<Item = LogId>,
+    ) -> Result<(), ServeError> {
+        self.check_vote(from, vote)?;
+        if !vote.committed {
+            return Err(ServeError::NotElected(from));
+        }
+        let applied = self.raft().metrics().borrow().last_applied;
+        for id in named {
+            let rewrites = applied.is_some_and(|applied| id.index <= applied.index && id > applied);
+            if id.leader_id > vote.leader_id || id.index > INDEX_MAX || rewrites {
+                return Err(ServeError::NoSuchEntry(id));
+            }
+        }
+        Ok(())
+    }
+
     async fn append(
         &self,
         from: BrokerId,
         request: AppendEntriesRequest<Types>,
     ) -> Result<AppendEntriesResponse<NodeId>, ServeError> {
-        self.check_vote(from, &request.vote)?;
+        let ids = request.entries.iter().map(|entry| entry.log_id);
+        self.check_leader(from, &request.vote, ids.clone().chain(request.prev_log_id))?;
+        check_order(request.prev_log_id, ids)?;
         self.hear_from(request.vote);
         let answer = self.raft().call(|raft| raft.append_entries(request)).await;
         let answer = answer.map_err(raft)?;
@@ -133,24 +165,33 @@ impl RaftLog {
         request: &Request,
     ) -> Result<Result<InstallSnapshotResponse<NodeId>, InstallSnapshotError>, ServeError> {
         let head: SnapshotHead = request.value()?;
-        self.check_vote(from, &head.vote)?;
+        self.check_leader(from, &head.vote, head.meta.last_log_id)?;
         let len = u64::try_from(request.raw.len()).unwrap_or(u64::MAX);
         if head.offset.saturating_add(len) > SNAPSHOT_BYTES_MAX {
             return Err(ServeError::SnapshotTooLarge);
         }
-        self.hear_from(head.vote);
-        let chunk = InstallSnapshotRequest {
-            vote: head.vote,
-            meta: head.meta,
-            offset: head.offset,
-            data: request.raw.to_vec(),
-            done: head.done,
-        };
-        match self.raft().call(|raft| raft.install_snapshot(chunk)).await {
-            Ok(answer) => Ok(Ok(answer)),
-            Err(RaftError::APIError(mismatch)) => Ok(Err(mismatch)),
-            Err(RaftError::Fatal(error)) => Err(ServeError::Raft(error.to_string())),
+        let vote = self.raft().metrics().borrow().vote;
+        // The chunks of a former leader must not come between those of the present one.
+        if head.vote < vote {
+            return Ok(Ok(InstallSnapshotResponse { vote }));
         }
+        self.hear_from(head.vote);
+        let data = match self.incoming.lock().push(&head, &request.raw) {
+            Ok(Some(data)) => data,
+            Ok(None) => return Ok(Ok(InstallSnapshotResponse { vote })),
+            Err(mismatch) => return Ok(Err(mismatch.into())),
+        };
+        let read = move || snapshot::decode(&data).map(|_| data);
+        let read = self.env.blocking("metadata-snapshot", read).await;
+        let data = read.unwrap_or(Err(StoreError::ShuttingDown));
+        let whole = Snapshot {
+            meta: head.meta,
+            snapshot: Box::new(Cursor::new(data.map_err(ServeError::Snapshot)?)),
+        };
+        let installed = self
+            .raft()
+            .call(|raft| raft.install_full_snapshot(head.vote, whole));
+        Ok(Ok(installed.await.map_err(raft)?.into()))
     }
 
     /// Proposes what another node has sent; forwards it no further.
@@ -170,6 +211,20 @@ impl RaftLog {
             Err(leader) => Proposed::NotLeader(leader),
         }
     }
+}
+
+/// Entries follow each other without a hole, and so do their leaders: no node starts with another log.
+fn check_order(
+    mut before: Option<LogId>,
+    ids: impl Iterator<Item = LogId>,
+) -> Result<(), ServeError> {
+    for id in ids {
+        if id.index != before.next_index() || Some(id) < before {
+            return Err(ServeError::NoSuchEntry(id));
+        }
+        before = Some(id);
+    }
+    Ok(())
 }
 
 fn raft<E: std::fmt::Display>(error: E) -> ServeError {

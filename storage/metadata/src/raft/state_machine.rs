@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::{
     Entry, LogId, Outcome, SnapshotMeta, StorageResult, StoredMembership, Types, Use, from_bytes,
-    log_store::get, to_bytes,
+    log_store::get, snapshots::StoredSnapshot,
 };
 use crate::{
     apply::apply,
@@ -33,6 +33,7 @@ pub(crate) struct StateMachine {
     env: Env,
     store: Arc<dyn Store>,
     published: Arc<Published>,
+    stored: Arc<StoredSnapshot>,
     state: State,
 }
 
@@ -48,6 +49,7 @@ pub(super) struct State {
 pub(crate) struct SnapshotBuilder {
     env: Env,
     store: Arc<dyn Store>,
+    stored: Arc<StoredSnapshot>,
     state: State,
 }
 
@@ -129,7 +131,7 @@ impl State {
 // === impl StateMachine ===
 
 impl StateMachine {
-    /// A state machine that goes on from `state`.
+    /// A state machine that goes on from `state`, that of the stored snapshot.
     pub(super) fn new(
         env: Env,
         store: Arc<dyn Store>,
@@ -141,8 +143,14 @@ impl StateMachine {
             env,
             store,
             published,
+            stored: Arc::new(StoredSnapshot::new(state.applied)),
             state,
         }
+    }
+
+    /// Tells the last entry of the stored snapshot, as long as this state machine works.
+    pub(super) fn snapshot_covers(&self) -> watch::Receiver<Option<LogId>> {
+        self.stored.covers()
     }
 }
 
@@ -174,6 +182,7 @@ impl RaftStateMachine<Types> for StateMachine {
         SnapshotBuilder {
             env: self.env.clone(),
             store: Arc::clone(&self.store),
+            stored: Arc::clone(&self.stored),
             state: self.state.clone(),
         }
     }
@@ -187,10 +196,11 @@ impl RaftStateMachine<Types> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> StorageResult<()> {
+        let stored = Arc::clone(&self.stored);
         let (described, data) = (meta.clone(), snapshot.into_inner());
         let image = on_store(&self.env, &self.store, move |store| {
             let image = snapshot::decode(&data)?;
-            store.put_snapshot(&to_bytes("snapshot's description", &described)?, &data)?;
+            stored.replace(store, &described, &data)?;
             Ok(image)
         })
         .await
@@ -228,10 +238,11 @@ impl RaftStateMachine<Types> for StateMachine {
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> StorageResult<Snapshot<Types>> {
         let meta = self.state.snapshot_meta();
+        let stored = Arc::clone(&self.stored);
         let (described, image) = (meta.clone(), self.state.image.clone());
         let data = on_store(&self.env, &self.store, move |store| {
             let data = snapshot::encode(&image)?;
-            store.put_snapshot(&to_bytes("snapshot's description", &described)?, &data)?;
+            stored.replace(store, &described, &data)?;
             Ok(data)
         })
         .await

@@ -1,10 +1,15 @@
 use std::sync::Arc;
 
 use mainstem_env::Env;
-use openraft::testing::{StoreBuilder, Suite};
+use openraft::{
+    LeaderId, RaftSnapshotBuilder,
+    storage::{RaftLogStorage, RaftStateMachine},
+    testing::{StoreBuilder, Suite},
+};
+use tokio::sync::watch;
 
 use super::{
-    Begin, Links, Published, QuorumNode, RaftLog, RaftOptions, StorageResult, Types, check,
+    Begin, Links, LogId, Published, QuorumNode, RaftLog, RaftOptions, StorageResult, Types, check,
     log_store::LogStore,
     runtime::within_sync,
     state_machine::{State, StateMachine},
@@ -23,7 +28,9 @@ impl<G: Send + Sync> StoreBuilder<Types, LogStore, StateMachine, G> for Builder<
     async fn build(&self) -> StorageResult<(G, LogStore, StateMachine)> {
         let (guard, store) = (self.0)();
         let env = Env::real();
-        let log = LogStore::new(env.clone(), Arc::clone(&store), Arc::default());
+        // The suite trims logs of which there is no snapshot.
+        let (_, covers) = watch::channel(Some(LogId::new(LeaderId::new(u64::MAX, 0), 0)));
+        let log = LogStore::new(env.clone(), Arc::clone(&store), Arc::default(), covers);
         let machine = StateMachine::new(env, store, Arc::default(), State::default());
         Ok((guard, log, machine))
     }
@@ -208,4 +215,35 @@ async fn a_failed_store_stops_the_log_for_good() {
     }
     assert!(log.health().failed && !log.health().leader);
     assert_eq!(published.image().next_producer_id, 1);
+}
+
+#[tokio::test]
+async fn stored_snapshot_always_covers_what_is_trimmed() {
+    let (env, store) = (Env::real(), memory());
+    let at = |index| LogId::new(LeaderId::new(0, 0), index);
+    let mut machine =
+        StateMachine::new(env.clone(), store.clone(), Arc::default(), State::default());
+    let mut log = LogStore::new(
+        env,
+        store.clone(),
+        Arc::default(),
+        machine.snapshot_covers(),
+    );
+    let mut overtaken = machine.get_snapshot_builder().await;
+    let mut sent = overtaken.build_snapshot().await.expect("built");
+    sent.meta.last_log_id = Some(at(9));
+
+    let (trimmed, installed) = tokio::join!(
+        log.purge(at(9)),
+        machine.install_snapshot(&sent.meta, sent.snapshot)
+    );
+    trimmed.and(installed).expect("both");
+    overtaken.build_snapshot().await.expect("built");
+    check(&*store).expect("the older snapshot has not replaced the later one");
+
+    drop((machine, overtaken));
+    log.purge(at(20))
+        .await
+        .expect_err("its snapshot is never stored");
+    check(&*store).expect("nothing more is trimmed");
 }

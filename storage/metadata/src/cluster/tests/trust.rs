@@ -1,4 +1,4 @@
-//! What a node is not believed: votes that cannot be, the name or address of another.
+//! What a node is not believed: votes, entries and snapshots that cannot be, the name or address of another.
 
 use bytes::Bytes;
 use mainstem_record::BrokerId;
@@ -7,6 +7,7 @@ use openraft::{
     raft::{VoteRequest, VoteResponse},
 };
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{THREE, leader, net::Net, take, three};
@@ -99,7 +100,7 @@ async fn who_runs_twice_or_says_the_address_of_another_is_refused() {
         let from = i32::try_from(id).expect("small");
         let answer = say(&net, (from, &at), Kind::Join, &asked).await;
         match answer.expect("an answer") {
-            JoinAnswer::Refused(why) => Some(why),
+            JoinAnswer::Refused(why) | JoinAnswer::WrongAddress(why) => Some(why),
             JoinAnswer::Joined { .. } => None,
             JoinAnswer::Later(why) => panic!("{why}"),
         }
@@ -126,4 +127,50 @@ async fn who_runs_twice_or_says_the_address_of_another_is_refused() {
     // Once the other one is gone it has moved.
     specs[follower] = net.kill(&specs[follower], nodes.remove(follower)).await;
     assert_eq!(join("x:1").await, None);
+}
+
+/// A node that had stored any of these would not start again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_and_snapshots_that_no_leader_can_have_are_refused() {
+    let net = Net::default();
+    let nodes = net.start_all(&three()).await;
+    let id = |term: u64, index: u64| json!({ "leader_id": { "term": term, "node_id": 99 }, "index": index });
+    let vote = Vote::<u64>::new_committed(50, 99);
+    let append = |before: Value, entry: Value| {
+        let entries = [json!({ "log_id": entry, "payload": "Blank" })];
+        (
+            Kind::Append,
+            json!({ "vote": vote, "prev_log_id": before, "entries": entries }),
+        )
+    };
+    let snapshot = |last: Value| {
+        let members = json!({ "membership": { "configs": [], "nodes": {} } });
+        let meta = json!({ "last_log_id": last, "last_membership": members, "snapshot_id": "x" });
+        (
+            Kind::Snapshot,
+            json!({ "vote": vote, "meta": meta, "offset": 0, "done": true }),
+        )
+    };
+    let unelected = json!({ "vote": Vote::<u64>::new(50, 99), "entries": [] });
+    let cases = [
+        (append(Value::Null, id(50, 9999)), "no leader can"),
+        (append(Value::Null, id(50, 0)), "no leader can"),
+        (append(id(50, 900), id(49, 901)), "no leader can"),
+        (append(id(50, 900), id(51, 901)), "no leader can"),
+        (append(id(50, u64::MAX), id(50, 0)), "no leader can"),
+        ((Kind::Append, unelected), "elected"),
+        (snapshot(id(51, 9999)), "no leader can"),
+        (snapshot(id(50, 9999)), "cannot be read"),
+    ];
+    for ((kind, question), why) in cases {
+        for address in THREE {
+            let answer: Result<Value, _> = say(&net, (99, address), kind, &question).await;
+            let refused = answer.expect_err("refused");
+            assert!(refused.contains(why), "{question}: {refused}");
+        }
+    }
+    for node in &nodes {
+        take(node).await;
+        assert!(node.health().term < 50);
+    }
 }
