@@ -24,6 +24,9 @@ const AHEAD_BYTES: usize = 4096;
 const STEP_BYTES: usize = 64 << 10;
 /// Each further piece is at most this many times what has arrived.
 const STEP_FACTOR: usize = 3;
+/// So much of the frame before counts as having arrived: a producer's requests of 1 MiB are read into one
+/// piece, not moved twice as they grow.
+const EARNED_BYTES_MAX: usize = 384 << 10;
 /// A frame that has begun must go on within this time: its memory is held meanwhile.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
@@ -94,6 +97,8 @@ pub(crate) struct FrameReader<R> {
     ahead: Box<[u8; AHEAD_BYTES]>,
     start: usize,
     end: usize,
+    /// See [`EARNED_BYTES_MAX`].
+    earned: usize,
 }
 
 // === impl MemoryPool ===
@@ -151,6 +156,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             ahead: Box::new([0; AHEAD_BYTES]),
             start: 0,
             end: 0,
+            earned: 0,
         }
     }
 
@@ -162,7 +168,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let mut body: Vec<u8> = Vec::new();
         while body.len() < length {
             if body.len() == body.capacity() {
-                let step = step_bytes(length, body.len());
+                let step = step_bytes(length - body.len(), body.len().max(self.earned));
                 memory.grow(step).await;
                 body.reserve_exact(step);
             }
@@ -170,6 +176,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let room = body.capacity().min(length) - body.len();
             self.fill(&mut body, room).await?;
         }
+        self.earned = length.min(EARNED_BYTES_MAX);
         Ok(Frame {
             bytes: Bytes::from(body),
             memory,
@@ -228,11 +235,12 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// How much more memory a frame of `length` gets when it has `have` bytes and no room.
-fn step_bytes(length: usize, have: usize) -> usize {
-    have.saturating_mul(STEP_FACTOR)
+/// How much more memory a frame gets that has no room for its `missing` bytes.
+fn step_bytes(missing: usize, arrived: usize) -> usize {
+    arrived
+        .saturating_mul(STEP_FACTOR)
         .max(STEP_BYTES)
-        .min(length - have)
+        .min(missing)
 }
 
 #[cfg(test)]
@@ -307,23 +315,30 @@ mod tests {
 
     #[tokio::test]
     async fn a_claimed_length_takes_no_more_than_a_step() {
-        let pool = MemoryPool::new(256 << 20);
-        let (mut client, server) = tokio::io::duplex(1 << 20);
-        let mut frames = FrameReader::new(Env::real(), server, LIMITS, pool.clone());
-        client
-            .write_all(&(100i32 << 20).to_be_bytes())
-            .await
-            .expect("write");
-        client.write_all(&[0; 10]).await.expect("write");
-        let mut next = Box::pin(frames.next());
-        tokio::select! {
-            biased;
-            _ = &mut next => panic!("the frame is not there"),
-            () = tokio::task::yield_now() => {}
+        for (before, step) in [(8, STEP_BYTES), (900_000, STEP_FACTOR * EARNED_BYTES_MAX)] {
+            let pool = MemoryPool::new(256 << 20);
+            let (mut client, server) = tokio::io::duplex(1 << 20);
+            let mut frames = FrameReader::new(Env::real(), server, LIMITS, pool.clone());
+            client
+                .write_all(&framed(&vec![0; before]))
+                .await
+                .expect("write");
+            frames.next().await.expect("frame");
+            client
+                .write_all(&(100i32 << 20).to_be_bytes())
+                .await
+                .expect("write");
+            client.write_all(&[0; 10]).await.expect("write");
+            let mut next = Box::pin(frames.next());
+            tokio::select! {
+                biased;
+                _ = &mut next => panic!("the frame is not there"),
+                () = tokio::task::yield_now() => {}
+            }
+            assert_eq!(pool.budget.in_use(), step);
+            drop(next);
+            assert_eq!(pool.budget.in_use(), 0);
         }
-        assert_eq!(pool.budget.in_use(), STEP_BYTES);
-        drop(next);
-        assert_eq!(pool.budget.in_use(), 0);
     }
 
     #[tokio::test]
@@ -393,7 +408,7 @@ mod tests {
         for length in [8, 4096, 65_536, 1 << 20, 100 << 20] {
             let mut have = 0;
             while have < length {
-                let step = step_bytes(length, have);
+                let step = step_bytes(length - have, have);
                 assert!(step > 0 && step <= STEP_BYTES.max(STEP_FACTOR * have));
                 have += step;
             }

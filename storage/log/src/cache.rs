@@ -40,7 +40,9 @@ pub(crate) struct ShardCache {
 /// Batches of one partition that were cached together.
 struct Run {
     shared: Arc<Shared>,
-    batches: usize,
+    /// Where they end. Not their number: a hole or a cut may have taken them already, and as many later
+    /// ones would go instead, again and again.
+    end: Offset,
     bytes: usize,
 }
 
@@ -55,8 +57,9 @@ impl TailCache {
         self.batches.push_back(Cached { base, next, bytes });
     }
 
-    fn pop(&mut self, count: usize) {
-        let count = count.min(self.batches.len());
+    /// Lets go what begins below `end`.
+    fn pop(&mut self, end: Offset) {
+        let count = self.batches.partition_point(|cached| cached.base < end);
         self.batches.drain(..count);
         // Idle partitions must cost nothing.
         if self.batches.is_empty() {
@@ -125,12 +128,12 @@ impl ShardCache {
         let before = self.bytes;
         let mut run = Run {
             shared: shared.clone(),
-            batches: 0,
+            end: Offset::ZERO,
             bytes: 0,
         };
         let mut cache = shared.cache.lock();
         for (base, next, bytes) in batches {
-            run.batches += 1;
+            run.end = next;
             run.bytes += bytes.len() + ENTRY_BYTES;
             cache.push(base, next, bytes);
         }
@@ -142,7 +145,7 @@ impl ShardCache {
                 break;
             };
             self.bytes -= oldest.bytes;
-            oldest.shared.cache.lock().pop(oldest.batches);
+            oldest.shared.cache.lock().pop(oldest.end);
         }
         metrics.cache_bytes.add(self.bytes as i64 - before as i64);
     }
@@ -178,9 +181,12 @@ mod tests {
         assert_eq!(next(read(15, 99, false)), Some((0, 15)));
         assert_eq!(next(read(15, 1, true)), Some((1, 20)));
         assert_eq!(next(read(40, 1, true)), None);
-        cache.pop(1);
+        cache.pop(Offset(10));
         assert!(cache.read(&read(9, 1, true), bound).is_none());
         cache.push(Offset(100), Offset(101), Bytes::new());
         assert!(cache.read(&read(20, 1, true), bound).is_none());
+        // The turn of what the hole has taken already.
+        cache.pop(Offset(20));
+        assert!(cache.read(&read(100, 1, true), bound).is_some());
     }
 }

@@ -7,7 +7,7 @@
 use std::{io, ops::Range};
 
 use mainstem_env::File;
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+use twox_hash::XxHash3_128;
 
 use crate::scan::read_range;
 
@@ -32,7 +32,7 @@ pub(crate) struct Digest {
 enum Last {
     /// Nothing of it was taken in, or it is the unread one.
     None,
-    Running(Box<Xxh3Default>),
+    Running(Box<XxHash3_128>),
     Known(u128),
 }
 
@@ -49,11 +49,11 @@ pub(crate) fn chunk_range(number: u64, bytes: u64) -> Range<u64> {
 
 /// The digest of a file whose chunks have these digests.
 pub(crate) fn digest_of_chunks(chunks: &[u128]) -> u128 {
-    let mut hasher = Xxh3Default::new();
+    let mut hasher = XxHash3_128::new();
     for chunk in chunks {
-        hasher.update(&chunk.to_le_bytes());
+        hasher.write(&chunk.to_le_bytes());
     }
-    hasher.digest128()
+    hasher.finish_128()
 }
 
 /// Whether chunk number `chunk` of a file of `bytes` has this digest; one that is not all there has
@@ -65,7 +65,7 @@ pub(crate) fn chunk_is(
 ) -> io::Result<bool> {
     let range = chunk_range(chunk as u64, bytes);
     let read = read_range(file, range.start, range.end)?;
-    Ok(read.len() as u64 == range.end - range.start && xxh3_128(&read) == digest)
+    Ok(read.len() as u64 == range.end - range.start && XxHash3_128::oneshot(&read) == digest)
 }
 
 // === impl Digest ===
@@ -107,9 +107,9 @@ impl Digest {
         };
         let start = self.bytes - self.bytes % CHUNK_BYTES;
         let chunk = read_range(file, start, self.bytes)?;
-        let mut hasher = Box::<Xxh3Default>::default();
-        hasher.update(&chunk);
-        if chunk.len() as u64 != self.bytes - start || hasher.digest128() != known {
+        let mut hasher = Box::<XxHash3_128>::default();
+        hasher.write(&chunk);
+        if chunk.len() as u64 != self.bytes - start || hasher.finish_128() != known {
             return Ok(None);
         }
         self.last = Last::Running(hasher);
@@ -131,7 +131,7 @@ impl Digest {
                     self.last = Last::Running(Box::default());
                 }
                 if let Last::Running(hasher) = &mut self.last {
-                    hasher.update(part);
+                    hasher.write(part);
                 }
             }
             self.bytes += part.len() as u64;
@@ -145,8 +145,8 @@ impl Digest {
     fn end_chunk(&mut self) {
         let digest = match &mut self.last {
             Last::Running(hasher) => {
-                let digest = hasher.digest128();
-                hasher.reset();
+                let digest = hasher.finish_128();
+                **hasher = XxHash3_128::new();
                 digest
             }
             // The unread one.
@@ -157,7 +157,7 @@ impl Digest {
 
     /// Bytes of memory, about.
     pub(crate) fn size_bytes(&self) -> usize {
-        self.chunks.len() * size_of::<u128>() + size_of::<Xxh3Default>()
+        self.chunks.len() * size_of::<u128>() + size_of::<XxHash3_128>()
     }
 
     /// Reads the chunk whose digest is not known, if there is one. Blocks.
@@ -171,7 +171,7 @@ impl Digest {
         if chunk.len() as u64 != end - start {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let digest = xxh3_128(&chunk);
+        let digest = XxHash3_128::oneshot(&chunk);
         match self.chunks.get_mut(unread) {
             Some(place) => *place = digest,
             None => self.last = Last::Known(digest),
@@ -194,7 +194,7 @@ impl Digest {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             if !rest.is_empty() {
-                chunks.push(xxh3_128(&rest));
+                chunks.push(XxHash3_128::oneshot(&rest));
             }
         }
         Ok(digest_of_chunks(&chunks))
@@ -209,7 +209,7 @@ impl Digest {
         chunks.extend_from_slice(&self.chunks);
         if !self.bytes.is_multiple_of(CHUNK_BYTES) {
             match &self.last {
-                Last::Running(hasher) => chunks.push(hasher.digest128()),
+                Last::Running(hasher) => chunks.push(hasher.finish_128()),
                 Last::Known(digest) => chunks.push(*digest),
                 Last::None => return None,
             }
@@ -253,7 +253,11 @@ mod tests {
     const CHUNK: usize = CHUNK_BYTES as usize;
 
     fn plain(bytes: &[u8]) -> Vec<u128> {
-        bytes.chunks(CHUNK).map(xxh3_128).collect()
+        // By another implementation: files that it has made must stay right.
+        bytes
+            .chunks(CHUNK)
+            .map(xxhash_rust::xxh3::xxh3_128)
+            .collect()
     }
 
     fn content(len: usize) -> Vec<u8> {
@@ -264,7 +268,7 @@ mod tests {
     fn empty_file_has_no_chunks() {
         let chunks = Digest::new().chunks().expect("known");
         assert!(chunks.is_empty());
-        assert_eq!(digest_of_chunks(&chunks), xxh3_128(&[]));
+        assert_eq!(digest_of_chunks(&chunks), XxHash3_128::oneshot(&[]));
     }
 
     #[test]

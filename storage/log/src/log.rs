@@ -4,6 +4,7 @@ mod removal;
 
 use std::{
     collections::HashMap,
+    hash::Hasher,
     sync::atomic::{AtomicBool, Ordering},
     sync::{Arc, OnceLock, Weak},
 };
@@ -12,7 +13,7 @@ use mainstem_env::Env;
 use mainstem_record::PartitionId;
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
-use xxhash_rust::xxh3::Xxh3Default;
+use twox_hash::XxHash3_64;
 
 use crate::{
     checkpoint::Checkpoint,
@@ -404,10 +405,10 @@ impl Inner {
     }
 
     fn shard_of(&self, id: PartitionId) -> Option<&Inbox> {
-        let mut hasher = Xxh3Default::new();
-        hasher.update(id.topic.0.as_bytes());
-        hasher.update(&id.index.0.to_le_bytes());
-        let shard = hasher.digest() % self.shards.len() as u64;
+        let mut hasher = XxHash3_64::new();
+        hasher.write(id.topic.0.as_bytes());
+        hasher.write(&id.index.0.to_le_bytes());
+        let shard = hasher.finish() % self.shards.len() as u64;
         self.shards.get(shard as usize)
     }
 

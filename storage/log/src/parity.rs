@@ -8,7 +8,7 @@
 use std::io;
 
 use mainstem_env::File;
-use xxhash_rust::xxh3::xxh3_128;
+use twox_hash::XxHash3_128;
 
 use crate::{
     digest::{chunk_count, chunk_range},
@@ -89,7 +89,7 @@ pub(crate) fn restore(
         let cut = Some(chunk.len()).filter(|len| *len as u64 != range.end - range.start);
         chunk.resize((range.end - range.start) as usize, 0);
         damage.add(&chunk);
-        let is_bad = cut.is_some() || xxh3_128(&chunk) != *digest;
+        let is_bad = cut.is_some() || XxHash3_128::oneshot(&chunk) != *digest;
         if is_bad && bad.replace((range.start, chunk, cut, *digest)).is_some() {
             return Ok(Outcome::TooMuch);
         }
@@ -106,7 +106,7 @@ pub(crate) fn restore(
     for at in (first..chunk.len()).step_by(BLOCK_BYTES) {
         let range = at..chunk.len().min(at + BLOCK_BYTES);
         turn(chunk.get_mut(range.clone()).unwrap_or_default());
-        if xxh3_128(&chunk) == digest {
+        if XxHash3_128::oneshot(&chunk) == digest {
             return Ok(Outcome::One(Restored {
                 position: start + at as u64,
                 bytes: chunk.get(range).unwrap_or_default().to_vec(),
@@ -135,7 +135,10 @@ mod tests {
         let chunks: Vec<&[u8]> = bytes.chunks(CHUNK_BYTES as usize).collect();
         let mut parity = Parity::default();
         chunks.iter().for_each(|chunk| parity.add(chunk));
-        let digests: Vec<u128> = chunks.iter().map(|chunk| xxh3_128(chunk)).collect();
+        let digests: Vec<u128> = chunks
+            .iter()
+            .map(|chunk| XxHash3_128::oneshot(chunk))
+            .collect();
         let fs = MemFs::new();
         let file = fs.open(Path::new("/f"), OpenMode::Create).expect("file");
         file.write_all_vectored_at(&[IoSlice::new(rotten)], 0)

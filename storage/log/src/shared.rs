@@ -170,6 +170,11 @@ impl Shared {
         }
     }
 
+    /// Whether anybody waits for what is committed; replication waits for the log end.
+    pub(crate) fn has_readers(&self) -> bool {
+        self.subscribers.lock().list.iter().any(|s| !s.tail)
+    }
+
     pub(crate) fn subscribe(self: &Arc<Self>, wake: Wake, tail: bool) -> Subscription {
         let mut subscribers = self.subscribers.lock();
         let key = subscribers.next_key;

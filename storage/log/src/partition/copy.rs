@@ -17,7 +17,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::{File, Fs, OpenMode};
 use mainstem_record::{SegmentId, TimestampMs};
-use xxhash_rust::xxh3::xxh3_128;
+use twox_hash::XxHash3_128;
 
 use super::{Tools, cut::io_of, memory::MEMORY_BYTES_MAX};
 use crate::{
@@ -118,7 +118,7 @@ impl SegmentCopy {
             self.named.clone(),
         );
         let write = move || {
-            if xxh3_128(&bytes) != digest && !planted(Bug::UncheckedCopy) {
+            if XxHash3_128::oneshot(&bytes) != digest && !planted(Bug::UncheckedCopy) {
                 return Ok(false);
             }
             let start = u64::from(number) * CHUNK_BYTES;
@@ -430,7 +430,7 @@ fn chunks_of(file: &dyn File, bytes: u64) -> io::Result<Vec<u128>> {
     for number in 0..chunk_count(bytes) {
         let range = chunk_range(number, bytes);
         let chunk = read_range(file, range.start, range.end)?;
-        chunks.push(xxh3_128(&chunk));
+        chunks.push(XxHash3_128::oneshot(&chunk));
     }
     Ok(chunks)
 }

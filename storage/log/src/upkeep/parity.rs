@@ -273,7 +273,7 @@ impl Making {
         for (number, digest) in (0..until).zip(chunks).skip(self.next as usize) {
             let range = chunk_range(number, *bytes);
             let chunk = read_range(&**file, range.start, range.end)?;
-            if xxhash_rust::xxh3::xxh3_128(&chunk) != *digest {
+            if twox_hash::XxHash3_128::oneshot(&chunk) != *digest {
                 self.segment.set_redundancy(Redundancy::Spent);
                 return Ok(None);
             }

@@ -10,7 +10,7 @@ use std::{
 
 use mainstem_env::File;
 use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader};
-use xxhash_rust::xxh3::xxh3_128;
+use twox_hash::XxHash3_128;
 
 use crate::{
     digest::{chunk_is, chunk_range},
@@ -74,7 +74,7 @@ pub(super) fn find<'a>(
             };
             *byte ^= 1 << bit;
             let turned = *byte;
-            if xxh3_128(&chunk) == digest {
+            if XxHash3_128::oneshot(&chunk) == digest {
                 let restored = Restored {
                     file,
                     at,

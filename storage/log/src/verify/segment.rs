@@ -9,7 +9,7 @@ use std::{
 
 use mainstem_env::{File, Fs, OpenMode};
 use mainstem_record::{BatchHeader, Offset};
-use xxhash_rust::xxh3::xxh3_128;
+use twox_hash::XxHash3_128;
 
 use super::{
     Checker, Finding, Problem,
@@ -322,7 +322,7 @@ impl Checker<'_> {
         for (number, digest) in (0..).zip(chunks) {
             let Range { start, end } = chunk_range(number, header.bytes);
             let chunk = read_range(file, start, end)?;
-            if chunk.len() as u64 == end - start && xxh3_128(&chunk) == digest {
+            if chunk.len() as u64 == end - start && XxHash3_128::oneshot(&chunk) == digest {
                 parity.add(&chunk);
                 continue;
             }

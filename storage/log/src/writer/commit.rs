@@ -158,7 +158,11 @@ impl Writer {
         core.metrics.append_bytes.inc_by(self.staged.bytes as u64);
         core.metrics.append_batches.inc_by(batches.len() as u64);
         core.points.grew(self.slot, self.staged.bytes as u64);
-        cache(core, &self.shared, batches);
+        // What nobody reads here would push out what is led here, and hold the buffers that the next frames
+        // of its leader are read into.
+        if self.role != Role::Follower || self.shared.has_readers() {
+            cache(core, &self.shared, batches);
+        }
         let log_end = active.next;
         let readable = {
             let mut state = self.shared.state.write();

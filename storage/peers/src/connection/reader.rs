@@ -115,7 +115,8 @@ impl Input<'_> {
             READ_BYTES
         };
         let spares = self.spares.iter_mut();
-        let free = { spares }.position(|spare| spare.try_reclaim(bytes));
+        // The latest one is most likely still in the processor's cache.
+        let free = { spares }.rposition(|spare| spare.try_reclaim(bytes));
         let mut next = match free {
             Some(at) => self.spares.remove(at),
             None => BytesMut::with_capacity(held + room),
