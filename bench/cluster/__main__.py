@@ -14,7 +14,7 @@ SUITE = Suite(
     sections=SECTIONS,
     work={"peak": speed.peak, "latency": speed.latency, "rolls": rolls.run},
     free_bytes_min=lambda names: 40 << 30,
-    minutes=14,
+    minutes=24,
     fleet=lambda work: Fleet(work, os.environ.get("BENCH_PEERS")),
     verdict=lambda results: results.verdict(AIMS),
 )

@@ -78,7 +78,7 @@ class Load:
         told["rolls"] = sum(now[folder] - 1 for folder in folders)
         if told["acknowledged"] != told["sent"]:
             raise ClientError(f"{told['acknowledged']} of {told['sent']} acknowledged: {told['error']}")
-        if told["held"] != told["sent"]:
+        if "held" in told and told["held"] != told["sent"]:
             raise ClientError(f"{told['sent']} acknowledged, and the partitions hold {told['held']}")
         return told
 

@@ -9,12 +9,9 @@ TO_ONE, TO_KAFKA, AIM = "To 1 replica", "To Kafka", "Aim"
 PEAK, PEAK_CPU = "produced, MB/s", "brokers' CPU-s per GB"
 SMALL, SMALL_CPU = "batches of 64 KiB: produced, MB/s", "batches of 64 KiB: brokers' CPU-s per GB"
 CLIENT = "client's share of the CPU time"
-LIBRARY, LIBRARY_CPU, LIBRARY_CLIENT, BATCH = (
-    "by librdkafka: produced, MB/s",
-    "by librdkafka: brokers' CPU-s per GB",
-    "by librdkafka: client's share of the CPU time",
-    "by librdkafka: average batch, KiB",
-)
+BATCH, UNWRITTEN = "average batch, KiB", "share that is not on the disk at the end"
+ENCODED, ENCODED_CPU = "encoded ahead: produced, MB/s", "encoded ahead: brokers' CPU-s per GB"
+DISK = "the disk by itself, MB/s for each of 3 replicas"
 
 RATE, RATE_CPU = "rate, MB/s", "brokers' CPU-s per GB at this rate"
 P50, P99, P999 = "p50, ms", "p99, ms", "p99.9, ms"
@@ -37,6 +34,8 @@ AIMS = {
     PEAK_CPU: (TO_KAFKA, "most", 0.4, "to Kafka at most 0.4"),
     SMALL: (TO_KAFKA, "least", 2, "to Kafka at least 2"),
     SMALL_CPU: (TO_KAFKA, "most", 0.4, "to Kafka at most 0.4"),
+    ENCODED: (TO_KAFKA, "least", 2, "to Kafka at least 2"),
+    ENCODED_CPU: (TO_KAFKA, "most", 0.4, "to Kafka at most 0.4"),
     P99: (TO_KAFKA, "most", 0.5, "to Kafka at most 0.5"),
     ROLL: (MORE, "most", 20, "at most 20 more"),
     ROLL_KILLED: (MORE, "most", 20, "at most 20 more"),
@@ -54,11 +53,11 @@ SECTIONS = (
         "peak",
         "As fast as it goes",
         (OURS, OURS_OS, OURS_ONE, KAFKA, TO_ONE, TO_KAFKA),
-        (PEAK, PEAK_CPU, CLIENT, SMALL, SMALL_CPU, LIBRARY, LIBRARY_CPU, LIBRARY_CLIENT, BATCH),
-        "Records of 1 KiB to 12 partitions with 3 replicas and `min.insync.replicas=2`, `acks=all`. Requests are "
-        "encoded ahead, so that hardly a client takes part: up to 1 MiB each, five under way to each leader, as Java's "
-        "producer does, with batches of 1 MB and then of 64 KiB. Then one librdkafka producer with its default, batches "
-        "of up to 1 MB, and at most 32 MiB under way. CPU is that of all brokers together, 1 GB is 10^9 bytes of record "
+        (PEAK, PEAK_CPU, CLIENT, BATCH, UNWRITTEN, SMALL, SMALL_CPU, ENCODED, ENCODED_CPU, DISK),
+        "One librdkafka producer, `acks=all`, records of 1 KiB to 12 partitions with 3 replicas and "
+        "`min.insync.replicas=2`, at most 32 MiB under way. Batches of up to 1 MB, the library's default, then of up "
+        "to 64 KiB. Then batches of 1 MB that are encoded ahead, five under way to each leader, so that hardly a "
+        "client takes part. CPU is that of all brokers together, 1 GB is 10^9 bytes of record "
         "values. The topic with 1 replica is in the same cluster and has the flush policy that 3 have by default "
         "(`interval`). Ratios are those of the first column.",
     ),

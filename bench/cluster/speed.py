@@ -5,20 +5,22 @@ from functools import partial
 from itertools import cycle, islice
 from math import inf
 
+from ..core import machine
 from .load import (
-    RECORD_BYTES, EncodedLoad, Load, begin_round, client_share, encoded_client, library_client, mb_per_s, per_gb,
+    RECORD_BYTES, REPLICAS, EncodedLoad, Load, begin_round, client_share, encoded_client, library_client, mb_per_s,
+    per_gb,
 )  # fmt: skip
 from .sections import (
-    BATCH, CLIENT, KAFKA, LIBRARY, LIBRARY_CLIENT, LIBRARY_CPU, OURS, OURS_ONE, OURS_OS, P50, P99, P999, PEAK,
-    PEAK_CPU, RATE, RATE_CPU, SMALL, SMALL_CPU, TO_KAFKA, TO_ONE,
+    BATCH, CLIENT, DISK, ENCODED, ENCODED_CPU, KAFKA, OURS, OURS_ONE, OURS_OS, P50, P99, P999, PEAK, PEAK_CPU, RATE,
+    RATE_CPU, SMALL, SMALL_CPU, TO_KAFKA, TO_ONE, UNWRITTEN,
 )  # fmt: skip
 
-LARGE_ROWS = (PEAK, PEAK_CPU, CLIENT)
+LARGE_ROWS = (PEAK, PEAK_CPU, CLIENT, BATCH, UNWRITTEN)
 SMALL_ROWS = (SMALL, SMALL_CPU)
-LIBRARY_ROWS = (LIBRARY, LIBRARY_CPU, LIBRARY_CLIENT, BATCH)
+ENCODED_ROWS = (ENCODED, ENCODED_CPU)
 LATENCY_ROWS = (RATE, P50, P99, P999, RATE_CPU, CLIENT)
 # Of these there are ratios.
-COMPARED = (PEAK, PEAK_CPU, SMALL, SMALL_CPU, LIBRARY, LIBRARY_CPU, P50, P99, P999, RATE_CPU)
+COMPARED = (PEAK, PEAK_CPU, SMALL, SMALL_CPU, ENCODED, ENCODED_CPU, P50, P99, P999, RATE_CPU)
 
 SMALL_BYTES = 64 << 10
 
@@ -68,23 +70,27 @@ def measure(context, section, rows, round_, names, work):
             context.results.add(section, ratio, ratios)
 
 
-def warm_up(context, program):
+def warm_up(context):
     """Each cluster takes what it can until that becomes no cheaper: a JVM compiles for minutes where it has to
     share the processor."""
-    for name in ("mainstem", "kafka"):
-        cluster = getattr(context.fleet, name)
-        if cluster:
-            context.warm_up("peak", partial(settle, program, cluster, seconds(context, WARM_UP_SECONDS)))
+    library, length = library_client(context), seconds(context, WARM_UP_SECONDS)
+    loads = (
+        Load(library, length),
+        Load(library, length, batch_bytes=SMALL_BYTES),
+        EncodedLoad(encoded_client(context), length),
+    )
+    for cluster in context.fleet.running():
+        context.warm_up("peak", partial(settle, loads, cluster))
 
 
-def settle(program, cluster, length):
-    """Runs until that becomes no cheaper, with batches of both sizes in turn."""
-    cheapest, settled = {Load.batch_bytes: inf, SMALL_BYTES: inf}, 0
-    for size in islice(cycle(tuple(cheapest)), WARM_UPS_MAX):
-        cost = per_gb(Load(program, length, batch_bytes=size).run(cluster))
+def settle(loads, cluster):
+    """Runs them in turn until that becomes no cheaper."""
+    cheapest, settled = [inf] * len(loads), 0
+    for number, load in islice(cycle(enumerate(loads)), WARM_UPS_MAX):
+        cost = per_gb(load.run(cluster))
         cluster.delete_topics()
-        settled = 0 if cost < SETTLED * cheapest[size] else settled + 1
-        cheapest[size] = min(cost, cheapest[size])
+        settled = 0 if cost < SETTLED * cheapest[number] else settled + 1
+        cheapest[number] = min(cost, cheapest[number])
         if settled == SETTLED_RUNS:
             break
 
@@ -93,45 +99,54 @@ def peak(context, _options):
     """All columns once in every round."""
     library, encoded = library_client(context), encoded_client(context)
     length = seconds(context, PEAK_SECONDS)
-    warm_up(context, library)
+    warm_up(context)
     for round_ in range(context.rounds):
         begin_round(context, "peak", round_)
         columns = [OURS, OURS_OS, OURS_ONE, KAFKA]
-        measure(context, "peak", LARGE_ROWS, round_, columns, partial(large, encoded, length))
-        measure(context, "peak", SMALL_ROWS, round_, [OURS, KAFKA], partial(small, encoded, length))
-        measure(context, "peak", LIBRARY_ROWS, round_, [OURS, KAFKA], partial(by_library, library, length))
+        measure(context, "peak", LARGE_ROWS, round_, columns, partial(large, library, length))
+        measure(context, "peak", SMALL_ROWS, round_, [OURS, KAFKA], partial(small, library, length))
+        measure(context, "peak", ENCODED_ROWS, round_, [OURS, KAFKA], partial(ahead, encoded, length))
+        context.cell("peak", OURS, [DISK], partial(disk, context.work, length))
 
 
 def large(program, length, cluster, topic):
-    """Batches of 1 MB."""
-    told = EncodedLoad(program, length, **topic).run(cluster)
-    return {PEAK: mb_per_s(told), PEAK_CPU: per_gb(told), CLIENT: client_share(told)}
+    """Batches as librdkafka makes them by default."""
+    load = Load(program, length, **topic)
+    told = load.run(cluster)
+    return {
+        PEAK: mb_per_s(told),
+        PEAK_CPU: per_gb(told),
+        CLIENT: client_share(told),
+        BATCH: told["batch_bytes"] / 1024,
+        UNWRITTEN: machine.unwritten_bytes() / (told["bytes"] * load.replicas),
+    }
 
 
 def small(program, length, cluster, topic):
     """Batches of 64 KiB."""
-    told = EncodedLoad(program, length, batch_bytes=SMALL_BYTES, **topic).run(cluster)
+    told = Load(program, length, batch_bytes=SMALL_BYTES, **topic).run(cluster)
     return {SMALL: mb_per_s(told), SMALL_CPU: per_gb(told)}
 
 
-def by_library(program, length, cluster, topic):
-    """Batches as librdkafka makes them."""
-    told = Load(program, length, **topic).run(cluster)
-    return {
-        LIBRARY: mb_per_s(told),
-        LIBRARY_CPU: per_gb(told),
-        LIBRARY_CLIENT: client_share(told),
-        BATCH: told["batch_bytes"] / 1024,
-    }
+def ahead(program, length, cluster, topic):
+    """Batches of 1 MB that are encoded ahead."""
+    told = EncodedLoad(program, length, **topic).run(cluster)
+    return {ENCODED: mb_per_s(told), ENCODED_CPU: per_gb(told)}
+
+
+def disk(directory, length):
+    """All replicas share it: no cluster takes more for long."""
+    os.sync()
+    return {DISK: machine.disk_mb_per_s(directory, length) / REPLICAS}
 
 
 def half(context, program):
     """Records a second: half of the lower one's most, by the first table or, without it, one short run."""
-    peaks = [context.results.median("peak", LIBRARY, column) for column in (OURS, KAFKA)]
+    peaks = [context.results.median("peak", PEAK, column) for column in (OURS, KAFKA)]
     if not any(peaks):
-        warm_up(context, program)
+        warm_up(context)
         length = seconds(context, PEAK_SECONDS)
-        peaks = [by_library(program, length, cluster, {})[LIBRARY] for cluster in context.fleet.running()]
+        peaks = [large(program, length, cluster, {})[PEAK] for cluster in context.fleet.running()]
     return int(min(found for found in peaks if found) * 1e6 / RECORD_BYTES / 2)
 
 

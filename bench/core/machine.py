@@ -1,11 +1,14 @@
 """What the machine does by itself in the same minutes: without it no figure says anything."""
 
+import mmap
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 APPEND_BYTES = 64 << 10
 APPENDS = 60
+WRITERS, WRITE_BYTES, WRITES_MAX = 4, 4 << 20, 256
 
 
 def sync_ms(directory):
@@ -23,6 +26,34 @@ def sync_ms(directory):
         os.close(descriptor)
         path.unlink()
     return sorted(took)[len(took) // 2] * 1000
+
+
+def disk_mb_per_s(directory, seconds):
+    """What the disk takes at most: long direct writes to several new files at once, synced at the end."""
+    data = mmap.mmap(-1, WRITE_BYTES)
+    data.write(os.urandom(WRITE_BYTES))
+    paths = [directory / f"machine.probe-{number}" for number in range(WRITERS)]
+    began = time.perf_counter()
+
+    def write(path):
+        with open(os.open(path, os.O_CREAT | os.O_WRONLY | os.O_DIRECT, 0o600), "wb", buffering=0) as file:
+            while file.tell() < WRITES_MAX * WRITE_BYTES and time.perf_counter() - began < seconds:
+                file.write(data)
+            os.fdatasync(file)
+            return file.tell()
+
+    try:
+        with ThreadPoolExecutor(WRITERS) as pool:
+            return sum(pool.map(write, paths)) / (time.perf_counter() - began) / 1e6
+    finally:
+        for path in paths:
+            path.unlink(missing_ok=True)
+
+
+def unwritten_bytes():
+    """What is in the page cache and not yet on a disk."""
+    kib = dict(line.split()[:2] for line in Path("/proc/meminfo").read_text().splitlines())
+    return (int(kib["Dirty:"]) + int(kib["Writeback:"])) << 10
 
 
 def cpu_ticks():

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import time
+from itertools import islice
 from pathlib import Path
 
 from . import wire
@@ -18,6 +19,8 @@ READY_LIMIT_S = 90.0
 STOP_LIMIT_S = 40.0
 FETCH_LIMIT_S = 600.0
 LOOK_EVERY_S = 0.001
+# Below those that the kernel gives to connections.
+PORTS = iter(range(30000, 32768))
 
 
 class TargetError(Exception):
@@ -25,12 +28,16 @@ class TargetError(Exception):
 
 
 def free_ports(count):
-    """Ports that nobody listens on now."""
-    probes = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [probe.getsockname()[1] for probe in probes]
-    for probe in probes:
-        probe.close()
-    return ports
+    """Ports that nobody listens on now, each given out once: its broker may not have started yet."""
+    return list(islice(filter(is_free, PORTS), count))
+
+
+def is_free(port):
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 def tail(path):

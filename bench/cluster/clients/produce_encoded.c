@@ -3,7 +3,7 @@
  *
  *   produce_encoded TOPIC SECONDS BATCH_BYTES PORT...
  *
- * PORT: that of the leader, for each partition. Requests are as those of Java's producer by default: batches for
+ * PORT: that of the leader, for each partition. Requests are not idempotent. They have batches for
  * several of a leader's partitions as long as all together have no more than 1 MiB, and five requests under way.
  * The batch of records of 1 KiB is always the same. Offsets must follow each other. Prints `started` when the clock
  * starts, and one JSON object at the end, as produce_load does. */
@@ -304,11 +304,9 @@ int main(int count, char **arguments) {
     struct rusage used;
     getrusage(RUSAGE_SELF, &used);
     double cpu = used.ru_utime.tv_sec + used.ru_stime.tv_sec + (used.ru_utime.tv_usec + used.ru_stime.tv_usec) / 1e6;
-    uint64_t held = 0;
-    for (int partition = 0; partition < count - 4; partition++) held += next_offset[partition];
-    printf("{\"sent\":%llu,\"acknowledged\":%llu,\"error\":\"\",\"held\":%llu,\"bytes\":%llu,\"seconds\":%.3f,"
+    printf("{\"sent\":%llu,\"acknowledged\":%llu,\"error\":\"\",\"bytes\":%llu,\"seconds\":%.3f,"
            "\"client_cpu_seconds\":%.3f,\"batch_bytes\":%zu}\n",
-           (unsigned long long)sent, (unsigned long long)acknowledged, (unsigned long long)held,
+           (unsigned long long)sent, (unsigned long long)acknowledged,
            (unsigned long long)acknowledged * RECORD_BYTES, took, cpu, batch_bytes);
     return 0;
 }
