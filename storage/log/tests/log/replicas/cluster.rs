@@ -544,11 +544,13 @@ impl Cluster {
         let replica = &self.replicas[at];
         let read = read_batches(&replica.partition, Offset(first), bytes_max);
         let read = finish(&replica.process, read).await.unwrap();
-        let committed = tail
-            .iter()
-            .filter(|(h, _)| h.base_offset < ends.committed_end);
+        // While files are read the shard goes on, and may come to a high watermark that it was told before.
+        let after = replica.partition.ends().committed_end;
+        assert!(after.0 <= self.hw, "replica {at} shows up to {after}");
+        let below = |end| tail.partition_point(|(h, _)| h.base_offset < end);
+        let committed = below(ends.committed_end)..=below(after);
         assert!(
-            read.iter().eq(committed),
+            tail.starts_with(&read) && committed.contains(&read.len()),
             "replica {at} shows something else"
         );
         if first > 0 {
