@@ -4,7 +4,7 @@ import json
 import subprocess
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..core.context import CLIENT_SLACK_S, ClientError, compiled
@@ -14,6 +14,8 @@ RECORD_BYTES = 1024
 REPLICAS = 3
 FOLDERS_LIMIT_S = 10.0
 CONFIGS = {"min.insync.replicas": "2"}
+# Apache Kafka's `segment.bytes`, which no run fills.
+NO_ROLL_BYTES = 1 << 30
 
 
 # After gigabytes were deleted: a disk that is told of each free block is busy for some seconds.
@@ -110,6 +112,9 @@ class Load:
 @dataclass
 class EncodedLoad(Load):
     """Requests that are encoded ahead, as fast as they are answered: `rate` means nothing."""
+
+    # This client never looks for another leader, as it is told to when a roll waits too long for a busy disk.
+    configs: dict = field(default_factory=lambda: {"segment.bytes": str(NO_ROLL_BYTES)})
 
     def arguments(self, cluster, topic):
         """Those of `program`: the last ones say where each partition is led."""

@@ -8,13 +8,12 @@ from math import ceil
 from pathlib import Path
 
 from ..core.context import ClientError
-from .load import REPLICAS, Load, begin_round, library_client
+from .load import NO_ROLL_BYTES, REPLICAS, Load, begin_round, library_client
 from .sections import COUNTS, MORE, ROLL, ROLL_KAFKA, ROLL_KILLED, ROLLS, WITHOUT
 from .speed import half
 
 SECTION = "rolls"
 SEGMENT_BYTES = 64 << 20
-NO_ROLL_BYTES = 1 << 30
 # What a record of 1 KiB takes in a segment, with its share of a small batch.
 STORED_BYTES = 1038
 # Segments are full within these times, and a run goes on for some after that.

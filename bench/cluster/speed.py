@@ -6,6 +6,7 @@ from itertools import cycle, islice
 from math import inf
 
 from ..core import machine
+from ..core.context import say
 from .load import (
     RECORD_BYTES, REPLICAS, EncodedLoad, Load, begin_round, client_share, encoded_client, library_client, mb_per_s,
     per_gb,
@@ -80,15 +81,20 @@ def warm_up(context):
         EncodedLoad(encoded_client(context), length),
     )
     for cluster in context.fleet.running():
-        context.warm_up("peak", partial(settle, loads, cluster))
+        settle(context, loads, cluster)
 
 
-def settle(loads, cluster):
-    """Runs them in turn until that becomes no cheaper."""
+def settle(context, loads, cluster):
+    """Runs them in turn until that becomes no cheaper. A run that fails is reported, and does not leave the cluster
+    cold."""
     cheapest, settled = [inf] * len(loads), 0
     for number, load in islice(cycle(enumerate(loads)), WARM_UPS_MAX):
-        cost = per_gb(load.run(cluster))
-        cluster.delete_topics()
+        told = context.warm_up("peak", partial(load.run, cluster))
+        context.warm_up("peak", cluster.delete_topics)
+        if told is None:
+            continue
+        cost = per_gb(told)
+        say(f"warm-up of {type(cluster).__name__}: {mb_per_s(told):.0f} MB/s, {cost:.1f} CPU-s per GB")
         settled = 0 if cost < SETTLED * cheapest[number] else settled + 1
         cheapest[number] = min(cost, cheapest[number])
         if settled == SETTLED_RUNS:

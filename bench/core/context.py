@@ -77,14 +77,15 @@ class Context:
             self.results.skip(section, column, rows, reason, failed)
 
     def warm_up(self, section, work):
-        """A run that is not counted: compilers, caches, page tables."""
+        """A run that is not counted: compilers, caches, page tables. What `work` returns, or None."""
         if self.late():
-            return
+            return None
         try:
-            work()
+            return work()
         except Exception as error:  # noqa: BLE001 the rounds will tell, too
             self.problems.append(f"{section}, warm-up: {error!r}")
             say(f"FAILED {section}, warm-up: {error!r}")
+            return None
 
     def absent(self, name):
         """Why a broker is not there."""

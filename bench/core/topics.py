@@ -47,5 +47,12 @@ def create(port, name, configs, placement=((None,),)):
 
 def delete(port, name):
     """Deletes and waits for the answer."""
+    from confluent_kafka import KafkaError, KafkaException
+
     client = admin(port)
-    client.delete_topics([name], operation_timeout=LIMIT_S)[name].result(LIMIT_S)
+    try:
+        client.delete_topics([name], operation_timeout=LIMIT_S)[name].result(LIMIT_S)
+    except KafkaException as error:
+        # A request that was sent again finds the topic gone.
+        if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+            raise
