@@ -76,6 +76,8 @@ pub struct ProduceTicket {
     epoch: LeaderEpoch,
     /// Whether other replicas must have it first.
     replicated: bool,
+    /// What an earlier batch of its producer was refused with that has not come again yet.
+    earlier: Option<ErrorCode>,
     /// A final refusal, while it is made sure that it is this node's to give.
     refusal: Option<BoxFuture<'static, ProduceError>>,
 }
@@ -158,6 +160,13 @@ impl Future for ProduceTicket {
             Ok(appended) => appended,
             Err(error) => {
                 let error = ProduceError::with_message(code_of(&error), error.to_string());
+                if error.code == ErrorCode::OutOfOrderSequenceNumber
+                    && let Some(code) = self.earlier
+                {
+                    // The gap is of our making. Told of it, librdkafka begins a new epoch, in which
+                    // what it sends again is not known as a repeat.
+                    return Poll::Ready(Err(code.into()));
+                }
                 if error.code.is_retriable() || self.core.replica_count(self.partition) <= 1 {
                     return Poll::Ready(Err(error));
                 }
@@ -231,8 +240,8 @@ impl Broker {
         let partition = self.core.writable_partition(id)?;
         let config = self.core.topic_config(topic);
         let batch = self.core.checked_batch(batch, &config).await?;
-        if let Some(turn) = turn
-            && let Some(code) = self.core.refusals.before(turn, self.core.env.now())
+        let earlier = turn.and_then(|turn| self.core.refusals.before(turn, self.core.env.now()));
+        if let Some((turn, code)) = turn.zip(earlier)
             && !partition.knows_producer(turn.producer())
         {
             return Err(code.into());
@@ -251,6 +260,7 @@ impl Broker {
         Ok(ProduceTicket {
             ticket,
             epoch: partition.epoch(),
+            earlier,
             refusal: None,
             replicated: acks == Acks::All && self.core.replica_count(id) > 1,
             core: self.core.clone(),
