@@ -135,9 +135,10 @@ class KafkaLoad(Load):
 
 
 class ExactClient(paho.Client):
-    """paho, but for one fault: where an attempt to connect fails while a PUBREL is to be sent again, it
+    """paho, but for two faults. Where an attempt to connect fails while a PUBREL is to be sent again, it
     goes back to the PUBLISH, under an identifier that the broker may have released. That would be a
-    second message.
+    second message. And it tells of a connection before it sends again what is not acknowledged, so that
+    what another thread publishes then overtakes that.
 
     Each attempt to connect goes to the next of `addresses`."""
 
@@ -148,6 +149,10 @@ class ExactClient(paho.Client):
     def reconnect(self):
         self._host, self._port = next(self._addresses)
         return super().reconnect()
+
+    def _handle_connack(self):
+        with self._out_message_mutex:
+            return super()._handle_connack()
 
     def _messages_reconnect_reset_out(self):
         with self._out_message_mutex:

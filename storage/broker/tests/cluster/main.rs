@@ -100,10 +100,26 @@ fn producers_and_groups_go_on_when_leader_or_coordinator_dies() {
 /// The partition does not know the producer yet, so nothing else tells which batch is its first.
 #[test]
 fn batch_that_was_sent_behind_a_refused_one_is_not_stored_before_it() {
-    run(3, |world| async move {
+    send_behind_refused(0);
+}
+
+/// The partition knows the producer and sees a gap, which is not the producer's fault.
+#[test]
+fn batch_that_was_sent_behind_a_refused_one_is_not_called_out_of_order() {
+    send_behind_refused(1);
+}
+
+/// The batch with sequence `first` is refused for now, and the next one comes when it would be taken.
+fn send_behind_refused(first: i32) {
+    run(3, move |world| async move {
         let mut cluster = Cluster::start(world).await;
         let any = cluster.nodes[&2].broker.clone();
         create_topic(&any, "3").await;
+        let ids = any.init_producer_id(&caller(), None, None).await;
+        let (producer, _) = ids.expect("an id");
+        for sequence in 0..first {
+            cluster.produce(producer, sequence).await;
+        }
         let hint = any.leader_hint(&TOPIC, INDEX).expect("known");
         let is_needed = |id: &i32| *id == 2 || hint.leader == Some(BrokerId(*id));
         let follower = (1..=3).find(|id| !is_needed(id)).expect("one of three");
@@ -117,16 +133,15 @@ fn batch_that_was_sent_behind_a_refused_one_is_not_stored_before_it() {
         while in_sync() == 3 {
             cluster.env.sleep(Duration::from_millis(100)).await;
         }
-        let ids = any.init_producer_id(&caller(), None, None).await;
-        let (producer, _) = ids.expect("an id");
         let refused = Some(ErrorCode::NotEnoughReplicas);
         let produce = async |broker: &Broker, sequence| {
             let (caller, batch) = (caller(), batch(producer, sequence));
             let ticket = broker.produce(&caller, &TOPIC, INDEX, batch, Acks::All);
+            let ticket = ticket.await.map_err(|error| error.code)?;
             ticket.await.map_err(|error| error.code)
         };
         let answer = cluster.ask("refused by the leader", |broker| async move {
-            (produce(&broker, 0).await.err() == refused).then_some(())
+            (produce(&broker, first).await.err() == refused).then_some(())
         });
         let (leader, ()) = answer.await;
         let leader = cluster.nodes[&leader].broker.clone();
@@ -139,11 +154,13 @@ fn batch_that_was_sent_behind_a_refused_one_is_not_stored_before_it() {
         let caller = caller();
         let altered = leader.alter_configs(&caller, &topic, vec![enough], false);
         altered.await.expect("altered");
-        assert_eq!(produce(&leader, 1).await.err(), refused);
-        for sequence in [0, 1] {
+        assert_eq!(produce(&leader, first + 1).await.err(), refused);
+        for sequence in [first, first + 1] {
             let (_, produced) = cluster.produce(producer, sequence).await;
             assert_eq!(produced.base_offset, Offset(i64::from(sequence)));
         }
+        let own_gap = produce(&leader, first + 3).await.err();
+        assert_eq!(own_gap, Some(ErrorCode::OutOfOrderSequenceNumber));
     });
 }
 
