@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ..core import machine
 from ..core.context import CLIENT_SLACK_S, ClientError, compiled
 
 CLIENTS = Path(__file__).parent / "clients"
@@ -18,8 +19,8 @@ CONFIGS = {"min.insync.replicas": "2"}
 NO_ROLL_BYTES = 1 << 30
 
 
-# After gigabytes were deleted: a disk that is told of each free block is busy for some seconds.
-PAUSE_S = 5.0
+# Until the nodes have begun to remove what was deleted.
+PAUSE_S = 2.0
 
 
 def library_client(context):
@@ -73,6 +74,8 @@ class Load:
         topic = cluster.create_topic({**CONFIGS, **(self.configs or {})}, placement)
         count = sum(witness in replicas for replicas in placement)
         folders = new_folders(cluster, witness, others, count)
+        # Nobody's disk is busy with what another has left.
+        machine.wait_for_disk(cluster.nodes[witness].directory)
         before = cluster.cpu_seconds()
         told = self.produce(cluster, topic)
         told["brokers_cpu_seconds"] = cluster.cpu_seconds_since(before)

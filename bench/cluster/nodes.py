@@ -36,7 +36,7 @@ rootLogger.appenderRef.out.ref = out
 
 
 class KafkaNode(Child):
-    """One Apache Kafka broker that is a controller, too: its own defaults but for names and places."""
+    """One Apache Kafka broker that is a controller, too: its own defaults but for names, places and when it deletes."""
 
     def __init__(self, directory, jars, number, ports):
         super().__init__(directory)
@@ -62,6 +62,8 @@ class KafkaNode(Child):
             "controller.listener.names": "CONTROLLER",
             "controller.quorum.voters": voters,
             "log.dirs": self.directory / "data",
+            # Not a minute later, in the middle of whatever is measured then.
+            "log.segment.delete.delay.ms": 500,
         }
         text = "".join(f"{name}={value}\n" for name, value in settings.items())
         (self.directory / "server.properties").write_text(text)

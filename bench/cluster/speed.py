@@ -1,6 +1,5 @@
 """How much a cluster takes, at which cost, and how soon it answers at half of that."""
 
-import os
 from functools import partial
 from itertools import cycle, islice
 from math import inf
@@ -59,8 +58,6 @@ def measure(context, section, rows, round_, names, work):
         cluster = getattr(context.fleet, name)
 
         def measured(column=column, cluster=cluster, topic=topic):
-            # Nobody's disk is busy with what another has left in the page cache.
-            os.sync()
             found[column] = work(cluster, topic)
             return found[column]
 
@@ -142,7 +139,7 @@ def ahead(program, length, cluster, topic):
 
 def disk(directory, length):
     """All replicas share it: no cluster takes more for long."""
-    os.sync()
+    machine.wait_for_disk(directory)
     return {DISK: machine.disk_mb_per_s(directory, length) / REPLICAS}
 
 

@@ -9,6 +9,10 @@ from pathlib import Path
 APPEND_BYTES = 64 << 10
 APPENDS = 60
 WRITERS, WRITE_BYTES, WRITES_MAX = 4, 4 << 20, 256
+# A disk is quiet when it was busy for less than this share of one look.
+QUIET_SHARE, LOOK_S, LOOKS_MAX = 0.1, 0.5, 120
+# `io_ticks` of the kernel's Documentation/block/stat.rst.
+BUSY_MS_FIELD = 9
 
 
 def sync_ms(directory):
@@ -48,6 +52,23 @@ def disk_mb_per_s(directory, seconds):
     finally:
         for path in paths:
             path.unlink(missing_ok=True)
+
+
+def wait_for_disk(directory):
+    """Until all is written, and the disk of `directory` was told of what is deleted: that takes it many
+    seconds. A disk of which the system tells nothing is not waited for."""
+    os.sync()
+    device = directory.stat().st_dev
+    stat = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+
+    def busy_s():
+        return int(stat.read_text().split()[BUSY_MS_FIELD]) / 1000 if stat.exists() else 0
+
+    for _ in range(LOOKS_MAX):
+        before = busy_s()
+        time.sleep(LOOK_S)
+        if busy_s() - before < QUIET_SHARE * LOOK_S:
+            return
 
 
 def unwritten_bytes():
