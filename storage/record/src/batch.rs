@@ -312,7 +312,7 @@ fn check_body(header: &BatchHeader, batch: &[u8]) -> Result<(), BatchError> {
 
 /// The CRC-32C of everything from the attributes on.
 pub(crate) fn checksum(batch: &[u8]) -> u32 {
-    crc32c::crc32c(batch.get(ATTRIBUTES_AT..).unwrap_or_default())
+    crc_fast::crc32_iscsi(batch.get(ATTRIBUTES_AT..).unwrap_or_default())
 }
 
 /// Writes the offset and epoch that the leader assigns, in place; both lie outside the checksum.
