@@ -23,7 +23,7 @@ use crate::{
     paths,
     scan::read_range,
     segment::Segment,
-    shared::Shared,
+    shared::{Shared, Status},
     spec::SegmentSpec,
     upkeep::mend,
 };
@@ -80,7 +80,7 @@ impl Partition {
     ///
     /// # Errors
     /// [`PartitionError::CannotCopy`] if it is held, active, or not of the chain;
-    /// [`PartitionError::Io`].
+    /// [`PartitionError::Removed`]; [`PartitionError::Io`].
     pub async fn check_copy(
         &self,
         id: SegmentId,
@@ -102,7 +102,7 @@ impl Partition {
     /// # Errors
     /// [`PartitionError::BadCopy`] if the facts are damaged, too long, or of another segment or
     /// digest; [`PartitionError::CannotCopy`] if it is held, active, or not of the chain;
-    /// [`PartitionError::Io`], also if there is not room enough on the disk.
+    /// [`PartitionError::Removed`]; [`PartitionError::Io`], also if there is not room enough on the disk.
     pub async fn begin_copy(
         &self,
         id: SegmentId,
@@ -118,7 +118,7 @@ impl Partition {
     /// # Errors
     /// [`PartitionError::BadCopy`] if chunks are missing, or it is not what its segment must be: the
     /// file is removed then; [`PartitionError::CannotCopy`] if the segment was dropped meanwhile;
-    /// [`PartitionError::Io`].
+    /// [`PartitionError::Removed`]; [`PartitionError::Io`].
     pub async fn add_copy(&self, copy: SegmentCopy) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move {
@@ -254,6 +254,10 @@ pub(super) fn held(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, ReadE
 
 /// The sealed segment, if it is not held here.
 fn lacking(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, PartitionError> {
+    // Its directory is gone, or that of a later opening.
+    if shared.status() == Status::Removed {
+        return Err(PartitionError::Removed);
+    }
     let chain = shared.chain.read();
     let found = chain.iter().find(|segment| segment.id == id);
     let found = found.filter(|segment| !segment.held && segment.end().is_some());

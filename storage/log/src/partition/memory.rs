@@ -18,6 +18,7 @@ use crate::{
     paths,
     points::{base_point, put_memory},
     segment::Segment,
+    shared::Status,
 };
 
 /// The longest memory that is taken over, in bytes: as many producers and sessions as a partition
@@ -80,6 +81,9 @@ fn at_end(
 pub(super) async fn install(inner: &Inner, memory: Bytes) -> Result<(), PartitionError> {
     let _admin = inner.admin.lock().await;
     let shared = &inner.shared;
+    if shared.status() == Status::Removed {
+        return Err(PartitionError::Removed);
+    }
     if !shared
         .needs_memory
         .load(std::sync::atomic::Ordering::Acquire)

@@ -119,6 +119,27 @@ fn replica_spec(source: &Source, held: impl Fn(usize) -> bool) -> PartitionSpec 
     }
 }
 
+#[test]
+fn nothing_is_copied_through_the_handle_of_a_removed_partition() {
+    run(async {
+        let env = || inline_env(Arc::new(MemFs::new()));
+        let source = source(env(), &[100]).await;
+        let registry = prometheus::Registry::new();
+        let (log, _events) = Log::start(env(), options(), &registry).await.unwrap();
+        let spec = replica_spec(&source, |_| false);
+        let removed = log.open_partition(spec).await.unwrap();
+        log.remove_partition(partition_id(0)).await.unwrap();
+
+        let id = source.chain[0].id;
+        let facts = source.partition.copy_facts(id).await.unwrap();
+        let begun = removed.begin_copy(id, None, facts).await;
+        assert_eq!(begun.err(), Some(PartitionError::Removed));
+        let memory = source.partition.memory(source.chain[1].id).await.unwrap();
+        let installed = removed.install_memory(memory).await;
+        assert_eq!(installed, Err(PartitionError::Removed));
+    });
+}
+
 /// A node that helps to seal a segment which it did not hold: it begins at the base, whatever an
 /// earlier life has left of it, and needs to be told what came before.
 #[test]
