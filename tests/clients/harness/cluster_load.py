@@ -97,6 +97,15 @@ class JavaLoad(ProducerLoad):
         self.driver.kill()
 
 
+class EpochLog:
+    """Of all that librdkafka logs, prints why it begins a new epoch: its repeats are stored twice then."""
+
+    def log(self, _level, form, *parts):
+        line = form % parts
+        if "epoch bump" in line:
+            print(line, flush=True)
+
+
 class LibrdkafkaLoad(ProducerLoad):
     """confluent-kafka, idempotent with acks=all, everything else at its default."""
 
@@ -112,7 +121,8 @@ class LibrdkafkaLoad(ProducerLoad):
                 "acks": "all",
                 "enable.idempotence": True,
                 "message.timeout.ms": 120_000,
-                "log_level": 0,
+                "debug": "eos",
+                "logger": EpochLog(),
             }
         )
         self.thread = threading.Thread(target=self._run, daemon=True)

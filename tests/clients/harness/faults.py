@@ -176,7 +176,8 @@ class Injector:
         """While topics are made."""
         controller = self.cluster.controller()
         # Whether it is made is not promised when the answer is lost; that nothing breaks is.
-        _admin, _future = self.cluster.begin_topic(f"made-{self.fault.draw}", 3)
+        config = {"min.insync.replicas": str(MIN_INSYNC)}
+        _admin, _future = self.cluster.begin_topic(f"made-{self.fault.draw}", 3, config=config)
         self.kill_node(controller)
 
     def kill_coordinator(self):

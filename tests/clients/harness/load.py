@@ -145,10 +145,13 @@ class ExactClient(paho.Client):
     def __init__(self, addresses, **options):
         super().__init__(paho.CallbackAPIVersion.VERSION2, **options)
         self._addresses = itertools.cycle(addresses)
+        # No new connection is made while another thread holds it.
+        self.connecting = threading.RLock()
 
     def reconnect(self):
         self._host, self._port = next(self._addresses)
-        return super().reconnect()
+        with self.connecting:
+            return super().reconnect()
 
     def _handle_connack(self):
         with self._out_message_mutex:
@@ -252,11 +255,12 @@ class MqttLoad(Load):
     def step(self):
         self._collect()
         # Between a new connection and its CONNACK paho would send a new message before the old ones.
-        if not self.is_connected or len(self.under_way) >= INFLIGHT_MAX:
-            return False
-        number, value = self.next_payload()
-        sent_at = time.monotonic()
-        handle = self.client.publish(self.topic_of(number), value, self.qos)
+        with self.client.connecting:
+            if not self.is_connected or len(self.under_way) >= INFLIGHT_MAX:
+                return False
+            number, value = self.next_payload()
+            sent_at = time.monotonic()
+            handle = self.client.publish(self.topic_of(number), value, self.qos)
         self.under_way[handle.mid] = number, sent_at
         return True
 
