@@ -63,6 +63,10 @@ pub enum AppendError {
         /// What came.
         got: Sequence,
     },
+    /// An idempotent producer left out a sequence soon after an append has failed or the leader has changed: what is
+    /// missing will probably come again, and this after it.
+    #[error("an earlier batch of the producer must be sent again first")]
+    EarlierMissing,
     /// A producer or QoS 2 session with a newer epoch has written.
     #[error("an older epoch than the newest one seen")]
     InvalidProducerEpoch,
@@ -318,6 +322,7 @@ impl AppendError {
             | Self::NotFollower
             | Self::NotAtEnd { .. }
             | Self::WrongSegment
+            | Self::EarlierMissing
             | Self::NoMemory => true,
             Self::OutOfOrderSequence { .. }
             | Self::InvalidProducerEpoch

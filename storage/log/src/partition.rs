@@ -368,7 +368,8 @@ impl Partition {
 
     /// Whether it remembers the sequences of an idempotent producer.
     pub fn knows_producer(&self, id: ProducerId) -> bool {
-        self.inner.shared.dedupe.lock().producers.knows(id)
+        let now_ms = self.inner.tools.env.wall_ms();
+        self.inner.shared.dedupe.lock().producers.knows(id, now_ms)
     }
 
     /// What it remembers of idempotent producers, by producer id.

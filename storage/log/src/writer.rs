@@ -12,6 +12,7 @@
 mod commit;
 mod control;
 mod cut;
+mod doubt;
 mod durable;
 mod point;
 mod replica;
@@ -23,6 +24,7 @@ use bytes::Bytes;
 use mainstem_record::{BatchBuilder, BatchHeader, Offset, ProducerId};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use doubt::Doubt;
 use durable::{Kept, Syncing};
 
 use crate::{
@@ -60,6 +62,7 @@ pub(crate) struct Writer {
     /// The active segment while its file is being cut.
     cutting: Option<Active>,
     gate: Gate,
+    doubt: Doubt,
     staged: Staged,
     /// Who waits for a sync, in order.
     waiters: VecDeque<Waiter>,
@@ -167,6 +170,7 @@ impl Writer {
             active,
             cutting: None,
             gate,
+            doubt: Doubt::default(),
             staged: Staged::default(),
             waiters: VecDeque::new(),
             committing: VecDeque::new(),
@@ -192,6 +196,14 @@ impl Writer {
             Status::Open => None,
             Status::Failed => Some(PartitionError::Failed),
             Status::Removed => Some(PartitionError::Removed),
+        }
+    }
+
+    /// Lets an append wait at the gate, if there is room.
+    fn hold_back(&mut self, core: &mut Core, message: AppendMessage) {
+        self.gate.push(core, message);
+        if self.gate.overflowed {
+            self.doubt.raise(core.now);
         }
     }
 

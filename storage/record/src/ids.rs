@@ -172,6 +172,12 @@ impl ProducerEpoch {
 }
 
 impl Sequence {
+    /// Whether it comes later than `other`; sequences go round.
+    pub fn is_after(self, other: Self) -> bool {
+        let ahead = self.0.wrapping_sub(other.0) & i32::MAX;
+        ahead != 0 && ahead <= i32::MAX / 2
+    }
+
     /// The batch carries no sequence: not idempotent, or a control batch.
     pub const NONE: Self = Self(-1);
 

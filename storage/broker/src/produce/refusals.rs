@@ -3,7 +3,7 @@
 //! A producer sends the next batches before the first is answered. The log keeps those of a producer that
 //! it knows in order; one that it does not know may begin with any sequence. If its first batch were
 //! refused, since the partition had no leader yet or too few replicas in sync, and the second one taken, the
-//! first could never be stored any more.
+//! first could never be stored any more. These are refusals that the log never sees: it looks after its own (decision 0045).
 
 use std::{
     collections::HashMap,
@@ -75,7 +75,7 @@ impl Refusals {
         }
         let refusals = self.map.lock();
         let before = refusals.get(&turn.stream)?;
-        let waits = before.until > now && is_later(turn.sequence, before.sequence);
+        let waits = before.until > now && turn.sequence.is_after(before.sequence);
         waits.then_some(before.code)
     }
 
@@ -86,7 +86,7 @@ impl Refusals {
         }
         let mut refusals = self.map.lock();
         let first = refusals.get(&turn.stream);
-        if first.is_some_and(|it| it.until > now && is_later(turn.sequence, it.sequence)) {
+        if first.is_some_and(|it| it.until > now && turn.sequence.is_after(it.sequence)) {
             return;
         }
         let Some(code) = refused else {
@@ -107,12 +107,6 @@ impl Refusals {
             self.any.store(true, Ordering::Release);
         }
     }
-}
-
-/// Sequences go round.
-fn is_later(sequence: Sequence, before: Sequence) -> bool {
-    let ahead = sequence.0.wrapping_sub(before.0) & i32::MAX;
-    ahead != 0 && ahead <= i32::MAX / 2
 }
 
 #[cfg(test)]

@@ -17,6 +17,9 @@ use mainstem_simulation::run;
 
 use self::node::{Cluster, INDEX, TOPIC, batch, caller, host};
 
+/// For so long a new leader asks once more before it believes in a gap (decision 0045).
+const DOUBTED: Duration = Duration::from_secs(70);
+
 async fn create_topic(broker: &Broker, min_insync_replicas: &str) {
     let min = Some(min_insync_replicas.to_owned());
     let new = NewTopicRequest {
@@ -159,9 +162,46 @@ fn send_behind_refused(first: i32) {
             let (_, produced) = cluster.produce(producer, sequence).await;
             assert_eq!(produced.base_offset, Offset(i64::from(sequence)));
         }
+        cluster.env.sleep(DOUBTED).await;
         let own_gap = produce(&leader, first + 3).await.err();
         assert_eq!(own_gap, Some(ErrorCode::OutOfOrderSequenceNumber));
     });
+}
+
+/// The batch before went to the leader that has died: the new one has refused nothing.
+#[test]
+fn new_leader_waits_for_what_was_sent_to_the_old_one() {
+    for missed in [0, 1] {
+        run(5, move |world| async move {
+            let mut cluster = Cluster::start(world).await;
+            let any = cluster.nodes[&2].broker.clone();
+            create_topic(&any, "2").await;
+            let new_id = async || any.init_producer_id(&caller(), None, None).await;
+            let (producer, _) = new_id().await.expect("an id");
+            let (other, _) = new_id().await.expect("an id");
+            for sequence in 0..missed {
+                cluster.produce(producer, sequence).await;
+            }
+            let (old, _) = cluster.produce(other, 0).await;
+            cluster.env.sleep(DOUBTED).await;
+            cluster.nodes.remove(&old).expect("known").process.end();
+            let (new, last) = cluster.produce(other, 1).await;
+
+            let (caller, early) = (caller(), batch(producer, missed + 1));
+            let leader = &cluster.nodes[&new].broker;
+            let ticket = leader.produce(&caller, &TOPIC, INDEX, early, Acks::All);
+            let refused = ticket
+                .await
+                .expect("it leads")
+                .await
+                .expect_err("too early");
+            assert!(refused.code.is_retriable(), "{refused}");
+            for (after, sequence) in [(1, missed), (2, missed + 1)] {
+                let (_, produced) = cluster.produce(producer, sequence).await;
+                assert_eq!(produced.base_offset, last.base_offset.plus(after));
+            }
+        });
+    }
 }
 
 /// A leader that is cut off still leads by what it knows, and others have gone on with its producer.
@@ -174,6 +214,7 @@ fn leader_that_was_replaced_refuses_no_producer_for_good() {
         let ids = any.init_producer_id(&caller(), None, None).await;
         let (producer, _) = ids.expect("an id");
         let (leader, _) = cluster.produce(producer, 0).await;
+        cluster.env.sleep(DOUBTED).await;
         world.net().isolate(host(leader));
         let former = cluster.nodes.remove(&leader).expect("known");
         cluster.produce(producer, 1).await;

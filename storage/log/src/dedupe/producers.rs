@@ -152,8 +152,9 @@ impl Producers {
         self.map.len() * size_of::<(ProducerId, Producer)>()
     }
 
-    pub(crate) fn knows(&self, id: ProducerId) -> bool {
-        self.map.contains_key(&id)
+    pub(crate) fn knows(&self, id: ProducerId, now_ms: i64) -> bool {
+        let known = self.map.get(&id);
+        known.is_some_and(|producer| !self.is_expired(producer, now_ms))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&ProducerId, &Producer)> {

@@ -91,6 +91,7 @@ impl Writer {
             }
         }
         self.cut_back(core);
+        self.doubt.raise(core.now);
         let error = match kind {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => AppendError::NoSpace,
             other => AppendError::Io(other),

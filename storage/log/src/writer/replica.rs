@@ -55,7 +55,10 @@ impl Writer {
         match (before, role) {
             (Role::Leader(_), Role::Leader(_)) => self.wait_anew(core),
             (Role::Leader(_), _) => self.fail_appends(core, AppendError::NotLeader),
-            (Role::Follower | Role::Fenced, _) => self.fail_appends(core, AppendError::NotFollower),
+            (Role::Follower | Role::Fenced, _) => {
+                self.doubt.raise(core.now);
+                self.fail_appends(core, AppendError::NotFollower);
+            }
         }
         let moved = self.move_committed(&mut self.shared.state.write().ends);
         self.release_committed(core);

@@ -48,22 +48,24 @@ impl Writer {
             return;
         }
         if self.gate.is_shut() {
-            self.gate.push(core, message);
+            self.hold_back(core, message);
             return;
         }
         let internal = matches!(&message.work, Work::Batch { internal, .. } if *internal);
         if !core.space.admits(internal) {
             core.metrics.refused_no_space.inc();
+            self.doubt.raise(core.now);
             message.fail(AppendError::NoSpace);
             return;
         }
         if let Err(error) = self.has_room(&message) {
+            self.doubt.raise(core.now);
             message.fail(error);
             return;
         }
         if self.is_full_for(core, &message) {
             self.gate.full = true;
-            self.gate.push(core, message);
+            self.hold_back(core, message);
             return;
         }
         core.space.take(message.bytes() as u64);
@@ -136,12 +138,11 @@ impl Writer {
         caller: Caller,
     ) {
         if header.has_producer() {
-            let verdict = self
-                .shared
-                .dedupe
-                .lock()
-                .producers
-                .check(&header, core.wall_ms);
+            let verdict = {
+                let producers = &self.shared.dedupe.lock().producers;
+                self.doubt
+                    .check(producers, &header, (core.now, core.wall_ms))
+            };
             match verdict {
                 Ok(Verdict::New) => {}
                 Ok(Verdict::Duplicate(mark)) => return self.stage_duplicate(mark, caller),

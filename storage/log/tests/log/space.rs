@@ -4,6 +4,7 @@ use std::{fmt, path::Path, sync::Arc};
 
 use mainstem_env::{Fs, MemFs};
 use mainstem_log::{AppendError, Flush, Log, LogOptions, Partition};
+use mainstem_record::Codec;
 use mainstem_simulation::{Faults, SimFs};
 use parking_lot::Mutex;
 use tracing::{
@@ -14,7 +15,9 @@ use tracing::{
 
 use crate::{
     clock::SharedClock,
-    support::{append, batch, inline_env, options, partition_id, run, segment_spec, spec, start},
+    support::{
+        append, batch, batch_of, inline_env, options, partition_id, run, segment_spec, spec, start,
+    },
 };
 
 /// Keeps log lines of the levels info and above: level, and fields as text.
@@ -134,6 +137,48 @@ impl World {
     fn out_of_space(&self) -> String {
         self.metric("mainstem_log_out_of_space")
     }
+}
+
+#[test]
+fn batch_behind_one_that_found_no_space_waits_for_it() {
+    run(async {
+        let world = World::start().await;
+        let send = async |producer, sequence| {
+            let batch = batch_of(&[(vec![1], 1)], Some((producer, 0, sequence)), Codec::None);
+            let ticket = world.partitions[0].append(append(batch)).await.unwrap();
+            ticket.await.map(|appended| appended.base_offset.0)
+        };
+        let again = Err(AppendError::EarlierMissing);
+        // Of a producer that is not known, then of one that is.
+        for first in [0, 2] {
+            for _attempt in 0..2 {
+                world.available(999);
+                world.pass(2000).await;
+                assert_eq!(send(7, first).await, Err(AppendError::NoSpace));
+                world.available(1 << 30);
+                world.pass(2000).await;
+                assert_eq!(send(7, first + 1).await, again);
+            }
+            for sequence in [first, first + 1] {
+                assert_eq!(send(7, sequence).await, Ok(i64::from(sequence)));
+            }
+        }
+        assert_eq!(send(7, 9).await, again);
+        let own_gap = send(7, 9).await;
+        assert!(matches!(
+            own_gap,
+            Err(AppendError::OutOfOrderSequence { .. })
+        ));
+
+        // One that was forgotten goes on in its order, also where the doubt ends between two batches.
+        world.pass(60_000).await;
+        assert_eq!(send(8, 100).await, again);
+        world.pass(20_000).await;
+        assert_eq!(send(8, 101).await, again);
+        assert_eq!(send(8, 100).await, Ok(4));
+        assert_eq!(send(8, 101).await, Ok(5));
+        assert_eq!(send(9, 100).await, Ok(6), "nothing is doubted any more");
+    });
 }
 
 #[test]

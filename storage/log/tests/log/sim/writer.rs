@@ -176,7 +176,7 @@ impl Writer {
             };
             match outcome.result {
                 Ok(appended) => self.acknowledged(at, appended, model),
-                Err(AppendError::OutOfOrderSequence { .. }) => {
+                Err(AppendError::OutOfOrderSequence { .. } | AppendError::EarlierMissing) => {
                     let earlier = self.queue.iter().take(at);
                     if earlier.clone().any(|e| e.slot.is_some()) {
                         at += 1;
