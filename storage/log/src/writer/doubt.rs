@@ -32,12 +32,12 @@ pub(super) struct Doubt {
     asked: BTreeMap<(ProducerId, ProducerEpoch), Asked>,
 }
 
-/// The oldest batch that a producer was asked to send again.
+/// The batches that a producer was asked to send again. Kept beyond the end of the doubt: later ones must not
+/// overtake them then.
 #[derive(Debug)]
 struct Asked {
-    sequence: Sequence,
-    /// May be after the end of the doubt: later batches must not overtake this one then.
-    until: Duration,
+    oldest: Sequence,
+    newest: Sequence,
 }
 
 impl Doubt {
@@ -78,16 +78,30 @@ impl Doubt {
         sequence: Sequence,
         now: Duration,
     ) -> bool {
-        self.asked.retain(|_, asked| now < asked.until);
-        match self.asked.get(&who) {
-            Some(asked) if sequence == asked.sequence => false,
-            Some(asked) if sequence.is_after(asked.sequence) => true,
-            None if now >= self.until || self.asked.len() >= ASKED_MAX => false,
-            Some(_) | None => {
-                let until = now + DOUBTED;
-                self.asked.insert(who, Asked { sequence, until });
-                true
+        let Some(asked) = self.asked.get_mut(&who) else {
+            let asks = now < self.until && self.asked.len() < ASKED_MAX;
+            if asks {
+                self.asked.insert(who, Asked::only(sequence));
             }
+            return asks;
+        };
+        if asked.oldest.is_after(sequence) {
+            *asked = Asked::only(sequence);
+        } else if sequence.is_after(asked.newest) {
+            asked.newest = sequence;
+        } else {
+            // It begins again with this one; any before it were given up.
+            return false;
+        }
+        true
+    }
+}
+
+impl Asked {
+    fn only(sequence: Sequence) -> Self {
+        Self {
+            oldest: sequence,
+            newest: sequence,
         }
     }
 }

@@ -171,13 +171,15 @@ fn batch_behind_one_that_found_no_space_waits_for_it() {
         ));
 
         // One that was forgotten goes on in its order, also where the doubt ends between two batches.
-        world.pass(60_000).await;
         assert_eq!(send(8, 100).await, again);
-        world.pass(20_000).await;
+        assert_eq!(send(10, 50).await, again);
+        world.pass(600_000).await;
         assert_eq!(send(8, 101).await, again);
         assert_eq!(send(8, 100).await, Ok(4));
         assert_eq!(send(8, 101).await, Ok(5));
         assert_eq!(send(9, 100).await, Ok(6), "nothing is doubted any more");
+        assert_eq!(send(10, 51).await, again);
+        assert_eq!(send(10, 51).await, Ok(7), "the one before was given up");
     });
 }
 
