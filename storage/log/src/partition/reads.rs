@@ -194,7 +194,10 @@ pub(super) fn in_range(shared: &Shared, from: Offset) -> Result<Offset, ReadErro
 /// Opens the sealed segment that begins at `base` and asks for its first bytes, for a reader that
 /// will be there soon.
 fn read_ahead(shared: &Shared, tools: &Tools, base: Offset) {
-    let next = shared.segment_at(base).filter(|next| next.end().is_some());
+    // A leftover of one that is not held would stay open, without an index, in place of its later copy.
+    let next = shared
+        .segment_at(base)
+        .filter(|next| next.held && next.end().is_some());
     // Where all readers are at work the disk needs no more of it.
     let (Some(next), Ok(reader)) = (next, tools.readers.clone().try_acquire_owned()) else {
         return;

@@ -249,6 +249,25 @@ async fn open(fs: &Arc<dyn Fs>, spec: PartitionSpec) -> (Log, Partition) {
 }
 
 #[test]
+fn leftover_of_a_segment_is_not_read_in_place_of_its_copy() {
+    run(async {
+        let source = source(inline_env(Arc::new(MemFs::new())), &[100, 100]).await;
+        let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
+        let (_log, target) = open(&fs, replica_spec(&source, |_| false)).await;
+        let (first, second) = (&source.chain[0], &source.chain[1]);
+        copy(&source, &target, 0).await.unwrap();
+        for extension in ["log", "log.copy"] {
+            write(&*fs, &path_of(second, extension), b"");
+        }
+        // Who reaches the end of the first has the second read ahead.
+        read_segment(&target, first).await.unwrap();
+        copy(&source, &target, 1).await.unwrap();
+        let whole = read_segment(&source.partition, second).await.unwrap();
+        assert_eq!(read_segment(&target, second).await, Ok(whole));
+    });
+}
+
+#[test]
 fn copied_segment_is_the_sources_and_only_what_is_missing_is_copied() {
     run(async {
         let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
