@@ -11,8 +11,8 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::{Env, Fs, MemFs};
 use mainstem_log::{
-    Ack, Commit, Flush, Log, LogOptions, Partition, PartitionError, PartitionSpec, Read, ReadError,
-    ReplicaAppend, Role, SegmentSpec, Sought, verify::Problem,
+    Ack, AppendError, Commit, Flush, Log, LogOptions, Partition, PartitionError, PartitionSpec,
+    Read, ReadError, ReplicaAppend, Role, SegmentSpec, Sought, verify::Problem,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
 use mainstem_simulation::{Dice, Process, SimFs, World, run as simulate};
@@ -427,6 +427,8 @@ fn what_was_remembered_before_others_wrote_on_is_forgotten_with_their_segments()
         replica.set_role(Role::Leader(Commit::Own)).await.unwrap();
         // The first producer has gone on in the second segment, as far as this replica knows.
         let later = batch_of(&[(b"later".to_vec(), 1)], Some((0, 0, 7)), Codec::None);
+        let asked = replica.append(append(later.clone())).await.unwrap().await;
+        assert_eq!(asked, Err(AppendError::EarlierMissing), "a new leader");
         let appended = replica.append(append(later)).await.unwrap().await;
         assert_eq!(appended.map(|appended| appended.base_offset), Ok(log_start));
     });

@@ -357,9 +357,20 @@ impl World {
         let gap = newest.sequence + newest.count + 1;
         let records = [(b"gap".to_vec(), 1)];
         let batch = batch_of(&records, Some((producer, 0, gap)), Codec::None);
-        let ticket = self.partition.append(append(batch)).await.unwrap();
+        let send = async || {
+            self.partition
+                .append(append(batch.clone()))
+                .await
+                .unwrap()
+                .await
+        };
+        let mut refused = send().await;
+        // Once, after a failed write (decision 0045).
+        if refused == Err(AppendError::EarlierMissing) {
+            refused = send().await;
+        }
         assert!(matches!(
-            ticket.await,
+            refused,
             Err(AppendError::OutOfOrderSequence { .. })
         ));
     }
