@@ -284,9 +284,8 @@ pub(super) async fn delete_files(
     if gone.is_empty() {
         return Ok(());
     }
-    let (tools, dir) = (inner.tools.clone(), inner.shared.dir.clone());
     let delay = inner.shared.delete_delay();
-    let delete = move || tools.files.delete(&dir, &gone);
+    let delete = deletion(inner, gone);
     if delay.is_zero() {
         return blocking((&inner.tools, &inner.shared.dir), delete).await;
     }
@@ -297,6 +296,28 @@ pub(super) async fn delete_files(
         let _ = blocking((&tools, &partition), delete).await;
     });
     Ok(())
+}
+
+/// The work of removing the files of segments. If the partition is removed before it runs they have gone with
+/// it, and what has their names belongs to a later opening.
+pub(super) fn deletion(
+    inner: &Inner,
+    gone: Vec<Arc<Segment>>,
+) -> impl FnOnce() -> io::Result<()> + Send + 'static {
+    let (files, shared) = (inner.tools.files.clone(), inner.shared.clone());
+    move || {
+        let is_removed = || shared.status() == Status::Removed;
+        if !is_removed() {
+            let deleted = files.delete(&shared.dir, &gone);
+            if !is_removed() {
+                return deleted;
+            }
+        }
+        for segment in &gone {
+            files.evict(segment);
+        }
+        Ok(())
+    }
 }
 
 pub(super) fn raise_log_start(shared: &Shared, log_start: Offset) -> Result<(), PartitionError> {

@@ -8,7 +8,7 @@ use mainstem_record::SegmentId;
 
 use super::{
     Inner, Partition,
-    chain::{blocking, delete_files},
+    chain::{blocking, delete_files, deletion},
     copies,
     copy::SegmentCopy,
     to_its_end,
@@ -154,10 +154,7 @@ async fn discard(inner: &Inner, new: SegmentSpec) {
     }
     let segment = inner.shared.take_replacement(new.id);
     let segment = segment.unwrap_or_else(|| Arc::new(Segment::not_held(&inner.shared.dir, &new)));
-    let (files, dir) = (inner.tools.files.clone(), inner.shared.dir.clone());
+    let delete = deletion(inner, vec![segment]);
     // Logged; the log is closing if it does not run.
-    let _ = blocking((&inner.tools, &inner.shared.dir), move || {
-        files.delete(&dir, &[segment])
-    })
-    .await;
+    let _ = blocking((&inner.tools, &inner.shared.dir), delete).await;
 }

@@ -140,6 +140,27 @@ fn nothing_is_copied_through_the_handle_of_a_removed_partition() {
     });
 }
 
+#[test]
+fn deletion_that_outlives_its_partition_leaves_a_later_opening_alone() {
+    run(async {
+        let source = source(inline_env(Arc::new(MemFs::new())), &[100]).await;
+        let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
+        let spec = replica_spec(&source, |_| false);
+        let (log, removed) = open(&fs, spec.clone()).await;
+        copy(&source, &removed, 0).await.unwrap();
+        log.remove_partition(partition_id(0)).await.unwrap();
+        let again = log.open_partition(spec).await.unwrap();
+        copy(&source, &again, 0).await.unwrap();
+
+        let sealed = source.chain[0];
+        let dropped = removed
+            .drop_segments(&[sealed.id], sealed.end.unwrap())
+            .await;
+        assert_eq!(dropped, Ok(()));
+        assert!(fs.exists(&path_of(&sealed, "log")).unwrap());
+    });
+}
+
 /// A node that helps to seal a segment which it did not hold: it begins at the base, whatever an
 /// earlier life has left of it, and needs to be told what came before.
 #[test]
