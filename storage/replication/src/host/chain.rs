@@ -80,6 +80,13 @@ impl Host {
             if old.is_empty() || old.contains(&new.id) {
                 continue;
             }
+            // The compactor changes the chain itself, once its image has the change. An image that is taken after
+            // `chain` tells whether `record` would undo that, and have the files of the newer segment deleted.
+            let now = self.image();
+            let now = now.partition(id);
+            if !now.is_some_and(|now| now.segments.iter().any(|s| s.id == new.id)) {
+                return;
+            }
             let mut others = new.complete.iter().map(|copy| copy.member());
             let is_elsewhere = others.any(|it| it.broker != me.broker && is_live(image, it));
             let spec = spec::segment_spec(new, !is_elsewhere);
