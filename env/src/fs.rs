@@ -8,16 +8,16 @@ use std::{
     io::{self, IoSlice},
     num::NonZeroU64,
     os::{
-        fd::AsFd,
+        fd::{AsFd, BorrowedFd},
         unix::fs::{FileExt, OpenOptionsExt},
     },
     path::Path,
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use rustix::{
     buffer::spare_capacity,
-    fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate},
+    fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, sendfile},
 };
 
 /// The most slices that one positional vectored write takes (`IOV_MAX` on Linux).
@@ -116,6 +116,13 @@ pub trait File: Send + Sync {
     /// A hint: what is read through this handle is read once, so it need not stay in memory.
     fn read_once(&self) {}
 
+    /// Gives a socket up to `len` bytes from `offset` on without copying them (sendfile); 0 at the end of
+    /// the file. `Unsupported` where that cannot be done.
+    fn send_to(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
+        let _ = (socket, offset, len);
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Fills `buffer` from `offset`; `UnexpectedEof` if the file ends before.
     fn read_exact_at(&self, mut buffer: &mut [u8], mut offset: u64) -> io::Result<()> {
         while !buffer.is_empty() {
@@ -131,6 +138,15 @@ pub trait File: Send + Sync {
         }
         Ok(())
     }
+}
+
+/// A place in a file. It does not keep the file open: who closes a removed one last waits for the disk.
+#[derive(Debug, Clone)]
+pub struct FilePosition {
+    /// The file.
+    pub file: Weak<dyn File>,
+    /// Bytes before it.
+    pub offset: u64,
 }
 
 /// Holds a directory for one process; released when dropped or when the process ends.
@@ -344,6 +360,10 @@ impl File for RealFile {
         if let Some(len) = NonZeroU64::new(end - end % PAGE_BYTES - start) {
             let _ = fadvise(&self.0, start, Some(len), Advice::DontNeed);
         }
+    }
+
+    fn send_to(&self, socket: BorrowedFd<'_>, mut offset: u64, len: usize) -> io::Result<usize> {
+        Ok(sendfile(socket, &self.0, Some(&mut offset), len)?)
     }
 
     fn write_all_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {

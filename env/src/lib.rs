@@ -19,9 +19,9 @@ mod tasks;
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 pub use clock::{Clock, RealClock};
-pub use fs::{DirEntry, DirLock, File, Fs, OpenMode, RealFs, Space};
+pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space};
 pub use memfs::MemFs;
-pub use net::{Listener, Net, RealNet, Stream};
+pub use net::{FileSender, Listener, Net, RealNet, Stream};
 pub use random::{Random, RealRandom, SeededRandom};
 pub use tasks::{RealTasks, Tasks};
 

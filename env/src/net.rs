@@ -1,18 +1,30 @@
 //! Listening and connecting.
 
-use std::{io, net::SocketAddr};
+use std::{
+    io,
+    net::SocketAddr,
+    os::fd::{AsFd, OwnedFd},
+};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::BoxFuture;
+use crate::{BoxFuture, FilePosition};
 
 /// How many connections wait in the kernel until we accept them.
 const BACKLOG_CONNECTIONS: u32 = 4096;
 
 /// A connected byte stream.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {
+    /// A second way into it, for bytes of files; `None` unless it is a plain socket.
+    fn file_sender(&self) -> Option<FileSender> {
+        None
+    }
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
+/// Sends bytes of files into a [`Stream`] without copying them, in order with what is written to that. The
+/// socket is open for as long as this is there.
+#[derive(Debug)]
+pub struct FileSender(OwnedFd);
 
 /// A bound address that accepts streams.
 pub trait Listener: Send + Sync {
@@ -42,6 +54,39 @@ pub trait Net: Send + Sync {
 pub struct RealNet;
 
 struct TcpListener(tokio::net::TcpListener);
+
+// === impl Stream ===
+
+impl Stream for tokio::net::TcpStream {
+    fn file_sender(&self) -> Option<FileSender> {
+        self.as_fd().try_clone_to_owned().ok().map(FileSender)
+    }
+}
+
+/// The pipes of tests.
+impl Stream for tokio::io::DuplexStream {}
+
+// === impl FileSender ===
+
+impl FileSender {
+    /// Fewer bytes are not worth the system calls: they are cheaper to copy.
+    pub const WORTH_BYTES: usize = 32 << 10;
+
+    /// Sends up to `len` bytes; 0 at the end of the file. They must be in the page cache, or the task waits for
+    /// the disk. What arrives is what the file holds when they leave the machine, which may be after this has returned.
+    ///
+    /// # Errors
+    /// `WouldBlock` if the socket has no room; whatever keeps the file from being sent.
+    pub fn send(&self, from: &FilePosition, len: usize) -> io::Result<usize> {
+        let file = from.file.upgrade().ok_or(io::ErrorKind::NotFound)?;
+        file.send_to(self.0.as_fd(), from.offset, len)
+    }
+
+    /// While it is corked only full packets leave, and nobody is woken for a header alone. A hint.
+    pub fn set_corked(&self, is_corked: bool) {
+        let _ = rustix::net::sockopt::set_tcp_cork(&self.0, is_corked);
+    }
+}
 
 // === impl RealNet ===
 

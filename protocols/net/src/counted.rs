@@ -28,6 +28,8 @@ impl Counted {
     }
 }
 
+impl Stream for Counted {}
+
 impl AsyncRead for Counted {
     fn poll_read(
         mut self: Pin<&mut Self>,

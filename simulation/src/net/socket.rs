@@ -39,6 +39,8 @@ impl SimStream {
     }
 }
 
+impl Stream for SimStream {}
+
 impl AsyncRead for SimStream {
     fn poll_read(
         self: Pin<&mut Self>,

@@ -8,6 +8,7 @@
 use std::{
     collections::BTreeMap,
     io::{self, IoSlice},
+    os::fd::BorrowedFd,
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
@@ -349,6 +350,13 @@ impl File for Pooled {
         if let Ok(file) = self.file() {
             file.let_go(offset, len);
         }
+    }
+
+    fn send_to(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
+        // Who sends must not wait until it is opened again.
+        let file = self.state.lock().file.clone();
+        file.ok_or(io::ErrorKind::Unsupported)?
+            .send_to(socket, offset, len)
     }
 
     fn write_all_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {

@@ -2,6 +2,7 @@
 //! and, since they have checksums of their own, without being read.
 
 use bytes::{Bytes, BytesMut};
+use mainstem_env::FilePosition;
 
 /// The payload of a frame, in parts.
 #[derive(Debug, Clone, Default)]
@@ -9,15 +10,18 @@ pub struct Message {
     /// What the checksum of the frame covers.
     covered: Bytes,
     /// What comes after it, and is checked by its receiver.
-    checked: Vec<Bytes>,
+    checked: Vec<(Bytes, Option<FilePosition>)>,
     bytes: usize,
 }
 
 impl Message {
     /// Adds a part at the end whose receiver checks it by itself: the checksum of the frame leaves it out.
-    pub fn push_checked(&mut self, part: Bytes) {
+    ///
+    /// `stored` says where the page cache has the same bytes: a long part is then sent from there. If the file is
+    /// cut meanwhile, zeros may arrive in place of some.
+    pub fn push_checked(&mut self, part: Bytes, stored: Option<FilePosition>) {
         self.bytes += part.len();
-        self.checked.push(part);
+        self.checked.push((part, stored));
     }
 
     /// Bytes of all parts.
@@ -35,9 +39,11 @@ impl Message {
         &self.covered
     }
 
-    /// Its parts, in order.
-    pub fn parts(&self) -> impl Iterator<Item = &Bytes> {
-        std::iter::once(&self.covered).chain(&self.checked)
+    /// Its parts in order, and where each is stored.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (&Bytes, Option<&FilePosition>)> {
+        let checked = self.checked.iter();
+        std::iter::once((&self.covered, None))
+            .chain(checked.map(|(part, stored)| (part, stored.as_ref())))
     }
 
     /// All of it as its receiver gets it: a copy, if there are several parts.
@@ -46,7 +52,7 @@ impl Message {
             return self.covered;
         }
         let mut whole = BytesMut::with_capacity(self.bytes);
-        for part in self.parts() {
+        for (part, _) in self.parts() {
             whole.extend_from_slice(part);
         }
         whole.freeze()

@@ -11,6 +11,7 @@ pub(crate) struct Metrics {
     closed: IntCounterVec,
     received: IntCounterVec,
     sent: IntCounterVec,
+    sent_from_files: IntCounterVec,
     calls: IntCounterVec,
     served: IntCounterVec,
     handshakes_refused: IntCounterVec,
@@ -28,6 +29,7 @@ pub(crate) struct Live(IntGauge);
 pub(crate) struct ConnectionMetrics {
     pub(crate) received: IntCounter,
     pub(crate) sent: IntCounter,
+    pub(crate) sent_from_files: IntCounter,
     pub(crate) answered: IntCounter,
     pub(crate) refused: IntCounter,
     pub(crate) failed: IntCounter,
@@ -72,6 +74,11 @@ impl Metrics {
                 "Bytes written to other nodes.",
                 &["lane"],
             )?,
+            sent_from_files: counters(
+                "mainstem_peers_sent_from_files_bytes_total",
+                "Those of the bytes written to other nodes that went from the page cache without a copy.",
+                &["lane"],
+            )?,
             calls: counters(
                 "mainstem_peers_calls_total",
                 "Calls to other nodes and streams opened there, by outcome.",
@@ -111,6 +118,7 @@ impl Metrics {
         ConnectionMetrics {
             received: self.received.with_label_values(&[lane]),
             sent: self.sent.with_label_values(&[lane]),
+            sent_from_files: self.sent_from_files.with_label_values(&[lane]),
             answered: served("answered"),
             refused: served("refused"),
             failed: served("no_service"),

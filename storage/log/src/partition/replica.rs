@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use mainstem_env::FilePosition;
 use mainstem_record::{Offset, SegmentId};
 use tokio::sync::Notify;
 
@@ -92,6 +93,25 @@ impl Partition {
     ) -> Option<Chunk> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
         reads::cached_tail(shared, tools, (from, bytes_max), at_least_one_batch)
+    }
+
+    /// Where the batch with the base offset `base` lies in the file of the active segment, if that is known
+    /// without reading, and if it is neither committed nor synced: such a batch is fresh, and in the page cache.
+    /// A cut may take it out of the file at any time.
+    pub fn fresh_at(&self, base: Offset) -> Option<FilePosition> {
+        let shared = &self.inner.shared;
+        let ends = shared.ends();
+        if base < ends.committed_end.max(ends.synced_end) {
+            return None;
+        }
+        let segment = shared.segment_at(base)?;
+        let state = segment.state.read();
+        let (file, index) = state.open.as_ref()?;
+        let (offset, indexed) = index.by_offset(base);
+        (indexed == base).then(|| FilePosition {
+            file: Arc::downgrade(file),
+            offset,
+        })
     }
 
     /// As [`Partition::subscribe`], and also when the log end or the synced end has moved.

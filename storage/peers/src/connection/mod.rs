@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use server::Server;
 pub use server::{CALL_BYTES_PER_NODE_MAX, CALLS_PER_NODE_MAX};
+use writer::Output;
 
 use crate::{
     CallError, Lane, PeerIdentity, PeerStream, Refusal, StreamEnd,
@@ -214,8 +215,9 @@ impl Connection {
         server: Arc<Server>,
     ) -> Ended {
         let running = Running(&self);
+        let files = stream.file_sender();
         let (read, write) = tokio::io::split(stream);
-        let writing = writer::run(Arc::clone(&self), write);
+        let writing = writer::run(Arc::clone(&self), Output { write, files });
         let mut written = self.env.start("peer-writer", writing);
         let ended = tokio::select! {
             biased;

@@ -1,4 +1,4 @@
-//! Writes what waits.
+//! Writes what waits: from memory, and long parts from their files, if they have one (decision 0046).
 
 use std::{
     collections::VecDeque,
@@ -7,70 +7,130 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use mainstem_env::Stream;
+use mainstem_env::{FilePosition, FileSender, Stream};
 use tokio::io::{AsyncWriteExt, WriteHalf};
 
 use super::Connection;
-use crate::{frame::HEADER_BYTES, outbox::Outgoing};
+use crate::{frame::HEADER_BYTES, metrics::ConnectionMetrics, outbox::Outgoing};
 
 /// Parts up to this length are copied behind what comes before: cheaper than a slice of their own.
 const COPIED_BYTES_MAX: usize = 4096;
+
+/// Where bytes go.
+pub(super) struct Output {
+    pub(super) write: WriteHalf<Box<dyn Stream>>,
+    pub(super) files: Option<FileSender>,
+}
 
 /// Bytes of several frames, for one vectored write.
 #[derive(Debug, Default)]
 struct Batch {
     parts: VecDeque<Bytes>,
     bytes: usize,
+    /// What goes behind the parts, and is still being added to.
+    copied: BytesMut,
 }
 
 /// Writes until the outbox is closed and empty, or the connection is given up.
-pub(super) async fn run(
-    connection: Arc<Connection>,
-    write: WriteHalf<Box<dyn Stream>>,
-) -> io::Result<()> {
+pub(super) async fn run(connection: Arc<Connection>, output: Output) -> io::Result<()> {
     let abort = connection.abort.clone();
-    let written = abort.run_until_cancelled(write_all(&connection, write));
+    let written = abort.run_until_cancelled(output.write_all(&connection));
     written.await.unwrap_or(Ok(()))
 }
 
-async fn write_all(
-    connection: &Connection,
-    mut write: WriteHalf<Box<dyn Stream>>,
-) -> io::Result<()> {
-    loop {
-        let frames = connection.outbox.next().await;
-        if frames.is_empty() {
-            return write.shutdown().await;
+// === impl Output ===
+
+impl Output {
+    async fn write_all(mut self, connection: &Connection) -> io::Result<()> {
+        loop {
+            let frames = connection.outbox.next().await;
+            if frames.is_empty() {
+                return self.write.shutdown().await;
+            }
+            self.write_frames(&frames, &connection.metrics).await?;
+            let bytes = frames.iter().map(|it| HEADER_BYTES + it.payload.len());
+            connection.metrics.sent.inc_by(bytes.sum::<usize>() as u64);
+            // Their room is free only now.
+            drop(frames);
         }
-        let mut batch = Batch::of(&frames);
-        let bytes = batch.bytes as u64;
-        write.write_all_buf(&mut batch).await?;
-        write.flush().await?;
-        connection.metrics.sent.inc_by(bytes);
-        // Their room is free only now.
-        drop(frames);
     }
+
+    async fn write_frames(
+        &mut self,
+        frames: &[Outgoing],
+        metrics: &ConnectionMetrics,
+    ) -> io::Result<()> {
+        let Self { write, files } = self;
+        let mut batch = Batch::default();
+        batch.copied.reserve(frames.len() * HEADER_BYTES * 2);
+        let mut corked = None;
+        for frame in frames {
+            batch.copied.extend_from_slice(&frame.header.encode());
+            for (part, stored) in frame.payload.parts() {
+                let stored = stored.filter(|_| part.len() >= FileSender::WORTH_BYTES);
+                let Some((files, stored)) = files.as_ref().zip(stored) else {
+                    batch.add(part);
+                    continue;
+                };
+                if corked.replace(files).is_none() {
+                    files.set_corked(true);
+                }
+                write.write_all_buf(batch.closed()).await?;
+                send_stored(write, files, (part, stored.clone()), metrics).await?;
+            }
+        }
+        write.write_all_buf(batch.closed()).await?;
+        if let Some(files) = corked {
+            files.set_corked(false);
+        }
+        write.flush().await
+    }
+}
+
+/// Sends `part` from its file; what cannot be had from there is written from memory.
+async fn send_stored(
+    write: &mut WriteHalf<Box<dyn Stream>>,
+    files: &FileSender,
+    (mut part, mut stored): (&[u8], FilePosition),
+    metrics: &ConnectionMetrics,
+) -> io::Result<()> {
+    while !part.is_empty() {
+        let count = match files.send(&stored, part.len()) {
+            Ok(count @ 1..) => {
+                metrics.sent_from_files.inc_by(count as u64);
+                count
+            }
+            // A write knows how to wait for room.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                let count = part.len().min(COPIED_BYTES_MAX);
+                write.write_all(&part[..count]).await?;
+                count
+            }
+            // The file was cut or closed; an error of the socket comes once more.
+            Ok(0) | Err(_) => return write.write_all(part).await,
+        };
+        part.advance(count);
+        stored.offset += count as u64;
+    }
+    Ok(())
 }
 
 // === impl Batch ===
 
 impl Batch {
-    fn of(frames: &[Outgoing]) -> Self {
-        let mut batch = Self::default();
-        let mut copied = BytesMut::with_capacity(frames.len() * HEADER_BYTES * 2);
-        for frame in frames {
-            copied.extend_from_slice(&frame.header.encode());
-            for part in frame.payload.parts() {
-                if part.len() <= COPIED_BYTES_MAX {
-                    copied.extend_from_slice(part);
-                } else {
-                    batch.push(copied.split().freeze());
-                    batch.push(part.clone());
-                }
-            }
+    fn add(&mut self, part: &Bytes) {
+        if part.len() <= COPIED_BYTES_MAX {
+            self.copied.extend_from_slice(part);
+        } else {
+            self.closed().push(part.clone());
         }
-        batch.push(copied.freeze());
-        batch
+    }
+
+    /// Makes a part of what was copied.
+    fn closed(&mut self) -> &mut Self {
+        let copied = self.copied.split().freeze();
+        self.push(copied);
+        self
     }
 
     fn push(&mut self, part: Bytes) {

@@ -93,7 +93,7 @@ fn frame_that_may_not_be_ends_the_connection_and_no_other() {
     *damaged.last_mut().expect("a payload") ^= 1;
     violates("a damaged payload", &damaged);
     let mut message = Message::default();
-    message.push_checked(Bytes::from_static(b"abc"));
+    message.push_checked(Bytes::from_static(b"abc"), None);
     let uncovered = Header::of(1, Kind::Call, CONTROL, 0, &message).encode();
     violates(
         "a call that nothing covers",

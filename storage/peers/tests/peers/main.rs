@@ -6,5 +6,6 @@ mod frames;
 mod greeting;
 mod impostor;
 mod raw;
+mod stored;
 mod streams;
 mod wire;

@@ -30,7 +30,7 @@ fn frames() -> impl Strategy<Value = (Header, Vec<u8>)> {
             };
             let mut message = Parts::from(Bytes::from(payload));
             if kind == Kind::Data {
-                message.push_checked(checked.into());
+                message.push_checked(checked.into(), None);
             }
             let header = Header::of(1, kind, service, id, &message);
             (header, message.into_bytes().to_vec())

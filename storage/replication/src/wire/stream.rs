@@ -1,6 +1,7 @@
 //! The replication stream of one follower broker from one leader broker: many segments, one order.
 
 use bytes::Bytes;
+use mainstem_env::FilePosition;
 use mainstem_peers::Message;
 use mainstem_record::{Incarnation, LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
@@ -151,7 +152,7 @@ pub struct MemoryOf {
 pub struct AppendFrame {
     /// What is told of all batches; they follow it.
     body: Body,
-    runs: Vec<Bytes>,
+    runs: Vec<(Bytes, Option<FilePosition>)>,
     /// Segments that it will have more.
     left: usize,
 }
@@ -279,7 +280,7 @@ impl LeaderSays {
                 let mut frame = AppendFrame::new(appends.len());
                 for append in appends {
                     let to = (append.segment, append.at, append.high_watermark);
-                    frame.push(to, std::slice::from_ref(&append.batches));
+                    frame.push(to, std::slice::from_ref(&append.batches), None);
                 }
                 frame.done().into_bytes()
             }
@@ -408,11 +409,17 @@ impl AppendFrame {
         }
     }
 
-    /// Puts the batches of a segment in: where they begin, and the high watermark with them.
+    /// Puts the batches of a segment in: where they begin, and the high watermark with them. `stored` is
+    /// where the page cache has the first, and the others behind it.
     ///
     /// # Panics
     /// They are longer than [`BATCHES_BYTES_MAX`], or of one segment too many.
-    pub fn push(&mut self, to: (SegmentId, Offset, Offset), runs: &[Bytes]) {
+    pub fn push(
+        &mut self,
+        to: (SegmentId, Offset, Offset),
+        runs: &[Bytes],
+        mut stored: Option<FilePosition>,
+    ) {
         let bytes: usize = runs.iter().map(Bytes::len).sum();
         assert!(bytes <= BATCHES_BYTES_MAX, "{bytes} bytes for one frame");
         self.left = self.left.checked_sub(1).expect("as many as were announced");
@@ -421,7 +428,12 @@ impl AppendFrame {
         self.body.offset(at);
         self.body.offset(high_watermark);
         self.body.length(bytes);
-        self.runs.extend_from_slice(runs);
+        for run in runs {
+            self.runs.push((run.clone(), stored.clone()));
+            if let Some(stored) = &mut stored {
+                stored.offset += run.len() as u64;
+            }
+        }
     }
 
     /// What is to be sent.
@@ -431,8 +443,8 @@ impl AppendFrame {
     pub fn done(self) -> Message {
         assert_eq!(self.left, 0, "as many as were announced");
         let mut message = Message::from(self.body.done());
-        for run in self.runs {
-            message.push_checked(run);
+        for (run, stored) in self.runs {
+            message.push_checked(run, stored);
         }
         message
     }

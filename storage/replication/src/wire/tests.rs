@@ -328,7 +328,7 @@ fn only_batches_are_left_to_the_log() {
     let mut frame = AppendFrame::new(2);
     for segment in [1, 2] {
         let segment = SegmentId(uuid::Uuid::from_u128(segment));
-        frame.push((segment, Offset(3), Offset(2)), &batches);
+        frame.push((segment, Offset(3), Offset(2)), &batches, None);
     }
     let message = frame.done();
     assert_eq!(message.len() - message.covered().len(), 2 * 5070);

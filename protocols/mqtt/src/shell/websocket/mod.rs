@@ -195,6 +195,8 @@ impl WebSocket {
     }
 }
 
+impl Stream for WebSocket {}
+
 impl AsyncRead for WebSocket {
     fn poll_read(
         self: Pin<&mut Self>,

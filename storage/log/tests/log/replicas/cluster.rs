@@ -359,6 +359,12 @@ impl Cluster {
         let read = leader.partition.read_tail(Offset(end), bytes_max);
         let chunk = finish(&leader.process, read).await.unwrap();
         let batches = Bytes::from(chunk.batches.concat());
+        if let Some(stored) = leader.partition.fresh_at(Offset(end)) {
+            let mut in_file = vec![0; batches.len()];
+            let file = stored.file.upgrade().unwrap();
+            file.read_exact_at(&mut in_file, stored.offset).unwrap();
+            assert!(in_file == batches, "the file has other batches there");
+        }
         self.give(at, end, batches).await.unwrap();
         if self.dice.one_in(2) {
             let replica = &self.replicas[at];

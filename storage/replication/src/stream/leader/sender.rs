@@ -20,7 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, FilePosition, FileSender};
 use mainstem_log::{Chunk, Moved, Partition, PartitionError, ReadError, Subscription};
 use mainstem_peers::{Message, StreamEnd, StreamSender};
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
@@ -108,6 +108,14 @@ struct Fetched {
 struct Recalled {
     segment: SegmentId,
     memory: Result<Bytes, PartitionError>,
+}
+
+/// The batches of one segment in a frame.
+struct Part {
+    /// The segment, where they begin, and the high watermark that goes with them.
+    to: (SegmentId, Offset, Offset),
+    batches: Vec<Bytes>,
+    stored: Option<FilePosition>,
 }
 
 /// What a segment gives to a frame.
@@ -384,15 +392,11 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 true => room,
                 false => room.min(SHARE_BYTES),
             };
-            let at = sent.next;
             match sent.tail(room, parts.is_empty()) {
                 Tail::Some(chunk) => {
                     bytes += AROUND_BYTES + chunk.bytes;
                     self.leaders.metrics.sent_tail.inc_by(chunk.bytes as u64);
-                    match self.advance(id, &chunk) {
-                        Some(to) => parts.push((to, at, chunk)),
-                        None => continue,
-                    }
+                    parts.extend(self.advance(id, chunk));
                 }
                 Tail::NoRoom => {
                     self.ready.push_front(id);
@@ -405,7 +409,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 }
             }
         }
-        frame(&parts)
+        frame(parts)
     }
 
     /// A frame of what was read from disk.
@@ -413,7 +417,6 @@ impl<'a, R: Replicas> Sender<'a, R> {
         let Fetched { id, turn, chunk } = fetched;
         let sent = self.sent.get_mut(&id);
         let sent = sent.filter(|sent| sent.turn == turn && sent.place == Place::Behind)?;
-        let at = sent.next;
         match chunk {
             Ok(chunk) if chunk.batches.is_empty() => {
                 sent.place = Place::Idle;
@@ -425,8 +428,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                     .metrics
                     .sent_catch_up
                     .inc_by(chunk.bytes as u64);
-                let to = self.advance(id, &chunk)?;
-                frame(&[(to, at, chunk)])
+                frame(vec![self.advance(id, chunk)?])
             }
             Err(error) => {
                 tracing::warn!(partition = %id, follower = %self.follower, %error,
@@ -437,25 +439,30 @@ impl<'a, R: Replicas> Sender<'a, R> {
         }
     }
 
-    /// Takes a chunk as sent: its segment, and the high watermark to go with it. `None` if it is not
-    /// what was to be sent.
-    fn advance(&mut self, id: PartitionId, chunk: &Chunk) -> Option<(SegmentId, Offset)> {
+    /// Takes a chunk as sent. `None` if it is not what was to be sent.
+    fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<Part> {
         let sent = self.sent.get_mut(&id)?;
+        let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
+        let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
         let ends = sent.log.ends();
         // Looked at after the read: what was read before the next segment began is of this one.
         if !sent.is_open() {
             self.end(id, FollowRefusal::NotLeading);
             return None;
         }
-        if chunk.bytes > BATCHES_BYTES_MAX || first_offset(chunk) != Some(sent.next) {
+        if chunk.bytes > BATCHES_BYTES_MAX || first_offset(&chunk) != Some(sent.next) {
             tracing::error!(partition = %id, at = %sent.next, bytes = chunk.bytes,
                 "cannot be sent to a follower: no batch begins there, or it is too long");
             self.end(id, FollowRefusal::NotLeading);
             return None;
         }
+        let part = Part {
+            to: (sent.segment, sent.next, ends.committed_end),
+            batches: chunk.batches,
+            stored,
+        };
         sent.next = chunk.next;
         sent.told = ends.committed_end;
-        let to = (sent.segment, sent.told);
         if ends.log_end > sent.next {
             sent.place = Place::Ready;
             self.ready.push_back(id);
@@ -466,7 +473,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if self.unexposed.is_empty() {
             self.expose_at = None;
         }
-        Some(to)
+        Some(part)
     }
 
     /// High watermarks that had no batches to go with.
@@ -497,13 +504,13 @@ impl<'a, R: Replicas> Sender<'a, R> {
 }
 
 /// The batches of segments, in one frame.
-fn frame(parts: &[((SegmentId, Offset), Offset, Chunk)]) -> Option<Message> {
+fn frame(parts: Vec<Part>) -> Option<Message> {
     if parts.is_empty() {
         return None;
     }
     let mut frame = AppendFrame::new(parts.len());
-    for ((segment, high_watermark), at, chunk) in parts {
-        frame.push((*segment, *at, *high_watermark), &chunk.batches);
+    for part in parts {
+        frame.push(part.to, &part.batches, part.stored);
     }
     Some(frame.done())
 }
