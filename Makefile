@@ -64,7 +64,7 @@ bench-log: ## the figures of docs/benchmarks-log.md: the log beside the disk by 
 	@$(CARGO) build --release --locked -p mainstem-log-bench
 	@LOG_BENCH_DRIVER=$(CARGO_TARGET_DIR)/release/mainstem-log-bench ./scripts/bench-log
 
-bench-cluster: build clients-install ## the figures of docs/benchmarks-cluster.md, beside three Kafka brokers (20 minutes)
+bench-cluster: build clients-install ## the figures of docs/benchmarks-cluster.md, beside three Kafka brokers (30 minutes)
 	@BROKER_BINARY=$(BINARY) ./scripts/bench-cluster
 
 lint: ## rustfmt, clippy, licences and bans, dependency arrows

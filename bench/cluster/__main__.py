@@ -12,9 +12,9 @@ SUITE = Suite(
     program="scripts/bench-cluster",
     description="Three nodes beside three Apache Kafka brokers",
     sections=SECTIONS,
-    work={"peak": speed.peak, "latency": speed.latency, "rolls": rolls.run},
+    work={"peak": speed.peak, "sustained": speed.sustained, "latency": speed.latency, "rolls": rolls.run},
     free_bytes_min=lambda names: 40 << 30,
-    minutes=24,
+    minutes=29,
     fleet=lambda work: Fleet(work, os.environ.get("BENCH_PEERS")),
     verdict=lambda results: results.verdict(AIMS),
 )

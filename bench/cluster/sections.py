@@ -13,6 +13,9 @@ BATCH, UNWRITTEN = "average batch, KiB", "share that is not on the disk at the e
 ENCODED, ENCODED_CPU = "encoded ahead: produced, MB/s", "encoded ahead: brokers' CPU-s per GB"
 DISK = "the disk by itself, MB/s for each of 3 replicas"
 
+LONG, LONG_CPU = "for 20 s: produced, MB/s", "for 20 s: brokers' CPU-s per GB"
+WRITTEN = "until all is on the disk, MB/s"
+
 RATE, RATE_CPU = "rate, MB/s", "brokers' CPU-s per GB at this rate"
 P50, P99, P999 = "p50, ms", "p99, ms", "p99.9, ms"
 
@@ -60,6 +63,14 @@ SECTIONS = (
         "client takes part. CPU is that of all brokers together, 1 GB is 10^9 bytes of record "
         "values. The topic with 1 replica is in the same cluster and has the flush policy that 3 have by default "
         "(`interval`). Ratios are those of the first column.",
+    ),
+    section(
+        "sustained",
+        "For longer, and until it is written",
+        (OURS, KAFKA, TO_KAFKA),
+        (LONG, LONG_CPU, WRITTEN),
+        "The first load of the first table for 20 s, not 5: in 5 s the page cache takes all that Kafka acknowledges, "
+        "and the disk is left for later. The last row also counts the time of a `sync` at the end.",
     ),
     section(
         "latency",

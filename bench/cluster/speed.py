@@ -1,5 +1,7 @@
 """How much a cluster takes, at which cost, and how soon it answers at half of that."""
 
+import os
+import time
 from functools import partial
 from itertools import cycle, islice
 from math import inf
@@ -11,20 +13,21 @@ from .load import (
     per_gb,
 )  # fmt: skip
 from .sections import (
-    BATCH, CLIENT, DISK, ENCODED, ENCODED_CPU, KAFKA, OURS, OURS_ONE, OURS_OS, P50, P99, P999, PEAK, PEAK_CPU, RATE,
-    RATE_CPU, SMALL, SMALL_CPU, TO_KAFKA, TO_ONE, UNWRITTEN,
+    BATCH, CLIENT, DISK, ENCODED, ENCODED_CPU, KAFKA, LONG, LONG_CPU, OURS, OURS_ONE, OURS_OS, P50, P99, P999, PEAK,
+    PEAK_CPU, RATE, RATE_CPU, SMALL, SMALL_CPU, TO_KAFKA, TO_ONE, UNWRITTEN, WRITTEN,
 )  # fmt: skip
 
 LARGE_ROWS = (PEAK, PEAK_CPU, CLIENT, BATCH, UNWRITTEN)
 SMALL_ROWS = (SMALL, SMALL_CPU)
 ENCODED_ROWS = (ENCODED, ENCODED_CPU)
+SUSTAINED_ROWS = (LONG, LONG_CPU, WRITTEN)
 LATENCY_ROWS = (RATE, P50, P99, P999, RATE_CPU, CLIENT)
 # Of these there are ratios.
-COMPARED = (PEAK, PEAK_CPU, SMALL, SMALL_CPU, ENCODED, ENCODED_CPU, P50, P99, P999, RATE_CPU)
+COMPARED = (PEAK, PEAK_CPU, SMALL, SMALL_CPU, ENCODED, ENCODED_CPU, *SUSTAINED_ROWS, P50, P99, P999, RATE_CPU)
 
 SMALL_BYTES = 64 << 10
 
-PEAK_SECONDS = 5.0
+PEAK_SECONDS, SUSTAINED_SECONDS = 5.0, 20.0
 # Before anything counts: so long at a time, so often at most, until so many in a row were not that much cheaper
 # than the cheapest before.
 WARM_UP_SECONDS, WARM_UPS_MAX, SETTLED, SETTLED_RUNS = 10.0, 18, 0.95, 3
@@ -143,14 +146,38 @@ def disk(directory, length):
     return {DISK: machine.disk_mb_per_s(directory, length) / REPLICAS}
 
 
+def peaks(context):
+    """MB/s of both clusters by the first table, which has warmed them up; none without it."""
+    return [context.results.median("peak", PEAK, column) for column in (OURS, KAFKA)]
+
+
+def sustained(context, _options):
+    """Both columns once in every round."""
+    work = partial(written, library_client(context), seconds(context, SUSTAINED_SECONDS))
+    if not any(peaks(context)):
+        warm_up(context)
+    for round_ in range(context.rounds):
+        begin_round(context, "sustained", round_)
+        measure(context, "sustained", SUSTAINED_ROWS, round_, [OURS, KAFKA], work)
+
+
+def written(program, length, cluster, topic):
+    """As `large`, and then what the disk is behind."""
+    told = Load(program, length, **topic).run(cluster)
+    began = time.monotonic()
+    os.sync()
+    until_synced = {**told, "seconds": told["seconds"] + time.monotonic() - began}
+    return {LONG: mb_per_s(told), LONG_CPU: per_gb(told), WRITTEN: mb_per_s(until_synced)}
+
+
 def half(context, program):
     """Records a second: half of the lower one's most, by the first table or, without it, one short run."""
-    peaks = [context.results.median("peak", PEAK, column) for column in (OURS, KAFKA)]
-    if not any(peaks):
+    most = peaks(context)
+    if not any(most):
         warm_up(context)
         length = seconds(context, PEAK_SECONDS)
-        peaks = [large(program, length, cluster, {})[PEAK] for cluster in context.fleet.running()]
-    return int(min(found for found in peaks if found) * 1e6 / RECORD_BYTES / 2)
+        most = [large(program, length, cluster, {})[PEAK] for cluster in context.fleet.running()]
+    return int(min(found for found in most if found) * 1e6 / RECORD_BYTES / 2)
 
 
 def latency(context, _options):
