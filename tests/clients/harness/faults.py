@@ -49,17 +49,17 @@ class Injector:
         let_pass(self.fault.hold_s, "a fault lasts")
 
     def wait_usable(self):
-        """Every partition has a leader and enough replicas in sync, as a client sees it."""
+        """The partitions, when a client sees a leader and enough replicas in sync for each. The next look may
+        find one without a leader again: another node answers, or the fault before is not over."""
 
         def usable():
             with suppress(KafkaException):
-                return all(
-                    p.leader in self.cluster.nodes and len(p.isrs) >= MIN_INSYNC
-                    for p in self.cluster.topic(EVENTS).values()
-                )
-            return False
+                partitions = sorted(self.cluster.topic(EVENTS).values(), key=lambda p: p.id)
+                if all(p.leader in self.cluster.nodes and len(p.isrs) >= MIN_INSYNC for p in partitions):
+                    return partitions
+            return None
 
-        until(usable, "each partition can be written", USABLE_LIMIT_S, every_s=0.2)
+        return until(usable, "each partition can be written", USABLE_LIMIT_S, every_s=0.2)
 
     # === who ===
 
@@ -70,7 +70,7 @@ class Injector:
         return [node for node in sorted(self.cluster.nodes) if node not in nodes]
 
     def partition(self):
-        return self.random.choice(sorted(self.cluster.topic(EVENTS).values(), key=lambda p: p.id))
+        return self.random.choice(self.wait_usable())
 
     def leader(self):
         return self.partition().leader
@@ -112,7 +112,7 @@ class Injector:
 
     def isolate_leader_from_controller(self):
         controller = self.cluster.controller()
-        led = [p.leader for p in self.cluster.topic(EVENTS).values() if p.leader != controller]
+        led = [p.leader for p in self.wait_usable() if p.leader != controller]
         leader = self.random.choice(sorted(led) or self.others(controller))
         self.network.separate([leader], [controller])
         self.hold()
