@@ -18,7 +18,7 @@ from .cluster_load import JavaLoad, LibrdkafkaLoad
 from .group_reader import GroupReader
 from .load import Listener, MqttLoad
 from .read_back import read
-from .wait import let_pass, until
+from .wait import until
 
 EVENTS, SHARED = "events", "shared"
 # What clients that begin after a fault write to; nobody judges it.
@@ -241,13 +241,14 @@ class ClusterDrill:
             missing = self.listener.missing(wanted)
             return f"the subscription misses {len(missing)}: {missing[:5]}"
 
-        def count():
-            return sum(len(self.listener.arrivals.missing(*writer)) for writer in wanted.items())
+        def arrived():
+            return sum(len(self.listener.arrivals.seen.get(writer, ())) for writer in wanted)
 
-        # On busy cores paho falls behind by minutes: it is late when it gets no further.
-        while left := count():
-            until(lambda: count() < left, late, LIMIT_S, every_s=1.0)
-            let_pass(0.5, "counting takes the interpreter from paho")
+        # On busy cores paho falls behind by minutes: it is late when it gets no further. To look which are
+        # missing takes the interpreter from it, so that waits until enough have come.
+        enough = sum(map(len, wanted.values()))
+        while (before := arrived()) < enough or self.listener.missing(wanted):
+            until(lambda: arrived() > before, late, LIMIT_S, every_s=0.2)
         assert not self.listener.violations, f"subscription: {self.listener.violations}"
         for one in (self.listener, *self.mqtt):
             assert one.lost_sessions == 0, f"{one.client.client_id}: its session was lost"
