@@ -1,0 +1,8 @@
+"""What a release promises to later builds: its data directories and its interface. See tests/fixtures/README.md."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+FIXTURES = ROOT / "tests" / "fixtures"
+# Bounds every wait. Only a failing test waits this long, so it allows for a very busy machine.
+LIMIT_S = 60.0

@@ -1,0 +1,314 @@
+"""Writes the fixture data directories with the binary under test."""
+
+import random
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource  # type: ignore[attr-defined, unused-ignore]
+from harness.device import V5, V311, Device
+from harness.kafka_clients import CODECS
+from harness.records import Message, Record, kafka_topic_of
+from harness.wait import until
+
+from . import LIMIT_S, wire
+from .contents import NEVER_S, Commit, Contents, LastBatch, Session, Topic, message_row, pack, record_row
+from .deployment import Deployment, json_lines
+
+# Archive name -> number of nodes, and whether they are killed.
+KINDS = {
+    "one-node-stopped": (1, False),
+    "one-node-killed": (1, True),
+    "three-nodes-stopped": (3, False),
+    "three-nodes-killed": (3, True),
+}
+# The wall clock of the nodes that write: 2100-01-01. Producer state expires by the broker's clock, after 25 days at
+# most whatever is configured. State that is dated in the future does not age.
+WRITTEN_AT_S = 4_102_444_800
+TIMESTAMP_MS = 1_700_000_000_000
+MILLENNIUM_MS = str(1000 * 365 * 86_400_000)
+SETTINGS = {
+    "log.retention.ms": "-1",
+    "log.roll.ms": MILLENNIUM_MS,
+    "log.cleaner.delete.retention.ms": MILLENNIUM_MS,
+    "offsets.retention.minutes": "2147483647",
+    "producer.id.expiration.ms": "2147483647",
+    "mqtt.created.topic.retention.ms": "-1",
+    "mqtt.max.session.expiry.interval": str(NEVER_S),
+    "mqtt.persistent.client.expiration": str(NEVER_S),
+    # Small files, and few of them.
+    "mainstem.io.shards": "2",
+    "mainstem.journal.bytes": "1048576",
+    "offsets.topic.num.partitions": "2",
+    "mqtt.sessions.partitions": "2",
+    "mqtt.retained.partitions": "2",
+    # Maintenance runs at once: the generator waits for it, and the test sees if it removes too much.
+    "log.cleaner.backoff.ms": "100",
+    "log.retention.check.interval.ms": "100",
+    "offsets.retention.check.interval.ms": "100",
+    "log.segment.delete.delay.ms": "0",
+    "group.initial.rebalance.delay.ms": "0",
+    "mqtt.sys.interval": "0",
+}
+SMALL_SEGMENTS = {"segment.bytes": "16384"}
+# Topic -> number of partitions, and configs.
+TOPICS: dict[str, tuple[int, dict[str, str]]] = {
+    "events": (3, {**SMALL_SEGMENTS, "retention.ms": "-1", "max.message.bytes": "500000"}),
+    "compacted": (1, {**SMALL_SEGMENTS, "cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.001"}),
+    "ledger": (1, {**SMALL_SEGMENTS, "mainstem.flush": "always", "mqtt.access": "none"}),
+    "trimmed": (1, {}),
+    "empty": (2, {"message.timestamp.type": "LogAppendTime"}),
+}
+# Created by the first MQTT publish.
+MQTT_TOPIC = "sensors"
+
+
+class Writer:
+    """Writes to a deployment, and notes what it must hold from then on."""
+
+    def __init__(self, deployment: Deployment, contents: Contents) -> None:
+        self.deployment, self.contents = deployment, contents
+        self.configs = {name: dict(configs) for name, (_, configs) in TOPICS.items()}
+        self.records: dict[str, list[Record]] = {name: [] for name in TOPICS}
+        self.published: list[Message] = []
+        self.retained: dict[str, Message] = {}
+
+    def before_restart(self) -> None:
+        """What ends up in sealed segments."""
+        for name, (partitions, configs) in TOPICS.items():
+            self.deployment.create_topic(name, partitions, configs)
+        self.administer()
+        for turn in range(15):
+            self.events(turn)
+        for turn in range(8):
+            value = b"turn %d " % turn * 30
+            self.produce(
+                "compacted", [Record(b"key-%d" % n, value, (("turn", b"%d" % turn),)) for n in range(turn, 30)]
+            )
+        self.produce("compacted", [Record(b"key-1", None), Record(b"key-20", None)])
+        self.records["compacted"] = sorted(
+            {record.key: record for record in self.records["compacted"]}.values(), key=lambda record: record.offset
+        )
+        self.idempotent_producer(batches=12)
+        self.commit("billing", [("events", 0, 3, "superseded"), ("events", 1, 7, "checkpoint 1")])
+        self.consume_as_member("dashboard")
+        self.publish(Message("sensors/kitchen/state", b"superseded", 1, retain=True))
+        self.publish(Message("sensors/cellar/state", b"to be cleared", 1, retain=True))
+        self.publish(Message("sensors/attic/state", b"\x00\xff", 2, True, (("unit", "raw"),), "application/x-raw"))
+        self.open_sessions()
+        self.publish(Message("sensors/hall/temp", b"19.5", 1))
+        self.publish(Message("sensors/garden/temp", b"matches no subscription", 1))
+
+    def after_restart(self) -> None:
+        """What stays in active segments and journals."""
+        self.wait_compacted()
+        # New keys only, so that no later compaction has anything to remove.
+        self.produce("compacted", [Record(b"late-%d" % n, b"not compacted") for n in range(3)])
+        self.events(15)
+        self.idempotent_producer(batches=3)
+        self.commit("billing", [("events", 0, 11, "checkpoint 2"), ("ledger", 0, 5, "")])
+        self.publish(Message("sensors/kitchen/state", b"on", 1, retain=True))
+        self.publish(Message("sensors/cellar/state", b"", 1, retain=True))
+        self.publish(
+            Message("sensors/hall/temp", b"20", 2, False, (("a", "1"), ("a", "2")), "text/plain", "re", b"\1", 1)
+        )
+        self.publish(Message("sensors/hall/door", b"open", 1))
+
+    # === Kafka ===
+
+    def administer(self) -> None:
+        """Changes of the metadata other than new topics."""
+        admin = self.deployment.admin()
+        self.deployment.create_topic("deleted", 1, {})
+        admin.delete_topics(["deleted"])["deleted"].result()
+        for kind, name, key, value in [
+            ("topic", "events", "max.message.bytes", "600000"),
+            ("broker", "1", "message.max.bytes", "2000000"),
+        ]:
+            entry = ConfigEntry(key, value, incremental_operation=AlterConfigOpType.SET)
+            resource = ConfigResource(kind, name, incremental_configs=[entry])
+            admin.incremental_alter_configs([resource])[resource].result()
+            (self.configs[name] if kind == "topic" else self.contents.cluster_configs)[key] = value
+        self.produce("trimmed", [Record(None, b"%d" % n) for n in range(10)])
+        for future in admin.delete_records([TopicPartition("trimmed", 0, 4)]).values():
+            future.result()
+        del self.records["trimmed"][:4]
+
+    def produce(self, topic: str, records: list[Record], codec: str = "none") -> None:
+        first_ms = TIMESTAMP_MS + len(self.records[topic])
+        records = [replace(record, timestamp=first_ms + n) for n, record in enumerate(records)]
+        for record, (partition, offset) in zip(
+            records, self.deployment.client.produce(topic, records, codec), strict=True
+        ):
+            self.records[topic].append(replace(record, partition=partition, offset=offset))
+
+    def events(self, turn: int) -> None:
+        """Records of every shape, with the turn's codec."""
+        noise = random.Random(turn)
+        records = [
+            Record(b"device-%d" % n, b"%d/%d " % (turn, n) * 120 + noise.randbytes(8), (("turn", b"%d" % turn),))
+            for n in range(24)
+        ]
+        records += [
+            Record(None, b"null key"),
+            Record(b"", b""),
+            Record(b"\xff\x00", None, (("null", None), ("twice", b"1"), ("twice", b"\xfe"))),
+        ]
+        self.produce("events", records, CODECS[turn % len(CODECS)])
+
+    def idempotent_producer(self, batches: int) -> None:
+        producer_id, epoch = self.deployment.new_producer()
+        for number in range(batches):
+            values = [f"{producer_id}/{number}/{n} " * 150 for n in range(2)]
+            batch = wire.Batch(producer_id, epoch, 2 * number, TIMESTAMP_MS, [value.encode() for value in values])
+            error, base = self.deployment.produce_batch("ledger", batch)
+            assert error == 0, f"produce failed with error {error}"
+            self.records["ledger"] += [
+                Record(None, v, (), TIMESTAMP_MS, 0, base + n) for n, v in enumerate(batch.values)
+            ]
+        self.contents.producers.append(
+            LastBatch(
+                topic="ledger",
+                producer_id=producer_id,
+                epoch=epoch,
+                sequence=batch.sequence,
+                timestamp=TIMESTAMP_MS,
+                values=values,
+                base_offset=base,
+            )
+        )
+
+    def commit(self, group: str, offsets: list[tuple[str, int, int, str]], member: Any = None) -> None:
+        consumer = member or self.deployment.consumer(group)
+        done = consumer.commit(offsets=[TopicPartition(*offset) for offset in offsets], asynchronous=False)
+        assert not any(partition.error for partition in done), done
+        consumer.close()
+        commits = {(c["topic"], c["partition"]): c for c in self.contents.groups.get(group, [])}
+        for topic, partition, offset, metadata in offsets:
+            commits[topic, partition] = Commit(topic=topic, partition=partition, offset=offset, metadata=metadata)
+        self.contents.groups[group] = [commits[key] for key in sorted(commits)]
+
+    def consume_as_member(self, group: str) -> None:
+        """A group that had a member stores its generation and protocol beside its offsets."""
+        consumer = self.deployment.consumer(group)
+        consumer.subscribe(["events"])
+        until(lambda: consumer.poll(0.1) is not None, f"{group} gets a record", LIMIT_S)
+        self.commit(group, [("events", partition, 20 + partition, "") for partition in range(3)], consumer)
+
+    def wait_compacted(self) -> None:
+        """Waits until the files of every replica hold only the newest record of each key."""
+        wanted = [record.offset for record in self.records["compacted"]]
+        for node in self.deployment.nodes:
+            until(lambda node=node: stored_offsets(node.data_dir, b"key-") == wanted, "compaction", LIMIT_S, 0.2)
+
+    # === MQTT ===
+
+    def open_sessions(self) -> None:
+        """Sessions that have acknowledged one message, which they must not get again."""
+        for client_id, level, qos, identifier in [("v5", V5, 2, 42), ("v311", V311, 1, None)]:
+            device = Device(self.deployment.nodes[-1], client_id, level).start(clean=False, expiry=NEVER_S)
+            assert (
+                device.subscribe("sensors/hall/#", f"sensors/{client_id}", qos=qos, identifier=identifier) == [qos] * 2
+            )
+            self.publish(Message(f"sensors/{client_id}", b"acknowledged", 1))
+            device.expect(1)
+            # Its answer follows the PUBACK on the connection.
+            device.subscribe("sensors/garden/#", qos=qos)
+            device.unsubscribe("sensors/garden/#")
+            device.stop()
+            self.contents.sessions.append(
+                Session(
+                    client_id=client_id,
+                    protocol_level=int(level),
+                    matching_topic="sensors/hall/new",
+                    qos=qos,
+                    identifiers=[identifier] if identifier else [],
+                    waiting=[],
+                )
+            )
+
+    def publish(self, message: Message) -> None:
+        device = Device(self.deployment.nodes[0], "publisher").start()
+        assert device.publish_message(message) == 0, f"{message} was rejected"
+        device.stop()
+        self.published.append(message)
+        if message.retain:
+            self.retained[message.topic] = message
+        for session in self.contents.sessions if message.topic.startswith("sensors/hall/") else []:
+            delivered = message if session["protocol_level"] == V5 else Message(message.topic, message.payload)
+            session["waiting"].append(message_row(replace(delivered, qos=min(message.qos, session["qos"]))))
+
+    # === the result ===
+
+    def describe(self) -> None:
+        """Completes the contents with what the broker chose, and checks that it serves what was written."""
+        deployment, contents = self.deployment, self.contents
+        read = deployment.records([*TOPICS, MQTT_TOPIC])
+        for name, records in self.records.items():
+            assert read[name] == sorted(records, key=lambda record: (record.partition, record.offset)), name
+            assert deployment.configs(name) == self.configs[name], deployment.configs(name)
+        published = [(kafka_topic_of(message.topic)[1], message.payload) for message in self.published]
+        assert [(record.key, record.value) for record in read[MQTT_TOPIC]] == published
+        contents.cluster_id = deployment.nodes[0].status()["cluster_id"]
+        contents.partitions = deployment.partitions()
+        contents.retained = [message_row(message) for _, message in sorted(self.retained.items()) if message.payload]
+        for name, records in read.items():
+            contents.topics[name] = Topic(
+                configs=deployment.configs(name),
+                watermarks=deployment.watermarks(name, contents.partitions[name]),
+                records=[record_row(record) for record in records],
+            )
+
+
+def stored_offsets(data_dir: Path, key_prefix: bytes) -> list[int]:
+    """The offsets of the records in a node's segment files whose key has this prefix."""
+    items = json_lines("log", "dump", "--records", "--json", data_dir)
+    return [i["offset"] for i in items if i["kind"] == "record" and (i["key"] or "").startswith(key_prefix.decode())]
+
+
+@contextmanager
+def future_clock() -> Iterator[None]:
+    """Processes that are started in the block find the wall clock at WRITTEN_AT_S, running on."""
+    preload = subprocess.check_output(["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"], text=True).strip()
+    ahead = f"+{WRITTEN_AT_S - int(time.time())}"
+    variables = {"LD_PRELOAD": preload, "FAKETIME": ahead, "DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
+    with patch.dict("os.environ", variables):
+        yield
+
+
+def write_fixture(archive: Path, nodes: int, killed: bool) -> None:
+    contents = Contents(nodes, killed, SETTINGS)
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        future_clock(),
+        Deployment(Path(scratch), nodes, SETTINGS) as deployment,
+    ):
+        if deployment.cluster:
+            # The metadata keeps these addresses, and a copy dials them until it has learnt the new ones. No test
+            # listens there.
+            for node in deployment.nodes:
+                node.host = f"127.51.{1 + killed}.{node.number}"
+            deployment.cluster.seeds = [node.peer_address for node in deployment.nodes]
+        writer = Writer(deployment, contents)
+        deployment.start()
+        writer.before_restart()
+        deployment.stop()
+        deployment.start()
+        deployment.wait_in_sync()
+        writer.after_restart()
+        deployment.wait_in_sync()
+        writer.describe()
+        if killed:
+            deployment.kill()
+        else:
+            deployment.stop()
+        for node in deployment.nodes:
+            node.verify()
+        pack(archive, Path(scratch), contents)
