@@ -1,0 +1,51 @@
+"""Pins a release: writes its fixtures and its interface to tests/fixtures/NAME. Run by scripts/pin-release."""
+
+import argparse
+import json
+import os
+import shutil
+from pathlib import Path
+
+from . import FIXTURES, interface, write_data
+
+
+def to_json(recorded: interface.Interface) -> str:
+    """One line for each item, so that a diff shows what changed."""
+    parts = []
+    for part, items in recorded.items():
+        assert isinstance(items, dict | list)
+        if isinstance(items, dict):
+            lines, brackets = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in items.items()], "{}"
+        else:
+            lines, brackets = [json.dumps(item) for item in items], "[]"
+        parts.append(f'  "{part}": {brackets[0]}\n    ' + ",\n    ".join(lines) + f"\n  {brackets[1]}")
+    return "{\n" + ",\n".join(parts) + "\n}\n"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/pin-release", description=__doc__)
+    parser.add_argument("binary", type=Path, help="the released binary, built from this checkout")
+    parser.add_argument("name", help="the name of the release")
+    arguments = parser.parse_args()
+    release = FIXTURES / arguments.name
+    if not shutil.which("faketime"):
+        parser.error("faketime is not installed (Debian package: faketime)")
+    if not os.access(arguments.binary, os.X_OK):
+        parser.error(f"{arguments.binary} is not an executable")
+    if release.exists():
+        parser.error(f"{release} exists: the fixtures of a release are written once")
+    os.environ["BROKER_BINARY"] = str(arguments.binary.resolve())
+    release.mkdir()
+    try:
+        for kind, (nodes, killed) in write_data.KINDS.items():
+            write_data.write_fixture(release / f"{kind}.tar.xz", nodes, killed)
+        (release / "interface.json").write_text(to_json(interface.record(release)))
+    except BaseException:
+        shutil.rmtree(release)
+        raise
+    for path in sorted(release.iterdir()):
+        print(f"{path.stat().st_size:>8} {path}")
+
+
+if __name__ == "__main__":
+    main()

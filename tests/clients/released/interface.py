@@ -1,0 +1,244 @@
+"""The interface of a release: how it is recorded, and how a binary is asked for each part of it.
+
+Only recording reads `--help` and config/mainstem.toml. The checks go by exit codes and by what a node serves.
+"""
+
+import json
+import re
+import tempfile
+import tomllib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypedDict
+
+from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.admin import ConfigResource, NewTopic  # type: ignore[attr-defined, unused-ignore]
+
+from . import LIMIT_S, ROOT, metrics, wire
+from .contents import unpack
+from .deployment import Deployment, json_lines, run
+
+ROUTES = ["/metrics", "/healthz", "/readyz", "/status", "/cluster/status", "/cluster/nodes"]
+OPENMETRICS = "application/openmetrics-text"
+# Accepted like keys, but config/mainstem.toml mentions them only in prose.
+COARSER_UNITS = ["log.retention.hours", "log.retention.minutes", "log.roll.hours", "log.roll.jitter.hours"]
+# Kubernetes sets these beside a Service called `mainstem`. They must not stop a node.
+SERVICE_LINKS = ["MAINSTEM_PORT", "MAINSTEM_PORT_9092_TCP_ADDR", "MAINSTEM_SERVICE_HOST", "MAINSTEM_SERVICE_PORT_KAFKA"]
+# Values for the flags that do not take just any text.
+FLAG_VALUES = {"--admin": "127.0.0.1:1", "--partition": "00000000-0000-0000-0000-000000000000/0"}
+FREE_PORT = "127.0.0.1:0"
+LISTENERS = dict.fromkeys(
+    ["kafka.listen", "mqtt.listen", "mqtt.ws.listen", "admin.listen", "cluster.listen"], FREE_PORT
+)
+# `serve` exits with 1 when it fails to start, and with 2 when it rejects its configuration.
+FAILED, REJECTED = 1, 2
+
+
+class Interface(TypedDict):
+    # Command lines that must parse.
+    commands: list[str]
+    # Key -> the default, then the other values of an enumeration.
+    node_keys: dict[str, list[str]]
+    variables: dict[str, str]
+    topic_keys: dict[str, str]
+    # Request -> media type and JSON keys.
+    http: dict[str, list[str]]
+    # Command -> JSON keys.
+    json_output: dict[str, list[str]]
+    # API key -> lowest and highest version.
+    kafka_apis: dict[str, list[int]]
+    # Name -> type, then labels.
+    metrics: dict[str, list[str]]
+    make_targets: list[str]
+
+
+# === checks: each returns the part of its argument that the binary does not have ===
+
+
+def missing_commands(commands: Sequence[str]) -> list[str]:
+    """Arguments are parsed from the left, so `--help` succeeds only if all before it are known, hidden or not."""
+    return [command for command in commands if run(*command.split(), "--help").returncode != 0]
+
+
+def missing_keys_in_file(settings: Mapping[str, str], directory: Path) -> list[str]:
+    def accepts(some: Mapping[str, str]) -> bool:
+        path = directory / "mainstem.toml"
+        lines = (f"{json.dumps(key)} = {_toml(value)}\n" for key, value in {**LISTENERS, **some}.items())
+        path.write_text("".join(lines))
+        return run("config", "check", path).returncode == 0
+
+    return _rejected(settings, accepts)
+
+
+def missing_keys_in_flags(settings: Mapping[str, str]) -> list[str]:
+    return _rejected(settings, lambda some: _serve_accepts(some, {}))
+
+
+def missing_variables(variables: Mapping[str, str]) -> list[str]:
+    return _rejected(variables, lambda some: _serve_accepts({}, some))
+
+
+def missing_topic_keys(deployment: Deployment, configs: Mapping[str, str]) -> list[str]:
+    admin = deployment.admin()
+
+    def accepts(some: Mapping[str, str]) -> bool:
+        topic = NewTopic("configured", 1, 1, config=dict(some))
+        try:
+            admin.create_topics([topic], validate_only=True, request_timeout=LIMIT_S)["configured"].result()
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.INVALID_CONFIG:
+                raise
+            return False
+        return True
+
+    return _rejected(configs, accepts)
+
+
+def missing_kafka_versions(deployment: Deployment, apis: Mapping[str, Sequence[int]]) -> list[str]:
+    advertised = wire.api_versions(deployment.bootstrap)
+    missing = []
+    for key, (low, high) in apis.items():
+        first, last = advertised.get(int(key), (0, -1))
+        missing += [f"API {key} v{version}" for version in range(low, high + 1) if not first <= version <= last]
+    return missing
+
+
+def missing_metrics(released: Mapping[str, Sequence[str]], families: Mapping[str, metrics.Family]) -> list[str]:
+    return missing_items(released, {name: _shape(family) for name, family in families.items()})
+
+
+def missing_items(released: Mapping[str, Sequence[str]], found: Mapping[str, Sequence[str]]) -> list[str]:
+    return [f"{name}: {item}" for name, items in released.items() for item in items if item not in found.get(name, [])]
+
+
+def _rejected(settings: Mapping[str, str], accepts: Callable[[Mapping[str, str]], bool]) -> list[str]:
+    """Tries all at once, and one by one only to name the culprits."""
+    if accepts(settings):
+        return []
+    return [key for key, value in settings.items() if not accepts({key: value})] or ["(all together)"]
+
+
+def _serve_accepts(settings: Mapping[str, str], variables: Mapping[str, str]) -> bool:
+    """The data directory cannot be created, so a node that accepts its configuration fails right after that."""
+    flags = [f"--set={key}={value}" for key, value in {**settings, **LISTENERS}.items()]
+    done = run("serve", *flags, "--data-dir=/dev/null/data", variables=variables)
+    assert done.returncode in (FAILED, REJECTED), f"exit code {done.returncode}\n{done.stderr}"
+    return done.returncode == FAILED
+
+
+def _toml(value: str) -> str:
+    """Numbers and booleans bare, as users write them."""
+    return value if re.fullmatch(r"true|false|-?\d+(\.\d+)?(e\+?\d+)?", value) else json.dumps(value)
+
+
+def _shape(family: metrics.Family) -> list[str]:
+    return [family["type"], *(f"label {label}" for label in family["labels"])]
+
+
+# === observations ===
+
+
+@contextmanager
+def one_node(directory: Path) -> Iterator[Deployment]:
+    """A node with every kind of listener, so that its status has all keys."""
+    settings = {**metrics.SETTINGS, "cluster.listen": FREE_PORT, "kafka.listeners": f"named://{FREE_PORT}"}
+    with Deployment(directory, 1, settings) as deployment:
+        deployment.start()
+        yield deployment
+
+
+def http(deployment: Deployment, requests: Sequence[str]) -> dict[str, list[str]]:
+    """The media type and JSON keys of each request that gets a 200. A request is a route, and perhaps an `Accept`."""
+    found = {}
+    for request in requests:
+        route, _, accept = request.partition(" ")
+        status, headers, body = deployment.nodes[0].get(route, {"Accept": accept or "*/*"}, LIMIT_S)
+        if status == 200:
+            media_type = headers.get_content_type()
+            found[request] = [media_type, *(json_keys(json.loads(body)) if media_type == "application/json" else [])]
+    return found
+
+
+def json_output(deployment: Deployment, release: Path, directory: Path) -> dict[str, list[str]]:
+    """The keys that commands print with `--json`. Those of `log` are asked about a fixture of the release."""
+    node, keys = deployment.nodes[0], dict[str, set[str]]()
+    for command in ("status", "nodes"):
+        printed = run("cluster", command, "--json", "--admin", f"{node.host}:{node.ports['admin']}").stdout
+        keys[f"cluster {command}"] = set(json_keys(json.loads(printed)))
+    unpack(release / "one-node-killed.tar.xz", directory)
+    data_dir = directory / "node-1" / "data"
+    for item in json_lines("log", "dump", "--json", "--records", "--index", data_dir):
+        keys.setdefault(f"log dump, kind {item['kind']}", set()).update(item)
+    # Cut short, so that there is a finding.
+    max(data_dir.glob("log/partitions/*/*/*.log"), key=lambda path: path.stat().st_size).write_bytes(b"")
+    for item in map(json.loads, run("log", "verify", "--json", data_dir).stdout.splitlines()):
+        if item["severity"] in ("damage", "summary"):
+            keys.setdefault(f"log verify, severity {item['severity']}", set()).update(item)
+    return {command: sorted(names) for command, names in sorted(keys.items())}
+
+
+def json_keys(value: Any, path: str = "") -> list[str]:
+    """The path of every key, as jq writes it."""
+    if isinstance(value, dict):
+        return [found for key in sorted(value) for found in (f"{path}.{key}", *json_keys(value[key], f"{path}.{key}"))]
+    if isinstance(value, list):
+        return sorted({found for item in value for found in json_keys(item, f"{path or '.'}[]")})
+    return []
+
+
+def make_targets(makefile: str) -> list[str]:
+    """The targets that have a rule. A name that is only declared `.PHONY` has none."""
+    rules = re.findall(r"^([a-z][\w -]*):(?![:=]*=)(?!\s*(?:export\s+)?\w+\s*[:+?]?=)", makefile, re.MULTILINE)
+    return sorted({target for rule in rules for target in rule.split()})
+
+
+# === recording ===
+
+
+def record(release: Path) -> Interface:
+    """The interface of the binary under test, which must be built from this checkout."""
+    node_keys = _documented_keys()
+    variables = {"MAINSTEM_" + key.upper().replace(".", "_"): values[0] for key, values in node_keys.items()}
+    registered = metrics.in_sources()
+    with tempfile.TemporaryDirectory() as scratch, one_node(Path(scratch, "node")) as deployment:
+        families = metrics.collect(Path(scratch, "cluster"), registered)
+        assert families.keys() == registered, f"reported or registered, not both: {families.keys() ^ registered}"
+        deployment.create_topic("plain", 1, {})
+        admin, topic = deployment.admin(), ConfigResource("topic", "plain")
+        topic_configs = admin.describe_configs([topic])[topic].result()
+        return Interface(
+            commands=["--version", "-V", "-h", *_commands([])],
+            node_keys=node_keys,
+            variables={**variables, **dict.fromkeys(SERVICE_LINKS, "1")},
+            topic_keys={name: entry.value for name, entry in sorted(topic_configs.items())},
+            http=http(deployment, [*ROUTES, f"/metrics {OPENMETRICS}"]),
+            json_output=json_output(deployment, release, Path(scratch, "fixture")),
+            kafka_apis={str(key): list(span) for key, span in sorted(wire.api_versions(deployment.bootstrap).items())},
+            metrics={name: _shape(family) for name, family in families.items()},
+            make_targets=make_targets((ROOT / "Makefile").read_text()),
+        )
+
+
+def _commands(words: list[str]) -> Iterator[str]:
+    """Every command below `words`, and one command line for each flag."""
+    text = run(*words, "-h").stdout
+    positionals = ["x" for _ in re.findall(r"^  <\w+>", text, re.MULTILINE)]
+    if words:
+        yield " ".join([*words, *positionals])
+    for flag, takes_value in re.findall(r"^ {6}(--[\w-]+)( <)?", text, re.MULTILINE):
+        yield " ".join([*words, *positionals, f"{flag}={FLAG_VALUES.get(flag, '1')}" if takes_value else flag])
+    for command in re.findall(r"^  ([a-z][\w-]*) ", text, re.MULTILINE):
+        if command != "help":
+            yield from _commands([*words, command])
+
+
+def _documented_keys() -> dict[str, list[str]]:
+    keys = {}
+    for paragraph in (ROOT / "config" / "mainstem.toml").read_text().split("\n\n"):
+        if setting := re.search(r'^#"?([a-z][\w.]*)"? = (.*)$', paragraph, re.MULTILINE):
+            default = tomllib.loads(f"value = {setting[2]}")["value"]
+            default = default if isinstance(default, str) else setting[2]
+            choices = re.search(r"Allowed: one of (.*?)\. ", paragraph.replace("\n# ", " "))
+            keys[setting[1]] = list(dict.fromkeys([default, *(choices[1].split(", ") if choices else [])]))
+    return {**keys, **{key: ["1"] for key in COARSER_UNITS}}
