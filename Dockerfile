@@ -4,7 +4,8 @@ FROM rust:1.95-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-ENV CARGO_TARGET_DIR=/target
+# RocksDB is compiled from source and linked statically: the image needs no library of the build.
+ENV CARGO_TARGET_DIR=/target ROCKSDB_COMPILE=1
 RUN cargo build --release --locked && strip /target/release/mainstem
 
 FROM debian:bookworm-slim

@@ -1,15 +1,23 @@
-# The one entry point. `make help` lists the targets.
+# The one entry point. `make help` lists the targets; CONTRIBUTING.md explains them.
 #
-# There is one build profile (release) for run, test and CI, and the target directory lies outside
-# the checkout, so that RocksDB's C++ is compiled once per machine.
+# `make build` uses the release profile, all tests the dev profile. The target directory lies outside
+# the checkout, so that dependencies are compiled once per machine.
 
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem/target
 export BROKER_CLIENTS ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem/clients
 BINARY := $(CARGO_TARGET_DIR)/release/mainstem
-CARGO ?= cargo
+TEST_BINARY := $(CARGO_TARGET_DIR)/debug/mainstem
+CARGO ?= ./scripts/cargo
+
+# Selects the tests of one crate without changing the features of any dependency.
+only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%,$(1))) -p mainstem-features
+PACKAGES = $(if $(CRATE),$(call only,$(CRATE)),--workspace)
+NEXTEST = BROKER_BINARY=$(TEST_BINARY) $(CARGO) nextest run --locked
 
 .DEFAULT_GOAL := help
-.PHONY: help run cluster build test unit clients clients-install chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster lint fmt print-binary
+.NOTPARALLEL:
+.PHONY: help run cluster build build-static print-binary tools test test-long test-binary unit clients \
+	clients-install chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster lint fmt
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -20,24 +28,31 @@ run: build ## build and run one node on 127.0.0.1, data in ./data
 cluster: build ## build and run three nodes (NODES) of one cluster on 127.0.0.1, data in ./data-cluster; Ctrl-C stops all
 	@BROKER_BINARY=$(BINARY) exec ./scripts/cluster $(ARGS)
 
-build: ## build the binary (the first time compiles RocksDB: 10 to 20 minutes)
-	@./scripts/need-tools
+build: tools ## build the optimised binary
 	@$(CARGO) build --release --locked
+
+build-static: tools ## build it for packages, with RocksDB compiled from source and linked statically
+	@directory=$$(./scripts/rocksdb --static) && ROCKSDB_LIB_DIR=$$directory \
+		CARGO_TARGET_DIR=$(CARGO_TARGET_DIR)-static $(CARGO) build --release --locked
+	@echo $(CARGO_TARGET_DIR)-static/release/mainstem
 
 print-binary: ## print the path of the binary that `make build` makes
 	@echo $(BINARY)
 
-test: unit clients ## everything that a change must pass
-
-unit: ## unit, property and raw-socket tests
+tools:
 	@./scripts/need-tools
-	@$(CARGO) build --release --locked
-	@BROKER_BINARY=$(BINARY) $(CARGO) test --release --locked --workspace
-	@$(CARGO) test --release --locked --workspace --features mainstem-log/planted-bugs --test log planted -- --nocapture
-	@$(CARGO) test --release --locked --workspace --features mainstem-replication/rule-switches --test seal -- --nocapture
 
-clients: build clients-install ## whole-binary tests with real clients
-	@BROKER_BINARY=$(BINARY) ./scripts/client-tests
+test: unit clients ## every feature, with few seeds: what a change must pass
+
+# The binary with debug assertions and overflow checks, from the same libraries as the tests.
+test-binary: tools
+	@$(CARGO) build --locked --workspace --bin mainstem --tests
+
+unit: tools $(if $(filter-out tests mainstem-tests,$(CRATE)),,test-binary) ## the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
+	@$(NEXTEST) $(PACKAGES) $(ARGS) $(FILTER)
+
+clients: test-binary clients-install ## whole-binary tests with real clients; by name with FILTER=text
+	@BROKER_BINARY=$(TEST_BINARY) ./scripts/client-tests
 
 clients-install: ## install the clients that the tests use, in a private environment
 	@./scripts/install-clients
@@ -48,31 +63,32 @@ chaos: build clients-install ## faults in a cluster under load, everything check
 chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under load, everything checked (long)
 	@BROKER_BINARY=$(BINARY) ./scripts/client-tests test_chaos_log.py -m chaos -s
 
-sim: ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts
-	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --release --locked -p mainstem-simulation-node --test node cluster::clusters_keep -- --nocapture
+sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts
+	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --locked $(call only,simulation-node) cluster::clusters_keep -- --nocapture
 
-sim-metadata: ## the same for metadata quorums: SEEDS (200; a second each)
-	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --release --locked -p mainstem-simulation-cluster --test cluster proposals -- --nocapture
+sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
+	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --locked $(call only,simulation-cluster) proposals -- --nocapture
 
-fuzz: ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
-	@FUZZ_FAILURES=$(CARGO_TARGET_DIR)/fuzz $(CARGO) run -q --release --locked -p mainstem-fuzz -- $(ARGS)
+fuzz: tools ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
+	@$(CARGO) build -q --locked $(call only,fuzz) --bin mainstem-fuzz --tests
+	@FUZZ_FAILURES=$(CARGO_TARGET_DIR)/fuzz $(CARGO_TARGET_DIR)/debug/mainstem-fuzz $(ARGS)
 
-bench: build clients-install ## the figures of docs/first-light.md, beside Kafka and Mosquitto (long)
+bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long)
 	@BROKER_BINARY=$(BINARY) ./scripts/bench
 
-bench-log: ## the figures of docs/benchmarks-log.md: the log beside the disk by itself (12 minutes, 30 GB of disk)
-	@$(CARGO) build --release --locked -p mainstem-log-bench
+bench-log: tools ## docs/benchmarks.md: the log beside the disk by itself (12 minutes, 30 GB of disk)
+	@$(CARGO) build --release --locked -p mainstem -p mainstem-log-bench --bin mainstem-log-bench
 	@LOG_BENCH_DRIVER=$(CARGO_TARGET_DIR)/release/mainstem-log-bench ./scripts/bench-log
 
-bench-cluster: build clients-install ## the figures of docs/benchmarks-cluster.md, beside three Kafka brokers (30 minutes)
+bench-cluster: build clients-install ## docs/benchmarks.md: three nodes beside three Kafka brokers (30 minutes)
 	@BROKER_BINARY=$(BINARY) ./scripts/bench-cluster
 
-lint: ## rustfmt, clippy, licences and bans, dependency arrows
-	@./scripts/need-tools
-	@$(CARGO) fmt --all --check
-	@$(CARGO) clippy --release --locked --workspace --all-targets -- -D warnings
-	@./scripts/need-deny && $(CARGO) deny --log-level error check bans licenses sources
-	@$(CARGO) test --release --locked -q -p mainstem-tests --test arrows
+lint: tools ## rustfmt, clippy, licences and bans, dependency arrows; ruff and mypy on new Python files
+	@cargo fmt --all --check
+	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	@$(CARGO) deny --log-level error check bans licenses sources
+	@$(NEXTEST) $(call only,tests) --status-level fail arrows::
+	@./scripts/lint-python
 
 fmt: ## format everything
-	@$(CARGO) fmt --all
+	@cargo fmt --all

@@ -23,3 +23,8 @@ pub use bystanders::Bystanders;
 pub use node::{Ended, Node, NodeOptions, binary, http_get, run_to_end, run_to_end_by};
 pub use random::Random;
 pub use wait::{until, within};
+
+/// The root of the checkout.
+pub fn workspace_root() -> std::path::PathBuf {
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}

@@ -69,12 +69,9 @@ pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("BROKER_BINARY") {
         return PathBuf::from(path);
     }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("tests lie in the workspace");
     let printed = Command::new("make")
         .args(["-s", "print-binary"])
-        .current_dir(root)
+        .current_dir(crate::workspace_root())
         .output()
         .expect("make -s print-binary");
     let path = PathBuf::from(String::from_utf8_lossy(&printed.stdout).trim());

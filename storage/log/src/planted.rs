@@ -1,7 +1,7 @@
 //! Bugs that the tests of this crate plant, to show that they would be found.
 //!
-//! Without the feature `planted-bugs`, which only the tests' own build has, every question is
-//! answered with a constant no, and nothing of this is left in the code.
+//! They exist only with debug assertions, which the release profile does not have: there every
+//! check is a constant `false`, and nothing of this is left in the code.
 
 /// A bug that can be planted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub enum Bug {
     NoSyncOfCopy,
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(debug_assertions)]
 mod choice {
     use std::cell::Cell;
 
@@ -96,18 +96,18 @@ mod choice {
     }
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(debug_assertions)]
 pub use choice::plant;
-#[cfg(feature = "planted-bugs")]
+#[cfg(debug_assertions)]
 pub(crate) use choice::planted;
 
 /// Whether this bug is planted: never.
-#[cfg(not(feature = "planted-bugs"))]
+#[cfg(not(debug_assertions))]
 pub(crate) const fn planted(_: Bug) -> bool {
     false
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(debug_assertions)]
 impl Bug {
     /// All of them.
     pub const ALL: [Self; 34] = [

@@ -1,9 +1,9 @@
 //! The rules of the seal protocol, and a switch for each, for tests only.
 //!
-//! A fault case is a test that passes with its rule and fails without it. Without the feature
-//! `rule-switches`, which only tests have, every question is answered with a constant yes, and
-//! nothing of this is left in the code. The switches are those of the calling thread: what shall be
-//! without a rule runs on one thread.
+//! A fault case is a test that passes with its rule and fails without it. The switches exist only
+//! with debug assertions, which the release profile does not have: there every check is a constant
+//! `true`, and nothing of this is left in the code. Switches are per thread, so a test that turns a
+//! rule off runs on one thread.
 
 /// A rule, or the part of a rule that one fault case is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -117,7 +117,7 @@ pub enum Rule {
     R38,
 }
 
-#[cfg(any(test, feature = "rule-switches"))]
+#[cfg(debug_assertions)]
 mod choice {
     use std::cell::Cell;
 
@@ -157,10 +157,10 @@ mod choice {
     }
 }
 
-#[cfg(any(test, feature = "rule-switches"))]
+#[cfg(debug_assertions)]
 pub use choice::{Without, without};
 
-#[cfg(not(any(test, feature = "rule-switches")))]
+#[cfg(not(debug_assertions))]
 impl Rule {
     /// Whether the rule is kept: always.
     pub const fn holds(self) -> bool {

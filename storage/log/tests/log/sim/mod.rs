@@ -17,7 +17,7 @@ mod copies;
 mod model;
 mod node;
 mod ops;
-#[cfg(feature = "planted-bugs")]
+#[cfg(debug_assertions)]
 mod planted;
 mod world;
 mod writer;

@@ -1,0 +1,29 @@
+# Shared by the build scripts; sourced, not run.
+
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/mainstem
+
+say() { printf 'mainstem: %s\n' "$*" >&2; }
+
+# Holds a lock until the script exits, so that two builds do not install into one directory.
+lock_cache() {
+  mkdir -p "$cache"
+  exec 9>"$cache/.lock"
+  flock 9
+}
+
+# conda_install PREFIX NAME=VERSION: installs a conda-forge package with micromamba, mamba or conda.
+# Fails if none of them is on the path or the package cannot be installed.
+conda_install() {
+  local prefix=$1 package=$2 program
+  for program in micromamba mamba conda; do
+    command -v "$program" >/dev/null || continue
+    say "installing conda-forge's $package in $prefix"
+    rm -rf "$prefix"
+    "$program" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
+      "$package" >&2 && return
+    say "$program could not install $package"
+    rm -rf "$prefix"
+  done
+  return 1
+}

@@ -1,0 +1,6 @@
+//! Record batches: golden bytes, hostile bytes and round trips.
+
+mod common;
+mod golden;
+mod hostile;
+mod roundtrip;

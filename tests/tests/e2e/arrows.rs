@@ -1,0 +1,243 @@
+//! Dependencies between our crates point one way: what `ARCHITECTURE.md` draws is what cargo sees.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::Command,
+};
+
+use mainstem_tests::workspace_root;
+
+/// Crate -> our crates that it may depend on. What is not here may depend on none.
+const ALLOWED: &[(&str, &[&str])] = &[
+    ("mainstem-env", &[]),
+    ("mainstem-record", &["mainstem-env"]),
+    ("mainstem-config", &["mainstem-env", "mainstem-record"]),
+    // The log is told what to do: it never reads metadata or the configuration.
+    ("mainstem-log", &["mainstem-env", "mainstem-record"]),
+    // Connections carry bodies that they do not read: no metadata and no log.
+    ("mainstem-peers", &["mainstem-env", "mainstem-record"]),
+    (
+        "mainstem-metadata",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-config",
+            "mainstem-peers",
+        ],
+    ),
+    // Machines of the seal protocol: what is committed is metadata's to decide.
+    (
+        "mainstem-replication",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-config",
+            "mainstem-peers",
+            "mainstem-log",
+            "mainstem-metadata",
+        ],
+    ),
+    (
+        "mainstem-broker",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-config",
+            "mainstem-log",
+            "mainstem-peers",
+            "mainstem-metadata",
+            "mainstem-replication",
+        ],
+    ),
+    (
+        "mainstem-net",
+        &["mainstem-env", "mainstem-record", "mainstem-config"],
+    ),
+    // Kafka and MQTT meet as records of a partition, never as code.
+    ("mainstem-kafka", PROTOCOL),
+    ("mainstem-mqtt", PROTOCOL),
+    (
+        "mainstem",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-config",
+            "mainstem-log",
+            "mainstem-peers",
+            "mainstem-metadata",
+            "mainstem-replication",
+            "mainstem-broker",
+            "mainstem-net",
+            "mainstem-kafka",
+            "mainstem-mqtt",
+        ],
+    ),
+    // A world for tests: nobody but tests depends on it.
+    ("mainstem-simulation", &["mainstem-env"]),
+    // Tests only: it depends on nothing outside of them.
+    ("mainstem-simulation-node", &[]),
+    ("mainstem-simulation-cluster", &[]),
+    ("mainstem-features", &[]),
+    // Hostile bytes for the log, the record model and peers, in that world.
+    (
+        "mainstem-fuzz",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-log",
+            "mainstem-peers",
+            "mainstem-replication",
+            "mainstem-simulation",
+        ],
+    ),
+    // Whole-binary tests know the product from outside only.
+    ("mainstem-tests", &[]),
+    // The log by itself is measured without metadata, protocols and RocksDB.
+    (
+        "mainstem-log-bench",
+        &["mainstem-env", "mainstem-record", "mainstem-log"],
+    ),
+];
+
+const PROTOCOL: &[&str] = &[
+    "mainstem-env",
+    "mainstem-record",
+    "mainstem-config",
+    "mainstem-broker",
+    "mainstem-net",
+];
+
+/// An outside crate that only these of ours may use.
+const CONFINED: &[(&str, &[&str])] = &[
+    ("rocksdb", &["mainstem-metadata"]),
+    ("openraft", &["mainstem-metadata"]),
+    ("kafka-protocol", &["mainstem-kafka"]),
+    ("tokio-tungstenite", &["mainstem-mqtt"]),
+    ("hmac", &["mainstem-peers"]),
+    ("sha2", &["mainstem-peers"]),
+    ("axum", &["mainstem"]),
+    ("clap", &["mainstem"]),
+];
+
+/// The record model and the configuration run without a runtime.
+const WITHOUT_TOKIO: &[&str] = &["mainstem-record", "mainstem-config"];
+
+/// What cargo prints for these arguments, in the workspace.
+fn cargo(arguments: &str) -> String {
+    let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
+    let output = Command::new(cargo)
+        .args(arguments.split(' '))
+        .arg("--offline")
+        .current_dir(workspace_root())
+        .output()
+        .expect("cargo runs");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).expect("text")
+}
+
+/// What cargo knows of the workspace.
+fn workspace() -> serde_json::Value {
+    serde_json::from_str(&cargo("metadata --format-version 1 --no-deps")).expect("JSON")
+}
+
+/// Crate -> what it depends on outside its own tests.
+fn dependencies() -> BTreeMap<String, BTreeSet<String>> {
+    let metadata = workspace();
+    let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
+    let packages = metadata["packages"]
+        .as_array()
+        .expect("packages")
+        .iter()
+        .map(|package| {
+            let needed = package["dependencies"]
+                .as_array()
+                .expect("dependencies")
+                .iter();
+            let normal = needed.filter(|dependency| dependency["kind"] != "dev");
+            (
+                text(&package["name"]),
+                normal.map(|dependency| text(&dependency["name"])).collect(),
+            )
+        });
+    packages.collect()
+}
+
+#[test]
+fn dependencies_point_one_way() {
+    let allowed: BTreeMap<&str, &[&str]> = ALLOWED.iter().copied().collect();
+    let mut wrong = Vec::new();
+    for (name, needed) in dependencies() {
+        let Some(allowed) = allowed.get(name.as_str()) else {
+            wrong.push(format!(
+                "{name} has no place among the layers: add it to this test"
+            ));
+            continue;
+        };
+        for other in needed.iter().filter(|other| other.starts_with("mainstem")) {
+            if !allowed.contains(&other.as_str()) {
+                wrong.push(format!("{name} -> {other}"));
+            }
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "arrows the other way:\n{}",
+        wrong.join("\n")
+    );
+}
+
+#[test]
+fn outside_crates_stay_where_they_belong() {
+    let mut wrong = Vec::new();
+    for (name, needed) in dependencies() {
+        for (crate_name, users) in CONFINED {
+            if needed.contains(*crate_name) && !users.contains(&name.as_str()) {
+                wrong.push(format!("{name} -> {crate_name}"));
+            }
+        }
+        if WITHOUT_TOKIO.contains(&name.as_str()) && needed.contains("tokio") {
+            wrong.push(format!("{name} -> tokio"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Every package that the tests of a selection are built from, with its features.
+fn variants(selection: &str) -> BTreeSet<String> {
+    let tree = cargo(&format!(
+        "tree {selection} --prefix none --format {{p}}:{{f}}"
+    ));
+    let lines = tree.lines().map(|line| line.trim_end_matches(" (*)"));
+    lines.map(str::to_owned).collect()
+}
+
+#[test]
+fn tests_of_one_crate_compile_no_second_variant_of_anything() {
+    let whole = variants("--workspace");
+    for name in dependencies().keys() {
+        let own = variants(&format!("-p {name} -p mainstem-features"));
+        let other: Vec<_> = own.difference(&whole).collect();
+        assert!(
+            other.is_empty(),
+            "{name}: add the missing features to tests/features/Cargo.toml: {other:#?}"
+        );
+    }
+}
+
+/// `make test-long` also looks for their symbols in the binary.
+#[test]
+fn planted_bugs_are_not_in_the_release_profile() {
+    let manifest = std::fs::read_to_string(workspace_root().join("Cargo.toml")).expect("manifest");
+    let tables = manifest.split("\n[");
+    let release: Vec<_> = tables
+        .filter(|table| table.starts_with("profile.release"))
+        .collect();
+    assert!(!release.is_empty(), "no release profile");
+    for table in release {
+        assert!(!table.contains("debug-assertions"), "{table}");
+    }
+}

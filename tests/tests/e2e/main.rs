@@ -1,0 +1,13 @@
+//! Tests of the whole binary, from outside: processes, files and raw sockets.
+
+mod arrows;
+mod configuration;
+mod damaged_log;
+mod file_limits;
+mod full_disk;
+mod hostile_kafka;
+mod hostile_mqtt;
+mod hostile_websocket;
+mod removed_files;
+mod start_and_stop;
+mod sync_before_ack;
