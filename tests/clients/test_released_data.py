@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+
 from harness.cluster import crc32c
 from harness.device import Device
 from harness.records import Record, kafka_topic_of

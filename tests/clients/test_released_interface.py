@@ -7,6 +7,7 @@ import json
 import subprocess
 
 import pytest
+
 from harness.broker import Broker, binary, free_ports
 from harness.wait import until
 from released import FIXTURES, LIMIT_S, ROOT, interface, metrics

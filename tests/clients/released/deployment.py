@@ -10,6 +10,7 @@ from typing import Any
 
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, NewTopic  # type: ignore[attr-defined, unused-ignore]
+
 from harness.broker import Broker, binary
 from harness.cluster import Cluster
 from harness.kafka_clients import Confluent

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, TypedDict
 
 from confluent_kafka import TopicPartition
+
 from harness.device import Device
 from harness.records import Record
 from harness.wait import Late, until

@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource  # type: ignore[attr-defined, unused-ignore]
+
 from harness.device import V5, V311, Device
 from harness.kafka_clients import CODECS
 from harness.records import Message, Record, kafka_topic_of
