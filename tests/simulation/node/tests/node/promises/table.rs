@@ -3,7 +3,7 @@
 use super::Cell;
 
 /// The page with the table.
-const PAGE: &str = include_str!("../../../../../docs/durability.md");
+const PAGE: &str = include_str!("../../../../../../docs/durability.md");
 
 /// What is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
