@@ -1,6 +1,12 @@
 //! `docs/formats.md` speaks of every magic, version and tag that the code knows.
 
-use crate::{checkpoint, dir, index_file, journal, trash, upkeep};
+use crate::{
+    directory::{self, trash},
+    integrity::upkeep,
+    journal,
+    recovery::checkpoint,
+    segment::index_file,
+};
 
 const PAGE: &str = include_str!("../../../docs/formats.md");
 
@@ -8,7 +14,7 @@ const PAGE: &str = include_str!("../../../docs/formats.md");
 fn page_names_every_file_with_its_version() {
     let rings = journal::FORMATS.map(|(magic, version, _)| (magic, version));
     let files = [
-        (dir::FORMAT_MAGIC, dir::FORMAT_VERSION),
+        (directory::FORMAT_MAGIC, directory::FORMAT_VERSION),
         (checkpoint::MAGIC, checkpoint::VERSION),
         (index_file::MAGIC, index_file::VERSION),
         (upkeep::SCRUB_MAGIC, upkeep::SCRUB_VERSION),

@@ -5,14 +5,14 @@
 //!
 //! # Concepts
 //! - A **partition** is a chain of **segments**; only the last one is active. A segment file is
-//!   concatenated record batches of version 2 and nothing else; names are in `paths.rs`, the index
-//!   file of a sealed segment in `index_file/`, the file of synced points in `checkpoint.rs`, the
-//!   files that tell the format and a clean stop in `dir.rs`.
+//!   concatenated record batches of version 2 and nothing else; the index file of a sealed segment is
+//!   in `segment/`, the checkpoint of synced points in `recovery/`, file names and the markers of the
+//!   format and of a clean stop in `directory/`.
 //! - An **I/O shard** is a thread that owns the active segments of its partitions ([`Log`] spreads
 //!   them by hash). It takes everything that waits, stamps offsets, makes one vectored write per
 //!   segment, and completes tickets. Syncs run on other threads of the shard's own, directory
 //!   operations and reads of files on the blocking pool.
-//! - A **journal** (`journal.rs`) per shard makes small appends under [`Flush::Always`] durable
+//! - A **journal** (`journal/`) per shard makes small appends under [`Flush::Always`] durable
 //!   with one sync, whatever the number of partitions.
 //! - **Ends** ([`Ends`]): what is written, what is synced, and what is committed, which is what
 //!   counts as acknowledged and may be read.
@@ -34,72 +34,42 @@
 //! the journals are emptied, recovery points of the active segments and the checkpoint are written,
 //! then the mark of a clean stop.
 
-mod acks;
-mod active;
-mod append;
-mod cache;
-mod checked;
-mod checkpoint;
-mod compact;
-mod damage;
-mod dedupe;
-mod digest;
-mod dir;
+mod compaction;
+mod directory;
 mod error;
 mod event;
-mod files;
 #[cfg(test)]
 mod formats;
-mod inbox;
-mod index;
-mod index_file;
+mod integrity;
 mod journal;
-mod labels;
 mod log;
-mod lossy;
 mod metrics;
-mod moved;
 mod options;
-mod parity;
 mod partition;
-mod paths;
 #[doc(hidden)]
 pub mod planted;
-mod points;
-mod pool;
-mod progress;
-mod read;
-mod read_ahead;
+mod producer_state;
 mod recovery;
-mod scan;
 mod segment;
 mod shard;
-mod shared;
-mod space;
-mod spec;
-mod syncer;
-mod transactions;
-mod trash;
-mod upkeep;
 pub mod verify;
-mod writer;
 
-pub use append::{Ack, Append, AppendTicket, Appended, Qos2Id, ReplicaAppend};
-pub use compact::{CompactError, CompactOptions, Compaction, Replacement};
-pub use damage::{Damage, DamageKind};
+pub use compaction::{CompactError, CompactOptions, Compaction, Replacement};
 pub use error::{AppendError, FormatDamage, JournalDamage, LogError, PartitionError, ReadError};
 pub use event::{EVENTS_MAX, LogEvent, PartitionFailure, RollReason, ShardFailure, ShardHealth};
-pub use labels::{Label, Labeller, Labels};
+pub use integrity::damage::{Damage, DamageKind};
 pub use log::Log;
-pub use moved::Moved;
 pub use options::LogOptions;
-pub use partition::{Highest, Hits, Lookup, Partition, SegmentCopy, Sought, TimeFound};
-pub use read::{Chunk, Read};
-pub use shared::Subscription;
-pub use spec::{
+pub use partition::append::{Ack, Append, AppendTicket, Appended, Qos2Id, ReplicaAppend};
+pub use partition::moved::Moved;
+pub use partition::read::{Chunk, Read};
+pub use partition::shared::Subscription;
+pub use partition::spec::{
     Commit, Ends, Flush, PartitionSettings, PartitionSpec, ProducerSnapshot, Role, SealInfo,
     SegmentInfo, SegmentSpec,
 };
+pub use partition::{Highest, Hits, Lookup, Partition, SegmentCopy, Sought, TimeFound};
+pub use segment::labels::{Label, Labeller, Labels};
 
 /// The header of a QoS 2 record that holds its identity; its value is [`Qos2Id::to_header`].
 pub const QOS2_HEADER: &str = "mqtt.qos2";

@@ -13,9 +13,9 @@ use super::{
     record::BLOCK_BYTES,
 };
 use crate::{
+    directory::paths,
     error::{JournalDamage, LogError},
     options::LogOptions,
-    paths,
 };
 
 /// How much is written at a time when a ring is made.

@@ -16,7 +16,7 @@
 use mainstem_record::{Offset, PartitionId, PartitionIndex, SegmentId, TopicId};
 use uuid::Uuid;
 
-use crate::dedupe::Fields;
+use crate::producer_state::Fields;
 
 /// A record begins at a multiple of this, and is filled up to one with zeros, so that no write has
 /// to read a page first. In bytes.

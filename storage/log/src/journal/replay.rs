@@ -26,12 +26,11 @@ use super::{
     scan,
 };
 use crate::{
-    checkpoint::{Checkpoint, SyncedPoint},
+    directory::{paths, trash},
     error::{JournalDamage, LogError},
-    files::is_lost,
-    paths,
     planted::{Bug, planted},
-    trash,
+    recovery::checkpoint::{Checkpoint, SyncedPoint},
+    segment::open_files::is_lost,
 };
 
 /// How many segments are written and synced at the same time.

@@ -7,10 +7,10 @@ use mainstem_record::{PartitionId, TopicId};
 
 use super::{Entry, Inner, Log, Reservation};
 use crate::{
+    directory::{paths, trash},
     error::{LogError, PartitionError},
-    inbox::Control,
     partition::Tools,
-    paths, trash,
+    shard::inbox::Control,
 };
 
 // === impl Log ===

@@ -14,19 +14,22 @@ use mainstem_record::{Offset, SegmentId};
 
 use super::{Inner, Tools};
 use crate::{
-    active::{Active, Frozen},
-    dedupe::Dedupe,
-    digest::digest_of_chunks,
+    directory::paths,
     error::PartitionError,
-    files::{delete_file, delete_segments},
-    inbox::{Control, Install},
-    paths,
-    points::put_base_point,
-    pool::ShardPool,
-    recovery::create_active,
-    segment::Segment,
-    shared::{Shared, Status},
-    spec::{SealInfo, SegmentSpec},
+    integrity::digest::digest_of_chunks,
+    partition::{
+        shared::{Shared, Status},
+        spec::{SealInfo, SegmentSpec},
+    },
+    producer_state::Dedupe,
+    recovery::{create_active, points::put_base_point},
+    segment::{
+        Segment,
+        active::{Active, Frozen},
+        file_pool::ShardPool,
+        open_files::{delete_file, delete_segments},
+    },
+    shard::inbox::{Control, Install},
 };
 
 // === seal ===

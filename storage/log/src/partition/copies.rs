@@ -13,19 +13,22 @@ use bytes::Bytes;
 use mainstem_record::{SegmentId, TimestampMs};
 
 use super::{
-    Inner, Partition, Tools, chain, copy::SegmentCopy, cut::recover_options, reads, to_its_end,
+    Inner, Partition, Tools, chain, copy::SegmentCopy, cut::recover_options, reader, to_its_end,
 };
 use crate::{
-    digest::chunk_range,
+    directory::paths,
     error::{PartitionError, ReadError},
-    index::Index,
-    index_file::{self, INDEX_FILE_BYTES_MAX},
-    paths,
-    scan::read_range,
-    segment::Segment,
-    shared::{Shared, Status},
-    spec::SegmentSpec,
-    upkeep::mend,
+    integrity::{digest::chunk_range, upkeep::mend},
+    partition::{
+        shared::{Shared, Status},
+        spec::SegmentSpec,
+    },
+    segment::{
+        Segment,
+        index::Index,
+        index_file::{self, INDEX_FILE_BYTES_MAX},
+        scan::read_range,
+    },
 };
 
 impl Partition {
@@ -39,13 +42,13 @@ impl Partition {
         let segment = held(&self.inner.shared, id)?;
         let tools = &self.inner.tools;
         let (fs, interval) = (tools.env.fs.clone(), tools.options.index_interval_bytes);
-        reads::blocking(tools, move || {
+        reader::blocking(tools, move || {
             let path = segment.path.with_extension(paths::INDEX);
             let bytes = match fs.read(&path, INDEX_FILE_BYTES_MAX) {
                 Ok(bytes) => bytes,
                 Err(error) => {
                     let end = segment.end().unwrap_or(segment.base);
-                    return Err(reads::io_error(&error, &segment, segment.base, end));
+                    return Err(reader::io_error(&error, &segment, segment.base, end));
                 }
             };
             facts(&segment.spec(), &bytes, interval).ok_or_else(|| damaged(&segment))
@@ -183,9 +186,9 @@ impl Partition {
 
 async fn read_chunk(tools: &Tools, segment: Arc<Segment>, number: u32) -> Result<Bytes, ReadError> {
     let files = tools.files.clone();
-    reads::blocking(tools, move || {
+    reader::blocking(tools, move || {
         let end = segment.end().unwrap_or(segment.base);
-        let io = |error: io::Error| reads::io_error(&error, &segment, segment.base, end);
+        let io = |error: io::Error| reader::io_error(&error, &segment, segment.base, end);
         let limit = segment.state.read().bytes;
         let range = chunk_range(u64::from(number), limit);
         let located = segment.locate_position(&files, range.start).map_err(io)?;

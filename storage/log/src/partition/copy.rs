@@ -19,22 +19,23 @@ use mainstem_env::{File, Fs, OpenMode};
 use mainstem_record::{SegmentId, TimestampMs};
 use twox_hash::XxHash3_128;
 
-use super::{Tools, cut::io_of, memory::MEMORY_BYTES_MAX};
+use super::{Tools, cut::io_of, producer_snapshot::MEMORY_BYTES_MAX};
 use crate::{
-    dedupe::Dedupe,
-    digest::{CHUNK_BYTES, chunk_count, chunk_is, chunk_range, digest_of_chunks},
+    directory::paths,
     error::PartitionError,
-    files::{delete_file, delete_segments},
-    index::SEGMENT_BYTES_MAX,
-    index_file::{self, Contents, Header, Labelled},
+    integrity::digest::{CHUNK_BYTES, chunk_count, chunk_is, chunk_range, digest_of_chunks},
     log::expiry_ms,
-    paths,
+    partition::{shared::Shared, spec::SegmentSpec},
     planted::{Bug, planted},
+    producer_state::Dedupe,
     recovery::{RecoverOptions, scan_without_index},
-    scan::{BatchRule, Scan, ScanOptions, read_range, scan},
-    segment::{Segment, SegmentState},
-    shared::Shared,
-    spec::SegmentSpec,
+    segment::{
+        Segment, SegmentState,
+        index::SEGMENT_BYTES_MAX,
+        index_file::{self, Contents, Header, Labelled},
+        open_files::{delete_file, delete_segments},
+        scan::{BatchRule, Scan, ScanOptions, read_range, scan},
+    },
 };
 
 /// The longest facts that are taken: what is remembered, and the digests of as many chunks as the

@@ -19,16 +19,14 @@ use mainstem_record::Offset;
 
 use super::{Inner, Tools, chain::blocking};
 use crate::{
-    active::Frozen,
-    checkpoint::SyncedPoint,
     error::{LogError, PartitionError},
     event::PartitionFailure,
-    inbox::{Control, Cut},
     log::expiry_ms,
+    partition::{shared::Shared, spec::SegmentSpec},
     planted::{Bug, planted},
-    recovery::{Rebuilt, RecoverOptions, rebuild},
-    shared::Shared,
-    spec::SegmentSpec,
+    recovery::{Rebuilt, RecoverOptions, checkpoint::SyncedPoint, rebuild},
+    segment::active::Frozen,
+    shard::inbox::{Control, Cut},
 };
 
 pub(super) async fn cut(inner: &Inner, end: Offset) -> Result<(), PartitionError> {

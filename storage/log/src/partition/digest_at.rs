@@ -7,13 +7,15 @@ use mainstem_record::{Offset, SegmentId, TimestampMs};
 
 use super::{Inner, Partition, chain::blocking};
 use crate::{
-    active::Frozen,
     error::PartitionError,
-    inbox::Control,
+    partition::spec::SealInfo,
     recovery::good_header,
-    scan::{BatchReader, SEEK_WINDOW_BYTES},
-    segment::Segment,
-    spec::SealInfo,
+    segment::{
+        Segment,
+        active::Frozen,
+        scan::{BatchReader, SEEK_WINDOW_BYTES},
+    },
+    shard::inbox::Control,
 };
 
 impl Partition {

@@ -8,17 +8,18 @@ use mainstem_record::Offset;
 
 use super::{
     Tools,
-    reads::{blocking, in_range, io_error},
+    reader::{blocking, in_range, io_error},
 };
 use crate::{
+    directory::paths,
     error::ReadError,
-    files::Files,
-    index_file::{self, Labelled},
-    paths,
-    read::Chunk,
-    scan::{BatchReader, SEEK_WINDOW_BYTES},
-    segment::{Located, Segment},
-    shared::Shared,
+    partition::{read::Chunk, shared::Shared},
+    segment::{
+        Located, Segment,
+        index_file::{self, Labelled},
+        open_files::Files,
+        scan::{BatchReader, SEEK_WINDOW_BYTES},
+    },
 };
 
 /// The most batches that are looked up at once; more are read like any others.

@@ -15,9 +15,11 @@ use super::{
 };
 use crate::{
     error::PartitionError,
+    partition::{
+        shared::{Shared, Status},
+        spec::SegmentSpec,
+    },
     segment::Segment,
-    shared::{Shared, Status},
-    spec::SegmentSpec,
 };
 
 impl Partition {

@@ -7,15 +7,17 @@ use mainstem_env::FilePosition;
 use mainstem_record::{Offset, SegmentId};
 use tokio::sync::Notify;
 
-use super::{Partition, chain, reads};
+use super::{Partition, chain, reader};
 use crate::{
-    append::{AppendTicket, ReplicaAppend},
     error::{AppendError, PartitionError, ReadError},
-    inbox::Control,
-    moved::Moved,
-    read::Chunk,
-    shared::{Subscription, Wake},
-    spec::{Ends, Role, SegmentSpec},
+    partition::{
+        append::{AppendTicket, ReplicaAppend},
+        moved::Moved,
+        read::Chunk,
+        shared::{Subscription, Wake},
+        spec::{Ends, Role, SegmentSpec},
+    },
+    shard::inbox::Control,
 };
 
 impl Partition {
@@ -79,7 +81,7 @@ impl Partition {
     /// As [`Partition::read`].
     pub async fn read_tail(&self, from: Offset, bytes_max: usize) -> Result<Chunk, ReadError> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
-        reads::read_tail(shared, tools, (from, bytes_max)).await
+        reader::read_tail(shared, tools, (from, bytes_max)).await
     }
 
     /// What [`Partition::read_tail`] would return if that is in memory, without waiting; nothing if
@@ -92,7 +94,7 @@ impl Partition {
         at_least_one_batch: bool,
     ) -> Option<Chunk> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
-        reads::cached_tail(shared, tools, (from, bytes_max), at_least_one_batch)
+        reader::cached_tail(shared, tools, (from, bytes_max), at_least_one_batch)
     }
 
     /// Where the batch with the base offset `base` lies in the file of the active segment, if that is known

@@ -6,15 +6,17 @@ use mainstem_record::{BatchHeader, Offset, SegmentId, TimestampMs, records};
 
 use super::{
     Tools,
-    reads::{blocking, io_error, not_held},
+    reader::{blocking, io_error, not_held},
 };
 use crate::{
     error::ReadError,
-    files::Files,
-    scan::{BatchReader, WINDOW_BYTES},
-    segment::Segment,
-    shared::{Shared, Status},
-    upkeep::mend,
+    integrity::upkeep::mend,
+    partition::shared::{Shared, Status},
+    segment::{
+        Segment,
+        open_files::Files,
+        scan::{BatchReader, WINDOW_BYTES},
+    },
 };
 
 /// Offset and timestamp of a record.

@@ -11,24 +11,26 @@ use mainstem_record::{Offset, TimestampMs};
 
 use super::{RecoverOptions, sealed::read_contents};
 use crate::{
-    active::Active,
-    checkpoint::SyncedPoint,
-    dedupe::Dedupe,
-    digest::Digest,
+    directory::paths,
     error::LogError,
     event::PartitionFailure,
-    files::delete_file,
-    index::Index,
-    index_file::Contents,
-    paths,
+    integrity::digest::Digest,
+    partition::spec::SegmentSpec,
     planted::{Bug, planted},
-    points::put_base_point,
-    pool::ShardPool,
-    scan::{
-        BatchReader, BatchRule, SEEK_WINDOW_BYTES, Scan, ScanOptions, index_headers, rewrite, scan,
+    producer_state::Dedupe,
+    recovery::{checkpoint::SyncedPoint, points::put_base_point},
+    segment::{
+        Segment, SegmentState,
+        active::Active,
+        file_pool::ShardPool,
+        index::Index,
+        index_file::Contents,
+        open_files::delete_file,
+        scan::{
+            BatchReader, BatchRule, SEEK_WINDOW_BYTES, Scan, ScanOptions, index_headers, rewrite,
+            scan,
+        },
     },
-    segment::{Segment, SegmentState},
-    spec::SegmentSpec,
 };
 
 /// The active segment as it was found.

@@ -8,11 +8,11 @@ use mainstem_record::Offset;
 
 use super::{RecoverOptions, active::read_point, held_run, sealed::dedupe_after};
 use crate::{
-    dedupe::Dedupe,
+    directory::paths,
     error::LogError,
-    paths,
-    scan::{BatchRule, Scan, ScanOptions, scan},
-    spec::SegmentSpec,
+    partition::spec::SegmentSpec,
+    producer_state::Dedupe,
+    segment::scan::{BatchRule, Scan, ScanOptions, scan},
 };
 
 /// A segment up to an offset.

@@ -4,7 +4,10 @@
 use std::path::Path;
 
 use super::{RecoverOptions, sealed::read_contents};
-use crate::{dedupe::Dedupe, error::LogError, files::delete_file, paths, spec::PartitionSpec};
+use crate::{
+    directory::paths, error::LogError, partition::spec::PartitionSpec, producer_state::Dedupe,
+    segment::open_files::delete_file,
+};
 
 /// Whether the file is the recovery point of a segment in whose place the active one is.
 pub(super) fn is_point(spec: &PartitionSpec, name: &str) -> bool {

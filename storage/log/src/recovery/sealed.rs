@@ -7,16 +7,17 @@ use mainstem_record::TimestampMs;
 
 use super::{RecoverOptions, dedupe_before};
 use crate::{
-    damage::DamageKind,
-    dedupe::Dedupe,
-    digest::digest_of_chunks,
+    directory::paths,
     error::LogError,
-    files::is_lost,
-    index_file::{self, Contents, HEADER_PREFIX_BYTES, Header, INDEX_FILE_BYTES_MAX, Labelled},
-    lossy, paths,
-    scan::{BatchRule, Scan, ScanOptions, read_range, scan},
-    segment::{Segment, SegmentState},
-    spec::SegmentSpec,
+    integrity::{bad_sectors, damage::DamageKind, digest::digest_of_chunks},
+    partition::spec::SegmentSpec,
+    producer_state::Dedupe,
+    segment::{
+        Segment, SegmentState,
+        index_file::{self, Contents, HEADER_PREFIX_BYTES, Header, INDEX_FILE_BYTES_MAX, Labelled},
+        open_files::is_lost,
+        scan::{BatchRule, Scan, ScanOptions, read_range, scan},
+    },
 };
 
 /// A sealed segment, and what is wrong with it.
@@ -174,7 +175,9 @@ pub(super) fn last_point(
 /// disk does not give back, costs no more than what is gone.
 fn beside(options: &RecoverOptions, path: &Path) -> Result<Option<Contents>, LogError> {
     match read_contents(options, path) {
-        Err(LogError::Io { source, .. }) if is_lost(&source) || lossy::is_lost_sector(&source) => {
+        Err(LogError::Io { source, .. })
+            if is_lost(&source) || bad_sectors::is_lost_sector(&source) =>
+        {
             tracing::error!(path = %path.display(), error = %source, "cannot be read, and counts as gone");
             Ok(None)
         }

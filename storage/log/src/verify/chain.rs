@@ -15,7 +15,7 @@ use super::{
     layout::{self, PartitionDir, SegmentFiles},
     segment::{self, Torn},
 };
-use crate::{checkpoint::SyncedPoint, paths};
+use crate::{directory::paths, recovery::checkpoint::SyncedPoint};
 
 /// One segment of a partition, as the check of its files has found it.
 pub(super) struct Link {

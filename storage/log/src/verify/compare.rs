@@ -4,7 +4,10 @@ use std::collections::HashMap;
 
 use mainstem_record::{BatchHeader, Offset, ProducerId};
 
-use crate::{dedupe::Producers, index::Entry, index_file::Contents};
+use crate::{
+    producer_state::Producers,
+    segment::{index::Entry, index_file::Contents},
+};
 
 /// Compares the index with the batches as they go by.
 pub(super) struct Compare<'a> {

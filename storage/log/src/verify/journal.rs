@@ -16,10 +16,10 @@ use mainstem_record::PartitionId;
 
 use super::{Checker, Finding, Problem, layout};
 use crate::{
-    checkpoint::{Points, SyncedPoint},
+    directory::paths,
     error::LogError,
     journal::{Piece, Plan, Target, look_at_ring},
-    paths,
+    recovery::checkpoint::{Points, SyncedPoint},
 };
 
 /// How often a ring that does not fit together is read.

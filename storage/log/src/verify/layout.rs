@@ -11,7 +11,7 @@ use mainstem_env::{DirEntry, Fs};
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
 use super::{Finding, Problem};
-use crate::paths::{self, NotOurs};
+use crate::directory::paths::{self, NotOurs};
 
 /// The highest base offset that is looked at: far above what a log reaches, far below overflow.
 const BASE_MAX: i64 = i64::MAX / 2;

@@ -11,13 +11,13 @@
 //!
 //! Everything here blocks.
 
+mod bit_rot;
 mod chain;
 mod compare;
 mod dump;
 mod findings;
 mod journal;
 mod layout;
-mod rotten;
 mod segment;
 mod walk;
 
@@ -36,12 +36,11 @@ use layout::{Listing, PartitionDir};
 pub(crate) use segment::damaged_batches;
 
 use crate::{
-    checkpoint::{self, Saved, SyncedPoint},
-    dir,
+    directory::{self, paths},
     error::LogError,
-    files::is_on_its_way,
     journal::{Piece, Target},
-    paths,
+    recovery::checkpoint::{self, Saved, SyncedPoint},
+    segment::open_files::is_on_its_way,
 };
 
 /// One run over a log.
@@ -98,7 +97,7 @@ impl Checker<'_> {
     }
 
     fn run(&mut self, dir: &Path) -> Result<(), LogError> {
-        if let Err(error) = dir::check_format(self.fs, &paths::format(dir)) {
+        if let Err(error) = directory::check_format(self.fs, &paths::format(dir)) {
             let reason = match error {
                 LogError::Format { damage, .. } => damage.to_string(),
                 other => return Err(other),

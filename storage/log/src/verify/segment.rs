@@ -12,20 +12,19 @@ use mainstem_record::{BatchHeader, Offset};
 use twox_hash::XxHash3_128;
 
 use super::{
-    Checker, Finding, Problem,
+    Checker, Finding, Problem, bit_rot,
     compare::Compare,
     layout::{PartitionDir, SegmentFiles},
-    rotten,
     walk::{Expected, Step, Walk},
 };
 use crate::{
-    checkpoint::SyncedPoint,
-    digest::chunk_range,
-    index_file::{self, Contents, INDEX_FILE_BYTES_MAX, Labelled},
-    lossy,
-    parity::Parity,
-    paths,
-    scan::{Bad, BatchRule, read_range},
+    directory::paths,
+    integrity::{bad_sectors, digest::chunk_range, parity::Parity},
+    recovery::checkpoint::SyncedPoint,
+    segment::{
+        index_file::{self, Contents, INDEX_FILE_BYTES_MAX, Labelled},
+        scan::{Bad, BatchRule, read_range},
+    },
 };
 
 /// What the rest of the partition needs to know of a segment.
@@ -90,9 +89,18 @@ impl Checker<'_> {
             match self.index(&index_path, files) {
                 Some(contents) => {
                     self.dictionary(&index_path, &contents);
-                    self.sealed(&path, &*lossy::of_sealed(file, &path, None), &contents)
+                    self.sealed(
+                        &path,
+                        &*bad_sectors::of_sealed(file, &path, None),
+                        &contents,
+                    )
                 }
-                None => self.unindexed(&path, &lossy::of_sealed(file, &path, None), files, None),
+                None => self.unindexed(
+                    &path,
+                    &bad_sectors::of_sealed(file, &path, None),
+                    files,
+                    None,
+                ),
             }
         } else {
             let target = (partition.id, files.id, files.base);
@@ -186,7 +194,7 @@ impl Checker<'_> {
         let limit = len.min(header.bytes);
         let parity = self.parity(&path.with_extension(paths::INDEX));
         let rotten = match header.compacted_from {
-            Some(_) if limit == header.bytes => rotten::find(file, contents, parity.as_deref())?,
+            Some(_) if limit == header.bytes => bit_rot::find(file, contents, parity.as_deref())?,
             _ => None,
         };
         if let Some((position, batch, _)) = &rotten {

@@ -5,7 +5,7 @@ use std::io;
 use mainstem_env::File;
 use mainstem_record::{BatchHeader, Offset};
 
-use crate::{
+use crate::segment::{
     index::Entry,
     scan::{Bad, BatchReader, BatchRule, WINDOW_BYTES},
 };

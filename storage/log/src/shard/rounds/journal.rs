@@ -7,8 +7,7 @@ use tokio::sync::oneshot;
 use crate::{
     event::ShardFailure,
     journal::{self, By, ENTRIES_MAX, Entry, Journal, RingFile, Round, RoundDone},
-    shard::Shard,
-    syncer::SyncKind,
+    shard::{Shard, syncer::SyncKind},
 };
 
 /// How long until it is tried again to make a journal, in case the disk was full.

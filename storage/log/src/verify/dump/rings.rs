@@ -10,9 +10,9 @@ use mainstem_env::{File, OpenMode};
 
 use super::{Dumper, Item, as_i64};
 use crate::{
+    directory::paths,
     error::{JournalDamage, LogError},
     journal::{Inspected, Record, inspect},
-    paths,
     verify::{Finding, Problem},
 };
 

@@ -1,0 +1,297 @@
+//! Making the parity of sealed segments, and mending damage with it.
+
+use std::{
+    io::{self, IoSlice},
+    sync::{Arc, atomic::Ordering},
+};
+
+use mainstem_env::{File, Fs, OpenMode};
+
+use super::{SEALED_BYTES_PER_SECOND, pause};
+use crate::{
+    directory::paths,
+    integrity::{
+        bad_sectors,
+        digest::{CHUNK_BYTES, chunk_count, chunk_range},
+        parity::{Outcome, Parity, restore},
+    },
+    log::Log,
+    partition::{Tools, shared::Shared},
+    segment::{
+        Redundancy, Segment,
+        index_file::{self, INDEX_FILE_BYTES_MAX},
+        scan::read_range,
+    },
+};
+
+/// Chunks that are read before the task pauses.
+const SLICE_CHUNKS: u64 = 4;
+
+/// How often blocks of a partition are mended in one life: a disk that needs more of it does not keep
+/// what is written.
+const MENDS_MAX: u32 = 100;
+
+/// The file of a sealed segment, and what it must be.
+struct Source {
+    file: Arc<dyn File>,
+    bytes: u64,
+    chunks: Vec<u128>,
+    parity: Option<Vec<u8>>,
+}
+
+/// A parity that is being made.
+struct Making {
+    segment: Arc<Segment>,
+    source: Source,
+    parity: Parity,
+    /// The chunk that follows.
+    next: u64,
+}
+
+impl Log {
+    /// Gives parity to all sealed segments that are to have it ([`crate::Partition::keep_parity`]) and
+    /// have none; returns how many got it. The log does so by itself.
+    pub async fn make_parities(&self) -> usize {
+        let tools = self.tools();
+        let mut made = 0;
+        for partition in self.partitions() {
+            let shared = partition.shared();
+            if !shared.keeps_parity() {
+                continue;
+            }
+            let without: Vec<Arc<Segment>> = {
+                let chain = shared.chain.read();
+                let is_without = |segment: &&Arc<Segment>| {
+                    let is_sealed = segment.end().is_some() && segment.held;
+                    is_sealed && segment.redundancy() == Redundancy::Unknown
+                };
+                chain.iter().filter(is_without).cloned().collect()
+            };
+            for segment in without {
+                if !self.is_open() {
+                    return made;
+                }
+                let mut made_it = make(tools, &segment).await;
+                // Without a good index file there is nothing to add to.
+                let lacks_index = made_it.is_err() || segment.redundancy() == Redundancy::Spent;
+                if lacks_index && partition.remake_index(&segment).await {
+                    made_it = make(tools, &segment).await;
+                }
+                match made_it {
+                    Ok(is_new) => made += usize::from(is_new),
+                    Err(_) if !self.is_open() || segment.is_dropped() => {}
+                    Err(error) => {
+                        tracing::warn!(
+                            %error, path = %segment.path.display(),
+                            "no parity for a sealed segment: damage of it will not be mended"
+                        );
+                        segment.set_redundancy(Redundancy::Spent);
+                    }
+                }
+            }
+        }
+        made
+    }
+}
+
+/// Whether it was made: it may be there already, or the segment be damaged before.
+async fn make(tools: &Tools, segment: &Arc<Segment>) -> io::Result<bool> {
+    let (fs, of) = (tools.env.fs.clone(), segment.clone());
+    let Some(mut making) = blocking(tools, move || Making::open(&*fs, of)).await? else {
+        return Ok(false);
+    };
+    loop {
+        let Some(further) = blocking(tools, move || making.slice()).await? else {
+            return Ok(false);
+        };
+        making = further;
+        if making.next == chunk_count(making.source.bytes) {
+            break;
+        }
+        let read = SLICE_CHUNKS * CHUNK_BYTES;
+        tools.env.sleep(pause(read, SEALED_BYTES_PER_SECOND)).await;
+    }
+    let fs = tools.env.fs.clone();
+    blocking(tools, move || making.store(&*fs)).await?;
+    Ok(true)
+}
+
+async fn blocking<T: Send + 'static>(
+    tools: &Tools,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let done = tools.env.blocking("log-parity", work).await;
+    done.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+}
+
+/// Whether it is worth while to read a sealed segment again that was damaged: with its parity, one
+/// damaged block is written as it was. `mends` is [`Shared::mends`] before the read that met the damage.
+pub(crate) async fn mend(
+    tools: &Tools,
+    shared: &Shared,
+    segment: &Arc<Segment>,
+    mends: u32,
+) -> bool {
+    if !shared.keeps_parity() || segment.end().is_none() {
+        return false;
+    }
+    let _turn = shared.mending.lock().await;
+    if shared.mends() != mends {
+        return true;
+    }
+    if segment.redundancy() == Redundancy::Spent || mends >= MENDS_MAX {
+        return false;
+    }
+    let (fs, of) = (tools.env.fs.clone(), segment.clone());
+    match blocking(tools, move || mend_file(&*fs, &of)).await {
+        Ok(Mend::Done) => {
+            shared.note_mend();
+            segment.told.store(false, Ordering::Relaxed);
+            tools.metrics.mended_blocks.inc();
+            tools.damages.clear(shared.id, segment);
+            true
+        }
+        // An error that has passed, if it happens once. What is damaged all the same was so when its digest
+        // was made.
+        Ok(Mend::Needless) if segment.redundancy() != Redundancy::Doubted => {
+            shared.note_mend();
+            segment.set_redundancy(Redundancy::Doubted);
+            true
+        }
+        Ok(Mend::Needless | Mend::Impossible) => {
+            segment.set_redundancy(Redundancy::Spent);
+            false
+        }
+        Ok(Mend::NoParity) => false,
+        Err(error) => {
+            tracing::error!(%error, path = %segment.path.display(), "cannot mend a damaged segment");
+            false
+        }
+    }
+}
+
+/// What came of a mend.
+enum Mend {
+    Done,
+    /// All is as it was written.
+    Needless,
+    /// Too much is damaged.
+    Impossible,
+    /// There is no parity, yet.
+    NoParity,
+}
+
+fn mend_file(fs: &dyn Fs, segment: &Segment) -> io::Result<Mend> {
+    let opened = {
+        // Index file and batches of one segment, not of one that comes in its place.
+        let _names = segment.names.lock();
+        match segment.is_dropped() {
+            true => None,
+            false => Source::open(fs, segment, OpenMode::ReadWrite)?,
+        }
+    };
+    let Some(Source {
+        file,
+        bytes,
+        chunks,
+        parity: Some(parity),
+    }) = opened
+    else {
+        return Ok(Mend::NoParity);
+    };
+    let restored = match restore(&*file, (bytes, &chunks), &parity)? {
+        Outcome::One(restored) => restored,
+        Outcome::Whole => return Ok(Mend::Needless),
+        Outcome::TooMuch => return Ok(Mend::Impossible),
+    };
+    file.write_all_vectored_at(&[IoSlice::new(&restored.bytes)], restored.position)?;
+    file.sync_data()?;
+    tracing::warn!(
+        path = %segment.path.display(), position = restored.position, bytes = restored.bytes.len(),
+        "a sealed segment was damaged and is mended from its parity: look after the disk"
+    );
+    Ok(Mend::Done)
+}
+
+// === impl Source ===
+
+impl Source {
+    /// `None` if the index file is of another segment, or damaged.
+    fn open(fs: &dyn Fs, segment: &Segment, mode: OpenMode) -> io::Result<Option<Self>> {
+        let path = segment.path.with_extension(paths::INDEX);
+        let index = fs.read(&path, INDEX_FILE_BYTES_MAX)?;
+        let Ok(contents) = index_file::decode(&index, 1, i64::MAX) else {
+            return Ok(None);
+        };
+        let header = &contents.header;
+        let is_ours = header.segment == segment.id && header.bytes == segment.state.read().bytes;
+        let chunks = contents.digest.chunks().filter(|_| is_ours);
+        let (Some(chunks), Ok(parity)) = (chunks, index_file::parity(&index)) else {
+            return Ok(None);
+        };
+        let file = match mode {
+            // What is to be restored may be what cannot be read.
+            OpenMode::ReadWrite => bad_sectors::open(fs, &segment.path, mode)?,
+            _ => fs.open(&segment.path, mode)?,
+        };
+        Ok(Some(Self {
+            file,
+            bytes: header.bytes,
+            chunks,
+            parity: parity.map(<[u8]>::to_vec),
+        }))
+    }
+}
+
+// === impl Making ===
+
+impl Making {
+    /// `None` if there is nothing to do: it is there, or cannot be.
+    fn open(fs: &dyn Fs, segment: Arc<Segment>) -> io::Result<Option<Self>> {
+        let Some(source) = Source::open(fs, &segment, OpenMode::Read)? else {
+            segment.set_redundancy(Redundancy::Spent);
+            return Ok(None);
+        };
+        if source.parity.is_some() {
+            segment.set_redundancy(Redundancy::Parity);
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            segment,
+            source,
+            parity: Parity::default(),
+            next: 0,
+        }))
+    }
+
+    /// Takes in a few chunks; `None` if one is not what was written: the readers will meet it.
+    fn slice(mut self) -> io::Result<Option<Self>> {
+        let Source {
+            file,
+            bytes,
+            chunks,
+            ..
+        } = &self.source;
+        let until = chunk_count(*bytes).min(self.next + SLICE_CHUNKS);
+        for (number, digest) in (0..until).zip(chunks).skip(self.next as usize) {
+            let range = chunk_range(number, *bytes);
+            let chunk = read_range(&**file, range.start, range.end)?;
+            if twox_hash::XxHash3_128::oneshot(&chunk) != *digest {
+                self.segment.set_redundancy(Redundancy::Spent);
+                return Ok(None);
+            }
+            self.parity.add(&chunk);
+        }
+        self.next = until;
+        Ok(Some(self))
+    }
+
+    /// Replaces the index file by one with the parity.
+    fn store(self, fs: &dyn Fs) -> io::Result<()> {
+        let parity = self.parity.into_bytes();
+        self.segment
+            .replace_index(fs, |index| index_file::with_parity(index, &parity))?;
+        self.segment.set_redundancy(Redundancy::Parity);
+        Ok(())
+    }
+}

@@ -1,0 +1,464 @@
+//! The log of a node: shards, partitions, start and stop.
+
+mod removal;
+
+use std::{
+    collections::HashMap,
+    hash::Hasher,
+    sync::atomic::{AtomicBool, Ordering},
+    sync::{Arc, OnceLock, Weak},
+};
+
+use mainstem_env::Env;
+use mainstem_record::PartitionId;
+use parking_lot::RwLock;
+use tokio::sync::{Semaphore, mpsc};
+use twox_hash::XxHash3_64;
+
+use crate::{
+    directory::{leave_mark, paths, prepare, space::SpaceAlarm, trash},
+    error::LogError,
+    event::{EVENTS_MAX, LogEvent, ShardHealth},
+    integrity::{
+        damage::{Damage, Damages},
+        upkeep::{self, ScrubState},
+    },
+    journal::{RING_BYTES_MAX, RING_BYTES_MIN, replay},
+    metrics::Metrics,
+    options::LogOptions,
+    partition::{
+        Partition, Tools,
+        shared::{Shared, State, Status},
+        spec::PartitionSpec,
+        to_its_end,
+    },
+    recovery::{RecoverOptions, Recovered, checkpoint::Checkpoint, progress::Progress, recover},
+    segment::{file_pool::Pool, labels::Labels, open_files::Files},
+    shard::{
+        Core, Shard,
+        inbox::{Control, Health, Inbox},
+    },
+};
+
+/// How many threads read files at the same time.
+const READERS_MAX: usize = 64;
+
+/// The log of a node. Cheap to clone.
+#[derive(Clone)]
+pub struct Log {
+    inner: Arc<Inner>,
+}
+
+/// A log that may be gone.
+pub(crate) struct WeakLog(Weak<Inner>);
+
+struct Inner {
+    tools: Tools,
+    shards: Vec<Inbox>,
+    partitions: RwLock<HashMap<PartitionId, Entry>>,
+    /// As in [`RecoverOptions`].
+    dirs: Arc<RwLock<()>>,
+    checkpoint: Arc<Checkpoint>,
+    events: mpsc::Sender<LogEvent>,
+    /// The last run ended with a clean stop.
+    clean: bool,
+    progress: Arc<Progress>,
+    run_id: u128,
+    closed: AtomicBool,
+    scrub: Arc<ScrubState>,
+    trash: Arc<trash::Seen>,
+    labels: OnceLock<Arc<dyn Labels>>,
+}
+
+enum Entry {
+    /// Somebody is opening or removing it.
+    Busy,
+    Open(Partition),
+}
+
+/// Frees a place among the partitions unless it was filled.
+struct Reservation<'a> {
+    inner: &'a Inner,
+    id: PartitionId,
+    filled: bool,
+}
+
+// === impl Log ===
+
+impl Log {
+    /// Starts the log in its directory, which is made if it is not there, without any partition.
+    /// The receiver gets what the owner should act on.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    pub async fn start(
+        env: Env,
+        options: LogOptions,
+        metrics_registry: &prometheus::Registry,
+    ) -> Result<(Self, mpsc::Receiver<LogEvent>), LogError> {
+        Self::start_in(env, options, metrics_registry, false).await
+    }
+
+    /// Starts the log as [`Log::start`] does, in a directory that an earlier start has made: one
+    /// that is gone is not made anew.
+    ///
+    /// # Errors
+    /// [`LogError::Lost`], with everything left as it was; [`LogError`].
+    pub async fn start_existing(
+        env: Env,
+        options: LogOptions,
+        metrics_registry: &prometheus::Registry,
+    ) -> Result<(Self, mpsc::Receiver<LogEvent>), LogError> {
+        Self::start_in(env, options, metrics_registry, true).await
+    }
+
+    async fn start_in(
+        env: Env,
+        options: LogOptions,
+        metrics_registry: &prometheus::Registry,
+        must_exist: bool,
+    ) -> Result<(Self, mpsc::Receiver<LogEvent>), LogError> {
+        if options.shards == 0 {
+            return Err(LogError::Options("the log needs at least one shard"));
+        }
+        let journal = options.journal_bytes;
+        if journal != 0 && !(RING_BYTES_MIN..=RING_BYTES_MAX).contains(&journal) {
+            return Err(LogError::Options("the journal is too small or too large"));
+        }
+        let metrics = Metrics::register(metrics_registry)?;
+        let options = Arc::new(options);
+        let (clean_run, checkpoint) = prepare(&env, options.dir.clone(), must_exist).await?;
+        let checkpoint = Arc::new(checkpoint);
+        replay(&env, &options.dir, options.shards, &checkpoint).await?;
+        let files = Arc::new(Files::new(
+            (env.fs.clone(), env.clock.clone()),
+            // The other half is for active segments.
+            options.open_files_max / 2,
+            options.index_interval_bytes,
+            expiry_ms(&options),
+        ));
+        let pool = Pool::new(env.clone(), options.open_files_max.div_ceil(2));
+        let alarm = SpaceAlarm::new(&options, metrics.out_of_space.clone());
+        let tools = Tools {
+            alarm: Arc::new(alarm),
+            damages: Arc::new(Damages::new(metrics.damaged_segments.clone())),
+            checkpoint: checkpoint.clone(),
+            env,
+            options,
+            files,
+            pool,
+            metrics,
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+        };
+        let (env, options) = (&tools.env, &tools.options);
+        let run_id = u128::from_be_bytes(env.random_uuid());
+        let (events, receiver) = mpsc::channel(EVENTS_MAX);
+        let scrub = ScrubState::load(&*env.fs, paths::scrub(&options.dir));
+        let scrub = Arc::new(scrub);
+        let mut shards = Vec::with_capacity(options.shards);
+        for shard in 0..options.shards {
+            let (health, reports) = Health::new(shard);
+            let (inbox, messages) = Inbox::new(options, health.clone());
+            let core = Core::new(&tools, health, (events.clone(), checkpoint.clone()));
+            let run = Shard::new(core, (messages, reports), inbox.told().clone()).run();
+            env.tasks
+                .dedicated("log-shard", shard, Box::pin(run))
+                .map_err(LogError::io(&options.dir))?;
+            shards.push(inbox);
+        }
+        let inner = Inner {
+            tools,
+            shards,
+            partitions: RwLock::default(),
+            dirs: Arc::default(),
+            checkpoint,
+            events,
+            clean: clean_run.is_some(),
+            progress: Arc::default(),
+            run_id,
+            closed: AtomicBool::new(false),
+            scrub,
+            trash: Arc::default(),
+            labels: OnceLock::new(),
+        };
+        let inner = Arc::new(inner);
+        let log = Self { inner };
+        if log.inner.tools.options.scrub_bytes_per_second > 0 {
+            log.start_upkeep();
+        }
+        Ok((log, receiver))
+    }
+
+    /// From now on dictionaries of these labels are made of sealed segments, so that
+    /// [`Partition::matching`] can look records up. Only the first call counts.
+    pub fn set_labels(&self, labels: Arc<dyn Labels>) {
+        let is_first = self.inner.labels.set(labels).is_ok();
+        if is_first && self.inner.tools.options.scrub_bytes_per_second == 0 {
+            self.start_upkeep();
+        }
+    }
+
+    pub(crate) fn labels(&self) -> Option<&Arc<dyn Labels>> {
+        self.inner.labels.get()
+    }
+
+    fn start_upkeep(&self) {
+        let log = WeakLog(Arc::downgrade(&self.inner));
+        let env = &self.inner.tools.env;
+        env.spawn("log-upkeep", upkeep::run(env.clone(), log));
+    }
+
+    pub(crate) fn tools(&self) -> &Tools {
+        &self.inner.tools
+    }
+
+    pub(crate) fn scrub_state(&self) -> &Arc<ScrubState> {
+        &self.inner.scrub
+    }
+
+    /// Whether it was not closed.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.inner.closed.load(Ordering::Acquire)
+    }
+
+    /// Tells the owner, if it has room to listen.
+    pub(crate) fn tell(&self, event: LogEvent) {
+        let _ = self.inner.events.try_send(event);
+    }
+
+    /// Opens a partition: a new one is made, one that is there is recovered. Many may be opened at
+    /// the same time. One that is damaged below its synced point is opened for reading only, and
+    /// [`LogEvent::PartitionFailed`] says why.
+    ///
+    /// # Errors
+    /// [`LogError::AlreadyOpen`], [`LogError::Chain`], [`LogError::Io`], [`LogError::Closed`].
+    pub async fn open_partition(&self, spec: PartitionSpec) -> Result<Partition, LogError> {
+        let log = self.clone();
+        self.to_its_end("log-open", async move { log.open(spec).await })
+            .await
+    }
+
+    /// Runs `work` even if the caller stops waiting: half done, two of a kind could get at the same
+    /// files.
+    async fn to_its_end<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = Result<T, LogError>> + Send + 'static,
+    ) -> Result<T, LogError> {
+        let env = &self.inner.tools.env;
+        to_its_end(env, name, work)
+            .await
+            .unwrap_or(Err(LogError::Closed))
+    }
+
+    async fn open(&self, spec: PartitionSpec) -> Result<Partition, LogError> {
+        let inner = &*self.inner;
+        if inner.closed.load(Ordering::Acquire) {
+            return Err(LogError::Closed);
+        }
+        let id = spec.id;
+        let mut reservation = inner.reserve(id)?;
+        let (settings, role) = (spec.settings, spec.role);
+        let dir = paths::partition(&inner.tools.options.dir, id);
+        let inbox = inner.shard_of(id).ok_or(LogError::Closed)?;
+        let recover_options = inner.recover_options(id, inbox);
+        let recover_dir = dir.clone();
+        let recovered = inner
+            .tools
+            .env
+            .blocking("log-recover", move || {
+                recover(&recover_options, &recover_dir, &spec)
+            })
+            .await
+            .ok_or(LogError::Closed)??;
+        let Recovered {
+            chain,
+            active,
+            ends,
+            dedupe,
+            damaged,
+            failure,
+            needs_memory,
+        } = recovered;
+        let status = match failure {
+            Some(_) => Status::Failed,
+            None => Status::Open,
+        };
+        let state = State { ends, status };
+        let shared = Arc::new(Shared::new(id, dir, state, chain, dedupe));
+        shared.needs_memory.store(needs_memory, Ordering::Release);
+        inbox
+            .ask(&shared, |reply| {
+                Control::Open(active.map(Box::new), settings, role, reply)
+            })
+            .await
+            .map_err(|_| LogError::Closed)?;
+        let partition = Partition::new(shared, inbox.clone(), inner.tools.clone());
+        reservation.fill(partition.clone());
+        for (segment, kind) in damaged {
+            inner.tools.damages.note(id, &segment, kind);
+        }
+        if let Some(failure) = failure {
+            let event = LogEvent::PartitionFailed {
+                partition: id,
+                failure,
+            };
+            // The status of the partition tells it too.
+            let _ = inner.events.try_send(event);
+        }
+        Ok(partition)
+    }
+
+    /// Bytes of batches that the opening of partitions has checked so far, since the start.
+    pub fn scanned_bytes(&self) -> u64 {
+        self.inner.progress.scanned_bytes()
+    }
+
+    /// The partition, if it is open.
+    pub fn partition(&self, id: PartitionId) -> Option<Partition> {
+        match self.inner.partitions.read().get(&id) {
+            Some(Entry::Open(partition)) => Some(partition.clone()),
+            Some(Entry::Busy) | None => None,
+        }
+    }
+
+    /// All open partitions, in no order.
+    pub fn partitions(&self) -> Vec<Partition> {
+        let partitions = self.inner.partitions.read();
+        partitions
+            .values()
+            .filter_map(|entry| match entry {
+                Entry::Open(partition) => Some(partition.clone()),
+                Entry::Busy => None,
+            })
+            .collect()
+    }
+
+    /// Segments that are known to be lost or damaged, by partition and offset.
+    pub fn damages(&self) -> Vec<Damage> {
+        self.inner.tools.damages.all()
+    }
+
+    /// The state of all shards.
+    pub fn health(&self) -> Vec<ShardHealth> {
+        let shards = self.inner.shards.iter();
+        shards.map(|inbox| inbox.health().report()).collect()
+    }
+
+    /// Takes no more appends, writes and syncs what was taken, and leaves a mark that lets the
+    /// next start trust the files. Reads go on.
+    ///
+    /// # Errors
+    /// [`LogError::NotClean`] if a shard or partition has failed, [`LogError::Io`]: the next start
+    /// will scan. [`LogError::Closed`] if it is closed already.
+    pub async fn close(&self) -> Result<(), LogError> {
+        let inner = &*self.inner;
+        if inner.closed.swap(true, Ordering::AcqRel) {
+            return Err(LogError::Closed);
+        }
+        let mut result = Ok(());
+        for shard in &inner.shards {
+            let closed = shard.close().await;
+            result = result.and(closed);
+        }
+        result?;
+        let (fs, dir) = (inner.tools.env.fs.clone(), inner.tools.options.dir.clone());
+        let (checkpoint, run_id) = (inner.checkpoint.clone(), inner.run_id);
+        let error_path = dir.clone();
+        inner
+            .tools
+            .env
+            .blocking("log-close", move || {
+                // The shards have emptied theirs.
+                checkpoint.take_rings();
+                checkpoint.write(&*fs)?;
+                leave_mark(&*fs, &dir, run_id)
+            })
+            .await
+            .ok_or(LogError::Closed)?
+            .map_err(LogError::io(error_path))
+    }
+}
+
+// === impl WeakLog ===
+
+impl WeakLog {
+    pub(crate) fn upgrade(&self) -> Option<Log> {
+        self.0.upgrade().map(|inner| Log { inner })
+    }
+}
+
+// === impl Inner ===
+
+impl Inner {
+    fn reserve(&self, id: PartitionId) -> Result<Reservation<'_>, LogError> {
+        let mut partitions = self.partitions.write();
+        if partitions.contains_key(&id) {
+            return Err(LogError::AlreadyOpen(id));
+        }
+        partitions.insert(id, Entry::Busy);
+        Ok(Reservation {
+            inner: self,
+            id,
+            filled: false,
+        })
+    }
+
+    fn shard_of(&self, id: PartitionId) -> Option<&Inbox> {
+        let mut hasher = XxHash3_64::new();
+        hasher.write(id.topic.0.as_bytes());
+        hasher.write(&id.index.0.to_le_bytes());
+        let shard = hasher.finish() % self.shards.len() as u64;
+        self.shards.get(shard as usize)
+    }
+
+    fn recover_options(&self, id: PartitionId, inbox: &Inbox) -> RecoverOptions {
+        let options = &self.tools.options;
+        RecoverOptions {
+            fs: self.tools.env.fs.clone(),
+            pool: self.tools.pool.for_shard(inbox.health().clone()),
+            wall_ms: self.tools.env.wall_ms(),
+            index_interval: options.index_interval_bytes,
+            expiry_ms: expiry_ms(options),
+            decompressed_bytes_max: options.decompressed_bytes_max,
+            clean: self.clean,
+            log_dir: options.dir.clone(),
+            progress: self.progress.clone(),
+            synced: self.checkpoint.get(id),
+            dirs: self.dirs.clone(),
+        }
+    }
+}
+
+// === impl Reservation ===
+
+impl Reservation<'_> {
+    fn fill(&mut self, partition: Partition) {
+        let mut partitions = self.inner.partitions.write();
+        partitions.insert(self.id, Entry::Open(partition));
+        self.filled = true;
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        if !self.filled {
+            self.inner.partitions.write().remove(&self.id);
+        }
+    }
+}
+
+impl std::fmt::Debug for Log {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Log")
+            .field("dir", &self.inner.tools.options.dir)
+            .field("shards", &self.inner.shards.len())
+            .finish_non_exhaustive()
+    }
+}
+
+// === start and stop ===
+
+pub(crate) fn expiry_ms(options: &LogOptions) -> i64 {
+    i64::try_from(options.producer_expiry.as_millis()).unwrap_or(i64::MAX)
+}

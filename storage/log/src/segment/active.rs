@@ -1,0 +1,226 @@
+//! The active segment, as its shard owns it.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use mainstem_env::File;
+use mainstem_record::Offset;
+
+use crate::{
+    integrity::digest::{Digest, digest_of_chunks},
+    producer_state::Dedupe,
+    segment::{
+        Segment,
+        index_file::{self, Header, Labelled},
+    },
+};
+
+/// The room on the disk that a segment gets in advance: for so long at the rate at which it grows, but so many
+/// bytes at least and at most, and no more than this part of what it holds. To find room takes a few reads of
+/// the disk, and the whole shard waits for them: it must be rare.
+const RESERVED_MS: u64 = 4_000;
+/// The shortest time in which a rate is counted: two writes right after each other are none.
+const COUNTED_MS_MIN: u64 = 1_000;
+const RESERVED_BYTES_MIN: u64 = 1 << 20;
+const RESERVED_BYTES_MAX: u64 = 64 << 20;
+const RESERVED_PART: u64 = 2;
+
+/// What the disk has given a segment in advance, and how fast that grows.
+struct Room {
+    /// Up to where there is room for what is to come.
+    end: u64,
+    /// Where the segment ended when its rate began to be counted, and when that was.
+    counted: (u64, Duration),
+}
+
+/// The segment that is being written.
+pub(crate) struct Active {
+    pub(crate) segment: Arc<Segment>,
+    pub(crate) file: Arc<dyn File>,
+    /// The offset of the next record.
+    pub(crate) next: Offset,
+    /// Where the next batch goes, in bytes.
+    pub(crate) position: u64,
+    /// Up to where it is on stable storage, in its file or in the journal.
+    pub(crate) synced: Offset,
+    pub(crate) synced_position: u64,
+    room: Room,
+    /// Where its recovery point ended when it was opened.
+    pub(crate) saved_position: u64,
+    /// Up to where its file is on stable storage.
+    pub(crate) in_place: u64,
+    /// The oldest record of the journal that holds some of what its file does not.
+    pub(crate) journaled: Option<u64>,
+    /// The same, from before the sync of its file that is under way to make room in the journal.
+    pub(crate) journaled_before: Option<u64>,
+    /// Kept up to date with the appends, so that a seal need not read the file again.
+    pub(crate) digest: Digest,
+}
+
+/// A segment that takes no more appends and is synced.
+#[derive(Clone)]
+pub(crate) struct Frozen {
+    pub(crate) segment: Arc<Segment>,
+    pub(crate) file: Arc<dyn File>,
+    pub(crate) end: Offset,
+    pub(crate) bytes: u64,
+    pub(crate) digest: Digest,
+}
+
+// === impl Active ===
+
+impl Active {
+    /// A segment that is written and synced up to `(next, position)`.
+    pub(crate) fn new(
+        segment: Arc<Segment>,
+        file: Arc<dyn File>,
+        (next, position): (Offset, u64),
+        digest: Digest,
+    ) -> Self {
+        Self {
+            segment,
+            file,
+            next,
+            position,
+            synced: next,
+            synced_position: position,
+            room: Room::behind(position),
+            saved_position: position,
+            in_place: position,
+            journaled: None,
+            journaled_before: None,
+            digest,
+        }
+    }
+
+    /// Has the disk give room for more than the `bytes` that are written next, if it grows fast.
+    pub(crate) fn reserve(&mut self, bytes: usize, now: Duration) {
+        let end = self.position + bytes as u64;
+        if let Some(range) = self.room.take(self.position..end, now) {
+            self.file.reserve(range.start, range.end - range.start);
+        }
+    }
+
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.synced_position < self.position
+    }
+
+    /// Whether all of it is on stable storage in its own file.
+    pub(crate) fn is_in_place(&self) -> bool {
+        self.in_place == self.position
+    }
+
+    pub(crate) fn freeze(&self) -> Frozen {
+        Frozen {
+            segment: self.segment.clone(),
+            file: self.file.clone(),
+            end: self.next,
+            bytes: self.position,
+            digest: self.digest.clone(),
+        }
+    }
+}
+
+// === impl Room ===
+
+impl Room {
+    /// None, behind a segment of so many bytes.
+    fn behind(position: u64) -> Self {
+        Self {
+            end: position,
+            counted: (position, Duration::ZERO),
+        }
+    }
+
+    /// What to ask the disk for before `next` is written, if anything.
+    fn take(&mut self, next: Range<u64>, now: Duration) -> Option<Range<u64>> {
+        if next.end <= self.end {
+            return None;
+        }
+        let (from, since) = self.counted;
+        let ms = (now.saturating_sub(since).as_millis() as u64).max(COUNTED_MS_MIN);
+        let expected = next.end.saturating_sub(from).saturating_mul(RESERVED_MS) / ms;
+        let ahead = expected
+            .min(next.end / RESERVED_PART)
+            .min(RESERVED_BYTES_MAX);
+        let is_worth_it = ahead >= RESERVED_BYTES_MIN;
+        if is_worth_it || ms >= RESERVED_MS {
+            self.counted = (next.end, now);
+        }
+        is_worth_it.then(|| {
+            let start = self.end.max(next.start);
+            self.end = next.end + ahead;
+            start..self.end
+        })
+    }
+}
+
+// === impl Frozen ===
+
+impl Frozen {
+    /// The content of the index file; `None` if the segment is not active any more, or its digest
+    /// not complete.
+    pub(crate) fn index_file(&self, dedupe: &Dedupe) -> Option<Vec<u8>> {
+        let chunks = self.digest.chunks()?;
+        let state = self.segment.state.read();
+        let (_, index) = state.open.as_ref()?;
+        let (min_timestamp, max_timestamp) = index.time_range();
+        let header = Header {
+            labelled: Labelled::NotYet,
+            segment: self.segment.id,
+            base: self.segment.base,
+            end: self.end,
+            epoch: self.segment.epoch,
+            compacted_from: self.segment.rule.compacted_from,
+            bytes: self.bytes,
+            min_timestamp,
+            max_timestamp,
+            created_wall_ms: self.segment.created_wall_ms,
+            digest: digest_of_chunks(&chunks),
+        };
+        Some(index_file::encode(&header, &chunks, index, dedupe))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WRITE_BYTES: u64 = 64 << 10;
+
+    /// Writes at this rate for so long, and returns how often the disk was asked, and the most that was given
+    /// and not yet written to.
+    fn write(room: &mut Room, bytes_per_s: u64, from: Duration, seconds: u64) -> (u64, u64) {
+        let (mut asked, mut most) = (0, 0);
+        let mut position = room.counted.0;
+        let pause = Duration::from_secs_f64(WRITE_BYTES as f64 / bytes_per_s as f64);
+        let mut now = from;
+        while now < from + Duration::from_secs(seconds) {
+            let next = position..position + WRITE_BYTES;
+            if let Some(given) = room.take(next.clone(), now) {
+                assert!(given.start >= next.start && given.end > next.end);
+                asked += 1;
+                most = most.max(given.end - next.end);
+            }
+            position = next.end;
+            now += pause;
+        }
+        (asked, most)
+    }
+
+    #[test]
+    fn who_grows_fast_asks_rarely_and_who_grows_slowly_takes_nothing() {
+        let hour = Duration::from_secs(3600);
+        let (asked, most) = write(&mut Room::behind(0), 30_000_000, hour, 20);
+        assert!((5..20).contains(&asked), "{asked} times for 600 MB");
+        assert_eq!(most, RESERVED_BYTES_MAX);
+        let (asked, most) = write(&mut Room::behind(0), 2_000_000, hour, 20);
+        assert!((1..20).contains(&asked), "{asked} times for 40 MB");
+        assert!(most <= 2 * 4 * 2_000_000, "{most} bytes for 4 s of them");
+        assert_eq!(write(&mut Room::behind(0), 100_000, hour, 600), (0, 0));
+        // A long segment, too.
+        assert_eq!(
+            write(&mut Room::behind(1 << 30), 100_000, hour, 600),
+            (0, 0)
+        );
+    }
+}

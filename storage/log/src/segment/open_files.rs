@@ -1,0 +1,344 @@
+//! Open files and indexes of sealed segments: opened on demand, bounded, the longest unused go.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    io,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+};
+
+use mainstem_env::{Clock, File, Fs, OpenMode};
+use mainstem_record::SegmentId;
+use parking_lot::Mutex;
+
+use crate::{
+    directory::paths,
+    integrity::{bad_sectors, checked::Checks, digest::Digest},
+    segment::{
+        Segment,
+        index::Index,
+        index_file::{self, INDEX_FILE_BYTES_MAX},
+        scan::index_headers,
+    },
+};
+
+/// Bytes of memory that the indexes of open sealed segments may take.
+const INDEX_BYTES_MAX: usize = 64 << 20;
+
+/// A sealed segment that is open for reading.
+pub(crate) struct OpenSegment {
+    file: Arc<dyn File>,
+    /// Of a compacted one.
+    checks: Option<Arc<Checks>>,
+    pub(crate) index: Arc<Index>,
+}
+
+/// The open sealed segments of a node.
+pub(crate) struct Files {
+    pub(crate) fs: Arc<dyn Fs>,
+    clock: Arc<dyn Clock>,
+    files_max: usize,
+    index_interval: u32,
+    expiry_ms: i64,
+    lru: Mutex<Lru>,
+}
+
+#[derive(Default)]
+struct Lru {
+    open: HashMap<SegmentId, (Arc<OpenSegment>, u64)>,
+    by_use: BTreeMap<u64, SegmentId>,
+    uses: u64,
+    index_bytes: usize,
+}
+
+// === impl OpenSegment ===
+
+impl OpenSegment {
+    /// One that is not compacted.
+    pub(crate) fn new(file: Arc<dyn File>, index: Arc<Index>) -> Self {
+        Self {
+            file,
+            checks: None,
+            index,
+        }
+    }
+
+    /// The file for one read.
+    pub(crate) fn file(&self) -> Arc<dyn File> {
+        match &self.checks {
+            Some(checks) => checks.for_reader(),
+            None => self.file.clone(),
+        }
+    }
+}
+
+// === impl Files ===
+
+impl Files {
+    pub(crate) fn new(
+        (fs, clock): (Arc<dyn Fs>, Arc<dyn Clock>),
+        files_max: usize,
+        index_interval: u32,
+        expiry_ms: i64,
+    ) -> Self {
+        Self {
+            fs,
+            clock,
+            files_max: files_max.max(1),
+            index_interval,
+            expiry_ms,
+            lru: Mutex::new(Lru::default()),
+        }
+    }
+
+    /// The segment if it is open.
+    pub(crate) fn cached(&self, id: SegmentId) -> Option<Arc<OpenSegment>> {
+        self.lru.lock().touch(id)
+    }
+
+    /// Opens the segment, whose file has `limit` readable bytes. Blocks.
+    pub(crate) fn get(&self, segment: &Segment, limit: u64) -> io::Result<Arc<OpenSegment>> {
+        if let Some(open) = self.cached(segment.id) {
+            return Ok(open);
+        }
+        let file = self.fs.open(&segment.path, OpenMode::Read)?;
+        let file = bad_sectors::of_sealed(file, &segment.path, Some(self.clock.clone()));
+        let (index, chunks) = match self.load_index(segment) {
+            Some((index, digest)) => (index, digest.chunks()),
+            // Derived data: it can always be made again from the batches.
+            None => {
+                let begin = (segment.base, segment.rule);
+                (
+                    index_headers(&*file, begin, self.index_interval, limit)?,
+                    None,
+                )
+            }
+        };
+        let index = Arc::new(index);
+        let is_compacted = segment.rule.compacted_from.is_some();
+        let checks = chunks
+            .filter(|_| is_compacted)
+            .map(|chunks| Checks::new(file.clone(), limit, chunks, Some(index.clone())));
+        let open = Arc::new(OpenSegment {
+            file,
+            checks,
+            index,
+        });
+        self.keep(segment, open.clone());
+        Ok(open)
+    }
+
+    /// Keeps a segment open, unless it was dropped while it was being opened: its space would not
+    /// come free.
+    fn keep(&self, segment: &Segment, open: Arc<OpenSegment>) {
+        self.put(segment.id, open);
+        if segment.dropped.load(Ordering::Acquire) {
+            self.lru.lock().remove(segment.id);
+        }
+    }
+
+    fn load_index(&self, segment: &Segment) -> Option<(Index, Digest)> {
+        let path = segment.path.with_extension(paths::INDEX);
+        let bytes = match self.fs.read(&path, INDEX_FILE_BYTES_MAX) {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                tracing::warn!(%error, path = %path.display(), "cannot read the index file");
+                return None;
+            }
+        };
+        match index_file::decode(&bytes, self.index_interval, self.expiry_ms) {
+            Ok(contents) if contents.header.segment == segment.id => {
+                Some((contents.index, contents.digest))
+            }
+            Ok(_) => {
+                tracing::warn!(path = %path.display(), "the index file is of another segment");
+                None
+            }
+            Err(error) => {
+                tracing::warn!(%error, path = %path.display(), "the index file is damaged");
+                None
+            }
+        }
+    }
+
+    pub(crate) fn put(&self, id: SegmentId, open: Arc<OpenSegment>) {
+        let mut lru = self.lru.lock();
+        lru.remove(id);
+        lru.uses += 1;
+        let uses = lru.uses;
+        lru.index_bytes += open.index.size_bytes();
+        lru.by_use.insert(uses, id);
+        lru.open.insert(id, (open, uses));
+        while lru.open.len() > self.files_max
+            || (lru.index_bytes > INDEX_BYTES_MAX && lru.open.len() > 1)
+        {
+            let Some((_, oldest)) = lru.by_use.first_key_value() else {
+                break;
+            };
+            let oldest = *oldest;
+            lru.remove(oldest);
+        }
+    }
+
+    /// Closes a segment: who reads it opens it again.
+    pub(crate) fn close(&self, id: SegmentId) {
+        self.lru.lock().remove(id);
+    }
+
+    /// Closes a segment for good.
+    pub(crate) fn evict(&self, segment: &Segment) {
+        segment.dropped.store(true, Ordering::Release);
+        self.lru.lock().remove(segment.id);
+    }
+
+    /// Removes the files of segments in `dir`. Blocks. What is not there counts as removed.
+    pub(crate) fn delete(&self, dir: &Path, segments: &[Arc<Segment>]) -> io::Result<()> {
+        let fs = &*self.fs;
+        for segment in segments {
+            self.evict(segment);
+            let _names = segment.names.lock();
+            retire(fs, &segment.path)?;
+        }
+        remove_retired(fs, dir, segments.iter().map(|segment| &*segment.path))
+    }
+}
+
+/// Removes the files of segments in `dir`, as [`Files::delete`] does; `batches` are those of their batches.
+pub(crate) fn delete_segments(fs: &dyn Fs, dir: &Path, batches: &[PathBuf]) -> io::Result<()> {
+    for path in batches {
+        retire(fs, path)?;
+    }
+    remove_retired(fs, dir, batches.iter().map(|path| &**path))
+}
+
+/// Takes the names of a segment away. Its batches come first, and are removed last, under another name:
+/// so whoever finds an index file without batches, or a hole between segments, can tell a removal from a
+/// loss.
+fn retire(fs: &dyn Fs, batches: &Path) -> io::Result<()> {
+    match fs.rename(batches, &retired(batches)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    for extension in [paths::INDEX, paths::SNAPSHOT] {
+        delete_file(fs, &batches.with_extension(extension))?;
+    }
+    delete_file(fs, &batches.with_added_extension(paths::COPY))
+}
+
+/// Removes what [`retire`] has left, once all that it tells of is durable.
+fn remove_retired<'a>(
+    fs: &dyn Fs,
+    dir: &Path,
+    batches: impl Iterator<Item = &'a Path>,
+) -> io::Result<()> {
+    fs.sync_dir(dir)?;
+    for path in batches {
+        remove_file(fs, &retired(path))?;
+    }
+    Ok(())
+}
+
+fn retired(batches: &Path) -> PathBuf {
+    batches.with_added_extension(paths::DELETED)
+}
+
+/// Removes a file that may not be there.
+pub(crate) fn remove_file(fs: &dyn Fs, path: &Path) -> io::Result<()> {
+    match fs.remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Whether something beside the file of a segment's batches says that this is about to be removed, or
+/// to be there.
+pub(crate) fn is_on_its_way(fs: &dyn Fs, path: &Path) -> io::Result<bool> {
+    for extension in [paths::DELETED, paths::TEMPORARY, paths::COPY] {
+        if fs.exists(&path.with_added_extension(extension))? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether there is nothing to be read, now or later: it is not there, or not a file that this
+/// process can read. Whatever else the disk says may be over at the next try.
+pub(crate) fn is_lost(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound
+            | io::ErrorKind::PermissionDenied
+            | io::ErrorKind::IsADirectory
+            | io::ErrorKind::NotADirectory
+            | io::ErrorKind::InvalidInput
+    )
+}
+
+/// Renames and removes a file that may not be there.
+pub(crate) fn delete_file(fs: &dyn Fs, path: &Path) -> io::Result<()> {
+    let deleted = path.with_added_extension(paths::DELETED);
+    match fs.rename(path, &deleted) {
+        Ok(()) => fs.remove_file(&deleted),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+// === impl Lru ===
+
+impl Lru {
+    fn touch(&mut self, id: SegmentId) -> Option<Arc<OpenSegment>> {
+        self.uses += 1;
+        let (open, used) = self.open.get_mut(&id)?;
+        self.by_use.remove(used);
+        *used = self.uses;
+        self.by_use.insert(self.uses, id);
+        Some(open.clone())
+    }
+
+    fn remove(&mut self, id: SegmentId) {
+        if let Some((open, used)) = self.open.remove(&id) {
+            self.by_use.remove(&used);
+            self.index_bytes -= open.index.size_bytes();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_env::{Env, MemFs};
+    use mainstem_record::{LeaderEpoch, Offset, TimestampMs};
+
+    use super::*;
+    use crate::{partition::spec::SegmentSpec, segment::SegmentState};
+
+    #[test]
+    fn segment_that_is_dropped_while_it_is_opened_does_not_stay_open() {
+        let fs = Arc::new(MemFs::new());
+        fs.create_dir_all(Path::new("/p")).expect("directory");
+        let spec = SegmentSpec {
+            id: SegmentId(uuid::Uuid::from_u128(1)),
+            base: Offset(0),
+            epoch: LeaderEpoch(0),
+            end: Some(Offset(1)),
+            compacted_from: None,
+            held: true,
+        };
+        let state = SegmentState {
+            end: spec.end,
+            bytes: 0,
+            max_timestamp: TimestampMs::NONE,
+            open: None,
+        };
+        let segment = Arc::new(Segment::new(Path::new("/p"), &spec, 0, state));
+        fs.open(&segment.path, OpenMode::Create).expect("file");
+        let files = Files::new((fs, Env::real().clock), 10, 4096, 0);
+        let open = files.get(&segment, 0).expect("opens");
+        assert!(files.cached(segment.id).is_some());
+        let gone = [segment.clone()];
+        files.delete(Path::new("/p"), &gone).expect("deletes");
+        // The reader had opened the file just before.
+        files.keep(&segment, open);
+        assert!(files.cached(segment.id).is_none());
+    }
+}

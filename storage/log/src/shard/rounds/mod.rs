@@ -1,0 +1,269 @@
+//! The rounds of syncs of a shard: in the journal, in place, in place to make room in the journal.
+//! The three run beside each other and beside the writes; each is one at a time.
+
+mod journal;
+
+use std::{future::pending, io, sync::Arc, time::Duration};
+
+use tokio::sync::oneshot;
+
+use super::Shard;
+use crate::{
+    event::ShardFailure,
+    journal::{Journal, RingFile, RoundDone},
+    planted::{Bug, planted},
+    shard::{
+        inbox::FailureReports,
+        syncer::{self, CutSender, SyncDone, SyncKind},
+    },
+};
+
+/// Segments that are synced together to make room in the journal.
+const TRIM_SEGMENTS: usize = 16;
+
+/// What is under way.
+pub(super) struct Rounds {
+    /// Syncs of the shard's files that have failed elsewhere.
+    reports: FailureReports,
+    in_place: Option<(syncer::Round, Duration)>,
+    trim: Option<syncer::Round>,
+    /// The journal is being made.
+    making: Option<oneshot::Receiver<io::Result<RingFile>>>,
+    /// Until then it is not tried again.
+    make_after: Duration,
+    /// Who waits for the record that says that their segments are cut.
+    pub(super) cutting: Vec<CutSender>,
+    /// The last record of the journal held a single append.
+    lone: bool,
+    /// It took no longer than [`journal::QUICK`].
+    quick: bool,
+    /// What the metric was told of the journal's use.
+    used_bytes: u64,
+}
+
+/// What is over.
+pub(super) enum Over {
+    Journal(RoundDone),
+    InPlace(Vec<SyncDone>),
+    Trim(Vec<SyncDone>),
+    Made(io::Result<RingFile>),
+    /// Not a round: a sync that was made elsewhere.
+    Failed(ShardFailure),
+}
+
+// === impl Rounds ===
+
+impl Rounds {
+    pub(super) fn new(reports: FailureReports) -> Self {
+        Self {
+            reports,
+            in_place: None,
+            trim: None,
+            making: None,
+            make_after: Duration::ZERO,
+            cutting: Vec::new(),
+            lone: false,
+            quick: false,
+            used_bytes: 0,
+        }
+    }
+
+    /// Waits for the next one to be over; for ever if there is none.
+    pub(super) async fn next(&mut self, journal: &mut Option<Journal>) -> Over {
+        tokio::select! {
+            biased;
+            Some(failure) = self.reports.recv() => Over::Failed(failure),
+            done = journal_done(journal) => Over::Journal(done),
+            done = in_place_done(&mut self.in_place) => Over::InPlace(done),
+            done = trim_done(&mut self.trim) => Over::Trim(done),
+            made = made(&mut self.making) => Over::Made(made),
+        }
+    }
+
+    fn is_idle(&self, journal: Option<&Journal>) -> bool {
+        let writing = journal.is_some_and(Journal::is_writing);
+        self.in_place.is_none() && self.trim.is_none() && !writing
+    }
+}
+
+async fn journal_done(journal: &mut Option<Journal>) -> RoundDone {
+    match journal {
+        Some(journal) => journal.done().await,
+        None => pending().await,
+    }
+}
+
+async fn in_place_done(round: &mut Option<(syncer::Round, Duration)>) -> Vec<SyncDone> {
+    match round {
+        Some((round, _)) => round.await,
+        None => pending().await,
+    }
+}
+
+async fn trim_done(round: &mut Option<syncer::Round>) -> Vec<SyncDone> {
+    match round {
+        Some(round) => round.await,
+        None => pending().await,
+    }
+}
+
+async fn made(
+    making: &mut Option<oneshot::Receiver<io::Result<RingFile>>>,
+) -> io::Result<RingFile> {
+    match making {
+        Some(making) => match making.await {
+            Ok(made) => made,
+            // The runtime is shutting down.
+            Err(_) => pending().await,
+        },
+        None => pending().await,
+    }
+}
+
+// === impl Shard ===
+
+impl Shard {
+    /// Starts the rounds that are wanted, except those of which one is under way.
+    pub(super) fn start_rounds(&mut self) {
+        if self.core.health.has_failed() {
+            return;
+        }
+        self.start_journal_round();
+        self.start_in_place();
+        self.start_trim();
+        self.make_journal();
+    }
+
+    pub(super) fn over(&mut self, over: Over) {
+        match over {
+            Over::Journal(done) => self.journal_round_over(done),
+            Over::InPlace(done) => self.in_place_over(done),
+            Over::Trim(done) => self.trim_over(done),
+            Over::Made(made) => self.journal_made(made),
+            Over::Failed(failure) => self.fail(failure),
+        }
+    }
+
+    // === in place ===
+
+    fn start_in_place(&mut self) {
+        if self.rounds.in_place.is_some() || self.core.syncs.in_place.is_empty() {
+            return;
+        }
+        let (writers, core) = (&mut self.writers, &mut self.core);
+        let wanted = std::mem::take(&mut core.syncs.in_place);
+        let jobs: Vec<_> = wanted
+            .into_iter()
+            .filter_map(|slot| writers.get_mut(slot)?.as_mut()?.sync_job(core))
+            .collect();
+        if !jobs.is_empty() {
+            let round = syncer::start(&core.env, jobs);
+            self.rounds.in_place = Some((round, core.now));
+        }
+    }
+
+    fn in_place_over(&mut self, done: Vec<SyncDone>) {
+        if let Some((_, started)) = self.rounds.in_place.take() {
+            let seconds = self.core.now.saturating_sub(started).as_secs_f64();
+            self.core.metrics.sync_seconds.observe(seconds);
+        }
+        self.core.metrics.syncs.inc_by(done.len() as u64);
+        let mut failure = None;
+        for SyncDone { job, result } in done {
+            match result {
+                Ok(()) => {
+                    if let Some(Some(writer)) = self.writers.get_mut(job.mark.slot) {
+                        writer.synced(&mut self.core, &job.mark, SyncKind::InPlace);
+                    }
+                }
+                Err(error) => failure = failure.or(Some((job, error))),
+            }
+        }
+        self.fail_if(failure);
+    }
+
+    fn fail_if(&mut self, failure: Option<(syncer::SyncJob, io::Error)>) {
+        if let Some((job, error)) = failure {
+            self.fail(ShardFailure {
+                path: job.segment.path.clone(),
+                error: Arc::from(error.to_string()),
+            });
+        }
+    }
+
+    // === room in the journal ===
+
+    fn start_trim(&mut self) {
+        let Some(journal) = self
+            .core
+            .journal
+            .as_mut()
+            .filter(|_| self.rounds.trim.is_none())
+        else {
+            return;
+        };
+        let mut jobs = Vec::new();
+        for (sequence, slot) in journal.in_the_way(TRIM_SEGMENTS) {
+            let writer = self.writers.get_mut(slot).and_then(Option::as_mut);
+            match writer.and_then(|writer| writer.trim_job(sequence)) {
+                Some(_) if planted(Bug::TrimAhead) => journal.release(sequence, slot),
+                Some(job) => jobs.push(job),
+                // Nobody needs it any more.
+                None => journal.release(sequence, slot),
+            }
+        }
+        if !jobs.is_empty() {
+            self.rounds.trim = Some(syncer::start(&self.core.env, jobs));
+        }
+    }
+
+    fn trim_over(&mut self, done: Vec<SyncDone>) {
+        self.rounds.trim = None;
+        let count = done.len() as u64;
+        self.core.metrics.journal_trim_syncs.inc_by(count);
+        let mut failure = None;
+        for SyncDone { job, result } in done {
+            match result {
+                Ok(()) => {
+                    if let Some(Some(writer)) = self.writers.get_mut(job.mark.slot) {
+                        writer.trimmed(&mut self.core, &job.mark);
+                    }
+                }
+                Err(error) => failure = failure.or(Some((job, error))),
+            }
+        }
+        self.fail_if(failure);
+    }
+
+    // === the end ===
+
+    /// Syncs everything in its own file. Says whether that has succeeded.
+    pub(super) async fn sync_all(&mut self) -> bool {
+        loop {
+            if let Ok(failure) = self.rounds.reports.try_recv() {
+                self.fail(failure);
+            }
+            self.start_rounds();
+            if self.core.health.has_failed() {
+                return false;
+            }
+            if !self.rounds.is_idle(self.core.journal.as_ref()) {
+                let over = self.rounds.next(&mut self.core.journal).await;
+                self.core.look_at_clock();
+                self.over(over);
+                self.core.acks.deliver();
+                continue;
+            }
+            let mut left = false;
+            for writer in self.writers.iter_mut().flatten() {
+                if !writer.is_in_place() {
+                    left = true;
+                    writer.want_in_place(&mut self.core);
+                }
+            }
+            if !left {
+                return true;
+            }
+        }
+    }
+}

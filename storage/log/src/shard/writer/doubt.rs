@@ -1,0 +1,107 @@
+//! The time after a partition may have missed a batch that its producer will send again.
+//!
+//! An idempotent producer sends the next batches before the first is answered. If that one has failed here, or went
+//! to the leader before, Kafka's rules do harm to those behind it (decision 0045):
+//!
+//! - A producer that is not known may begin with any sequence. Its first batch could never be stored after the
+//!   second, and librdkafka takes the success of the second for that of both.
+//! - One that is known is told of a gap. librdkafka then begins a new epoch, in which its repeats are not recognised.
+//!
+//! So such a batch is refused for now. Clients send again from their oldest batch on: if the same one comes back with
+//! none before it, nothing is missing that the producer still has, and Kafka's rules decide.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use mainstem_record::{BatchHeader, ProducerEpoch, ProducerId, Sequence};
+
+use crate::{
+    error::AppendError,
+    producer_state::{Producers, Verdict},
+};
+
+/// How long a doubt lasts: more than clients wait for a leader that does not answer (Java 30 s, librdkafka 60 s).
+const DOUBTED: Duration = Duration::from_secs(70);
+
+/// Producers of a partition that are asked to send again; of further ones Kafka's rules decide at once.
+const ASKED_MAX: usize = 1024;
+
+/// Whether a batch may have been missed, and who was asked since.
+#[derive(Debug, Default)]
+pub(super) struct Doubt {
+    until: Duration,
+    asked: BTreeMap<(ProducerId, ProducerEpoch), Asked>,
+}
+
+/// The batches that a producer was asked to send again. Kept beyond the end of the doubt: later ones must not
+/// overtake them then.
+#[derive(Debug)]
+struct Asked {
+    oldest: Sequence,
+    newest: Sequence,
+}
+
+impl Doubt {
+    /// An append has failed that may succeed later, or the lead was taken over.
+    pub(super) fn raise(&mut self, now: Duration) {
+        self.until = now + DOUBTED;
+        // What has failed may be the very batch that one of them was missing.
+        self.asked.clear();
+    }
+
+    /// As [`Producers::check`], but [`AppendError::EarlierMissing`] for what may be behind a batch that was missed.
+    pub(super) fn check(
+        &mut self,
+        producers: &Producers,
+        header: &BatchHeader,
+        (now, wall_ms): (Duration, i64),
+    ) -> Result<Verdict, AppendError> {
+        let verdict = producers.check(header, wall_ms);
+        if now >= self.until && self.asked.is_empty() {
+            return verdict;
+        }
+        let (who, sequence) = (
+            (header.producer_id, header.producer_epoch),
+            header.base_sequence,
+        );
+        let skips = matches!(verdict, Err(AppendError::OutOfOrderSequence { .. }))
+            || (sequence.0 > 0 && !producers.knows(header.producer_id, wall_ms));
+        if skips && self.asks_again(who, sequence, now) {
+            return Err(AppendError::EarlierMissing);
+        }
+        self.asked.remove(&who);
+        verdict
+    }
+
+    fn asks_again(
+        &mut self,
+        who: (ProducerId, ProducerEpoch),
+        sequence: Sequence,
+        now: Duration,
+    ) -> bool {
+        let Some(asked) = self.asked.get_mut(&who) else {
+            let asks = now < self.until && self.asked.len() < ASKED_MAX;
+            if asks {
+                self.asked.insert(who, Asked::only(sequence));
+            }
+            return asks;
+        };
+        if asked.oldest.is_after(sequence) {
+            *asked = Asked::only(sequence);
+        } else if sequence.is_after(asked.newest) {
+            asked.newest = sequence;
+        } else {
+            // It begins again with this one; any before it were given up.
+            return false;
+        }
+        true
+    }
+}
+
+impl Asked {
+    fn only(sequence: Sequence) -> Self {
+        Self {
+            oldest: sequence,
+            newest: sequence,
+        }
+    }
+}
