@@ -6,25 +6,22 @@
 //! has its place from the first day.
 //!
 //! What lives here: the decisions that both protocols share, and the state machines of the
-//! coordinators, which are logs themselves ([`internal`]). What may not: wire formats, sockets,
+//! coordinators, which are logs themselves (`coordinator`). What may not: wire formats, sockets,
 //! files. Which partitions are led here, and how segments are sealed, is decided in
 //! `mainstem_replication`; what is deleted or compacted is a metadata command first and a call into
-//! the log second (`maintenance`).
+//! the log second (`partition::maintenance`).
 
-mod access;
 mod caller;
 mod cluster;
-mod configs;
+pub(crate) mod codec;
+mod coordinator;
 mod core;
 mod error_code;
-mod fetch;
 mod groups;
-mod internal;
-mod maintenance;
 mod metrics;
 mod mqtt;
-mod offsets;
-mod produce;
+mod partition;
+mod routing;
 mod topics;
 
 use std::sync::Arc;
@@ -32,15 +29,19 @@ use std::sync::Arc;
 pub use crate::{
     caller::{Caller, Principal},
     cluster::{BrokerEndpoint, ClusterInfo, KAFKA_LISTENER, LeaderHint, leader_of},
-    configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},
     core::{BrokerDeps, BrokerError, Core},
     error_code::ErrorCode,
-    fetch::{FetchError, FetchPartition, Isolation},
     groups::*,
     mqtt::*,
-    offsets::{FoundOffset, OffsetQuery},
-    produce::{Acks, ProduceError, ProduceTicket, Produced},
-    topics::{CreatedTopic, NewTopicRequest, TopicError, TopicRef},
+    partition::{
+        fetch::{FetchError, FetchPartition, Isolation},
+        offsets::{FoundOffset, OffsetQuery},
+        produce::{Acks, ProduceError, ProduceTicket, Produced},
+    },
+    topics::{
+        CreatedTopic, NewTopicRequest, TopicError, TopicRef,
+        configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},
+    },
 };
 
 /// Starts what a node does that only votes on metadata: it may lead the cluster, holds no partition and has no
@@ -50,7 +51,7 @@ pub use crate::{
 /// As [`Broker::start`].
 pub async fn start_controller(deps: BrokerDeps) -> Result<Arc<Core>, BrokerError> {
     let core = Core::start(deps).await?;
-    maintenance::start(&core)?;
+    partition::maintenance::start(&core)?;
     metrics::start(&core, None)?;
     Ok(core)
 }
@@ -72,7 +73,7 @@ impl Broker {
         let core = Core::start(deps).await?;
         let groups = Groups::start(&core).await?;
         let mqtt = Mqtt::start(&core).await?;
-        maintenance::start(&core)?;
+        partition::maintenance::start(&core)?;
         metrics::start(&core, Some(&groups))?;
         Ok(Self { core, groups, mqtt })
     }

@@ -29,10 +29,9 @@ use uuid::Uuid;
 use self::policies::TopicConfigs;
 pub(crate) use self::{leading::leads_since, policies::flush_of};
 use crate::{
-    access::{Access, Appender},
     error_code::ErrorCode,
-    offsets::ProducerIds,
-    produce::Refusals,
+    partition::{offsets::ProducerIds, produce::Refusals},
+    routing::{Access, Appender},
 };
 
 /// How long others may take to lead what a stopping node has led.

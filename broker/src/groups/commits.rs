@@ -18,7 +18,7 @@ use super::{
     store::{self, StoredOffset},
     world::TopicView,
 };
-use crate::{Caller, ErrorCode, internal::KeyValue};
+use crate::{Caller, ErrorCode, coordinator::KeyValue};
 
 /// The longest metadata text that the records can hold: strings have 16-bit lengths.
 const METADATA_BYTES_MAX: usize = i16::MAX as usize;

@@ -25,7 +25,7 @@ use super::{
     wire::FormatError,
     world::{Placed, World},
 };
-use crate::{ErrorCode, internal::KeyValue};
+use crate::{ErrorCode, coordinator::KeyValue};
 
 /// The longest group id that the records can hold: strings have 16-bit lengths.
 const GROUP_ID_BYTES_MAX: usize = i16::MAX as usize;

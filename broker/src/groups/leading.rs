@@ -6,7 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{coordinator::Coordinator, replay::Replayed, terms::Term};
-use crate::{ErrorCode, internal::NotReplayed};
+use crate::{ErrorCode, coordinator::NotReplayed};
 
 /// How many partitions are loaded at once.
 pub(super) const LOADS_AT_ONCE: usize = 8;

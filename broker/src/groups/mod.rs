@@ -63,8 +63,8 @@ use self::{
 };
 use crate::{
     ErrorCode,
+    coordinator::InternalTopic,
     core::{BrokerError, Core},
-    internal::InternalTopic,
 };
 
 /// The topic that is the coordinator's log.

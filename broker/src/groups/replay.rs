@@ -9,7 +9,7 @@ use super::{
     offsets::{Committed, OffsetTable},
     store::{self, Entry},
 };
-use crate::internal::{InternalTopic, NotReplayed};
+use crate::coordinator::{InternalTopic, NotReplayed};
 
 /// What the log says of all groups.
 #[derive(Default)]

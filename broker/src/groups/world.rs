@@ -12,8 +12,8 @@ use super::replay::{self, Replayed};
 use crate::{
     ErrorCode,
     cluster::leader_of,
+    coordinator::{InternalTopic, KeyValue, NotReplayed, code_of},
     core::{Core, leads_since},
-    internal::{InternalTopic, KeyValue, NotReplayed, code_of},
 };
 
 /// How long a record of a group may wait for the other replicas (Kafka's `offsets.commit.timeout.ms`).

@@ -21,8 +21,8 @@ use super::{
     trie::Trie,
 };
 use crate::{
+    coordinator::InternalTopic,
     core::{BrokerError, Core},
-    internal::InternalTopic,
 };
 
 /// The internal topic of sessions.

@@ -23,9 +23,9 @@ use super::{
     topic,
 };
 use crate::{
-    access::{AccessTicket, Leader, PartitionAccess},
     caller::Caller,
     error_code::ErrorCode,
+    routing::{AccessTicket, Leader, PartitionAccess},
     topics::{NewTopic, Replicas, TopicError},
 };
 

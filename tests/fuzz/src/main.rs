@@ -5,7 +5,7 @@
 //! mainstem-fuzz --replay TARGET FILE
 //! ```
 //! An input with which a target fails is saved in FUZZ_FAILURES (`make fuzz`: in the target directory); put it into
-//! `fuzz/regressions/TARGET/` with the fix, where every test run takes it.
+//! `tests/fuzz/regressions/TARGET/` with the fix, where every test run takes it.
 #![allow(
     clippy::disallowed_methods,
     reason = "how long it runs is a matter of real time; what is run is not"

@@ -21,6 +21,7 @@ use uuid::Uuid;
 
 use crate::{
     Caller, ErrorCode,
+    coordinator::{KeyValue, NotReplayed},
     groups::{
         Groups,
         metrics::Metrics,
@@ -32,7 +33,6 @@ use crate::{
         store::{self, Entry},
         world::{Placed, TopicView, World},
     },
-    internal::{KeyValue, NotReplayed},
 };
 
 /// Partitions of the group log.

@@ -7,7 +7,7 @@
 
 mod broadcast;
 mod catch_up;
-mod follower;
+mod dispatcher;
 mod plan;
 mod position;
 mod refresh;
@@ -32,7 +32,7 @@ use super::{
     session::{SessionEntry, Subscription, records::Options},
     share::ShareGroup,
 };
-use crate::{access::Reader, error_code::ErrorCode};
+use crate::{error_code::ErrorCode, routing::Reader};
 
 /// Where a delivery comes from.
 #[derive(Debug, Clone)]
@@ -123,7 +123,7 @@ impl Hub {
             });
             self.core.spawn(
                 "mqtt follower",
-                follower::run(self.clone(), follower.clone()),
+                dispatcher::run(self.clone(), follower.clone()),
             );
             Running {
                 follower,

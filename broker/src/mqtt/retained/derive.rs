@@ -11,8 +11,7 @@ use super::{
     view::{Change, RetainedEntry},
 };
 use crate::{
-    access::Leader,
-    internal::{KeyValue, ReplayRecord},
+    coordinator::{KeyValue, ReplayRecord},
     mqtt::{
         PublishError,
         delivery::{Reading, Scan, scan},
@@ -23,6 +22,7 @@ use crate::{
         },
         session::append_error,
     },
+    routing::Leader,
 };
 
 // === impl Hub ===

@@ -15,9 +15,9 @@ use super::{
     records::{Key, encode_mark},
 };
 use crate::{
+    coordinator::{KeyValue, code_of},
     core::leads_since,
     error_code::ErrorCode,
-    internal::{KeyValue, code_of},
     mqtt::{
         PublishError,
         hub::Hub,

@@ -34,7 +34,7 @@ use super::{
     },
     topic::{self, ParsedFilter},
 };
-use crate::internal::{InternalTopic, ReplayRecord};
+use crate::coordinator::{InternalTopic, ReplayRecord};
 
 pub(crate) use marks::Pending;
 pub(crate) use view::{Page, RetainedEntry};

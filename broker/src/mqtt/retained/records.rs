@@ -9,9 +9,9 @@ use bytes::Bytes;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::{Place, view::RetainedEntry};
-use crate::mqtt::{
-    Message,
+use crate::{
     codec::{Reader, Writer},
+    mqtt::Message,
 };
 
 /// The format of all values.

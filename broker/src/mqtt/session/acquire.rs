@@ -11,18 +11,18 @@ use super::{
     records::{Key, encode_claim},
 };
 use crate::{
-    access::{
-        AccessTicket, PartitionAccess,
-        wire::{Claim, Guard, GuardKind, Item},
-    },
     caller::Caller,
+    coordinator::KeyValue,
     error_code::ErrorCode,
-    internal::KeyValue,
     mqtt::{
         ConnectError,
         hub::Hub,
         limits::{ADOPT_INTERVAL, CLAIM_ATTEMPTS_MAX},
         share::ShareGroup,
+    },
+    routing::{
+        AccessTicket, PartitionAccess,
+        wire::{Claim, Guard, GuardKind, Item},
     },
 };
 

@@ -21,8 +21,7 @@ use super::{
     records::{Key, encode_intent},
 };
 use crate::{
-    access::{AccessTicket, PartitionAccess},
-    internal::KeyValue,
+    coordinator::KeyValue,
     mqtt::{
         Publish, PublishError, QoS, Refusal,
         hub::Hub,
@@ -31,6 +30,7 @@ use crate::{
         publish::{Destination, Placed},
         retained::Candidate,
     },
+    routing::{AccessTicket, PartitionAccess},
 };
 
 /// An inbound QoS 2 publish that is not released.

@@ -47,7 +47,7 @@ use self::{
     records::{Options, OutboundRecord, SessionRecord},
 };
 use super::{Will, share::ShareGroup, timers::TimerKey};
-use crate::{access::wire::Claim, caller::Caller};
+use crate::{caller::Caller, routing::wire::Claim};
 
 /// One client's state.
 pub(crate) struct SessionEntry {

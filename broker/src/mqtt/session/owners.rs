@@ -23,9 +23,9 @@ use tokio::sync::watch;
 
 use super::replay::{Replayed, ReplayedSession};
 use crate::{
-    access::wire::{Claim, Guard, GuardKind},
     error_code::ErrorCode,
     mqtt::{hub::Hub, limits::APPLY_WAIT},
+    routing::wire::{Claim, Guard, GuardKind},
 };
 
 /// Locks over which clients are spread while they are acquired.
@@ -164,7 +164,7 @@ impl Hub {
         let Some(part) = self.owners.part(index) else {
             return;
         };
-        let mut each = |record: crate::internal::ReplayRecord<'_>| {
+        let mut each = |record: crate::coordinator::ReplayRecord<'_>| {
             let learned = part.applied.lock().apply(&record);
             if let Some((client, claim)) = learned {
                 self.learned_claim(&client, claim);

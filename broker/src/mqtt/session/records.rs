@@ -18,11 +18,9 @@ use bytes::Bytes;
 use mainstem_record::{Offset, PartitionId};
 
 use crate::{
-    access::wire::{Claim, read_claim, write_claim},
-    mqtt::{
-        QoS, Will,
-        codec::{Reader, Writer},
-    },
+    codec::{Reader, Writer},
+    mqtt::{QoS, Will},
+    routing::wire::{Claim, read_claim, write_claim},
 };
 
 /// The format of all values.

@@ -18,14 +18,14 @@ use super::{
     },
 };
 use crate::{
-    access::wire::Claim,
     caller::Caller,
-    internal::ReplayRecord,
+    coordinator::ReplayRecord,
     mqtt::{
         Will,
         hub::Hub,
         topic::{self, ParsedFilter},
     },
+    routing::wire::Claim,
 };
 
 /// What the records say, before it is made sense of.

@@ -7,12 +7,12 @@ use super::{
     records::{Key, SubscriptionRecord},
 };
 use crate::{
-    access::{
+    coordinator::KeyValue,
+    mqtt::{PublishError, hub::Hub},
+    routing::{
         AccessTicket,
         wire::{Claim, Guard, GuardKind},
     },
-    internal::KeyValue,
-    mqtt::{PublishError, hub::Hub},
 };
 
 /// Bytes of keys and values that are appended at once when a session is deleted.

@@ -11,15 +11,15 @@ use super::{
     store,
 };
 use crate::{
-    access::{Leader, Reader},
+    coordinator::KeyValue,
     error_code::ErrorCode,
-    internal::KeyValue,
     mqtt::{
         PublishError, QoS, SubscribeFilter,
         delivery::{Target, partitions_of},
         hub::Hub,
         topic::{self, ParsedFilter},
     },
+    routing::{Leader, Reader},
 };
 
 /// Reason codes of SUBACK (MQTT 5.0 section 3.9.3).

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::{Member, ShareGroup};
 use crate::{
-    internal::KeyValue,
+    coordinator::KeyValue,
     mqtt::{
         delivery::{Target, partitions_of},
         hub::Hub,

@@ -21,10 +21,10 @@ use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::{
-    access::{AccessTicket, PartitionAccess, Reader},
     cluster::live_brokers,
     core::{BrokerError, Core, leads_since},
     error_code::ErrorCode,
+    routing::{AccessTicket, PartitionAccess, Reader},
     topics::{NewTopic, REPLICAS_USUAL, Replicas, TopicError},
 };
 

@@ -12,13 +12,13 @@ use super::{
     scan,
 };
 use crate::{
-    access::Reader,
     error_code::ErrorCode,
     mqtt::{
         hub::Hub,
         limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
         trie::Scratch,
     },
+    routing::Reader,
 };
 
 /// Working memory that lives as long as the follower.

@@ -17,7 +17,7 @@ use mainstem_record::{
     Batches, BrokerId, EncodedRecord, Incarnation, Member, Offset, PartitionId, TimestampMs,
 };
 
-use crate::mqtt::codec::{Reader, Writer};
+use crate::codec::{Reader, Writer};
 
 /// The version of all bodies.
 const VERSION: u8 = 1;

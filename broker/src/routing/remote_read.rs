@@ -11,7 +11,7 @@ use mainstem_peers::Service;
 use mainstem_record::{Batches, BrokerId, Offset, PartitionId, SegmentId, TimestampMs};
 
 use super::{
-    CALL_TIMEOUT, is_reachable, serve,
+    CALL_TIMEOUT, is_reachable, serve_reads,
     wire::{Answer, Question},
 };
 use crate::core::Core;
@@ -104,7 +104,7 @@ impl Core {
         let question = Question::Read {
             partition: id,
             from: read.from,
-            bytes_max: bytes_max.min(serve::READ_BYTES_MAX),
+            bytes_max: bytes_max.min(serve_reads::READ_BYTES_MAX),
         };
         for node in nodes {
             let Some(answer) = self.ask(node, question).await else {

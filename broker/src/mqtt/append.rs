@@ -11,7 +11,7 @@ use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::oneshot;
 
 use super::{PublishError, hub::Hub, mapping::is_retained, retained::Pending, session::Admission};
-use crate::access::{
+use crate::routing::{
     AccessTicket, Appender, Leader, Outcome, Placed, Then, is_undecided,
     wire::{Group, Item, What, encode_outcomes},
 };

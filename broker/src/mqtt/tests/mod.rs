@@ -4,7 +4,7 @@ mod broken;
 mod cluster;
 mod counts;
 mod dictionary;
-mod elsewhere;
+mod remote_read;
 mod waiting;
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};

@@ -9,9 +9,9 @@ use tokio::sync::Notify;
 
 use crate::{
     Broker, Caller, TopicRef,
-    access::is_lack,
     core::{Core, leads_since},
     error_code::ErrorCode,
+    routing::is_lack,
 };
 
 /// How long records of other brokers may take: less than clients wait for an answer (10 s and more).

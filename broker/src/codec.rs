@@ -5,7 +5,7 @@ use bytes::Bytes;
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use uuid::Uuid;
 
-use super::{MessageProperties, QoS};
+use super::mqtt::{MessageProperties, QoS};
 
 /// Builds a key or a value.
 #[derive(Debug, Default)]

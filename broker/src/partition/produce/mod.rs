@@ -1,6 +1,6 @@
 //! Produce: what a batch must be to enter a partition's log.
 
-mod refusals;
+mod rejections;
 
 use std::{
     future::Future,
@@ -19,15 +19,15 @@ use mainstem_record::{
     TimestampMs, TimestampType, stamp_max_timestamp, validate, validate_records,
 };
 
-pub(crate) use refusals::Refusals;
-use refusals::Turn;
+pub(crate) use rejections::Refusals;
+use rejections::Turn;
 
 use crate::{
     Broker, Caller, TopicRef,
     cluster::live_brokers,
+    coordinator::code_of,
     core::{Core, leads_since},
     error_code::ErrorCode,
-    internal::code_of,
 };
 
 /// Up to how many unpacked bytes a compressed batch is checked on the connection's own task.

@@ -1,6 +1,7 @@
 //! Topics: making, growing and deleting them.
 
-mod making;
+pub(crate) mod configs;
+mod create;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,12 +15,12 @@ use uuid::Uuid;
 use crate::{
     Broker, Caller,
     cluster::holds_data,
-    configs::ConfigEntry,
     core::{Core, is_legal_topic_name},
     error_code::ErrorCode,
+    topics::configs::ConfigEntry,
 };
 
-pub(crate) use self::making::{NewTopic, REPLICAS_USUAL, Replicas, usual_min_insync};
+pub(crate) use self::create::{NewTopic, REPLICAS_USUAL, Replicas, usual_min_insync};
 
 /// The most partitions that one topic may have.
 const PARTITIONS_PER_TOPIC_MAX: i32 = 10_000;
@@ -410,6 +411,6 @@ fn checked_configs(
         };
         checked.insert(name, value);
     }
-    crate::configs::check_topic_configs(&checked)?;
+    crate::topics::configs::check_topic_configs(&checked)?;
     Ok(checked)
 }

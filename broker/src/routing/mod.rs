@@ -5,15 +5,15 @@
 //! else is ever seen. Appends to what another node leads, and all MQTT publishes of a cluster, go
 //! through [`forward`]: one line for each partition, so that their order holds whatever is tried
 //! again. Reads go to the replica that is here, else over a stream from the leader ([`tail`]) or by a
-//! question to whoever holds the records; what a replica lacks, others give ([`elsewhere`]).
+//! question to whoever holds the records; what a replica lacks, others give ([`remote_read`]).
 //!
-//! What is said between nodes is in [`wire`], what answers it in [`serve`] (reads) and in
+//! What is said between nodes is in [`wire`], what answers it in [`serve_reads`] (reads) and in
 //! `mqtt::serve` (appends, which the owners of the records have to judge).
 
-mod elsewhere;
 mod forward;
 mod reader;
-mod serve;
+mod remote_read;
+mod serve_reads;
 mod tail;
 pub(crate) mod wire;
 
@@ -37,9 +37,9 @@ use mainstem_record::{BrokerId, PartitionId};
 use mainstem_replication::NotLed;
 use tokio::sync::oneshot;
 
-pub(crate) use self::{elsewhere::is_lack, forward::Forwarder, reader::Reader};
+pub(crate) use self::{forward::Forwarder, reader::Reader, remote_read::is_lack};
 use self::{
-    serve::Reads,
+    serve_reads::Reads,
     tail::Tails,
     wire::{Guard, Item},
 };

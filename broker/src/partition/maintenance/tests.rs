@@ -12,11 +12,11 @@ use super::{
     metrics::CleanerMetrics,
 };
 use crate::{
+    coordinator::{InternalTopic, KeyValue},
     core::{
         Core,
         tests::{active, assert_same_chain, start, start_with_cache},
     },
-    internal::{InternalTopic, KeyValue},
 };
 
 async fn put(partition: &Partition, key: &str, value: Option<&str>, timestamp: i64) {

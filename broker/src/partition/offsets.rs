@@ -7,7 +7,7 @@ use mainstem_record::{
 
 use crate::{
     Broker, Caller, Isolation, TopicError, TopicRef, core::Core, error_code::ErrorCode,
-    fetch::read_code,
+    partition::fetch::read_code,
 };
 
 /// How many producer ids are taken from metadata at once (Kafka's block size).

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::{
     CALL_TIMEOUT, Leader,
-    elsewhere::is_lack,
+    remote_read::is_lack,
     tail::{Tail, TailSubscription},
     wire::Question,
 };

@@ -4,7 +4,7 @@ use mainstem_metadata::{BeginSeal, Command, SealReason, TopicOrigin};
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 use super::{cluster::Cluster, *};
-use crate::internal::{InternalTopic, KeyValue, ReplayRecord};
+use crate::coordinator::{InternalTopic, KeyValue, ReplayRecord};
 
 /// Has the partition led by another node than `from`, which alone holds all that is in it. Returns by
 /// whom.

@@ -465,5 +465,4 @@ impl Inbox {
 }
 
 #[cfg(test)]
-#[path = "inbox_tests.rs"]
 mod tests;

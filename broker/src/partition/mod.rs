@@ -1,0 +1,7 @@
+//! Operations on one partition: produce, fetch, offset look-ups, and the background work of its
+//! leader.
+
+pub(crate) mod fetch;
+pub(crate) mod maintenance;
+pub(crate) mod offsets;
+pub(crate) mod produce;
