@@ -1,36 +1,17 @@
-//! Appends that other nodes send to the partitions that this node leads.
+//! The MQTT side of an append to a partition that this node leads, whichever node it came from:
+//! session ownership is checked before it, and a retained message is recorded after it.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use bytes::Bytes;
-use dashmap::DashMap;
 use mainstem_env::BoxFuture;
 use mainstem_log::{AppendError, Appended, Partition};
-use mainstem_peers::{Handler, PeerIdentity, Refusal, Service};
-use mainstem_record::{BrokerId, PartitionId};
-use tokio::sync::oneshot;
+use mainstem_record::PartitionId;
 
 use super::{PublishError, hub::Hub, mapping::is_retained, retained::Pending, session::Admission};
 use crate::routing::{
     AccessTicket, Appender, Leader, Outcome, Placed, Then, is_undecided,
-    wire::{Group, Item, What, encode_outcomes},
+    wire::{Item, What},
 };
-
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is stopping.
-const STOPPING: u16 = 2;
-/// The code of a group that another one of the same sender has passed.
-const LATE: u16 = 3;
-
-/// The newest group of a sender: its life, and the number in it.
-type Newest = Arc<tokio::sync::Mutex<(u64, u64)>>;
-
-/// Serves [`Service::PRODUCE`].
-struct Appends {
-    hub: Weak<Hub>,
-    newest: DashMap<(PartitionId, BrokerId), Newest>,
-}
 
 /// An append that has its place, and the retained message that comes of it.
 pub(super) struct Place {
@@ -41,17 +22,6 @@ pub(super) struct Place {
 // === impl Hub ===
 
 impl Hub {
-    /// Serves appends of other nodes from now on.
-    pub(super) fn serve_appends(self: &Arc<Self>) {
-        let hub: Weak<Self> = Arc::downgrade(self);
-        self.core.set_appender(hub.clone());
-        if let Some(access) = self.core.access() {
-            let newest = DashMap::new();
-            let appends = Appends { hub, newest };
-            access.peers().serve(Service::PRODUCE, Arc::new(appends));
-        }
-    }
-
     /// Takes places for `items`, in order.
     pub(super) async fn place_items(&self, id: PartitionId, items: Vec<Item>) -> Vec<Place> {
         let mut places = Vec::with_capacity(items.len());
@@ -143,6 +113,10 @@ impl Hub {
 }
 
 impl Appender for Hub {
+    fn is_closing(&self) -> bool {
+        Hub::is_closing(self)
+    }
+
     fn place(
         self: Arc<Self>,
         partition: PartitionId,
@@ -163,65 +137,5 @@ impl Place {
             ticket: Err(error),
             retained: None,
         }
-    }
-}
-
-// === impl Appends ===
-
-impl Appends {
-    async fn append(&self, from: &PeerIdentity, body: Bytes) -> Result<Bytes, Refusal> {
-        let hub = self.hub.upgrade().filter(|hub| !hub.is_closing());
-        let hub = hub.ok_or_else(|| refused(STOPPING, "the node is stopping"))?;
-        let group = Group::decode(&body);
-        let group = group.ok_or_else(|| refused(MALFORMED, "the body is malformed"))?;
-        let id = group.partition;
-        if !hub.core.leads(id) {
-            let outcomes = vec![Err(AppendError::NotLeader); group.items.len()];
-            return Ok(encode_outcomes(&outcomes));
-        }
-        let newest = self.newest.entry((id, from.node)).or_default().clone();
-        let places = {
-            let mut newest = newest.lock().await;
-            let this = (group.incarnation.0, group.number);
-            // Its sender has given it up, and has sent others since, or again what was in it.
-            if this <= *newest {
-                return Err(refused(LATE, "a later group has been appended"));
-            }
-            *newest = this;
-            hub.place_items(id, group.items).await
-        };
-        let mut finished = Vec::with_capacity(places.len());
-        for place in places {
-            let placed = hub.placed(id, place);
-            let outcome = match placed.ticket {
-                Ok(ticket) => ticket.await,
-                Err(error) => Err(error),
-            };
-            let (reply, receiver) = oneshot::channel();
-            hub.core.finish(outcome, placed.then, reply);
-            finished.push(AccessTicket::Remote(receiver));
-        }
-        let mut outcomes = Vec::with_capacity(finished.len());
-        for ticket in finished {
-            outcomes.push(ticket.await);
-        }
-        Ok(encode_outcomes(&outcomes))
-    }
-}
-
-fn refused(code: u16, text: &str) -> Refusal {
-    Refusal {
-        code,
-        text: text.to_owned(),
-    }
-}
-
-impl Handler for Appends {
-    fn call<'a>(
-        &'a self,
-        from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
-        Box::pin(self.append(from, body))
     }
 }

@@ -90,7 +90,8 @@ impl Hub {
             dirty: Mutex::default(),
             closing: AtomicBool::new(false),
         });
-        hub.serve_appends();
+        let appender = Arc::downgrade(&hub);
+        hub.core.serve_appends(appender);
         if !core.is_cluster() {
             hub.retained.replay().await;
             hub.repair_retained().await;

@@ -7,12 +7,13 @@
 //! again. Reads go to the replica that is here, else over a stream from the leader ([`tail`]) or by a
 //! question to whoever holds the records; what a replica lacks, others give ([`remote_read`]).
 //!
-//! What is said between nodes is in [`wire`], what answers it in [`serve_reads`] (reads) and in
-//! `mqtt::serve` (appends, which the owners of the records have to judge).
+//! What is said between nodes is in [`wire`], what answers it in [`serve_reads`] and
+//! [`serve_appends`].
 
 mod forward;
 mod reader;
 mod remote_read;
+mod serve_appends;
 mod serve_reads;
 mod tail;
 pub(crate) mod wire;
@@ -73,6 +74,9 @@ pub(crate) struct Placed {
 
 /// Appends to partitions that this node leads what comes from a line of this node or of another.
 pub(crate) trait Appender: Send + Sync {
+    /// Whether it is stopping, and takes no more appends from other nodes.
+    fn is_closing(&self) -> bool;
+
     /// Takes places in order. After the first [`AppendError::NotLeader`] none is taken.
     fn place(
         self: Arc<Self>,

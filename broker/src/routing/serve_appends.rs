@@ -1,0 +1,111 @@
+//! Appends that other nodes forward to the partitions that this node leads.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use dashmap::DashMap;
+use mainstem_env::BoxFuture;
+use mainstem_log::AppendError;
+use mainstem_peers::{Handler, PeerIdentity, Refusal, Service};
+use mainstem_record::{BrokerId, PartitionId};
+use tokio::sync::oneshot;
+
+use super::{
+    AccessTicket, Appender,
+    wire::{Group, encode_outcomes},
+};
+use crate::core::Core;
+
+/// The code of a body that cannot be read.
+const MALFORMED: u16 = 1;
+/// The code of a node that is stopping.
+const STOPPING: u16 = 2;
+/// The code of a request that a later one of the same sender has overtaken.
+const LATE: u16 = 3;
+
+/// The newest request of a sender: the sender's incarnation, and the request's number in it.
+type Newest = Arc<tokio::sync::Mutex<(u64, u64)>>;
+
+/// Serves [`Service::PRODUCE`].
+struct Appends {
+    core: Weak<Core>,
+    newest: DashMap<(PartitionId, BrokerId), Newest>,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// From now on, forwarded appends of this node and of others go through `appender`.
+    pub(crate) fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
+        self.set_appender(appender);
+        if let Some(access) = self.access() {
+            let appends = Appends {
+                core: Arc::downgrade(self),
+                newest: DashMap::new(),
+            };
+            access.peers().serve(Service::PRODUCE, Arc::new(appends));
+        }
+    }
+}
+
+// === impl Appends ===
+
+impl Appends {
+    async fn append(&self, from: &PeerIdentity, body: Bytes) -> Result<Bytes, Refusal> {
+        let serving = self.core.upgrade().and_then(|core| {
+            let appender = core.appender().filter(|appender| !appender.is_closing())?;
+            Some((core, appender))
+        });
+        let (core, appender) = serving.ok_or_else(|| refused(STOPPING, "the node is stopping"))?;
+        let group = Group::decode(&body);
+        let group = group.ok_or_else(|| refused(MALFORMED, "the body is malformed"))?;
+        let id = group.partition;
+        if !core.leads(id) {
+            let outcomes = vec![Err(AppendError::NotLeader); group.items.len()];
+            return Ok(encode_outcomes(&outcomes));
+        }
+        let newest = self.newest.entry((id, from.node)).or_default().clone();
+        let places = {
+            let mut newest = newest.lock().await;
+            let this = (group.incarnation.0, group.number);
+            // Its sender has given it up, and has sent others since, or again what was in it.
+            if this <= *newest {
+                return Err(refused(LATE, "a later group has been appended"));
+            }
+            *newest = this;
+            appender.place(id, group.items).await
+        };
+        let mut finished = Vec::with_capacity(places.len());
+        for placed in places {
+            let outcome = match placed.ticket {
+                Ok(ticket) => ticket.await,
+                Err(error) => Err(error),
+            };
+            let (reply, receiver) = oneshot::channel();
+            core.finish(outcome, placed.then, reply);
+            finished.push(AccessTicket::Remote(receiver));
+        }
+        let mut outcomes = Vec::with_capacity(finished.len());
+        for ticket in finished {
+            outcomes.push(ticket.await);
+        }
+        Ok(encode_outcomes(&outcomes))
+    }
+}
+
+fn refused(code: u16, text: &str) -> Refusal {
+    Refusal {
+        code,
+        text: text.to_owned(),
+    }
+}
+
+impl Handler for Appends {
+    fn call<'a>(
+        &'a self,
+        from: &'a PeerIdentity,
+        body: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+        Box::pin(self.append(from, body))
+    }
+}
