@@ -13,6 +13,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use mainstem::{ClientAddresses, Node};
 use mainstem_broker::{Core, KAFKA_LISTENER};
 use mainstem_config::Config;
 use mainstem_env::{Env, Listener, Stream};
@@ -25,7 +26,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    banner::{self, Addresses, ClientAddresses},
+    banner::{self, Addresses},
     cluster_status, openmetrics,
     process::ProcessMetrics,
 };
@@ -40,12 +41,12 @@ pub(crate) struct Admin {
 
 /// A node that has started.
 pub(crate) struct Started {
-    pub(crate) config: Arc<Config>,
-    pub(crate) addresses: Addresses,
-    pub(crate) core: Arc<Core>,
-    pub(crate) log: Log,
-    pub(crate) metadata: Metadata,
-    pub(crate) process: ProcessMetrics,
+    config: Arc<Config>,
+    addresses: Addresses,
+    core: Arc<Core>,
+    log: Log,
+    metadata: Metadata,
+    process: ProcessMetrics,
 }
 
 /// The answer of what needs a node that has started.
@@ -88,6 +89,21 @@ impl Admin {
     }
 }
 
+// === impl Started ===
+
+impl Started {
+    pub(crate) fn new(node: &Node, addresses: Addresses, process: ProcessMetrics) -> Self {
+        Self {
+            config: node.config.clone(),
+            addresses,
+            core: node.core.clone(),
+            log: node.log.clone(),
+            metadata: node.metadata.clone(),
+            process,
+        }
+    }
+}
+
 // === impl AdminListener ===
 
 impl axum::serve::Listener for AdminListener {
@@ -99,7 +115,7 @@ impl axum::serve::Listener for AdminListener {
             match self.0.accept().await {
                 Ok(accepted) => return accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "admin: connection not accepted");
+                    tracing::warn!(%error, "failed to accept an admin connection");
                     self.1.sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -123,7 +139,7 @@ pub(crate) async fn serve(listener: AdminListener, admin: Arc<Admin>, stop: Canc
         .with_state(admin);
     let served = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
     if let Err(error) = served.await {
-        tracing::error!(%error, "admin HTTP ended");
+        tracing::error!(%error, "admin HTTP server failed");
     }
 }
 
@@ -179,7 +195,7 @@ async fn status(State(admin): State<Arc<Admin>>) -> Result<Response, Starting> {
     let named = clients.into_iter().flat_map(ClientAddresses::named);
     let named = named.map(|one| {
         let shown =
-            json!({ "address": one.address.to_string(), "advertised": one.told.to_string() });
+            json!({ "address": one.address.to_string(), "advertised": one.advertised.to_string() });
         (one.listener.clone(), shown)
     });
     let named: serde_json::Map<_, _> = named.collect();
@@ -194,7 +210,7 @@ async fn status(State(admin): State<Arc<Admin>>) -> Result<Response, Starting> {
         "flush": banner::flush_policy(&node.config),
         "listeners": {
             "kafka": kafka.map(|kafka| kafka.address.to_string()),
-            "kafka_advertised": kafka.map(|kafka| kafka.told.to_string()),
+            "kafka_advertised": kafka.map(|kafka| kafka.advertised.to_string()),
             "kafka_named": named,
             "mqtt": clients.map(|clients| clients.mqtt.to_string()),
             "mqtt_ws": clients.map(|clients| clients.mqtt_ws.to_string()),
@@ -235,9 +251,9 @@ fn as_json(body: &serde_json::Value) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use mainstem_broker::{Broker, BrokerDeps};
-    use mainstem_log::{Ack, Append, LogOptions};
-    use mainstem_metadata::{MetadataOptions, StoreKind};
+    use mainstem::NodeDeps;
+    use mainstem_log::{Ack, Append};
+    use mainstem_metadata::StoreKind;
     use mainstem_record::{EncodedRecord, TimestampMs};
     use mainstem_simulation::{Faults, SimFs};
 
@@ -245,44 +261,20 @@ mod tests {
 
     async fn node(fs: &SimFs) -> Admin {
         let env = Env::real().with_fs(Arc::new(fs.clone()));
-        let (config, registry) = (Arc::new(Config::default()), Registry::new());
-        let options = MetadataOptions {
-            dir: "/data".into(),
-            node_id: 1,
-            store: StoreKind::Memory,
+        let config = Arc::new(Config {
+            data_dir: "/data".into(),
+            ..Config::default()
+        });
+        let deps = NodeDeps::load(env, config, StoreKind::Memory).await;
+        let node = Node::start(deps.expect("identity")).await.expect("node");
+        let addresses = Addresses {
+            cluster: None,
+            clients: None,
+            admin: SocketAddr::from(([127, 0, 0, 1], 0)),
         };
-        let metadata = Metadata::start(env.clone(), options).await;
-        let metadata = metadata.expect("metadata");
-        let options = LogOptions::new("/data/log".into());
-        let (log, log_events) = Log::start(env.clone(), options, &registry)
-            .await
-            .expect("log");
-        let broker = Broker::start(BrokerDeps {
-            env: env.clone(),
-            config: config.clone(),
-            metadata: metadata.clone(),
-            log: log.clone(),
-            log_events,
-            peers: None,
-            peer_address: None,
-            registry: registry.clone(),
-            listeners: Default::default(),
-            directory_id: uuid::Uuid::nil(),
-        });
-        let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
-        let admin = Admin::new(registry.clone());
-        admin.started(Started {
-            config,
-            addresses: Addresses {
-                cluster: None,
-                clients: None,
-                admin: nowhere,
-            },
-            core: broker.await.expect("broker").core().clone(),
-            log,
-            metadata,
-            process: ProcessMetrics::register(&env, &registry).expect("metrics"),
-        });
+        let process = ProcessMetrics::register(&node.env, &node.registry).expect("metrics");
+        let admin = Admin::new(node.registry.clone());
+        admin.started(Started::new(&node, addresses, process));
         admin
     }
 

@@ -2,8 +2,9 @@
 
 use std::{fmt::Write as _, net::SocketAddr};
 
+use mainstem::{ClientAddresses, KafkaAddress};
 use mainstem_broker::KAFKA_LISTENER;
-use mainstem_config::{Config, FlushPolicy, HostPort};
+use mainstem_config::{Config, FlushPolicy};
 
 /// Where a node listens; ports are the real ones where 0 was asked for.
 #[derive(Debug, Clone)]
@@ -15,68 +16,39 @@ pub(crate) struct Addresses {
     pub(crate) admin: SocketAddr,
 }
 
-#[derive(Debug, Clone)]
-pub(crate) struct ClientAddresses {
-    pub(crate) kafka: Vec<KafkaAddress>,
-    pub(crate) mqtt: SocketAddr,
-    pub(crate) mqtt_ws: SocketAddr,
+fn client_rows(clients: &ClientAddresses) -> Vec<(String, String)> {
+    let told = |kafka: &KafkaAddress| {
+        format!("{}  (clients are told {})", kafka.address, kafka.advertised)
+    };
+    let first = clients.kafka(KAFKA_LISTENER).into_iter();
+    let mut rows: Vec<_> = first
+        .map(|kafka| ("Kafka".to_owned(), told(kafka)))
+        .collect();
+    rows.extend(
+        clients
+            .named()
+            .map(|kafka| (format!("Kafka {}", kafka.listener), told(kafka))),
+    );
+    rows.push(("MQTT".to_owned(), clients.mqtt.to_string()));
+    let ws = format!("ws://{}/mqtt", clients.mqtt_ws);
+    rows.push(("MQTT/WebSocket".to_owned(), ws));
+    rows
 }
 
-/// A listener for Kafka clients.
-#[derive(Debug, Clone)]
-pub(crate) struct KafkaAddress {
-    pub(crate) listener: String,
-    pub(crate) address: SocketAddr,
-    /// Where its clients are told to connect.
-    pub(crate) told: HostPort,
-}
-
-// === impl ClientAddresses ===
-
-impl ClientAddresses {
-    /// A listener for Kafka clients by its name.
-    pub(crate) fn kafka(&self, listener: &str) -> Option<&KafkaAddress> {
-        self.kafka.iter().find(|kafka| kafka.listener == listener)
-    }
-
-    /// The listeners of `kafka.listeners`.
-    pub(crate) fn named(&self) -> impl Iterator<Item = &KafkaAddress> {
-        let kafka = self.kafka.iter();
-        kafka.filter(|kafka| kafka.listener != KAFKA_LISTENER)
-    }
-
-    fn rows(&self) -> Vec<(String, String)> {
-        let told =
-            |kafka: &KafkaAddress| format!("{}  (clients are told {})", kafka.address, kafka.told);
-        let first = self.kafka(KAFKA_LISTENER).into_iter();
-        let mut rows: Vec<_> = first
-            .map(|kafka| ("Kafka".to_owned(), told(kafka)))
-            .collect();
-        rows.extend(
-            self.named()
-                .map(|kafka| (format!("Kafka {}", kafka.listener), told(kafka))),
-        );
-        rows.push(("MQTT".to_owned(), self.mqtt.to_string()));
-        let ws = format!("ws://{}/mqtt", self.mqtt_ws);
-        rows.push(("MQTT/WebSocket".to_owned(), ws));
-        rows
-    }
-
-    fn examples(&self) -> String {
-        let kafka = self
-            .kafka(KAFKA_LISTENER)
-            .map(|kafka| kafka.address.to_string());
-        format!(
-            "\nTry it:\n  \
+fn examples(clients: &ClientAddresses) -> String {
+    let kafka = clients
+        .kafka(KAFKA_LISTENER)
+        .map(|kafka| kafka.address.to_string());
+    format!(
+        "\nTry it:\n  \
              mosquitto_pub -h {} -p {} -q 1 -t sensors/kitchen/temp -m 21.5\n  \
              kcat -b {} -C -t sensors -o beginning -e -f '%k %s\\n'\n\n  \
              An MQTT topic is the Kafka topic + '/' + the key. Topics whose first level is empty or\n  \
              no legal Kafka name go to the Kafka topic 'mqtt.messages' with the whole name as key.\n",
-            self.mqtt.ip(),
-            self.mqtt.port(),
-            kafka.unwrap_or_default(),
-        )
-    }
+        clients.mqtt.ip(),
+        clients.mqtt.port(),
+        kafka.unwrap_or_default(),
+    )
 }
 
 /// How acknowledged data is made safe, in words.
@@ -112,7 +84,7 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
         rows.push(("Cluster".to_owned(), nodes));
     }
     match &addresses.clients {
-        Some(clients) => rows.extend(clients.rows()),
+        Some(clients) => rows.extend(client_rows(clients)),
         None => rows.push((
             "Clients".to_owned(),
             "none: process.roles is controller".to_owned(),
@@ -133,7 +105,7 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
         let _ = writeln!(out, "  {name:<15} {value}");
     }
     if let Some(clients) = &addresses.clients {
-        out.push_str(&clients.examples());
+        out.push_str(&examples(clients));
     }
     if config.insecure {
         let _ = writeln!(

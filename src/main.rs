@@ -1,14 +1,12 @@
-//! The binary: command line, wiring, start and drain order, admin HTTP. No protocol and no storage
-//! logic lives here.
+//! The binary: command line, admin HTTP and signals around the node that the library wires. No
+//! protocol and no storage logic lives here.
 
 mod admin;
 mod banner;
 mod cli;
-mod cluster;
 mod cluster_command;
 mod cluster_status;
-mod identity;
-mod listeners;
+mod data_dir;
 mod log_command;
 mod logging;
 mod openmetrics;
@@ -35,7 +33,7 @@ fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
     let config = match arguments.load_config() {
         Ok(config) => config,
         Err(errors) => {
-            eprintln!("mainstem: the configuration is not valid:\n{errors}");
+            eprintln!("mainstem: invalid configuration:\n{errors}");
             return ExitCode::from(2);
         }
     };
@@ -50,14 +48,14 @@ fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("mainstem: the async runtime does not start: {error}");
+            eprintln!("mainstem: failed to start the async runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
     match runtime.block_on(serve::serve(config)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(%error, "the node ends");
+            tracing::error!(%error, "fatal error; exiting");
             eprintln!("mainstem: {error}");
             ExitCode::FAILURE
         }
@@ -89,7 +87,7 @@ fn stop_the_process_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
-        tracing::error!(%panic, "broken invariant: the process stops");
+        tracing::error!(%panic, "invariant violated; aborting");
         std::process::abort();
     }));
 }

@@ -35,7 +35,7 @@ pub(crate) fn open_files_max(wanted: usize) -> usize {
         };
         match setrlimit(Resource::Nofile, raised) {
             Ok(()) => current = maximum,
-            Err(error) => tracing::warn!(%error, "cannot raise the limit of open files"),
+            Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
         }
     }
     // No limit is none to us either.
@@ -45,7 +45,7 @@ pub(crate) fn open_files_max(wanted: usize) -> usize {
         tracing::warn!(
             limit = current,
             segment_files = room,
-            "the limit of open files is low; raise it (ulimit -n) for many partitions or connections"
+            "the open file limit is low; raise it (ulimit -n) for many partitions or connections"
         );
     }
     wanted.min(room)

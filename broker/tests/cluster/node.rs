@@ -1,27 +1,21 @@
 //! Three whole brokers, nothing of them made up, on simulated networks and disks.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use mainstem::NodeDeps;
 use mainstem_broker::{
-    Acks, Broker, BrokerDeps, Caller, CommitPartition, CommitRequest, CommitTopic, Produced,
-    TopicRef,
+    Acks, Broker, Caller, CommitPartition, CommitRequest, CommitTopic, Produced, TopicRef,
 };
 use mainstem_config::{Config, Sources, load};
 use mainstem_env::Env;
-use mainstem_log::{Log, LogOptions};
-use mainstem_metadata::{
-    ClusterOptions, MemoryDisk, Metadata, MetadataOptions, StoreKind, transport::PeersTransport,
-};
-use mainstem_peers::{Peers, PeersOptions, Secret};
+use mainstem_metadata::{Metadata, StoreKind};
 use mainstem_record::{
-    BatchBuilder, BatchOptions, BrokerId, LeaderEpoch, Offset, PartitionIndex, ProducerEpoch,
-    ProducerId, Sequence, TimestampMs,
+    BatchBuilder, BatchOptions, LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId,
+    Sequence, TimestampMs,
 };
 use mainstem_simulation::{HostId, Process, World};
-use prometheus::Registry;
-use uuid::Uuid;
 
-const SECRET: &[u8] = b"a secret of sixteen bytes or more";
+const SECRET: &str = "a secret of sixteen bytes or more";
 const PORT: u16 = 9301;
 const NODES: i32 = 3;
 /// Nothing takes longer.
@@ -56,8 +50,16 @@ pub(crate) fn caller() -> Caller {
 type Flags = &'static [(&'static str, &'static str)];
 
 fn config(id: i32, more: Flags) -> Config {
+    let seeds: Vec<_> = (1..=NODES).map(address).collect();
     let flags = [
         ("node.id", id.to_string()),
+        ("cluster.listen", address(id)),
+        ("cluster.seeds", seeds.join(",")),
+        ("cluster.secret", SECRET.to_owned()),
+        ("mainstem.io.shards", "1".to_owned()),
+        ("mainstem.low.space.bytes", "0".to_owned()),
+        ("mainstem.journal.bytes", "1048576".to_owned()),
+        ("mainstem.tail.cache.bytes", "1048576".to_owned()),
         ("data.dir", "/data".to_owned()),
         ("offsets.topic.num.partitions", "2".to_owned()),
         ("mqtt.sessions.partitions", "2".to_owned()),
@@ -71,66 +73,17 @@ fn config(id: i32, more: Flags) -> Config {
         env: Vec::new(),
         flags: flags.map(|(key, value)| (key.to_owned(), value)).collect(),
     };
-    let mut config = load(sources).expect("a legal configuration");
-    config.cluster.seeds = (1..=NODES).map(address).collect();
-    config
+    load(sources).expect("a legal configuration")
 }
 
-async fn start(process: Process, id: i32, directory: u128, flags: Flags) -> Node {
-    let env = process.env.clone();
-    let number = u64::try_from(id).expect("positive");
-    let directory_id = Uuid::from_u128(directory);
-    let registry = Registry::new();
-    let options = PeersOptions {
-        node: BrokerId(id),
-        directory_id,
-        listen: Some(address(id).parse().expect("an address")),
-        secret: Some(Secret::new(SECRET).expect("long enough")),
-    };
-    let peers = Peers::start(&env, options, &registry).await.expect("peers");
-    let together = ClusterOptions {
-        transport: Arc::new(PeersTransport::new(peers.clone())),
-        seeds: (1..=NODES).map(address).collect(),
-        address: address(id),
-        directory_id,
-        controller: true,
-    };
-    let options = MetadataOptions {
-        dir: PathBuf::new(),
-        node_id: number,
-        store: StoreKind::Kept(MemoryDisk::default()),
-    };
-    let metadata = Metadata::start_in_cluster(env.clone(), options, together);
-    let metadata = metadata.await.expect("metadata");
-    let config = config(id, flags);
-    env.fs
-        .create_dir_all(&config.data_dir)
-        .expect("a directory");
-    let options = LogOptions {
-        shards: 1,
-        low_space_bytes: 0,
-        journal_bytes: 1 << 20,
-        tail_cache_bytes: 1 << 20,
-        ..LogOptions::new(PathBuf::from("/data/log"))
-    };
-    let log = Log::start(env.clone(), options, &registry).await;
-    let (log, log_events) = log.expect("the log");
-    let broker = Broker::start(BrokerDeps {
-        env,
-        config: Arc::new(config),
-        metadata: metadata.clone(),
-        log,
-        log_events,
-        peers: Some(peers),
-        peer_address: Some(address(id)),
-        registry,
-        listeners: Default::default(),
-        directory_id,
-    });
-    let broker = broker.await.expect("the broker");
+async fn start(process: Process, id: i32, flags: Flags) -> Node {
+    let config = Arc::new(config(id, flags));
+    let deps = NodeDeps::load(process.env.clone(), config, StoreKind::Memory).await;
+    let node = mainstem::Node::start(deps.expect("an identity")).await;
+    let node = node.expect("the node starts");
     Node {
-        broker,
-        metadata,
+        broker: node.broker.expect("a broker"),
+        metadata: node.metadata,
         process,
     }
 }
@@ -162,10 +115,7 @@ impl Cluster {
                 let number = u64::try_from(id).expect("positive");
                 let process = world.process_on(host(id), &world.disk(), number * 100);
                 let inside = process.clone();
-                let directory = u128::from(number);
-                process
-                    .env
-                    .start("node", start(inside, id, directory, flags))
+                process.env.start("node", start(inside, id, flags))
             })
             .collect();
         let mut nodes = BTreeMap::new();
@@ -179,7 +129,7 @@ impl Cluster {
     pub(crate) async fn replace(&mut self, world: &World, id: i32) {
         let number = u64::try_from(id).expect("positive") * 100 + 1;
         let process = world.process_on(host(id), &world.disk(), number);
-        let node = start(process.clone(), id, u128::from(number), &[]);
+        let node = start(process.clone(), id, &[]);
         let node = process.env.start("node", node).await.expect("it runs");
         self.nodes.insert(id, node);
     }

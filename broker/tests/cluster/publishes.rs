@@ -34,7 +34,7 @@ pub(crate) async fn try_connect(broker: &Broker, client: &str) -> Result<Session
     Ok(connected.session)
 }
 
-fn payload(number: u16) -> String {
+pub(crate) fn payload(number: u16) -> String {
     format!("publish {number}")
 }
 

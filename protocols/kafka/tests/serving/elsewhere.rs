@@ -1,6 +1,6 @@
 //! Fetches of partitions whose older segments are on other brokers than the leader.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{
@@ -8,14 +8,9 @@ use kafka_protocol::messages::{
     create_topics_request::{CreatableReplicaAssignment, CreatableTopic},
     fetch_request::{FetchPartition, FetchTopic},
 };
-use mainstem_env::{Env, MemFs};
-use mainstem_metadata::{
-    BeginSeal, ClusterOptions, Command, Metadata, MetadataOptions, SealReason, StoreKind,
-    transport::PeersTransport,
-};
-use mainstem_peers::{Peers, PeersOptions};
+use mainstem_env::Env;
+use mainstem_metadata::{BeginSeal, Command, SealReason};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
-use uuid::Uuid;
 
 use crate::harness::{Client, Node, batch, topic_name};
 
@@ -26,34 +21,28 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Three nodes whose peers listen on loopback addresses. They copy one byte per second.
 struct Cluster {
     nodes: BTreeMap<i32, Node>,
-    peers: BTreeMap<i32, Peers>,
 }
 
-async fn start_node(id: i32, peers: Peers, seeds: &[String]) -> Node {
-    let env = Env::real().with_fs(Arc::new(MemFs::new()));
-    let together = ClusterOptions {
-        transport: Arc::new(PeersTransport::new(peers.clone())),
-        seeds: seeds.to_vec(),
-        address: peers.local_addr().expect("it listens").to_string(),
-        directory_id: Uuid::from_u128(id.unsigned_abs().into()),
-        controller: true,
-    };
-    let options = MetadataOptions {
-        dir: "/data".into(),
-        node_id: id.unsigned_abs().into(),
-        store: StoreKind::Memory,
-    };
-    let metadata = Metadata::start_in_cluster(env.clone(), options, together);
-    let metadata = metadata.await.expect("metadata");
+/// Where a node listens for the others: on a loopback address that only this process uses.
+fn address(id: i32) -> String {
+    let [_, a, b, c] = std::process::id().to_be_bytes();
+    format!("127.{}.{b}.{c}:{}", a + 128, 9300 + id)
+}
+
+async fn start_node(id: i32) -> Node {
+    let seeds: Vec<_> = (1..=NODES).map(address).collect();
+    let (listen, seeds) = (address(id), seeds.join(","));
     let id = id.to_string();
     let flags = [
         ("node.id", id.as_str()),
+        ("cluster.listen", &listen),
+        ("cluster.seeds", &seeds),
         ("follower.replication.throttled.rate", "1"),
         ("offsets.topic.num.partitions", "1"),
         ("mqtt.sessions.partitions", "1"),
         ("mqtt.retained.partitions", "1"),
     ];
-    Node::over((env, metadata), Some(peers), &flags).await
+    Node::with(&flags).await
 }
 
 /// Partition 0 of these topics from these offsets on, in this order.
@@ -89,26 +78,10 @@ async fn fetched(client: &mut Client, request: &FetchRequest) -> Vec<(i16, Bytes
 
 impl Cluster {
     async fn start() -> Self {
-        let mut peers = BTreeMap::new();
-        for id in 1..=NODES {
-            let options = PeersOptions {
-                node: BrokerId(id),
-                directory_id: Uuid::from_u128(id.unsigned_abs().into()),
-                listen: Some("127.0.0.1:0".parse().expect("an address")),
-                secret: None,
-            };
-            let registry = prometheus::Registry::new();
-            let started = Peers::start(&Env::real(), options, &registry).await;
-            peers.insert(id, started.expect("peers"));
-        }
-        let address = |peers: &Peers| peers.local_addr().expect("it listens").to_string();
-        let seeds: Vec<String> = peers.values().map(address).collect();
-        let start = |id: i32| start_node(id, peers[&id].clone(), &seeds);
         let (one, two, three) =
-            Box::pin(async { tokio::join!(start(1), start(2), start(3)) }).await;
+            Box::pin(async { tokio::join!(start_node(1), start_node(2), start_node(3)) }).await;
         Self {
             nodes: BTreeMap::from([(1, one), (2, two), (3, three)]),
-            peers,
         }
     }
 
@@ -218,7 +191,8 @@ async fn fetch_gets_what_the_leader_lacks_and_keeps_nothing_else_waiting_for_it(
     );
 
     // Nobody who has it is there.
-    cluster.peers[&1].close().await;
+    let peers = cluster.nodes[&1].peers.as_ref();
+    peers.expect("in a cluster").close().await;
     for request in [fetch(&both_of, 60_000), small(&both_of)] {
         let all = fetched(&mut client, &request).await;
         assert_eq!((all[0].0, all[0].1.len()), (NOT_LEADER_OR_FOLLOWER, 0));

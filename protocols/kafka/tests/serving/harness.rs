@@ -13,12 +13,12 @@ use kafka_protocol::{
     },
     protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes},
 };
-use mainstem_broker::{Broker, BrokerDeps, KAFKA_LISTENER};
+use mainstem::NodeDeps;
+use mainstem_broker::KAFKA_LISTENER;
 use mainstem_config::{Config, Sources, load};
 use mainstem_env::{Env, MemFs};
 use mainstem_kafka::{KafkaDeps, KafkaProtocol};
-use mainstem_log::{Log, LogOptions};
-use mainstem_metadata::{Metadata, MetadataOptions, StoreKind};
+use mainstem_metadata::{Metadata, StoreKind};
 use mainstem_net::Connection;
 use mainstem_peers::Peers;
 use mainstem_record::{BatchBuilder, TimestampMs};
@@ -33,6 +33,7 @@ const PIPE_BYTES: usize = 1 << 20;
 pub(crate) struct Node {
     pub(crate) protocol: KafkaProtocol,
     pub(crate) metadata: Metadata,
+    pub(crate) peers: Option<Peers>,
     pub(crate) registry: prometheus::Registry,
     pub(crate) drain: CancellationToken,
     env: Env,
@@ -54,26 +55,12 @@ impl Node {
 
     /// A node with some keys set.
     pub(crate) async fn with(flags: &[(&str, &str)]) -> Self {
-        let env = Env::real().with_fs(Arc::new(MemFs::new()));
-        let options = MetadataOptions {
-            dir: "/data".into(),
-            node_id: 1,
-            store: StoreKind::Memory,
-        };
-        let metadata = Metadata::start(env.clone(), options).await;
-        Self::over((env, metadata.expect("metadata")), None, flags).await
-    }
-
-    /// A node over its metadata, with its connections to others.
-    pub(crate) async fn over(
-        (env, metadata): (Env, Metadata),
-        peers: Option<Peers>,
-        flags: &[(&str, &str)],
-    ) -> Self {
-        let registry = prometheus::Registry::new();
         let mut all = vec![
             ("group.initial.rebalance.delay.ms", "0"),
             ("num.partitions", "4"),
+            ("data.dir", "/data"),
+            ("mainstem.io.shards", "2"),
+            ("mainstem.journal.bytes", "1048576"),
         ];
         all.extend_from_slice(flags);
         let flags = all
@@ -85,45 +72,31 @@ impl Node {
             flags: flags.collect(),
         };
         let config: Arc<Config> = Arc::new(load(sources).expect("config"));
-        let options = LogOptions {
-            journal_bytes: 1 << 20,
-            ..LogOptions::new("/data/log".into())
-        };
-        let (log, log_events) = Log::start(env.clone(), options, &registry)
-            .await
-            .expect("log");
-        let address = peers.as_ref().and_then(Peers::local_addr);
-        let told = [
+        let env = Env::real().with_fs(Arc::new(MemFs::new()));
+        let deps = NodeDeps::load(env, config, StoreKind::Memory).await;
+        let advertised = [
             (KAFKA_LISTENER, "broker.test"),
             ("external", "outside.test"),
         ];
-        let told = told.map(|(name, host)| (name.to_owned(), (host.to_owned(), 9092)));
-        let deps = BrokerDeps {
-            env: env.clone(),
-            config: config.clone(),
-            metadata: metadata.clone(),
-            log,
-            log_events,
-            peers,
-            peer_address: address.map(|address| address.to_string()),
-            registry: registry.clone(),
-            listeners: told.into(),
-            directory_id: Uuid::from_u128(config.node_id.unsigned_abs().into()),
-        };
-        let broker = Broker::start(deps).await.expect("broker");
-        let deps = KafkaDeps {
-            env: env.clone(),
-            config,
-            broker,
-            registry: registry.clone(),
-        };
-        let protocol = KafkaProtocol::new(deps).expect("protocol");
+        let advertised = advertised.map(|(name, host)| (name.to_owned(), (host.to_owned(), 9092)));
+        let node = mainstem::Node::start(NodeDeps {
+            advertised: advertised.into(),
+            ..deps.expect("identity")
+        });
+        let node = node.await.expect("node");
+        let protocol = KafkaProtocol::new(KafkaDeps {
+            env: node.env.clone(),
+            config: node.config.clone(),
+            broker: node.broker.clone().expect("broker"),
+            registry: node.registry.clone(),
+        });
         Self {
-            protocol,
-            metadata,
-            registry,
+            protocol: protocol.expect("protocol"),
+            peers: node.peers().cloned(),
+            metadata: node.metadata,
+            registry: node.registry,
             drain: CancellationToken::new(),
-            env,
+            env: node.env,
         }
     }
 

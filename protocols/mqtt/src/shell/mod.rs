@@ -39,9 +39,6 @@ mod output;
 mod sys;
 mod websocket;
 
-#[cfg(test)]
-mod tests;
-
 use std::sync::Arc;
 
 use mainstem_broker::Broker;

@@ -1,28 +1,17 @@
 //! A node: metadata, log, broker and both protocols on one disk, reached over the network; alone or
 //! as one of a cluster.
 
-use std::{net::SocketAddr, ops::Deref, sync::Arc, time::Duration};
+use std::{net::SocketAddr, ops::Deref, sync::Arc};
 
-use mainstem_broker::{Broker, BrokerDeps, KAFKA_LISTENER};
+use mainstem::{Listeners, NodeDeps, StartError};
+use mainstem_broker::Broker;
 use mainstem_config::{Config, Sources, load};
 use mainstem_env::{Env, Stream};
-use mainstem_kafka::{KafkaDeps, KafkaProtocol};
-use mainstem_log::{Log, LogOptions};
-use mainstem_metadata::{
-    ClusterOptions, Identity, MemoryDisk, Metadata, MetadataOptions, StoreKind,
-    transport::PeersTransport,
-};
-use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
-use mainstem_net::{ListenerOptions, Listening, NetMetrics};
-use mainstem_peers::{Peers, PeersOptions, Secret};
-use mainstem_record::BrokerId;
+use mainstem_log::Log;
+use mainstem_metadata::{MemoryDisk, StoreKind};
 use mainstem_simulation::{Dice, HostId};
-use prometheus::Registry;
 
 use crate::world::Place;
-
-/// How long connections get to finish when a node stops.
-const DRAIN_LIMIT: Duration = Duration::from_secs(5);
 
 /// The port of connections between nodes, and what they prove to know.
 const CLUSTER_PORT: u16 = 9301;
@@ -31,6 +20,7 @@ const SECRET: &str = "a secret of sixteen bytes or more";
 /// Keys that make segments, checkpoints and coordinators small enough for a short life.
 const SMALL: &[(&str, &str)] = &[
     ("data.dir", "/data"),
+    ("mainstem.drain.ms", "5000"),
     ("num.partitions", "1"),
     ("offsets.topic.num.partitions", "2"),
     ("mqtt.sessions.partitions", "2"),
@@ -51,10 +41,7 @@ pub(crate) struct Node {
     pub(crate) env: Env,
     pub(crate) broker: Broker,
     pub(crate) log: Log,
-    registry: Registry,
-    metadata: Metadata,
-    peers: Option<Peers>,
-    listening: Vec<Listening>,
+    wired: mainstem::Node,
     door: Door,
 }
 
@@ -188,97 +175,32 @@ impl Node {
         config: &Arc<Config>,
         metadata: &MemoryDisk,
     ) -> Result<Self, String> {
-        let (env, registry) = (place.env.clone(), Registry::new());
         let door = Door::new(place, config);
-        let kafka = door.nodes[0].kafka;
-        let id = i32::from(place.number);
-        let identity =
-            Identity::load_or_create(&env, &config.data_dir, u64::from(place.number)).await;
-        let identity = identity.map_err(|error| error.to_string())?;
-        let options = MetadataOptions {
-            dir: config.data_dir.clone(),
-            node_id: u64::from(place.number),
-            store: StoreKind::Kept(metadata.clone()),
-        };
-        let cluster = start_peers(&env, config, &identity, &registry).await?;
-        let metadata = match &cluster {
-            Some((peers, address)) => {
-                let together = ClusterOptions {
-                    transport: Arc::new(PeersTransport::new(peers.clone())),
-                    seeds: config.cluster.seeds.clone(),
-                    address: address.clone(),
-                    directory_id: identity.directory_id,
-                    controller: true,
-                };
-                Metadata::start_in_cluster(env.clone(), options, together).await
-            }
-            None => Metadata::start(env.clone(), options).await,
-        };
-        let metadata = metadata.map_err(|error| error.to_string())?;
-        let (peers, peer_address) = cluster.unzip();
-        let is_known = metadata.image().brokers.contains_key(&BrokerId(id));
-        let options = log_options(config);
-        let log = if is_known {
-            Log::start_existing(env.clone(), options, &registry).await
-        } else {
-            Log::start(env.clone(), options, &registry).await
-        };
-        let (log, log_events) = log.map_err(|error| error.to_string())?;
-        let deps = BrokerDeps {
-            env: env.clone(),
-            config: config.clone(),
-            metadata: metadata.clone(),
-            log: log.clone(),
-            log_events,
-            peers: peers.clone(),
-            peer_address,
-            registry: registry.clone(),
-            listeners: [(
-                KAFKA_LISTENER.to_owned(),
-                (kafka.ip().to_string(), kafka.port()),
-            )]
-            .into(),
-            directory_id: identity.directory_id,
-        };
-        let broker = Broker::start(deps)
-            .await
-            .map_err(|error| error.to_string())?;
-        let listening = listen(&env, config, &door, (&broker, &registry)).await;
+        let at = door.nodes[0];
+        let config = Arc::new(Config {
+            kafka_listen: at.kafka,
+            mqtt_listen: at.mqtt,
+            ..Config::clone(config)
+        });
+        let wired = wire(&place.env, config, metadata).await;
+        let wired = wired.map_err(|error| error.to_string())?;
         Ok(Self {
-            env,
-            broker,
-            log,
-            registry,
-            metadata,
-            peers,
-            listening,
+            env: wired.env.clone(),
+            broker: wired.broker.clone().expect("a broker"),
+            log: wired.log.clone(),
+            wired,
             door,
         })
     }
 
-    /// The clean stop, in the order of the binary's.
+    /// The clean stop.
     pub(crate) async fn drain(&self) {
-        for listening in &self.listening {
-            listening.stop_accepting();
-            listening.begin_drain();
-        }
-        for listening in &self.listening {
-            listening.drained(&self.env, DRAIN_LIMIT).await;
-        }
-        self.broker.close().await;
-        // The disk may have ended meanwhile.
-        if self.log.close().await.is_ok() {
-            self.broker.core().note_clean_stop().await;
-        }
-        let _ = self.metadata.close().await;
-        if let Some(peers) = &self.peers {
-            peers.close().await;
-        }
+        self.wired.drain().await;
     }
 
     /// A metric, over all its labels.
     pub(crate) fn metric(&self, name: &str) -> f64 {
-        let families = self.registry.gather();
+        let families = self.wired.registry.gather();
         let family = families.iter().find(|family| family.name() == name);
         let metrics = family.map(|family| family.get_metric()).unwrap_or_default();
         let value = |metric: &prometheus::proto::Metric| {
@@ -288,78 +210,17 @@ impl Node {
     }
 }
 
-/// The connections to other nodes, and where these find this one; `None` if it is to be alone.
-async fn start_peers(
+/// The binary's node, with its metadata in memory.
+async fn wire(
     env: &Env,
-    config: &Config,
-    identity: &Identity,
-    registry: &Registry,
-) -> Result<Option<(Peers, String)>, String> {
-    let Some(listen) = config.cluster.listen_address() else {
-        return Ok(None);
-    };
-    let secret = config.cluster.secret.bytes().map(Secret::new).transpose();
-    let options = PeersOptions {
-        node: BrokerId(config.node_id),
-        directory_id: identity.directory_id,
-        listen: Some(listen),
-        secret: secret.map_err(|error| error.to_string())?,
-    };
-    let peers = Peers::start(env, options, registry).await;
-    let peers = peers.map_err(|error| error.to_string())?;
-    Ok(Some((peers, listen.to_string())))
-}
-
-/// As the binary derives them.
-fn log_options(config: &Config) -> LogOptions {
-    let storage = &config.storage;
-    LogOptions {
-        shards: storage.shards,
-        tail_cache_bytes: storage.tail_cache_bytes,
-        shard_inflight_bytes_max: storage.shard_inflight_bytes_max,
-        journal_bytes: storage.journal_bytes,
-        index_interval_bytes: storage.index_interval_bytes,
-        low_space_bytes: storage.low_space_bytes,
-        decompressed_bytes_max: storage.decompressed_batch_bytes_max,
-        open_files_max: storage.open_files_max,
-        ..LogOptions::new(config.data_dir.join("log"))
-    }
-}
-
-async fn listen(
-    env: &Env,
-    config: &Arc<Config>,
-    door: &Door,
-    (broker, registry): (&Broker, &Registry),
-) -> Vec<Listening> {
-    let net = NetMetrics::register(registry).expect("metrics");
-    let kafka = KafkaProtocol::new(KafkaDeps {
-        env: env.clone(),
-        config: config.clone(),
-        broker: broker.clone(),
-        registry: registry.clone(),
-    });
-    let mqtt = MqttProtocol::new(MqttDeps {
-        env: env.clone(),
-        config: config.clone(),
-        broker: broker.clone(),
-        registry: registry.clone(),
-    });
-    let (kafka, mqtt) = (kafka.expect("metrics"), mqtt.expect("metrics"));
-    let at = door.nodes[0];
-    let handlers = [
-        ("kafka", at.kafka, kafka.handler(KAFKA_LISTENER)),
-        ("mqtt", at.mqtt, mqtt.handler(Transport::Tcp)),
-    ];
-    let mut listening = Vec::new();
-    for (name, address, handler) in handlers {
-        let options = ListenerOptions {
-            name,
-            address,
-            connections_max: 100,
-        };
-        let started = Listening::start(env, options, &net, handler).await;
-        listening.push(started.expect("listens"));
-    }
-    listening
+    config: Arc<Config>,
+    metadata: &MemoryDisk,
+) -> Result<mainstem::Node, StartError> {
+    let store = StoreKind::Kept(metadata.clone());
+    let mut deps = NodeDeps::load(env.clone(), config, store).await?;
+    let listeners = Listeners::bind(env, &deps.config).await?;
+    deps.advertised = listeners.advertised();
+    let mut node = mainstem::Node::start(deps).await?;
+    node.serve(listeners)?;
+    Ok(node)
 }

@@ -1,6 +1,6 @@
 //! Whoever is asked for a partition that another node leads tells which one it is, and where (KIP-951).
 
-use std::{cell::RefCell, collections::BTreeMap};
+use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
 use kafka_protocol::{
     messages::{
@@ -92,6 +92,10 @@ async fn fetch(node: &mut Kafka, topic: FetchTopic) -> Result<(i16, Hint), Gone>
 /// Asks every node, after metadata has told who leads.
 async fn ask_all(door: &Door) -> Result<(), Gone> {
     let mut any = Kafka::leading(door, TOPIC, &[]).await?;
+    // Metadata names the leader before that has opened the partition.
+    while produce(&mut any).await?.0 != NONE {
+        door.clients.sleep(Duration::from_millis(10)).await;
+    }
     let topic = MetadataRequestTopic::default().with_name(Some(topic_name(TOPIC)));
     let request = MetadataRequest::default().with_topics(Some(vec![topic]));
     let told = any.call(12, &request).await?;

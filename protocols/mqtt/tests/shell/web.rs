@@ -1,10 +1,11 @@
 //! Over WebSocket.
 
+use mainstem_mqtt::Transport;
+
 use super::{
     World, bytes_of,
     client::{Client, connect},
 };
-use crate::shell::Transport;
 
 const MASK: [u8; 4] = [1, 2, 3, 4];
 

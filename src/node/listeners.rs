@@ -1,6 +1,7 @@
-//! Every address of a node for clients and operators: bound first; clients are served last.
+//! A node's client listeners: bound first, so that a port in use ends the start before anything is
+//! recovered, and served last.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::collections::BTreeMap;
 
 use mainstem_broker::{Broker, KAFKA_LISTENER};
 use mainstem_config::{Config, HostPort};
@@ -8,24 +9,17 @@ use mainstem_env::Env;
 use mainstem_kafka::{KafkaDeps, KafkaProtocol};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::{Bound, ListenerOptions, Listening, NetMetrics};
-use prometheus::Registry;
 
-use crate::{
-    admin::AdminListener,
-    banner::{Addresses, ClientAddresses, KafkaAddress},
-    cluster::Cluster,
-    serve::ServeError,
-};
+use super::{ClientAddresses, KafkaAddress, Node, StartError};
 
-/// Every address, nothing accepted yet.
-pub(crate) struct Listeners {
+/// Every client address, bound; nothing is accepted yet.
+pub struct Listeners {
     /// `None`: the node serves no clients.
     clients: Option<ClientListeners>,
-    admin_address: SocketAddr,
 }
 
 struct ClientListeners {
-    /// By name, with what clients are told.
+    /// By name, each with its advertised address.
     kafka: BTreeMap<String, (Bound, HostPort)>,
     mqtt: Bound,
     mqtt_ws: Bound,
@@ -34,64 +28,46 @@ struct ClientListeners {
 // === impl Listeners ===
 
 impl Listeners {
-    /// Binds them all. The admin listener is for who serves it at once.
-    pub(crate) async fn bind(
-        env: &Env,
-        config: &Config,
-    ) -> Result<(Self, AdminListener), ServeError> {
+    /// Binds all that the configuration names.
+    ///
+    /// # Errors
+    /// An address cannot be bound.
+    pub async fn bind(env: &Env, config: &Config) -> Result<Self, StartError> {
         let clients = match config.cluster.roles.is_broker() {
             true => Some(ClientListeners::bind(env, config).await?),
             false => None,
         };
-        let address = config.admin_listen;
-        let failed = |source| ServeError::Admin { address, source };
-        let admin = env.net.listen(address).await.map_err(failed)?;
-        let admin_address = admin.local_addr().map_err(failed)?;
-        let listeners = Self {
-            clients,
-            admin_address,
-        };
-        Ok((listeners, AdminListener(admin, env.clone())))
+        Ok(Self { clients })
     }
 
-    /// What Kafka clients are told, for each of their listeners by name.
-    pub(crate) fn told(&self) -> BTreeMap<String, (String, u16)> {
+    /// For [`NodeDeps::advertised`](super::NodeDeps::advertised).
+    pub fn advertised(&self) -> BTreeMap<String, (String, u16)> {
         let kafka = self.clients.iter().flat_map(|clients| &clients.kafka);
-        let told = kafka.map(|(name, (_, told))| (name.clone(), (told.host.clone(), told.port)));
-        told.collect()
+        kafka
+            .map(|(name, (_, at))| (name.clone(), (at.host.clone(), at.port)))
+            .collect()
     }
 
-    pub(crate) fn addresses(&self, cluster: Option<&Cluster>) -> Addresses {
-        let clients = self.clients.as_ref().map(|clients| ClientAddresses {
+    /// Where they listen; `None` if the node serves no clients.
+    pub fn addresses(&self) -> Option<ClientAddresses> {
+        self.clients.as_ref().map(|clients| ClientAddresses {
             kafka: clients
                 .kafka
                 .iter()
-                .map(|(name, (bound, told))| KafkaAddress {
+                .map(|(name, (bound, advertised))| KafkaAddress {
                     listener: name.clone(),
                     address: bound.local_addr,
-                    told: told.clone(),
+                    advertised: advertised.clone(),
                 })
                 .collect(),
             mqtt: clients.mqtt.local_addr,
             mqtt_ws: clients.mqtt_ws.local_addr,
-        });
-        Addresses {
-            cluster: cluster.map(|cluster| cluster.listening),
-            clients,
-            admin: self.admin_address,
-        }
+        })
     }
 
-    /// Serves clients on all of theirs.
-    pub(crate) fn serve(
-        self,
-        env: &Env,
-        config: &Arc<Config>,
-        registry: &Registry,
-        broker: Option<&Broker>,
-    ) -> Result<Vec<Listening>, ServeError> {
-        match (self.clients, broker) {
-            (Some(clients), Some(broker)) => clients.serve(env, config, registry, broker),
+    pub(super) fn serve(self, node: &Node) -> Result<Vec<Listening>, StartError> {
+        match (self.clients, &node.broker) {
+            (Some(clients), Some(broker)) => clients.serve(node, broker),
             _ => Ok(Vec::new()),
         }
     }
@@ -100,7 +76,7 @@ impl Listeners {
 // === impl ClientListeners ===
 
 impl ClientListeners {
-    async fn bind(env: &Env, config: &Config) -> Result<Self, ServeError> {
+    async fn bind(env: &Env, config: &Config) -> Result<Self, StartError> {
         let bind = |name, address, connections_max| {
             let options = ListenerOptions {
                 name,
@@ -117,17 +93,17 @@ impl ClientListeners {
             config.kafka_advertise.as_ref(),
         );
         let named = config.kafka_listeners.0.iter().map(|(name, address)| {
-            let told = config.kafka_advertised_listeners.0.get(name);
-            (name.as_str(), *address, told)
+            let advertised = config.kafka_advertised_listeners.0.get(name);
+            (name.as_str(), *address, advertised)
         });
-        for (name, address, told) in std::iter::once(first).chain(named) {
+        for (name, address, advertised) in std::iter::once(first).chain(named) {
             let bound = bind("kafka", address, kafka_max).await?;
             let listening = || HostPort {
                 host: bound.local_addr.ip().to_string(),
                 port: bound.local_addr.port(),
             };
-            let told = told.cloned().unwrap_or_else(listening);
-            kafka.insert(name.to_owned(), (bound, told));
+            let advertised = advertised.cloned().unwrap_or_else(listening);
+            kafka.insert(name.to_owned(), (bound, advertised));
         }
         Ok(Self {
             kafka,
@@ -136,13 +112,8 @@ impl ClientListeners {
         })
     }
 
-    fn serve(
-        self,
-        env: &Env,
-        config: &Arc<Config>,
-        registry: &Registry,
-        broker: &Broker,
-    ) -> Result<Vec<Listening>, ServeError> {
+    fn serve(self, node: &Node, broker: &Broker) -> Result<Vec<Listening>, StartError> {
+        let (env, config, registry) = (&node.env, &node.config, &node.registry);
         let net = NetMetrics::register(registry)?;
         let kafka = KafkaProtocol::new(KafkaDeps {
             env: env.clone(),

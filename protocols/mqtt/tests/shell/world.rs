@@ -1,20 +1,17 @@
 //! A broker in memory, and connections to it.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use mainstem_broker::{Broker, BrokerDeps};
+use mainstem::{Node, NodeDeps};
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs};
-use mainstem_log::{Log, LogOptions};
-use mainstem_metadata::{Metadata, MetadataOptions, StoreKind};
+use mainstem_metadata::StoreKind;
+use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::Connection;
 use prometheus::Registry;
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    super::{MqttDeps, MqttProtocol, Transport},
-    Client,
-};
+use super::Client;
 
 /// Bytes that lie between the two ends of a connection.
 const PIPE_BYTES: usize = 64 << 10;
@@ -76,39 +73,18 @@ impl World {
         faster: u32,
         change: impl FnOnce(&mut Config),
     ) -> Self {
-        let mut config = Config::default();
+        let mut config = Config {
+            data_dir: "/data".into(),
+            ..Config::default()
+        };
+        config.storage.shards = 2;
+        config.storage.journal_bytes = 1 << 20;
         change(&mut config);
-        let config = Arc::new(config);
         let env = Env::real().with_fs(disk);
-        let registry = Registry::new();
-        let options = MetadataOptions {
-            dir: PathBuf::from("/data/metadata"),
-            node_id: 1,
-            store: StoreKind::Memory,
-        };
-        let metadata = Metadata::start(env.clone(), options)
-            .await
-            .expect("metadata");
-        let options = LogOptions {
-            journal_bytes: 1 << 20,
-            ..LogOptions::new(PathBuf::from("/data/log"))
-        };
-        let (log, log_events) = Log::start(env.clone(), options, &registry)
-            .await
-            .expect("log");
-        let deps = BrokerDeps {
-            env: env.clone(),
-            config: config.clone(),
-            metadata,
-            log,
-            log_events,
-            peers: None,
-            peer_address: None,
-            registry: registry.clone(),
-            listeners: Default::default(),
-            directory_id: uuid::Uuid::from_u128(1),
-        };
-        let broker = Broker::start(deps).await.expect("broker");
+        let deps = NodeDeps::load(env, Arc::new(config), StoreKind::Memory).await;
+        let node = Node::start(deps.expect("identity")).await.expect("node");
+        let (env, config, registry) = (node.env, node.config, node.registry);
+        let broker = node.broker.expect("broker");
         let real = env.clock.clone();
         let env = Env {
             clock: Arc::new(Hasty { real, faster }),

@@ -1,6 +1,11 @@
 //! The shell over in-memory streams, on a real broker: what a client sends as bytes, and the bytes
 //! that it gets.
 
+#![allow(
+    clippy::unwrap_used,
+    reason = "helpers of tests fail the test, as the tests themselves do"
+)]
+
 mod client;
 mod connecting;
 mod ending;

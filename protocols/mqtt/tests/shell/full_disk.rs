@@ -20,7 +20,7 @@ use super::{
 };
 
 /// Less than clients' records may take, more than internal topics need.
-const LOW_BYTES: u64 = 200 << 20;
+const LOW_BYTES: u64 = 48 << 20;
 
 /// A disk that can be full.
 #[derive(Default)]

@@ -1,5 +1,7 @@
 //! How connections end.
 
+use mainstem_mqtt::Transport;
+
 use super::{
     World, bytes_of,
     client::{connect, publish, text},
@@ -97,10 +99,7 @@ async fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
 #[tokio::test]
 async fn a_client_that_takes_nothing_is_closed_and_others_are_not() {
     let world = World::hasty(|config| config.mqtt.write_stall_ms = 4000).await;
-    let mut stuck = world
-        .dial_over(super::super::Transport::Tcp, 512)
-        .enter(5, "stuck")
-        .await;
+    let mut stuck = world.dial_over(Transport::Tcp, 512).enter(5, "stuck").await;
     stuck.subscribe(5, "stall/#", 0).await;
     let mut other = world.dial().enter(5, "other").await;
     other.subscribe(5, "stall/#", 0).await;
@@ -165,8 +164,7 @@ async fn an_idle_connection_keeps_little() {
         id: 1,
         drain: world.drain.clone(),
     };
-    let context = world.protocol.context;
-    let served = super::super::serve(context, connection, super::super::Transport::Tcp);
-    let bytes = std::mem::size_of_val(&served);
+    let served = world.protocol.handler(Transport::Tcp)(connection);
+    let bytes = std::mem::size_of_val(&*served);
     assert!(bytes < 1800, "the task of a connection has {bytes} bytes");
 }

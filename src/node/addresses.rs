@@ -1,0 +1,43 @@
+//! Where a node listens for clients; ports are the real ones where 0 was asked for.
+
+use std::net::SocketAddr;
+
+use mainstem_broker::KAFKA_LISTENER;
+use mainstem_config::HostPort;
+
+/// The addresses of all client listeners.
+#[derive(Debug, Clone)]
+pub struct ClientAddresses {
+    /// The Kafka listeners.
+    pub kafka: Vec<KafkaAddress>,
+    /// MQTT over TCP.
+    pub mqtt: SocketAddr,
+    /// MQTT over WebSocket.
+    pub mqtt_ws: SocketAddr,
+}
+
+/// A listener for Kafka clients.
+#[derive(Debug, Clone)]
+pub struct KafkaAddress {
+    /// Its name.
+    pub listener: String,
+    /// Where it listens.
+    pub address: SocketAddr,
+    /// What it advertises to its clients.
+    pub advertised: HostPort,
+}
+
+// === impl ClientAddresses ===
+
+impl ClientAddresses {
+    /// A listener for Kafka clients by its name.
+    pub fn kafka(&self, listener: &str) -> Option<&KafkaAddress> {
+        self.kafka.iter().find(|kafka| kafka.listener == listener)
+    }
+
+    /// The listeners of `kafka.listeners`.
+    pub fn named(&self) -> impl Iterator<Item = &KafkaAddress> {
+        let kafka = self.kafka.iter();
+        kafka.filter(|kafka| kafka.listener != KAFKA_LISTENER)
+    }
+}

@@ -1,0 +1,103 @@
+//! This node's segment log, as configured.
+
+use std::time::Duration;
+
+use mainstem_log::{Log, LogError, LogEvent, LogOptions};
+use mainstem_metadata::Metadata;
+use mainstem_record::BrokerId;
+use tokio::sync::mpsc;
+
+use super::NodeDeps;
+
+/// A registered node has had a log: without it, it must not pose as a new node.
+pub(super) async fn start_log(
+    deps: &NodeDeps,
+    metadata: &Metadata,
+) -> Result<(Log, mpsc::Receiver<LogEvent>), LogError> {
+    let image = metadata.image();
+    let known = image.brokers.get(&BrokerId(deps.config.node_id));
+    // Another directory under the same id belongs to a node that was replaced.
+    let is_known = known.is_some_and(|known| known.directory_id == deps.identity.directory_id);
+    let (env, options) = (deps.env.clone(), log_options(deps));
+    if is_known {
+        Log::start_existing(env, options, &deps.registry).await
+    } else {
+        Log::start(env, options, &deps.registry).await
+    }
+}
+
+fn log_options(deps: &NodeDeps) -> LogOptions {
+    let config = &deps.config;
+    let storage = &config.storage;
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    LogOptions {
+        shards: if storage.shards == 0 {
+            cores
+        } else {
+            storage.shards
+        },
+        tail_cache_bytes: storage.tail_cache_bytes,
+        shard_inflight_bytes_max: storage.shard_inflight_bytes_max,
+        journal_bytes: storage.journal_bytes,
+        index_interval_bytes: storage.index_interval_bytes,
+        low_space_bytes: storage.low_space_bytes,
+        producer_expiry: Duration::from_millis(
+            config.kafka.producer_id_expiration_ms.unsigned_abs(),
+        ),
+        decompressed_bytes_max: storage.decompressed_batch_bytes_max,
+        open_files_max: deps.open_files_max,
+        scrub_bytes_per_second: storage.scrub_bytes_per_second,
+        scrub_interval: Duration::from_secs(storage.scrub_interval_hours.saturating_mul(3600)),
+        ..LogOptions::new(config.data_dir.join("log"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{path::Path, sync::Arc};
+
+    use mainstem_config::Config;
+    use mainstem_env::{Env, Fs, MemFs};
+    use mainstem_metadata::{Command, StoreKind};
+
+    use super::*;
+    use crate::node::{StartError, cluster::start_metadata};
+
+    #[tokio::test]
+    async fn registered_node_without_its_log_does_not_start() {
+        let fs = Arc::new(MemFs::new());
+        let env = Env::real().with_fs(fs.clone());
+        let config = Config {
+            data_dir: "/data".into(),
+            ..Config::default()
+        };
+        let (config, log_dir) = (Arc::new(config), Path::new("/data/log"));
+        fs.create_dir_all(&config.data_dir).expect("directory");
+        let load = || NodeDeps::load(env.clone(), config.clone(), StoreKind::Memory);
+        let first = load().await.expect("identity");
+        let metadata = start_metadata(&first, None).await.expect("metadata");
+        let start = async || start_log(&load().await.expect("identity"), &metadata).await;
+
+        let (log, _events) = start().await.expect("the first start makes it");
+        log.close().await.expect("closed");
+        let register = Command::RegisterBroker {
+            broker: BrokerId(config.node_id),
+            directory_id: first.identity.directory_id,
+            expected: None,
+            listeners: Default::default(),
+            peer: None,
+            roles: Default::default(),
+            intact: None,
+            directory_life: None,
+            request: Default::default(),
+        };
+        metadata.propose(register).await.expect("registered");
+        let (log, _events) = start().await.expect("it is there");
+        log.close().await.expect("closed");
+
+        fs.remove_dir_all(log_dir).expect("removed");
+        let error = StartError::from(start().await.expect_err("it is lost")).to_string();
+        assert!(error.contains("/data/log"), "{error}");
+        assert!(!fs.exists(log_dir).expect("looked"));
+    }
+}

@@ -1,0 +1,225 @@
+//! The start of a node, and its drain.
+//!
+//! Start: connections to other nodes, metadata, log, broker, clients. Drain: listeners stop accepting,
+//! protocols finish what they have, then broker, log, metadata and connections to other nodes close.
+
+mod addresses;
+mod cluster;
+mod listeners;
+mod log;
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+
+use mainstem_broker::{Broker, BrokerDeps, BrokerError, Core};
+use mainstem_config::Config;
+use mainstem_env::Env;
+use mainstem_kafka::KafkaError;
+use mainstem_log::{Log, LogError};
+use mainstem_metadata::{Identity, Metadata, MetadataError, StoreKind};
+use mainstem_net::{Listening, NetError};
+use mainstem_peers::{Peers, PeersError};
+use prometheus::Registry;
+
+pub use self::{
+    addresses::{ClientAddresses, KafkaAddress},
+    listeners::Listeners,
+};
+use self::{
+    cluster::{Cluster, start_metadata},
+    log::start_log,
+};
+
+/// Why a node does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// It cannot listen for other nodes.
+    #[error("cluster: {0}")]
+    Cluster(#[from] PeersError),
+    /// Its identity or its metadata cannot be opened.
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+    /// Its log cannot be opened.
+    #[error("log: {0}")]
+    Log(#[from] LogError),
+    /// The broker cannot register or load its coordinators.
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
+    /// It cannot listen for clients.
+    #[error(transparent)]
+    Net(#[from] NetError),
+    /// The Kafka protocol cannot be set up.
+    #[error(transparent)]
+    Kafka(#[from] KafkaError),
+    /// A metric cannot be registered.
+    #[error("metrics: {0}")]
+    Metrics(#[from] prometheus::Error),
+}
+
+/// What a node is started with.
+pub struct NodeDeps {
+    /// The outside world.
+    pub env: Env,
+    /// The node's configuration.
+    pub config: Arc<Config>,
+    /// The identity of its data directory.
+    pub identity: Identity,
+    /// Where its Raft log is kept.
+    pub store: StoreKind,
+    /// Where its metrics are registered.
+    pub registry: Registry,
+    /// The host and port that it advertises to Kafka clients, by listener name.
+    pub advertised: BTreeMap<String, (String, u16)>,
+    /// How many segment files it may keep open.
+    pub open_files_max: usize,
+    /// Called as each step of the start begins; some wait long for other nodes.
+    pub on_step: Box<dyn Fn(&'static str) + Send + Sync>,
+}
+
+/// A node that has started.
+pub struct Node {
+    /// The outside world.
+    pub env: Env,
+    /// Its configuration.
+    pub config: Arc<Config>,
+    /// Its metrics.
+    pub registry: Registry,
+    /// Its metadata service.
+    pub metadata: Metadata,
+    /// Its segment log.
+    pub log: Log,
+    /// What every node has, whatever its roles.
+    pub core: Arc<Core>,
+    /// `None` if it only votes on metadata.
+    pub broker: Option<Broker>,
+    cluster: Option<Cluster>,
+    listening: Vec<Listening>,
+}
+
+// === impl NodeDeps ===
+
+impl NodeDeps {
+    /// Reads the identity of the data directory, or creates it. No listener is advertised yet.
+    ///
+    /// # Errors
+    /// The identity is unreadable, or belongs to another node.
+    pub async fn load(env: Env, config: Arc<Config>, store: StoreKind) -> Result<Self, StartError> {
+        // Validated to be at least 0.
+        let node_id = u64::try_from(config.node_id).unwrap_or(0);
+        let identity = Identity::load_or_create(&env, &config.data_dir, node_id).await?;
+        Ok(Self {
+            env,
+            identity,
+            store,
+            registry: Registry::new(),
+            advertised: BTreeMap::new(),
+            open_files_max: config.storage.open_files_max,
+            on_step: Box::new(|_| {}),
+            config,
+        })
+    }
+}
+
+// === impl Node ===
+
+impl Node {
+    /// Starts everything but the client protocols, which [`Node::serve`] adds.
+    ///
+    /// # Errors
+    /// The first part that does not start.
+    pub async fn start(deps: NodeDeps) -> Result<Self, StartError> {
+        (deps.on_step)(
+            "waiting for metadata: needs a majority of voters, or all seeds on the first start (the log names them)",
+        );
+        let cluster = Cluster::start(&deps).await?;
+        let metadata = start_metadata(&deps, cluster.as_ref()).await?;
+        (deps.on_step)("recovering the log");
+        let (log, log_events) = start_log(&deps, &metadata).await?;
+        let broker_deps = BrokerDeps {
+            env: deps.env.clone(),
+            config: deps.config.clone(),
+            metadata: metadata.clone(),
+            log: log.clone(),
+            log_events,
+            peers: cluster.as_ref().map(|cluster| cluster.peers.clone()),
+            peer_address: cluster.as_ref().map(|cluster| cluster.advertise.clone()),
+            registry: deps.registry.clone(),
+            listeners: deps.advertised,
+            directory_id: deps.identity.directory_id,
+        };
+        (deps.on_step)("registering the broker and opening its partitions");
+        let (core, broker) = if deps.config.cluster.roles.is_broker() {
+            let broker = Broker::start(broker_deps).await?;
+            (broker.core().clone(), Some(broker))
+        } else {
+            (mainstem_broker::start_controller(broker_deps).await?, None)
+        };
+        Ok(Self {
+            env: deps.env,
+            config: deps.config,
+            registry: deps.registry,
+            metadata,
+            log,
+            core,
+            broker,
+            cluster,
+            listening: Vec::new(),
+        })
+    }
+
+    /// Accepts clients on `listeners` until the drain.
+    ///
+    /// # Errors
+    /// The protocols cannot register their metrics.
+    pub fn serve(&mut self, listeners: Listeners) -> Result<(), StartError> {
+        self.listening = listeners.serve(self)?;
+        Ok(())
+    }
+
+    /// Its connections to other nodes; `None` if it is configured to be alone.
+    pub fn peers(&self) -> Option<&Peers> {
+        self.cluster.as_ref().map(|cluster| &cluster.peers)
+    }
+
+    /// Where it listens for other nodes.
+    pub fn cluster_address(&self) -> Option<SocketAddr> {
+        self.cluster.as_ref().map(|cluster| cluster.listening)
+    }
+
+    /// Stops it cleanly. Nothing is acknowledged that the next start would not find.
+    pub async fn drain(&self) {
+        for listening in &self.listening {
+            listening.stop_accepting();
+        }
+        for listening in &self.listening {
+            listening.begin_drain();
+        }
+        let mut aborted = 0;
+        let deadline = self.env.now() + Duration::from_millis(self.config.drain_ms);
+        for listening in &self.listening {
+            let left = deadline.saturating_sub(self.env.now());
+            aborted += listening.drained(&self.env, left).await;
+        }
+        if aborted > 0 {
+            tracing::warn!(
+                aborted,
+                "aborted connections that did not close within mainstem.drain.ms"
+            );
+        }
+        match &self.broker {
+            Some(broker) => broker.close().await,
+            None => self.core.close().await,
+        }
+        match self.log.close().await {
+            Ok(()) => self.core.note_clean_stop().await,
+            Err(error) => {
+                tracing::error!(%error, "failed to close the log cleanly; the next start recovers it");
+            }
+        }
+        if let Err(error) = self.metadata.close().await {
+            tracing::error!(%error, "failed to close the metadata store cleanly");
+        }
+        if let Some(cluster) = &self.cluster {
+            cluster.peers.close().await;
+        }
+    }
+}
