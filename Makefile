@@ -44,15 +44,23 @@ tools:
 
 test: unit clients ## every feature, with few seeds: what a change must pass
 
+# At most 20 minutes once compiled: cut seeds to keep it so. Its client tests run the release binary.
+test-long: test-binary build clients-install ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
+	@./scripts/check-test-switches $(TEST_BINARY) $(BINARY)
+	@BROKER_LONG=1 $(NEXTEST) --workspace --profile long
+	@BROKER_BINARY=$(BINARY) ./scripts/client-tests test_matrix.py
+	@BROKER_BINARY=$(BINARY) BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -m long --ignore test_matrix.py
+
 # The binary with debug assertions and overflow checks, from the same libraries as the tests.
 test-binary: tools
 	@$(CARGO) build --locked --workspace --bin mainstem --tests
 
 unit: tools $(if $(filter-out tests mainstem-tests,$(CRATE)),,test-binary) ## the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
-	@$(NEXTEST) $(PACKAGES) $(ARGS) $(FILTER)
+	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
 
 clients: test-binary clients-install ## whole-binary tests with real clients; by name with FILTER=text
-	@BROKER_BINARY=$(TEST_BINARY) ./scripts/client-tests
+	@BROKER_BINARY=$(TEST_BINARY) ./scripts/client-tests -n 3 --dist loadfile \
+		$(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
 clients-install: ## install the clients that the tests use, in a private environment
 	@./scripts/install-clients
@@ -64,14 +72,13 @@ chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under 
 	@BROKER_BINARY=$(BINARY) ./scripts/client-tests test_chaos_log.py -m chaos -s
 
 sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts
-	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --locked $(call only,simulation-node) cluster::clusters_keep -- --nocapture
+	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-node cluster::clusters_keep -- --nocapture
 
 sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
-	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --locked $(call only,simulation-cluster) proposals -- --nocapture
+	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture
 
 fuzz: tools ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
-	@$(CARGO) build -q --locked $(call only,fuzz) --bin mainstem-fuzz --tests
-	@FUZZ_FAILURES=$(CARGO_TARGET_DIR)/fuzz $(CARGO_TARGET_DIR)/debug/mainstem-fuzz $(ARGS)
+	@FUZZ_FAILURES=$(CARGO_TARGET_DIR)/fuzz $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
 bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long)
 	@BROKER_BINARY=$(BINARY) ./scripts/bench

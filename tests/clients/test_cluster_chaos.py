@@ -14,7 +14,7 @@ from harness import faults
 from harness.cluster_drill import ClusterDrill
 
 NODES, FAULTS = 5, 300
-SHORT_NODES, SHORT_FAULTS = 3, len(faults.KINDS)
+SHORT_NODES, SHORT_FAULTS = 3, max(20, len(faults.KINDS))
 
 
 def chaos(make_cluster, end_cluster, name, nodes, count):
@@ -36,6 +36,7 @@ def chaos(make_cluster, end_cluster, name, nodes, count):
     print(*(f"{count:4} × {kind}" for kind, count in counts.items()), sep="\n", flush=True)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_nothing_is_lost_in_one_fault_of_each_kind(make_cluster, end_cluster):
     chaos(make_cluster, end_cluster, "chaos-short", SHORT_NODES, SHORT_FAULTS)

@@ -87,6 +87,7 @@ def hold(drill, fault, inject, end):
     drill.fail_over(f"{kind}, {more_s:.0f} s longer" if more_s else kind, node, inject, recover)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_nothing_is_lost_when_the_only_node_is_killed_and_stopped(make_cluster, end_cluster):
     """The whole drill, its verdict and the planted damage, where there is nobody to fail over to."""

@@ -10,6 +10,7 @@ from harness.cluster_drill import ClusterDrill
 CUTS = 3
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_nothing_synced_is_lost_when_the_power_of_all_nodes_fails(make_cluster, end_cluster):
     settings = {"mainstem.flush": "always"}

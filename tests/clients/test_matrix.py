@@ -141,7 +141,12 @@ def cell(world, producer, consumer):
     return matrix.compare_kafka_to_mqtt(wanted, got, topic_of(producer), reader)
 
 
-@pytest.mark.parametrize("consumer", CONSUMERS, ids=lambda kind: f"to-{kind.name}")
+# `make test` reads every producer's records with one client of each protocol.
+QUICK = (kafka_clients.Confluent, mqtt_clients.Paho)
+COLUMNS = [pytest.param(kind, marks=() if kind in QUICK else pytest.mark.long) for kind in CONSUMERS]
+
+
+@pytest.mark.parametrize("consumer", COLUMNS, ids=lambda kind: f"to-{kind.name}")
 @pytest.mark.parametrize("producer", PRODUCERS, ids=lambda kind: f"from-{kind.name}")
 def test_every_record_arrives_equal(world, producer, consumer):
     matrix.RESULTS.set(producer.name, consumer.name, "FAILED")

@@ -36,7 +36,7 @@ pub use net::{
     ChaosOptions, Fault, FaultClass, HostId, LinkOptions, NetOptions, SOCKET_BUFFER_BYTES, SimNet,
     Step, schedule,
 };
-pub use seeds::{each_seed, first_failure, seeds};
+pub use seeds::{Seeds, each_seed, first_failure, seeds};
 pub use slow::{SlowTasks, Stall};
 pub use tasks::SimTasks;
 pub use trace::Trace;

@@ -34,6 +34,15 @@ thread_local! {
     static PANICS: Cell<u64> = const { Cell::new(0) };
 }
 
+/// How many seeds a test runs.
+#[derive(Debug, Clone, Copy)]
+pub struct Seeds {
+    /// In `make test`.
+    pub short: u64,
+    /// In `make test-long`, which sets `BROKER_LONG`.
+    pub long: u64,
+}
+
 /// How far a run is.
 struct Progress<'a> {
     name: &'a str,
@@ -129,6 +138,18 @@ fn run_seeds(name: &str, seeds: Range<u64>, one: impl Fn(u64) + Sync) -> u64 {
         failed.first().unwrap_or(&0)
     );
     progress.seeds.end - progress.seeds.start
+}
+
+// === impl Seeds ===
+
+impl Seeds {
+    /// The count for this run.
+    pub fn count(self) -> u64 {
+        match std::env::var_os("BROKER_LONG") {
+            Some(_) => self.long,
+            None => self.short,
+        }
+    }
 }
 
 // === impl Progress ===

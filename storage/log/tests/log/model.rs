@@ -11,7 +11,7 @@ use mainstem_log::{
     QOS2_HEADER, Qos2Id, Role, SegmentSpec,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
-use mainstem_simulation::{self as simulation, Dice, Faults, Process, SimFs, run};
+use mainstem_simulation::{self as simulation, Dice, Faults, Process, Seeds, SimFs, run};
 
 use crate::{
     seeded::each_seed,
@@ -21,8 +21,10 @@ use crate::{
     },
 };
 
-/// Seeds of an ordinary run.
-const SEEDS: u64 = 2000;
+const SEEDS: Seeds = Seeds {
+    short: 200,
+    long: 2000,
+};
 
 /// The most steps of a seed.
 const STEPS_MAX: u64 = 60;
@@ -575,7 +577,7 @@ fn any_flush(dice: &mut Dice) -> Flush {
 
 #[test]
 fn nothing_acknowledged_is_lost_and_what_is_read_is_what_was_written() {
-    each_seed(SEEDS, |seed| {
+    each_seed(SEEDS.count(), |seed| {
         run(seed, |outside| async move {
             let mut dice = outside.dice(0);
             let options = LogOptions {

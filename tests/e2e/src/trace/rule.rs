@@ -71,16 +71,7 @@ impl Call {
     }
 
     fn holds(&self, bytes: &[u8]) -> bool {
-        let first = bytes.first();
-        let mut rest = self.bytes.as_slice();
-        while let Some(at) = rest.iter().position(|byte| Some(byte) == first) {
-            rest = &rest[at..];
-            if rest.starts_with(bytes) {
-                return true;
-            }
-            rest = &rest[1..];
-        }
-        false
+        memchr::memmem::find(&self.bytes, bytes).is_some()
     }
 }
 

@@ -228,7 +228,7 @@ fn tests_of_one_crate_compile_no_second_variant_of_anything() {
     }
 }
 
-/// `make test-long` also looks for their symbols in the binary.
+/// `make test-long` also looks for their symbols in the release binary.
 #[test]
 fn planted_bugs_are_not_in_the_release_profile() {
     let manifest = std::fs::read_to_string(workspace_root().join("Cargo.toml")).expect("manifest");

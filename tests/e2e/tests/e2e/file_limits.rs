@@ -150,9 +150,12 @@ impl Unprivileged {
         if is_root {
             allow(path, 0o755);
             chown(&data, Some(NOBODY), Some(NOBODY)).expect("root may");
-            // The binary itself may lie where only root looks.
+            // The binary and its libraries may lie where only root looks.
             let copy = path.join("mainstem");
             fs::copy(binary(), &copy).expect("a copy");
+            copy_libraries(path);
+            let libraries = format!("LD_LIBRARY_PATH={}", path.display());
+            runner.extend(["env".to_owned(), libraries]);
             let id = NOBODY.to_string();
             let user = ["setpriv", "--reuid", &id, "--regid", &id, "--clear-groups"];
             runner.extend(user.map(str::to_owned));
@@ -166,6 +169,22 @@ impl Unprivileged {
 
     fn data(&self) -> PathBuf {
         self.directory.path().join("data")
+    }
+}
+
+/// Copies the shared libraries of the binary that are not the system's.
+fn copy_libraries(to: &Path) {
+    let listed = std::process::Command::new("ldd").arg(binary()).output();
+    let listed = String::from_utf8(listed.expect("ldd").stdout).expect("text");
+    for line in listed.lines() {
+        // `name => path (address)`
+        let Some((name, rest)) = line.trim().split_once(" => ") else {
+            continue;
+        };
+        let (path, _) = rest.rsplit_once(" (").expect(line);
+        if !path.starts_with("/lib") && !path.starts_with("/usr/") {
+            fs::copy(path, to.join(name)).expect("a copy");
+        }
     }
 }
 

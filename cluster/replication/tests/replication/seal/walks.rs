@@ -1,16 +1,19 @@
 //! Walks of many seeds, with all rules and without one.
 
-use mainstem_simulation::seeds;
+use mainstem_simulation::{Seeds, seeds};
 
 use crate::seal::walk::walk;
 
 /// Walks with all rules in place.
-const SEEDS: u64 = 1_000;
+const SEEDS: Seeds = Seeds {
+    short: 100,
+    long: 1000,
+};
 
 #[test]
 fn walks_keep_every_invariant() {
     let count = std::env::var("BROKER_SEEDS").ok();
-    let count = count.map_or(SEEDS, |count| {
+    let count = count.map_or(SEEDS.count(), |count| {
         count.parse().expect("BROKER_SEEDS is a number")
     });
     let (mut walks, mut exposures, mut seals, mut lossy, mut commands) = (0, 0, 0, 0, 0);

@@ -22,13 +22,15 @@ mod planted;
 mod world;
 mod writer;
 
-use mainstem_simulation::{Counts, run};
+use mainstem_simulation::{Counts, Seeds, run};
 
 use crate::seeded::each_seed;
 use world::{Report, Sim};
 
-/// Seeds of an ordinary run.
-const SEEDS: u64 = 2000;
+const SEEDS: Seeds = Seeds {
+    short: 100,
+    long: 2000,
+};
 
 /// Steps of a seed: each is at least one operation.
 const STEPS_MIN: u64 = 200;
@@ -53,7 +55,7 @@ fn world_of(seed: u64) -> Report {
 
 #[test]
 fn nothing_is_lost_on_a_disk_that_fails_in_every_way() {
-    let reports = each_seed(SEEDS, world_of);
+    let reports = each_seed(SEEDS.count(), world_of);
     let mut faults = Counts::default();
     for report in &reports {
         faults.add(&report.faults);

@@ -4,14 +4,13 @@ use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
 use mainstem_env::Clock as _;
 use mainstem_simulation::{
-    ChaosOptions, Fault, FaultClass, HostId, LinkOptions, Step, World, each_seed, schedule,
+    ChaosOptions, Fault, FaultClass, HostId, LinkOptions, Seeds, Step, World, each_seed, schedule,
 };
 use parking_lot::Mutex;
 
 use crate::{history::History, quorum::Quorum};
 
-/// Seeds of `make test`.
-const SEEDS: u64 = 1;
+const SEEDS: Seeds = Seeds { short: 1, long: 8 };
 /// How long faults happen.
 const FAULTS: Duration = Duration::from_secs(60);
 /// Within this time after the last one all is well again.
@@ -227,7 +226,7 @@ async fn all<F: Future<Output = ()> + Unpin>(mut futures: Vec<F>) {
 #[test]
 fn proposals_are_linearizable_whatever_happens_and_all_is_well_afterwards() {
     let total = Mutex::new(Report::default());
-    let seeds = each_seed("quorum", SEEDS, |seed| {
+    let seeds = each_seed("quorum", SEEDS.count(), |seed| {
         let (report, ..) = run(seed, FAULTS, false);
         assert!(report.answers >= ANSWERS_MIN, "{}", report.answers);
         total.lock().add(report);

@@ -9,7 +9,7 @@ use std::{
 
 use mainstem_env::Clock as _;
 use mainstem_simulation::{
-    ChaosOptions, Fault, FaultClass, HostId, LinkOptions, Step, World, schedule,
+    ChaosOptions, Fault, FaultClass, HostId, LinkOptions, Seeds, Step, World, schedule,
 };
 
 use crate::{
@@ -21,8 +21,7 @@ use crate::{
     world::CLIENTS,
 };
 
-/// Seeds of `make test`.
-const SEEDS: u64 = 3;
+const SEEDS: Seeds = Seeds { short: 1, long: 6 };
 
 /// How long faults happen, and how long clients go on afterwards.
 const FAULTS: Duration = Duration::from_secs(30);
@@ -171,7 +170,7 @@ fn steps(world: &World, hosts: Vec<HostId>, ends: Duration) -> Vec<Step> {
 #[test]
 fn nodes_keep_what_they_acknowledged_and_go_on() {
     let promised = AtomicU64::new(0);
-    seeds::all("chaos", SEEDS, |seed| {
+    seeds::all("chaos", SEEDS.count(), |seed| {
         let (count, _) = run(seed, FAULTS);
         promised.fetch_add(count as u64, Ordering::Relaxed);
     });
@@ -182,7 +181,7 @@ fn nodes_keep_what_they_acknowledged_and_go_on() {
 #[test]
 fn schedules_have_all_kinds_of_faults() {
     let mut faults: Vec<Fault> = Vec::new();
-    for seed in 0..SEEDS {
+    for seed in 0..SEEDS.count() {
         mainstem_simulation::run(seed, |world| {
             let hosts = vec![HostId(1), HostId(2), HostId(3)];
             faults.extend(steps(&world, hosts, FAULTS).iter().map(|step| step.fault));

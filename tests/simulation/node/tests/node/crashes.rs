@@ -11,7 +11,7 @@ use std::{
 
 use mainstem_env::Clock as _;
 use mainstem_metadata::MemoryDisk;
-use mainstem_simulation::{Dice, SimFs, World};
+use mainstem_simulation::{Dice, Seeds, SimFs, World};
 
 use crate::{
     actors::{Committer, Idempotent, Plain, Publisher, Retained, Subscriber},
@@ -22,8 +22,10 @@ use crate::{
     world::Place,
 };
 
-/// Seeds of `make test`.
-const SEEDS: u64 = 300;
+const SEEDS: Seeds = Seeds {
+    short: 40,
+    long: 300,
+};
 
 /// Seeds within which a disk that lies is found out: the first or second does.
 const LYING_SEEDS: u64 = 10;
@@ -87,7 +89,7 @@ struct Clients {
 #[test]
 fn nothing_acknowledged_is_missing_after_crashes() {
     let counts = Counts::default();
-    seeds::all("crashes", SEEDS, |seed| {
+    seeds::all("crashes", SEEDS.count(), |seed| {
         run_seed(seed, Syncs::Work, &counts)
     });
     println!("{counts:#?}");

@@ -14,7 +14,7 @@ use std::{
 
 use mainstem_env::{Clock as _, Env};
 use mainstem_simulation::{
-    ChaosOptions, Fault, FaultClass, HostId, LinkOptions, SimFs, Step, World, schedule,
+    ChaosOptions, Fault, FaultClass, HostId, LinkOptions, Seeds, SimFs, Step, World, schedule,
 };
 use parking_lot::Mutex;
 
@@ -24,8 +24,7 @@ use self::{
 };
 use crate::{node, nodes::Nodes, seeds, world::CLIENTS};
 
-/// Seeds of `make test`.
-const SEEDS: u64 = 4;
+const SEEDS: Seeds = Seeds { short: 2, long: 16 };
 /// How long faults happen.
 const FAULTS: Duration = Duration::from_secs(45);
 /// The same for runs of which all is compared.
@@ -262,7 +261,7 @@ fn clusters_keep_what_they_acknowledged_and_become_well() {
     let total = Mutex::new(Report::default());
     let real = Env::real();
     let began = real.now();
-    let seeds = seeds::all("clusters", SEEDS, |seed| {
+    let seeds = seeds::all("clusters", SEEDS.count(), |seed| {
         let (report, ..) = run(seed, FAULTS, false);
         let faults: u64 = report.faults.values().sum();
         assert!(faults >= FAULTS_MIN, "{report:?}");

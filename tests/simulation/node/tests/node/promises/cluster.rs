@@ -3,7 +3,7 @@
 use std::{cell::RefCell, time::Duration};
 
 use mainstem_env::Clock as _;
-use mainstem_simulation::{SimFs, World};
+use mainstem_simulation::{Seeds, SimFs, World};
 
 use super::{
     Cell, Event, Policy, Run, flags,
@@ -14,7 +14,7 @@ use super::{
 use crate::{cluster::until_well, node, nodes::Nodes, world::CLIENTS};
 
 /// Runs of each promise.
-const SEEDS: u64 = 8;
+const SEEDS: Seeds = Seeds { short: 3, long: 8 };
 
 const NODES: u16 = 3;
 
@@ -79,14 +79,12 @@ fn lost(policy: Policy) -> u64 {
             event: Event::PowerCut,
         };
         let (mut acknowledged, mut losing) = (0, 0);
-        for seed in mainstem_simulation::seeds(SEEDS) {
+        for seed in mainstem_simulation::seeds(SEEDS.count()) {
             let run = mainstem_simulation::run(seed, |world| Box::pin(run(world, cell)));
             acknowledged += run.acknowledged.iter().flatten().count();
             losing += u64::from(run.has_lost(cell, seed));
         }
-        println!(
-            "{promise:?}, {policy:?}: {acknowledged} acknowledged, {losing} of {SEEDS} runs lost some"
-        );
+        println!("{promise:?}, {policy:?}: {acknowledged} acknowledged, {losing} runs lost some");
         assert!(losing == 0 || word(cell) != Word::Kept);
         lost += losing;
     }
