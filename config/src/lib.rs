@@ -37,7 +37,7 @@ pub use kafka::{GroupConfig, KafkaConfig};
 pub use listeners::{ByListener, HostPort};
 pub use load::{ENV_PREFIX, FILE_BYTES_MAX, FileSource, Sources, load, load_file, process_env};
 pub use mainstem_record::TimestampType;
-pub use mqtt::{MqttConfig, OVERFLOW_TOPIC, V3Refusal};
+pub use mqtt::{MqttConfig, OVERFLOW_TOPIC, V3Rejection};
 pub use node::{Config, LogFormat};
 pub use reference::reference_toml;
 pub use storage::StorageConfig;

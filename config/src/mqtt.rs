@@ -10,14 +10,14 @@ pub const OVERFLOW_TOPIC: &str = "mqtt.messages";
 
 /// What happens to a PUBLISH that is refused and came by MQTT 3, which cannot say no.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum V3Refusal {
+pub enum V3Rejection {
     /// The connection is closed.
     Disconnect,
     /// The message is acknowledged and dropped.
     AckAndDrop,
 }
 
-words!(V3Refusal { "disconnect" => V3Refusal::Disconnect, "drop" => V3Refusal::AckAndDrop });
+words!(V3Rejection { "disconnect" => V3Rejection::Disconnect, "drop" => V3Rejection::AckAndDrop });
 
 section! {
     /// What concerns MQTT clients.
@@ -86,7 +86,7 @@ section! {
         "mqtt.sys.interval" => sys_interval_s: u64 = 10, Long, ints(0, 86_400);
         /// What happens to a message that is refused and came by MQTT 3, which cannot say no:
         /// `disconnect` closes the connection, `drop` acknowledges the message and drops it.
-        "mqtt.v3.refusal" => v3_refusal: V3Refusal = V3Refusal::Disconnect, String,
+        "mqtt.v3.refusal" => v3_refusal: V3Rejection = V3Rejection::Disconnect, String,
             Allowed::OneOf(&["disconnect", "drop"]);
         /// Milliseconds between two checkpoints of the cursors of persistent sessions.
         "mqtt.cursor.checkpoint.ms" => cursor_checkpoint_ms: u64 = 1000, Long, ints(1, 3_600_000);

@@ -20,7 +20,7 @@ fn not_led_code(why: &NotLed) -> ErrorCode {
     match why {
         NotLed::Unknown => ErrorCode::UnknownTopicOrPartition,
         // Not LEADER_NOT_AVAILABLE, which the Java consumer does not expect from a fetch.
-        NotLed::Elsewhere { .. } | NotLed::NoLeader | NotLed::Opening => {
+        NotLed::OtherLeader { .. } | NotLed::NoLeader | NotLed::Opening => {
             ErrorCode::NotLeaderOrFollower
         }
         NotLed::Failed(_) => ErrorCode::KafkaStorageError,

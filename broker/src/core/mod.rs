@@ -30,7 +30,7 @@ use self::policies::TopicConfigs;
 pub(crate) use self::{leading::leads_since, policies::flush_of};
 use crate::{
     error_code::ErrorCode,
-    partition::{offsets::ProducerIds, produce::Refusals},
+    partition::{offsets::ProducerIds, produce::Rejections},
     routing::{Access, Appender},
 };
 
@@ -134,7 +134,7 @@ pub struct Core {
     /// Producer ids that this node may give out.
     pub(crate) producer_ids: Mutex<ProducerIds>,
     /// What idempotent producers are to send again.
-    pub(crate) refusals: Refusals,
+    pub(crate) refusals: Rejections,
     /// Held while the set of topics and partitions changes, so that metadata and open partitions
     /// change together.
     pub(crate) topics_change: Mutex<()>,
@@ -195,7 +195,7 @@ impl Core {
             failed: RwLock::default(),
             topic_configs,
             producer_ids: Mutex::default(),
-            refusals: Refusals::default(),
+            refusals: Rejections::default(),
             topics_change: Mutex::new(()),
             access: OnceLock::new(),
             appender: OnceLock::new(),

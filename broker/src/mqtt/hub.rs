@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{
     MqttStats,
-    delivery::{Followers, Target},
+    delivery::{Dispatchers, Target},
     limits::WILLS_AT_ONCE,
     metrics::MqttMetrics,
     overflow::OverflowNotices,
@@ -40,7 +40,7 @@ pub(crate) struct Hub {
     pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
     /// Subscriptions of sessions with a connection, and shared ones with such a member.
     pub(crate) trie: RwLock<Trie<Target>>,
-    pub(crate) followers: Arc<Followers>,
+    pub(crate) dispatchers: Arc<Dispatchers>,
     pub(crate) groups: DashMap<Arc<str>, Arc<ShareGroup>>,
     pub(crate) retained: Retained,
     /// `__mqtt_sessions`.
@@ -76,7 +76,7 @@ impl Hub {
             sessions: DashMap::new(),
             online: DashMap::new(),
             trie: RwLock::default(),
-            followers: Arc::default(),
+            dispatchers: Arc::default(),
             groups: DashMap::new(),
             retained: Retained::new(retained, config.retained_messages_max),
             owners: Owners::new(store.partition_count()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Bytes that the tail follower of a partition reads at once.
+/// Bytes that the tail dispatcher of a partition reads at once.
 pub(crate) const FOLLOW_READ_BYTES: usize = 1 << 20;
 
 /// Bytes that a session reads at once when it catches up; small, so that one slow session does not

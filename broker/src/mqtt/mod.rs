@@ -49,7 +49,7 @@ pub use mapping::forged_header;
 pub use session::{PublishTicket, Session};
 pub use types::{
     ConnectError, ConnectRequest, Connected, Delivery, Disconnect, ENCODING_SLOTS, Message,
-    MessageProperties, MqttStats, OutboundPhase, Publish, PublishError, QoS, Refusal, Resume,
+    MessageProperties, MqttStats, OutboundPhase, Publish, PublishError, QoS, Rejection, Resume,
     SessionEvent, SubscribeFilter, SubscriptionIds, Will,
 };
 

@@ -14,7 +14,7 @@ use mainstem_record::{
 use tokio::sync::oneshot;
 
 use super::{
-    Publish, PublishError, QoS, Refusal, Session,
+    Publish, PublishError, QoS, Rejection, Session,
     hub::Hub,
     limits::ROUTES_MAX,
     mapping::{self, Place},
@@ -111,20 +111,20 @@ impl Hub {
     pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
         let config = &self.core.config.mqtt;
         if publish.topic.starts_with('$') {
-            return Err(Refusal::NotAuthorized.into());
+            return Err(Rejection::NotAuthorized.into());
         }
         if !topic::is_legal_name(&publish.topic)
             || topic::level_count(&publish.topic) > config.topic_levels_max
         {
-            return Err(Refusal::TopicNameInvalid.into());
+            return Err(Rejection::TopicNameInvalid.into());
         }
         if publish.properties.payload_format == Some(1)
             && std::str::from_utf8(&publish.payload).is_err()
         {
-            return Err(Refusal::PayloadFormat.into());
+            return Err(Rejection::PayloadFormat.into());
         }
         if publish.retain && publish.payload.len() > config.retained_bytes_max {
-            return Err(Refusal::TooLarge.into());
+            return Err(Rejection::TooLarge.into());
         }
         Ok(())
     }
@@ -154,7 +154,7 @@ impl Hub {
                     record_bytes_max,
                 })
             }
-            Settled::Refused => Err(Refusal::NotAuthorized.into()),
+            Settled::Refused => Err(Rejection::NotAuthorized.into()),
             Settled::Open => Err(PublishError::Transient(
                 "the route is not decided".to_owned(),
             )),
@@ -219,7 +219,7 @@ impl Hub {
                 self.create(level).await?;
                 return Ok(());
             }
-            (Some(RouteTarget::OwnTopic(_)), None) => return Err(Refusal::Quota.into()),
+            (Some(RouteTarget::OwnTopic(_)), None) => return Err(Rejection::Quota.into()),
             (Some(RouteTarget::OwnTopic(_)), Some(_)) => return Ok(()),
             (None, Some(topic)) => match self.access(topic) {
                 MqttAccess::None => RouteTarget::Overflow,
@@ -295,7 +295,7 @@ impl Hub {
         qos2: Option<Qos2Id>,
     ) -> Result<Append, PublishError> {
         if record.size_bytes() + RECORD_FRAME_BYTES_MAX > destination.record_bytes_max {
-            return Err(Refusal::TooLarge.into());
+            return Err(Rejection::TooLarge.into());
         }
         let ack = match qos {
             QoS::AtMostOnce => Ack::None,

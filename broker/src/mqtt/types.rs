@@ -131,7 +131,7 @@ pub struct Publish {
 /// A refusal for good: the client is told, and has no duty to send again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[repr(u8)]
-pub enum Refusal {
+pub enum Rejection {
     /// The client may not publish to this topic.
     #[error("not authorised")]
     NotAuthorized = 0x87,
@@ -154,7 +154,7 @@ pub enum Refusal {
 pub enum PublishError {
     /// For good: a negative acknowledgement may be sent.
     #[error("refused: {0}")]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
     /// It may pass: hold the acknowledgement back, then close the connection. Never a negative
     /// acknowledgement.
     #[error("not now: {0}")]

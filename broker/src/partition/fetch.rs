@@ -191,7 +191,7 @@ impl FetchPartition {
     }
 
     /// Whole batches from the one that holds `from`. An empty chunk at the end of what may be read.
-    /// `None` if they are not all here: [`FetchPartition::read_elsewhere`] may have them, later than
+    /// `None` if they are not all here: [`FetchPartition::read_remote`] may have them, later than
     /// other partitions of the same request should wait.
     pub async fn read(
         &self,
@@ -226,11 +226,7 @@ impl FetchPartition {
     ///
     /// # Errors
     /// [`ErrorCode::NotLeaderOrFollower`] if none of those answers.
-    pub async fn read_elsewhere(
-        &self,
-        from: Offset,
-        bytes_max: usize,
-    ) -> Result<Chunk, FetchError> {
+    pub async fn read_remote(&self, from: Offset, bytes_max: usize) -> Result<Chunk, FetchError> {
         let read = Read {
             from,
             bytes_max,

@@ -25,7 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::{
     AccessTicket, Leader, Outcome, Placed, Then, is_undecided,
-    wire::{Group, ITEMS_MAX, Item, What, decode_outcomes},
+    wire::{ForwardedBatch, ITEMS_MAX, Item, What, decode_outcomes},
 };
 use crate::core::Core;
 
@@ -367,7 +367,7 @@ impl Worker {
         let Some(access) = self.core.access() else {
             return Next::Gone;
         };
-        let group = Group {
+        let group = ForwardedBatch {
             partition: self.id,
             incarnation: self.core.me().incarnation,
             number: access.next_number(),

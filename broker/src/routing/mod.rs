@@ -160,7 +160,7 @@ impl Core {
         }
         match self.led(id) {
             Ok(partition) => Leader::Here(partition),
-            Err(NotLed::Elsewhere { leader, .. }) => Leader::At(leader),
+            Err(NotLed::OtherLeader { leader, .. }) => Leader::At(leader),
             Err(NotLed::NoLeader | NotLed::Opening | NotLed::Failed(_)) => Leader::Nobody,
             Err(NotLed::Unknown) => Leader::Unknown,
         }

@@ -78,7 +78,7 @@ impl Core {
             return self.read_open(id, read).await;
         };
         let (from, bytes_max) = (read.from, read.bytes_max);
-        match self.replication.read_elsewhere(id, from, bytes_max).await {
+        match self.replication.read_remote(id, from, bytes_max).await {
             Ok(chunk) => Ok(within(chunk, &read)),
             // Another image has been newer.
             Err(ReadError::OutOfRange { .. }) => Err(ReadError::NotHeld {
@@ -148,7 +148,7 @@ impl Core {
             // Only what is sealed can be missing.
             let end = end.filter(|end| *end > from).ok_or(lack)?;
             let (id, sought) = (here.id(), Sought::AtLeast(at_least));
-            let found = self.replication.find_elsewhere(id, (segment, from), sought);
+            let found = self.replication.find_remote(id, (segment, from), sought);
             match found.await {
                 Ok(None) => from = end,
                 Ok(found) => return Ok(found),
@@ -173,7 +173,7 @@ impl Core {
                 continue;
             }
             let within = (lacking.segment, from);
-            let found = self.replication.find_elsewhere(id, within, Sought::Highest);
+            let found = self.replication.find_remote(id, within, Sought::Highest);
             best = match found.await {
                 Ok(found) => better(best, found),
                 Err(ReadError::OutOfRange { .. }) => return Err(lacking.error()),

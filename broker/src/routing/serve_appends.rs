@@ -6,13 +6,13 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use mainstem_env::BoxFuture;
 use mainstem_log::AppendError;
-use mainstem_peers::{Handler, PeerIdentity, Refusal, Service};
+use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::oneshot;
 
 use super::{
     AccessTicket, Appender,
-    wire::{Group, encode_outcomes},
+    wire::{ForwardedBatch, encode_outcomes},
 };
 use crate::core::Core;
 
@@ -51,13 +51,13 @@ impl Core {
 // === impl Appends ===
 
 impl Appends {
-    async fn append(&self, from: &PeerIdentity, body: Bytes) -> Result<Bytes, Refusal> {
+    async fn append(&self, from: &PeerIdentity, body: Bytes) -> Result<Bytes, Rejection> {
         let serving = self.core.upgrade().and_then(|core| {
             let appender = core.appender().filter(|appender| !appender.is_closing())?;
             Some((core, appender))
         });
         let (core, appender) = serving.ok_or_else(|| refused(STOPPING, "the node is stopping"))?;
-        let group = Group::decode(&body);
+        let group = ForwardedBatch::decode(&body);
         let group = group.ok_or_else(|| refused(MALFORMED, "the body is malformed"))?;
         let id = group.partition;
         if !core.leads(id) {
@@ -93,8 +93,8 @@ impl Appends {
     }
 }
 
-fn refused(code: u16, text: &str) -> Refusal {
-    Refusal {
+fn refused(code: u16, text: &str) -> Rejection {
+    Rejection {
         code,
         text: text.to_owned(),
     }
@@ -105,7 +105,7 @@ impl Handler for Appends {
         &'a self,
         from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(self.append(from, body))
     }
 }

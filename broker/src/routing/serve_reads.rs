@@ -8,7 +8,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use mainstem_env::BoxFuture;
 use mainstem_log::{Ends, Partition, Read, ReadError, Subscription};
-use mainstem_peers::{Handler, PeerIdentity, PeerStream, Refusal, StreamSender};
+use mainstem_peers::{Handler, PeerIdentity, PeerStream, Rejection, StreamSender};
 use mainstem_record::{Offset, PartitionId};
 use tokio::sync::Notify;
 
@@ -49,7 +49,7 @@ impl Reads {
         }
     }
 
-    async fn answer(&self, body: Bytes) -> Result<Bytes, Refusal> {
+    async fn answer(&self, body: Bytes) -> Result<Bytes, Rejection> {
         let core = self.core.upgrade().ok_or_else(|| refused(NOT_HERE))?;
         let question = Question::decode(&body).ok_or_else(|| refused(MALFORMED))?;
         match question {
@@ -78,7 +78,7 @@ impl Reads {
                 let answer = read(&partition, from, bytes_max.min(READ_BYTES_MAX)).await;
                 answer
                     .map(|answer| answer.encode())
-                    .map_err(|error| Refusal {
+                    .map_err(|error| Rejection {
                         code: FAILED,
                         text: error.to_string(),
                     })
@@ -219,13 +219,13 @@ async fn read(partition: &Partition, from: Offset, bytes_max: u32) -> Result<Ans
     })
 }
 
-fn refused(code: u16) -> Refusal {
+fn refused(code: u16) -> Rejection {
     let text = match code {
         MALFORMED => "the body is malformed",
         NOT_HERE => "the partition is not here",
         _ => "the read failed",
     };
-    Refusal {
+    Rejection {
         code,
         text: text.to_owned(),
     }
@@ -236,7 +236,7 @@ impl Handler for Reads {
         &'a self,
         _from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(self.answer(body))
     }
 

@@ -78,7 +78,7 @@ pub(crate) enum What {
 
 /// Appends to one partition, in order.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct ForwardedBatch {
     pub(crate) partition: PartitionId,
     /// The life of the node that asks, and the number of the group in it: one that comes late is
     /// told by it.
@@ -266,9 +266,9 @@ pub(crate) fn read_claim(reader: &mut Reader<'_>) -> Option<Claim> {
     Some(Claim { term, owner })
 }
 
-// === impl Group ===
+// === impl ForwardedBatch ===
 
-impl Group {
+impl ForwardedBatch {
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(VERSION);
         writer.partition(self.partition).u64(self.incarnation.0);

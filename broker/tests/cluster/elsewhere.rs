@@ -62,7 +62,7 @@ pub(crate) async fn read_all(
             Some(chunk) => chunk,
             None => {
                 away += 1;
-                let read = part.read_elsewhere(from, 2000).await;
+                let read = part.read_remote(from, 2000).await;
                 read.expect("somebody has it")
             }
         };
@@ -213,9 +213,9 @@ fn what_the_leader_lacks_is_read_and_found_by_time_as_where_it_is() {
         assert!(read == batches, "not the same bytes");
         assert!(away > 2, "it was all here");
         // At least one batch, and else no more than was asked for; from within a batch, too.
-        let one = part.read_elsewhere(Offset(4), 1).await.expect("read");
+        let one = part.read_remote(Offset(4), 1).await.expect("read");
         assert_eq!((one.next, one.bytes), (Offset(6), batches[1].len()));
-        let two = part.read_elsewhere(Offset(4), 4000).await.expect("read");
+        let two = part.read_remote(Offset(4), 4000).await.expect("read");
         assert_eq!(
             (two.next, two.bytes),
             (Offset(9), batches[1].len() + batches[2].len())
@@ -250,7 +250,7 @@ fn nobody_who_has_it_is_there_and_clients_ask_again() {
         for offset in [0, BATCHES * RECORDS - 1] {
             let read = part.read(Offset(offset), LeaderEpoch::NONE, 1000, true);
             assert_eq!(read.await, Ok(None), "it is not here");
-            let read = part.read_elsewhere(Offset(offset), 1000).await;
+            let read = part.read_remote(Offset(offset), 1000).await;
             assert_eq!(read.expect_err("nobody has it").code, code);
         }
         // What is in it is not passed over, and what is not does not need it.

@@ -22,8 +22,8 @@ pub mod command;
 pub mod error;
 pub mod identity;
 pub mod image;
+pub mod incarnation;
 pub mod invariants;
-pub mod life;
 mod log;
 mod quorum;
 mod raft;
@@ -46,7 +46,7 @@ pub use image::{
     Broker, Compaction, Complete, Endpoint, EpochEnd, Image, NO_END, PartitionRecord, Roles, Route,
     RouteTarget, SegmentFlush, SegmentRecord, SegmentState, Topic, TopicOrigin,
 };
-pub use life::{Claim, LIFE_FILE, Life};
+pub use incarnation::{Claim, INCARNATION_FILE, IncarnationFile};
 pub use quorum::{Leadership, QuorumMember, QuorumStatus};
 pub use rules::Rule;
 pub use service::{Metadata, MetadataHealth, MetadataOptions, STORE_DIR, StoreKind};

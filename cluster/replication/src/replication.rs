@@ -70,7 +70,7 @@ pub enum NotLed {
     Unknown,
     /// Another broker leads it.
     #[error("broker {leader} leads it")]
-    Elsewhere {
+    OtherLeader {
         /// Which.
         leader: BrokerId,
         /// Since which epoch.
@@ -95,7 +95,7 @@ pub enum ReplicationError {
     Metadata(#[from] ProposeError),
     /// What the data directory says of the last life cannot be read or written.
     #[error("life: {0}")]
-    Life(#[from] MetadataError),
+    IncarnationFile(#[from] MetadataError),
     /// The log could not be opened.
     #[error("log: {0}")]
     Log(#[from] mainstem_log::LogError),
@@ -214,7 +214,7 @@ impl Replication {
         let (leader, epoch) = (open.leader, open.epoch);
         if leader != self.me().broker {
             return Err(match open.state {
-                SegmentState::Active => NotLed::Elsewhere { leader, epoch },
+                SegmentState::Active => NotLed::OtherLeader { leader, epoch },
                 _ => NotLed::NoLeader,
             });
         }
@@ -254,28 +254,28 @@ impl Replication {
     /// # Errors
     /// [`ReadError::NotHeld`] if nobody else has it; [`ReadError::OutOfRange`] if it is not sealed, or
     /// deleted; [`ReadError::Io`] if nobody who has it answers.
-    pub async fn read_elsewhere(
+    pub async fn read_remote(
         &self,
         id: PartitionId,
         from: Offset,
         bytes_max: usize,
     ) -> Result<Chunk, ReadError> {
-        self.repair.read_elsewhere(id, from, bytes_max).await
+        self.repair.read_remote(id, from, bytes_max).await
     }
 
     /// Looks in sealed segment `segment`, which is not held here, for a record by its timestamp, at
     /// or above `from`: as [`Partition::find_in_segment`] of a broker that has it.
     ///
     /// # Errors
-    /// As [`Replication::read_elsewhere`].
-    pub async fn find_elsewhere(
+    /// As [`Replication::read_remote`].
+    pub async fn find_remote(
         &self,
         id: PartitionId,
         (segment, from): (SegmentId, Offset),
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
         let within = (segment, from);
-        self.repair.find_elsewhere(id, within, sought).await
+        self.repair.find_remote(id, within, sought).await
     }
 
     /// How many segments of a partition can be compacted here now, from the oldest on: sealed, whole

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env};
-use mainstem_peers::{Handler, PeerIdentity, PeerStream, Peers, PeersOptions, Refusal, Service};
+use mainstem_peers::{Handler, PeerIdentity, PeerStream, Peers, PeersOptions, Rejection, Service};
 use mainstem_record::BrokerId;
 use prometheus::Registry;
 use uuid::Uuid;
@@ -25,7 +25,7 @@ impl Handler for Sink {
         &'a self,
         _: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(async { Ok(body) })
     }
 

@@ -14,7 +14,9 @@
 
 use bytes::Bytes;
 
-use crate::{BODY_BYTES_MAX, HELLO_BYTES_MAX, Message, REFUSAL_TEXT_BYTES_MAX, Refusal, Service};
+use crate::{
+    BODY_BYTES_MAX, HELLO_BYTES_MAX, Message, REJECTION_TEXT_BYTES_MAX, Rejection, Service,
+};
 
 /// The length of a header.
 pub const HEADER_BYTES: usize = 28;
@@ -149,7 +151,7 @@ impl Kind {
         match self {
             Self::Call | Self::Answer | Self::Data => 0..=BODY_BYTES_MAX,
             Self::Open => 0..=HELLO_BYTES_MAX,
-            Self::Refuse | Self::Close => 2..=2 + REFUSAL_TEXT_BYTES_MAX,
+            Self::Refuse | Self::Close => 2..=2 + REJECTION_TEXT_BYTES_MAX,
             Self::Fail => 2..=2,
             Self::Credit => 4..=4,
             Self::Opened | Self::End | Self::Stop | Self::Ping | Self::Pong => 0..=0,
@@ -292,8 +294,8 @@ impl Failure {
 }
 
 /// The payload of a [`Kind::Refuse`] or [`Kind::Close`]; the text is cut where it is too long.
-pub fn encode_refusal(refusal: &Refusal) -> Bytes {
-    let mut end = refusal.text.len().min(REFUSAL_TEXT_BYTES_MAX);
+pub fn encode_rejection(refusal: &Rejection) -> Bytes {
+    let mut end = refusal.text.len().min(REJECTION_TEXT_BYTES_MAX);
     while !refusal.text.is_char_boundary(end) {
         end -= 1;
     }
@@ -307,12 +309,12 @@ pub fn encode_refusal(refusal: &Refusal) -> Bytes {
 ///
 /// # Errors
 /// It is none.
-pub fn decode_refusal(kind: Kind, payload: &[u8]) -> Result<Refusal, FrameError> {
+pub fn decode_rejection(kind: Kind, payload: &[u8]) -> Result<Rejection, FrameError> {
     let (code, text) = payload
         .split_first_chunk()
         .ok_or(FrameError::Payload(kind))?;
     let text = std::str::from_utf8(text).map_err(|_| FrameError::Payload(kind))?;
-    Ok(Refusal {
+    Ok(Rejection {
         code: u16::from_le_bytes(*code),
         text: text.to_owned(),
     })

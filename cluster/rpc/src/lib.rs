@@ -65,7 +65,7 @@ pub use link::{BACKOFF_MAX, CONNECT_TIMEOUT};
 pub use listener::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX};
 pub use message::Message;
 pub use peers::{CLOSE_TIMEOUT, Peers, PeersOptions, Refused};
-pub use service::{Handler, Lane, Refusal, Service};
+pub use service::{Handler, Lane, Rejection, Service};
 pub use stream::{PeerStream, StreamEnd, StreamReceiver, StreamSender, WINDOW_BYTES};
 
 /// The longest body of a call, an answer or a message of a stream.
@@ -73,6 +73,6 @@ pub const BODY_BYTES_MAX: usize = 16 << 20;
 /// The longest first words of a stream.
 pub const HELLO_BYTES_MAX: usize = 64 << 10;
 /// The longest text of a refusal.
-pub const REFUSAL_TEXT_BYTES_MAX: usize = 1024;
+pub const REJECTION_TEXT_BYTES_MAX: usize = 1024;
 /// How long opening a stream may take.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(3);

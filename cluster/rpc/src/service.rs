@@ -24,10 +24,10 @@ pub enum Lane {
 
 /// A handler's no.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct Rejection {
     /// What it means is a matter of the service.
     pub code: u16,
-    /// For people; cut at [`crate::REFUSAL_TEXT_BYTES_MAX`] bytes.
+    /// For people; cut at [`crate::REJECTION_TEXT_BYTES_MAX`] bytes.
     pub text: String,
 }
 
@@ -39,7 +39,7 @@ pub trait Handler: Send + Sync + 'static {
         &'a self,
         from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>>;
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>>;
 
     /// Serves a stream until it ends; dropping `stream` closes it, [`PeerStream::refuse`] also tells
     /// why. It should return when the stream ends from the other side.
@@ -52,8 +52,8 @@ pub trait Handler: Send + Sync + 'static {
         stream: PeerStream,
     ) -> BoxFuture<'a, ()> {
         let _ = (from, hello);
-        stream.refuse(Refusal {
-            code: Refusal::NO_STREAMS,
+        stream.refuse(Rejection {
+            code: Rejection::NO_STREAMS,
             text: "this service has no streams".to_owned(),
         });
         Box::pin(std::future::ready(()))
@@ -113,9 +113,9 @@ impl Lane {
     }
 }
 
-// === impl Refusal ===
+// === impl Rejection ===
 
-impl Refusal {
+impl Rejection {
     /// The code of a service that has no streams.
     pub const NO_STREAMS: u16 = u16::MAX;
     /// The code of an answer that is longer than [`crate::BODY_BYTES_MAX`].

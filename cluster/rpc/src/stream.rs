@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    BODY_BYTES_MAX, Message, Refusal,
+    BODY_BYTES_MAX, Message, Rejection,
     connection::{Connection, Side},
-    frame::{HEADER_BYTES, Kind, encode_refusal},
+    frame::{HEADER_BYTES, Kind, encode_rejection},
 };
 
 /// Bytes of a stream that may be under way in one direction.
@@ -48,7 +48,7 @@ pub enum StreamEnd {
     Finished,
     /// The handler gave up.
     #[error("the stream was refused with code {}: {}", .0.code, .0.text)]
-    Refused(Refusal),
+    Refused(Rejection),
     /// The connection ended.
     #[error("the connection of the stream ended")]
     Lost,
@@ -129,7 +129,7 @@ impl PeerStream {
     }
 
     /// A handler's no: closes the stream and tells why. Whoever opened a stream only closes it.
-    pub fn refuse(self, refusal: Refusal) {
+    pub fn refuse(self, refusal: Rejection) {
         self.sender.shared.refuse(&refusal);
     }
 
@@ -294,12 +294,12 @@ impl StreamShared {
         }
     }
 
-    fn refuse(&self, refusal: &Refusal) {
+    fn refuse(&self, refusal: &Rejection) {
         let mut state = self.state.lock();
         if self.connection.side == Side::Accepted && !state.is_end_sent {
             state.is_end_sent = true;
             state.is_stopped = true;
-            self.say(Kind::Refuse, encode_refusal(refusal));
+            self.say(Kind::Refuse, encode_rejection(refusal));
         }
         self.forget_if_over(&state);
     }

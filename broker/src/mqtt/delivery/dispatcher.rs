@@ -7,7 +7,7 @@ use mainstem_record::Offset;
 use tokio::sync::Notify;
 
 use super::{
-    Follower, Scan,
+    Dispatcher, Scan,
     plan::{Current, Plan},
     scan,
 };
@@ -21,7 +21,7 @@ use crate::{
     routing::Reader,
 };
 
-/// Working memory that lives as long as the follower.
+/// Working memory that lives as long as the dispatcher.
 #[derive(Default)]
 struct Memory {
     topic: String,
@@ -30,23 +30,23 @@ struct Memory {
 }
 
 /// Follows the partition until nobody wants it, it is removed or the node ends.
-pub(super) async fn run(hub: Arc<Hub>, follower: Arc<Follower>) {
+pub(super) async fn run(hub: Arc<Hub>, dispatcher: Arc<Dispatcher>) {
     let mut memory = Memory::default();
     loop {
-        let reader = follower.reader.lock().clone();
-        if let End::Over = follow(&hub, &follower, &reader, &mut memory).await {
+        let reader = dispatcher.reader.lock().clone();
+        if let End::Over = follow(&hub, &dispatcher, &reader, &mut memory).await {
             return;
         }
         // Its replicas are on other nodes now.
-        while let Err(code) = hub.core.reader(follower.id).map(|reader| {
-            *follower.reader.lock() = reader;
+        while let Err(code) = hub.core.reader(dispatcher.id).map(|reader| {
+            *dispatcher.reader.lock() = reader;
         }) {
             if code == ErrorCode::UnknownTopicOrPartition {
                 return;
             }
             tokio::select! {
                 biased;
-                () = follower.stop.cancelled() => return,
+                () = dispatcher.stop.cancelled() => return,
                 () = hub.core.env.sleep(RETRY_PAUSE) => {}
             }
         }
@@ -61,20 +61,20 @@ enum End {
     Moved,
 }
 
-async fn follow(hub: &Hub, follower: &Follower, reader: &Reader, memory: &mut Memory) -> End {
+async fn follow(hub: &Hub, dispatcher: &Dispatcher, reader: &Reader, memory: &mut Memory) -> End {
     let notify = Arc::new(Notify::new());
     // Subscribed before the ends are looked at, so that no change is missed.
     let _subscription = reader.subscribe(&notify);
     loop {
-        let from = follower.position.done();
+        let from = dispatcher.position.done();
         let end = reader.ends().committed_end;
         if from >= end {
-            match wait(follower, reader, &notify).await {
+            match wait(dispatcher, reader, &notify).await {
                 Some(end) => return end,
                 None => continue,
             }
         }
-        if follower.stop.is_cancelled() {
+        if dispatcher.stop.is_cancelled() {
             return End::Over;
         }
         let read = Read {
@@ -84,16 +84,16 @@ async fn follow(hub: &Hub, follower: &Follower, reader: &Reader, memory: &mut Me
             end,
         };
         match reader.read(read).await {
-            Ok(chunk) => dispatch(hub, follower, &chunk, memory),
-            Err(ReadError::OutOfRange { log_start, .. }) => pass(follower, log_start.max(from)),
+            Ok(chunk) => dispatch(hub, dispatcher, &chunk, memory),
+            Err(ReadError::OutOfRange { log_start, .. }) => pass(dispatcher, log_start.max(from)),
             Err(ReadError::Damaged { end, .. }) => {
                 let next = end.max(from.next());
                 hub.metrics.dropped_damaged.inc_by(next.0.abs_diff(from.0));
-                pass(follower, next);
+                pass(dispatcher, next);
             }
             Err(ReadError::Removed) => return End::Over,
             Err(error @ (ReadError::NotHeld { .. } | ReadError::Io(_))) => {
-                tracing::warn!(partition = %follower.id, %error, "tail not read; tried again");
+                tracing::warn!(partition = %dispatcher.id, %error, "tail not read; tried again");
                 hub.core.env.sleep(RETRY_PAUSE).await;
                 if !reader.is_current() {
                     return End::Moved;
@@ -101,36 +101,36 @@ async fn follow(hub: &Hub, follower: &Follower, reader: &Reader, memory: &mut Me
                 continue;
             }
         }
-        if follower.position.done() > from {
+        if dispatcher.position.done() > from {
             tokio::task::yield_now().await;
             continue;
         }
         // It went nowhere, which must not become a busy loop: wait for a change.
-        if let Some(end) = wait(follower, reader, &notify).await {
+        if let Some(end) = wait(dispatcher, reader, &notify).await {
             return end;
         }
     }
 }
 
 /// Waits for a change of the partition's end; why there will be none.
-async fn wait(follower: &Follower, reader: &Reader, notify: &Notify) -> Option<End> {
+async fn wait(dispatcher: &Dispatcher, reader: &Reader, notify: &Notify) -> Option<End> {
     tokio::select! {
         biased;
-        () = follower.stop.cancelled() => Some(End::Over),
+        () = dispatcher.stop.cancelled() => Some(End::Over),
         is_more = reader.more(notify) => (!is_more).then_some(End::Moved),
     }
 }
 
 /// Goes on at `to` without looking at what lies between.
-fn pass(follower: &Follower, to: Offset) {
-    follower.position.begin(to);
-    follower.position.finish(to);
+fn pass(dispatcher: &Dispatcher, to: Offset) {
+    dispatcher.position.begin(to);
+    dispatcher.position.finish(to);
 }
 
-fn dispatch(hub: &Hub, follower: &Follower, chunk: &Chunk, memory: &mut Memory) {
-    let from = follower.position.done();
+fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, memory: &mut Memory) {
+    let from = dispatcher.position.done();
     // Before the trie is looked at: who subscribes after that sees it, see `Position::begin`.
-    follower.position.begin(chunk.next);
+    dispatcher.position.begin(chunk.next);
     let Memory {
         topic,
         scratch,
@@ -140,7 +140,7 @@ fn dispatch(hub: &Hub, follower: &Follower, chunk: &Chunk, memory: &mut Memory) 
     if !trie.is_empty() {
         let image = hub.core.image();
         let how = Scan {
-            kafka_topic: &follower.topic_name,
+            kafka_topic: &dispatcher.topic_name,
             image: &image,
             decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
             metrics: &hub.metrics,
@@ -148,7 +148,7 @@ fn dispatch(hub: &Hub, follower: &Follower, chunk: &Chunk, memory: &mut Memory) 
         scan(&how, chunk, from, topic, |scanned| {
             let mut current = Current {
                 scanned,
-                partition: follower.id,
+                partition: dispatcher.id,
                 message: None,
             };
             trie.for_each_match(scanned.topic, scratch, |target| {
@@ -158,6 +158,6 @@ fn dispatch(hub: &Hub, follower: &Follower, chunk: &Chunk, memory: &mut Memory) 
         });
     }
     drop(trie);
-    plan.flush(follower.id, &hub.metrics);
-    follower.position.finish(chunk.next);
+    plan.flush(dispatcher.id, &hub.metrics);
+    dispatcher.position.finish(chunk.next);
 }

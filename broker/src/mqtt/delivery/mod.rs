@@ -1,6 +1,6 @@
 //! From the log to the sessions.
 //!
-//! One follower per partition while somebody wants it reads each committed record once, decodes it
+//! One dispatcher per partition while somebody wants it reads each committed record once, decodes it
 //! once, matches it once against the subscription trie, and pushes it, shared, to whom it concerns;
 //! each of them is woken once per read. A session (or share group) that has no room reads the log
 //! itself later ([`catch_up`]).
@@ -63,7 +63,7 @@ pub(crate) enum Target {
 }
 
 /// One partition's tail.
-pub(crate) struct Follower {
+pub(crate) struct Dispatcher {
     pub(crate) id: PartitionId,
     pub(crate) topic_name: Arc<str>,
     pub(crate) reader: Mutex<Reader>,
@@ -71,20 +71,20 @@ pub(crate) struct Follower {
     stop: CancellationToken,
 }
 
-/// The followers that run.
+/// The dispatchers that run.
 #[derive(Default)]
-pub(crate) struct Followers {
+pub(crate) struct Dispatchers {
     running: Mutex<HashMap<PartitionId, Running>>,
 }
 
 struct Running {
-    follower: Arc<Follower>,
+    dispatcher: Arc<Dispatcher>,
     interests: usize,
 }
 
-/// Keeps a follower running; the last one that is dropped ends it.
+/// Keeps a dispatcher running; the last one that is dropped ends it.
 pub(crate) struct Interest {
-    followers: Arc<Followers>,
+    dispatchers: Arc<Dispatchers>,
     partition: PartitionId,
 }
 
@@ -102,7 +102,7 @@ impl Token {
     }
 }
 
-// === impl Followers ===
+// === impl Dispatchers ===
 
 impl Hub {
     /// Follows the tail of a partition from its present committed end, if nobody does already.
@@ -112,9 +112,9 @@ impl Hub {
         id: PartitionId,
     ) -> Result<(Arc<Position>, Interest), ErrorCode> {
         let reader = self.core.reader(id)?;
-        let mut running = self.followers.running.lock();
+        let mut running = self.dispatchers.running.lock();
         let entry = running.entry(id).or_insert_with(|| {
-            let follower = Arc::new(Follower {
+            let dispatcher = Arc::new(Dispatcher {
                 id,
                 topic_name: Arc::from(topic.name.as_str()),
                 position: Arc::new(Position::new(reader.ends().committed_end)),
@@ -122,20 +122,20 @@ impl Hub {
                 stop: self.core.stop.child_token(),
             });
             self.core.spawn(
-                "mqtt follower",
-                dispatcher::run(self.clone(), follower.clone()),
+                "mqtt dispatcher",
+                dispatcher::run(self.clone(), dispatcher.clone()),
             );
             Running {
-                follower,
+                dispatcher,
                 interests: 0,
             }
         });
         entry.interests += 1;
         let interest = Interest {
-            followers: self.followers.clone(),
+            dispatchers: self.dispatchers.clone(),
             partition: id,
         };
-        Ok((entry.follower.position.clone(), interest))
+        Ok((entry.dispatcher.position.clone(), interest))
     }
 }
 
@@ -143,13 +143,13 @@ impl Hub {
 
 impl Drop for Interest {
     fn drop(&mut self) {
-        let mut running = self.followers.running.lock();
+        let mut running = self.dispatchers.running.lock();
         let Some(entry) = running.get_mut(&self.partition) else {
             return;
         };
         entry.interests -= 1;
         if entry.interests == 0 {
-            entry.follower.stop.cancel();
+            entry.dispatcher.stop.cancel();
             running.remove(&self.partition);
         }
     }

@@ -1,4 +1,4 @@
-//! Who gets what of one read of a follower.
+//! Who gets what of one read of a dispatcher.
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Where a follower is in its partition, for those whom it pushes to.
+//! Where a dispatcher is in its partition, for those whom it pushes to.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     coordinator::KeyValue,
     mqtt::{
-        Publish, PublishError, QoS, Refusal,
+        Publish, PublishError, QoS, Rejection,
         hub::Hub,
         limits::AWAITING_REL_MAX,
         mapping::{Encode, encode},
@@ -104,7 +104,7 @@ struct Turn {
 /// What a failed append means to a client.
 pub(crate) fn append_error(error: &AppendError) -> PublishError {
     match error {
-        AppendError::BatchTooLarge | AppendError::InvalidBatch => Refusal::TooLarge.into(),
+        AppendError::BatchTooLarge | AppendError::InvalidBatch => Rejection::TooLarge.into(),
         AppendError::InvalidProducerEpoch => PublishError::Fenced,
         _ => PublishError::Transient(error.to_string()),
     }
@@ -244,11 +244,11 @@ impl Session {
             });
         }
         if state.inbound.len() >= limit {
-            return Err(Refusal::Quota.into());
+            return Err(Rejection::Quota.into());
         }
         // Never used before: the owner epoch is durable and has risen at this connect.
         let sequence = u64::from(self.epoch) << 32 | u64::from(state.publishes);
-        state.publishes = state.publishes.checked_add(1).ok_or(Refusal::Quota)?;
+        state.publishes = state.publishes.checked_add(1).ok_or(Rejection::Quota)?;
         let fresh = Inbound {
             sequence,
             is_intended: false,

@@ -6,7 +6,7 @@
 //!
 //! Locks, in the order in which they may be taken: `control` (connect, subscribe, disconnect: one at
 //! a time), `writes` (records go to the log in the order in which the state changed), `state`
-//! (short, never across an await; the follower of a partition takes it to push). A share group's
+//! (short, never across an await; the dispatcher of a partition takes it to push). A share group's
 //! lock comes before the `state` of its members. The subscription trie is never locked inside any
 //! of them but `control`.
 

@@ -190,7 +190,7 @@ impl ShareGroup {
         all
     }
 
-    /// What the follower of a partition found, in order.
+    /// What the dispatcher of a partition found, in order.
     pub(crate) fn push_live(
         &self,
         partition: PartitionId,

@@ -571,17 +571,17 @@ async fn refusals_are_permanent_ones() {
     let qos = QoS::AtLeastOnce;
     assert_eq!(
         refused(publish("$SYS/x", "", qos, 1)).await,
-        Refusal::NotAuthorized
+        Rejection::NotAuthorized
     );
     let huge = "x".repeat(2_000_000);
     assert_eq!(
         refused(publish("t/a", &huge, qos, 1)).await,
-        Refusal::TooLarge
+        Rejection::TooLarge
     );
     let mut binary = publish("t/a", "", qos, 1);
     binary.payload = Bytes::from_static(b"\xff");
     binary.properties.payload_format = Some(1);
-    assert_eq!(refused(binary).await, Refusal::PayloadFormat);
+    assert_eq!(refused(binary).await, Rejection::PayloadFormat);
     let bad = session
         .subscribe(vec![filter("a/#/b", qos), filter("$share/g", qos)])
         .await;

@@ -19,7 +19,7 @@ use mainstem_record::{
     TimestampMs, TimestampType, stamp_max_timestamp, validate, validate_records,
 };
 
-pub(crate) use rejections::Refusals;
+pub(crate) use rejections::Rejections;
 use rejections::Turn;
 
 use crate::{

@@ -27,7 +27,7 @@ const REFUSALS_MAX: usize = 10_000;
 type Stream = (PartitionId, ProducerId, ProducerEpoch);
 
 #[derive(Debug, Clone, Copy)]
-struct Refusal {
+struct Rejection {
     sequence: Sequence,
     code: ErrorCode,
     until: Duration,
@@ -35,10 +35,10 @@ struct Refusal {
 
 /// The first refused batch of each producer and partition.
 #[derive(Debug, Default)]
-pub(crate) struct Refusals {
+pub(crate) struct Rejections {
     /// Whether there are any: nearly always there are none, and nobody waits for another then.
     any: AtomicBool,
-    map: Mutex<HashMap<Stream, Refusal>>,
+    map: Mutex<HashMap<Stream, Rejection>>,
 }
 
 /// A batch in the order of its producer.
@@ -65,9 +65,9 @@ impl Turn {
     }
 }
 
-// === impl Refusals ===
+// === impl Rejections ===
 
-impl Refusals {
+impl Rejections {
     /// What an earlier batch of the producer was refused with that was not sent again yet.
     pub(super) fn before(&self, turn: Turn, now: Duration) -> Option<ErrorCode> {
         if !self.any.load(Ordering::Acquire) {
@@ -98,7 +98,7 @@ impl Refusals {
             refusals.retain(|_, refusal| refusal.until > now);
         }
         if refusals.len() < REFUSALS_MAX {
-            let refusal = Refusal {
+            let refusal = Rejection {
                 sequence: turn.sequence,
                 code,
                 until: now + KEPT,
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn batches_after_a_refused_one_wait_until_it_was_taken_or_given_up() {
-        let refusals = Refusals::default();
+        let refusals = Rejections::default();
         let partition = |index| PartitionId {
             topic: TopicId(uuid::Uuid::from_u128(1)),
             index: PartitionIndex(index),

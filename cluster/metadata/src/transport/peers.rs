@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_peers::{
-    CallError as PeerError, HandshakeError, PeerAddress, PeerIdentity, Peers, Refusal, Service,
+    CallError as PeerError, HandshakeError, PeerAddress, PeerIdentity, Peers, Rejection, Service,
     Unreachable,
 };
 use mainstem_record::BrokerId;
@@ -99,14 +99,14 @@ impl mainstem_peers::Handler for Serving {
         &'a self,
         from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         let from = PeerName {
             node: from.node,
             directory_id: from.directory_id,
         };
         Box::pin(async move {
             let answer = self.0.call(from, body).await;
-            answer.map_err(|text| Refusal {
+            answer.map_err(|text| Rejection {
                 code: REFUSED,
                 text,
             })

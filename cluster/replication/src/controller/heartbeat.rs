@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
-use mainstem_peers::{Handler, PeerIdentity, Refusal, Service};
+use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::BrokerId;
 
 use super::{Inner, party::refusal};
@@ -29,7 +29,7 @@ impl Handler for LivenessService {
         &'a self,
         from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         let answer = Heartbeat::decode(body).map_err(|error| refusal(&error));
         let answer = answer.map(|heartbeat| {
             // Nobody speaks for another broker.

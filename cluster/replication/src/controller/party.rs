@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env};
-use mainstem_peers::{Handler, PeerIdentity, Peers, Refusal, Service};
+use mainstem_peers::{Handler, PeerIdentity, Peers, Rejection, Service};
 use mainstem_record::Member;
 
 use crate::wire::{RollOrder, SealAnswer, SealQuestion, WireError};
@@ -45,7 +45,7 @@ impl Handler for SealService {
         &'a self,
         _from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(async move {
             let question = SealQuestion::decode(body).map_err(|error| refusal(&error))?;
             Ok(self.0.answer(question).await.encode())
@@ -54,8 +54,8 @@ impl Handler for SealService {
 }
 
 /// What a body that cannot be read is answered.
-pub(super) fn refusal(error: &WireError) -> Refusal {
-    Refusal {
+pub(super) fn refusal(error: &WireError) -> Rejection {
+    Rejection {
         code: REFUSED_BODY,
         text: error.to_string(),
     }

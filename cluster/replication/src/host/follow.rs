@@ -6,7 +6,7 @@ use mainstem_metadata::SegmentState;
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
 use super::Host;
-use crate::machine::leader::FollowRefusal;
+use crate::machine::leader::FollowRejection;
 
 /// Whom this node follows in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,18 +122,18 @@ impl Host {
         (segment, epoch): (SegmentId, LeaderEpoch),
         follower: Member,
         leo: Offset,
-    ) -> Result<(Partition, Offset), FollowRefusal> {
-        let hosted = self.hosted(id).ok_or(FollowRefusal::NotLeading)?;
+    ) -> Result<(Partition, Offset), FollowRejection> {
+        let hosted = self.hosted(id).ok_or(FollowRejection::NotLeading)?;
         let hw = hosted.feed(self, segment, |replica, now| {
             let Some(leader) = replica.leader_mut() else {
-                return (Err(FollowRefusal::NotLeading), Vec::new());
+                return (Err(FollowRejection::NotLeading), Vec::new());
             };
             match leader.follow(epoch, follower, leo, now) {
                 Ok(effects) => (Ok(leader.high_watermark()), effects),
                 Err(refused) => (Err(refused), Vec::new()),
             }
         });
-        let hw = hw.unwrap_or(Err(FollowRefusal::NotLeading))?;
+        let hw = hw.unwrap_or(Err(FollowRejection::NotLeading))?;
         Ok((hosted.log().clone(), hw))
     }
 
@@ -147,18 +147,18 @@ impl Host {
         segment: SegmentId,
         follower: Member,
         leo: Offset,
-    ) -> Result<Offset, FollowRefusal> {
-        let hosted = self.hosted(id).ok_or(FollowRefusal::NotLeading)?;
+    ) -> Result<Offset, FollowRejection> {
+        let hosted = self.hosted(id).ok_or(FollowRejection::NotLeading)?;
         let hw = hosted.feed(self, segment, |replica, now| {
             let Some(leader) = replica.leader_mut() else {
-                return (Err(FollowRefusal::NotLeading), Vec::new());
+                return (Err(FollowRejection::NotLeading), Vec::new());
             };
             match leader.ack(follower, leo, now) {
                 Ok(effects) => (Ok(leader.high_watermark()), effects),
                 Err(refused) => (Err(refused), Vec::new()),
             }
         });
-        hw.unwrap_or(Err(FollowRefusal::NotLeading))
+        hw.unwrap_or(Err(FollowRejection::NotLeading))
     }
 
     /// The high watermark of `segment`, while this node leads it.

@@ -53,7 +53,7 @@ use std::{
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_log::{Log, Moved};
-use mainstem_metadata::{Image, Life, Metadata};
+use mainstem_metadata::{Image, IncarnationFile, Metadata};
 use mainstem_record::{Member, PartitionId, SegmentId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -86,7 +86,7 @@ pub(crate) struct HostParts {
     pub(crate) log: Log,
     pub(crate) policies: Arc<dyn Policies>,
     pub(crate) me: Member,
-    pub(crate) life: Life,
+    pub(crate) life: IncarnationFile,
     pub(crate) placer: Placer,
 }
 
@@ -96,7 +96,7 @@ struct Inner {
     log: Log,
     policies: Arc<dyn Policies>,
     me: Member,
-    life: Life,
+    life: IncarnationFile,
     placer: Placer,
     timers: Timers,
     /// Held while a partition is rolled because its log asks for it.
@@ -183,7 +183,7 @@ impl Host {
     }
 
     /// What this data directory says of this life.
-    pub(crate) fn life(&self) -> &Life {
+    pub(crate) fn life(&self) -> &IncarnationFile {
         &self.inner.life
     }
 

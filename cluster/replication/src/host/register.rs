@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_metadata::{
-    Applied, ApplyError, Command, Endpoint, Life, MIN_INSYNC_CONFIG, Metadata, ProposeError, Roles,
+    Applied, ApplyError, Command, Endpoint, IncarnationFile, MIN_INSYNC_CONFIG, Metadata,
+    ProposeError, Roles,
 };
 use mainstem_record::{BrokerId, Member};
 use uuid::Uuid;
@@ -34,9 +35,9 @@ impl Registration<'_> {
     ///
     /// # Errors
     /// The directory cannot be used, or metadata refuses for good.
-    pub(crate) async fn register(self) -> Result<(Member, Life), ReplicationError> {
+    pub(crate) async fn register(self) -> Result<(Member, IncarnationFile), ReplicationError> {
         let broker = BrokerId(self.config.node_id);
-        let life = Life::load(self.env, &self.config.data_dir).await?;
+        let life = IncarnationFile::load(self.env, &self.config.data_dir).await?;
         // Repeated with the same id until it has an answer: it changes nothing twice (R1).
         let request = Uuid::from_bytes(self.env.random_uuid());
         life.prepare(request).await?;
@@ -101,7 +102,7 @@ impl Registration<'_> {
         Ok(())
     }
 
-    fn command(&self, broker: BrokerId, life: &Life, request: Uuid) -> Command {
+    fn command(&self, broker: BrokerId, life: &IncarnationFile, request: Uuid) -> Command {
         let image = self.metadata.image();
         let known = image.brokers.get(&broker);
         let claim = life.claim(known);

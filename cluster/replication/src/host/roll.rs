@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::{Host, Hosted, hosted::Planned};
 use crate::machine::{
-    leader::{FreezeRefusal, SealProposal},
+    leader::{FreezeRejection, SealProposal},
     placement::{Ask, Healthy, Placed, leads_much, next_leader, place, spread},
 };
 
@@ -42,7 +42,7 @@ pub enum RollError {
     NotLeader,
     /// Not now.
     #[error(transparent)]
-    NotNow(#[from] FreezeRefusal),
+    NotNow(#[from] FreezeRejection),
     /// Too few healthy brokers for the next segment.
     #[error("no place for the next segment")]
     NoPlace,
@@ -366,13 +366,13 @@ fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
     let leader = state.replica.as_ref().and_then(|replica| replica.leader());
     let leader = leader.ok_or(RollError::NotLeader)?;
     if !leader.may_append() {
-        return Err(FreezeRefusal::NotAppending.into());
+        return Err(FreezeRejection::NotAppending.into());
     }
     if leader.pending().is_some() {
-        return Err(FreezeRefusal::ProposalPending.into());
+        return Err(FreezeRejection::ProposalPending.into());
     }
     if !leader.has_min_insync() {
-        return Err(FreezeRefusal::TooFewInSync.into());
+        return Err(FreezeRejection::TooFewInSync.into());
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ pub struct Incoming {
 
 /// Why nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AppendRefusal {
+pub enum AppendRejection {
     /// Fenced for a seal, or sealed.
     #[error("fenced")]
     Fenced,
@@ -182,13 +182,13 @@ impl Replica {
     ///
     /// # Errors
     /// They may not.
-    pub fn accept(&self, incoming: Incoming) -> Result<(), AppendRefusal> {
+    pub fn accept(&self, incoming: Incoming) -> Result<(), AppendRejection> {
         if self.image.leader == self.me {
-            return Err(AppendRefusal::Leads);
+            return Err(AppendRejection::Leads);
         }
         let is_stopped = self.fence.is_some() && Rule::R22Isr.holds();
         if is_stopped || self.sealed.is_some() {
-            return Err(AppendRefusal::Fenced);
+            return Err(AppendRejection::Fenced);
         }
         self.accept_at_end(incoming)
     }
@@ -197,19 +197,19 @@ impl Replica {
     ///
     /// # Errors
     /// It may not.
-    pub fn accept_copy(&self, incoming: Incoming) -> Result<(), AppendRefusal> {
+    pub fn accept_copy(&self, incoming: Incoming) -> Result<(), AppendRejection> {
         if self.sealed.is_none() && !matches!(self.fence, Some((_, Some(_)))) {
-            return Err(AppendRefusal::NotFenced);
+            return Err(AppendRejection::NotFenced);
         }
         self.accept_at_end(incoming)
     }
 
-    fn accept_at_end(&self, incoming: Incoming) -> Result<(), AppendRefusal> {
+    fn accept_at_end(&self, incoming: Incoming) -> Result<(), AppendRejection> {
         if incoming.epoch != self.image.epoch {
-            return Err(AppendRefusal::Epoch(self.image.epoch));
+            return Err(AppendRejection::Epoch(self.image.epoch));
         }
         if incoming.at != self.ends.log_end {
-            return Err(AppendRefusal::NotAtEnd(self.ends.log_end));
+            return Err(AppendRejection::NotAtEnd(self.ends.log_end));
         }
         Ok(())
     }

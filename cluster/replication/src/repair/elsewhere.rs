@@ -31,7 +31,7 @@ impl<H: Copies> Repair<H> {
     /// # Errors
     /// [`ReadError::NotHeld`] if nobody else has it; [`ReadError::OutOfRange`] if it is not sealed, or
     /// deleted; [`ReadError::Io`] if nobody who has it answers.
-    pub(crate) async fn read_elsewhere(
+    pub(crate) async fn read_remote(
         &self,
         id: PartitionId,
         from: Offset,
@@ -57,8 +57,8 @@ impl<H: Copies> Repair<H> {
     /// Looks in sealed segment `segment`, at or above `from`, for a record by its timestamp.
     ///
     /// # Errors
-    /// As [`Repair::read_elsewhere`].
-    pub(crate) async fn find_elsewhere(
+    /// As [`Repair::read_remote`].
+    pub(crate) async fn find_remote(
         &self,
         id: PartitionId,
         (segment, from): (SegmentId, Offset),

@@ -5,7 +5,7 @@ use std::sync::Weak;
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_log::{Partition, Read, ReadError, SegmentInfo};
-use mainstem_peers::{Handler, PeerIdentity, Refusal};
+use mainstem_peers::{Handler, PeerIdentity, Rejection};
 use mainstem_record::{BrokerId, Member, Offset};
 
 use super::{Copies, Inner, Repair};
@@ -44,8 +44,8 @@ impl<H: Copies> CopyService<H> {
         }
     }
 
-    async fn answer(&self, from: BrokerId, body: Bytes) -> Result<Bytes, Refusal> {
-        let question = CopyQuestion::decode(body).map_err(|error| Refusal {
+    async fn answer(&self, from: BrokerId, body: Bytes) -> Result<Bytes, Rejection> {
+        let question = CopyQuestion::decode(body).map_err(|error| Rejection {
             code: REFUSED_BODY,
             text: error.to_string(),
         })?;
@@ -94,7 +94,7 @@ impl<H: Copies> CopyService<H> {
                     return Err(not_here());
                 }
                 let staged = Repair { inner }.stage((partition, segment), order);
-                let staged = staged.map_err(|text| Refusal {
+                let staged = staged.map_err(|text| Rejection {
                     code: NOT_COPIED,
                     text,
                 })?;
@@ -115,7 +115,7 @@ impl<H: Copies> CopyService<H> {
         log: &Partition,
         (from, at): (Member, Offset),
         bytes_max: u32,
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Bytes, Rejection> {
         let (partition, segment) = (question.partition, question.segment);
         if from != self.host.me() {
             return Err(not_here());
@@ -135,7 +135,7 @@ impl<H: Copies> CopyService<H> {
         ))
     }
 
-    fn segment(&self, question: &CopyQuestion, log: &Partition) -> Result<SegmentInfo, Refusal> {
+    fn segment(&self, question: &CopyQuestion, log: &Partition) -> Result<SegmentInfo, Rejection> {
         let mut segments = log.segments().into_iter();
         let found = segments.find(|info| info.id == question.segment && info.held);
         found.ok_or_else(not_here)
@@ -147,7 +147,7 @@ impl<H: Copies> Handler for CopyService<H> {
         &'a self,
         from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(self.answer(from.node, body))
     }
 }
@@ -156,7 +156,7 @@ fn bounded(bytes_max: u32) -> usize {
     usize::try_from(bytes_max).map_or(FRAME_BYTES, |max| max.min(FRAME_BYTES))
 }
 
-fn part(whole: &Bytes, position: u64) -> Result<Bytes, Refusal> {
+fn part(whole: &Bytes, position: u64) -> Result<Bytes, Rejection> {
     let begin = usize::try_from(position).unwrap_or(usize::MAX);
     if begin > whole.len() {
         return Err(not_here());
@@ -169,19 +169,19 @@ fn part(whole: &Bytes, position: u64) -> Result<Bytes, Refusal> {
     Ok(answer.encode())
 }
 
-fn not_here() -> Refusal {
-    Refusal {
+fn not_here() -> Rejection {
+    Rejection {
         code: NOT_HERE,
         text: "not to be had here".to_owned(),
     }
 }
 
-fn unread(error: ReadError) -> Refusal {
+fn unread(error: ReadError) -> Rejection {
     let code = match error {
         ReadError::Damaged { .. } | ReadError::Io(_) => DAMAGED,
         ReadError::NotHeld { .. } | ReadError::OutOfRange { .. } | ReadError::Removed => NOT_HERE,
     };
-    Refusal {
+    Rejection {
         code,
         text: error.to_string(),
     }

@@ -9,7 +9,7 @@ use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 use super::Replicas;
 use crate::{
     host::{Following, Host, NotAppended},
-    machine::leader::FollowRefusal,
+    machine::leader::FollowRejection,
 };
 
 impl Replicas for Host {
@@ -53,7 +53,7 @@ impl Replicas for Host {
         segment: (SegmentId, LeaderEpoch),
         follower: Member,
         leo: Offset,
-    ) -> Result<(Partition, Offset), FollowRefusal> {
+    ) -> Result<(Partition, Offset), FollowRejection> {
         self.follow(id, segment, follower, leo)
     }
 
@@ -63,7 +63,7 @@ impl Replicas for Host {
         segment: SegmentId,
         follower: Member,
         leo: Offset,
-    ) -> Result<Offset, FollowRefusal> {
+    ) -> Result<Offset, FollowRejection> {
         self.acked(id, segment, follower, leo)
     }
 

@@ -45,7 +45,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use self::{follower::Followers, leader::Leaders, metrics::Metrics};
 use crate::{
     host::{Following, NotAppended},
-    machine::leader::FollowRefusal,
+    machine::leader::FollowRejection,
 };
 
 /// Bytes of Append frames that a follower has under way from one leader.
@@ -94,7 +94,7 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
         segment: (SegmentId, LeaderEpoch),
         follower: Member,
         leo: Offset,
-    ) -> Result<(Partition, Offset), FollowRefusal>;
+    ) -> Result<(Partition, Offset), FollowRejection>;
     /// Ack, at the leader.
     fn acked(
         &self,
@@ -102,7 +102,7 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
         segment: SegmentId,
         follower: Member,
         leo: Offset,
-    ) -> Result<Offset, FollowRefusal>;
+    ) -> Result<Offset, FollowRejection>;
     /// Whether this node leads the segment.
     fn leads(&self, id: PartitionId, segment: SegmentId) -> bool;
     /// Whether that follower is in the confirmed ISR of a segment that is led here.

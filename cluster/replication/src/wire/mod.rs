@@ -27,7 +27,7 @@ pub use seal::{
 };
 pub use stream::{
     AckOf, AppendFrame, AppendOf, ExposedOf, FollowOf, FollowerHello, FollowerSays, LeaderSays,
-    MemoryOf, RefusedOf, WantOf,
+    ProducerStateOf, RejectedOf, WantOf,
 };
 
 /// The version that this build writes, and the only one that it reads.

@@ -9,7 +9,7 @@ use super::{
     BATCHES_BYTES_MAX, SEGMENTS_MAX, WireError,
     fields::{Body, Fields},
 };
-use crate::machine::leader::FollowRefusal;
+use crate::machine::leader::FollowRejection;
 
 const HELLO: u8 = 1;
 const FOLLOW: u8 = 2;
@@ -100,9 +100,9 @@ pub enum LeaderSays {
     /// High watermarks, without batches.
     Exposed(Vec<ExposedOf>),
     /// These are not sent (any more).
-    Refused(Vec<RefusedOf>),
+    Refused(Vec<RejectedOf>),
     /// A part of what is remembered where a segment begins.
-    Memory(MemoryOf),
+    Memory(ProducerStateOf),
 }
 
 /// Whole batches of a segment.
@@ -129,16 +129,16 @@ pub struct ExposedOf {
 
 /// A segment that is not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RefusedOf {
+pub struct RejectedOf {
     /// Which.
     pub segment: SegmentId,
     /// Why.
-    pub why: FollowRefusal,
+    pub why: FollowRejection,
 }
 
 /// A part of what a partition remembers where a segment begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemoryOf {
+pub struct ProducerStateOf {
     /// Which.
     pub segment: SegmentId,
     /// Whether it is the last part.
@@ -296,7 +296,7 @@ impl LeaderSays {
                 let mut body = Body::new(REFUSED, 4 + refused.len() * (SEGMENT_BYTES + 9));
                 body.list(refused, |body, refused| {
                     body.segment(refused.segment);
-                    encode_refusal(body, refused.why);
+                    encode_rejection(body, refused.why);
                 });
                 body.done()
             }
@@ -342,15 +342,15 @@ impl LeaderSays {
                 })
             })?),
             REFUSED => Self::Refused(fields.list(SEGMENT_BYTES + 9, |fields| {
-                Ok(RefusedOf {
+                Ok(RejectedOf {
                     segment: fields.segment()?,
-                    why: decode_refusal(fields)?,
+                    why: decode_rejection(fields)?,
                 })
             })?),
             MEMORY => {
                 let (segment, is_last) = (fields.segment()?, fields.bool()?);
                 let bytes = fields.rest();
-                return Ok(Self::Memory(MemoryOf {
+                return Ok(Self::Memory(ProducerStateOf {
                     segment,
                     is_last,
                     bytes,
@@ -362,30 +362,30 @@ impl LeaderSays {
     }
 }
 
-fn encode_refusal(body: &mut Body, why: FollowRefusal) {
+fn encode_rejection(body: &mut Body, why: FollowRejection) {
     let (code, value) = match why {
-        FollowRefusal::NotLeading => (1, 0),
-        FollowRefusal::Epoch(epoch) => (2, i64::from(epoch.0)),
-        FollowRefusal::NotReplica => (3, 0),
-        FollowRefusal::StaleIncarnation(followed) => (4, followed.0.cast_signed()),
-        FollowRefusal::AboveLogEnd(end) => (5, end.0),
+        FollowRejection::NotLeading => (1, 0),
+        FollowRejection::Epoch(epoch) => (2, i64::from(epoch.0)),
+        FollowRejection::NotReplica => (3, 0),
+        FollowRejection::StaleIncarnation(followed) => (4, followed.0.cast_signed()),
+        FollowRejection::AboveLogEnd(end) => (5, end.0),
     };
     body.u8(code);
     body.u64(value.cast_unsigned());
 }
 
-fn decode_refusal(fields: &mut Fields) -> Result<FollowRefusal, WireError> {
+fn decode_rejection(fields: &mut Fields) -> Result<FollowRejection, WireError> {
     let (code, value) = (fields.u8()?, fields.u64()?);
     let senseless = WireError::Value("a refusal");
     match (code, value) {
-        (1, 0) => Ok(FollowRefusal::NotLeading),
+        (1, 0) => Ok(FollowRejection::NotLeading),
         (2, epoch) => i32::try_from(epoch.cast_signed())
-            .map(|epoch| FollowRefusal::Epoch(LeaderEpoch(epoch)))
+            .map(|epoch| FollowRejection::Epoch(LeaderEpoch(epoch)))
             .map_err(|_| senseless),
-        (3, 0) => Ok(FollowRefusal::NotReplica),
-        (4, followed) => Ok(FollowRefusal::StaleIncarnation(Incarnation(followed))),
+        (3, 0) => Ok(FollowRejection::NotReplica),
+        (4, followed) => Ok(FollowRejection::StaleIncarnation(Incarnation(followed))),
         (5, end) => i64::try_from(end)
-            .map(|end| FollowRefusal::AboveLogEnd(Offset(end)))
+            .map(|end| FollowRejection::AboveLogEnd(Offset(end)))
             .map_err(|_| senseless),
         _ => Err(senseless),
     }

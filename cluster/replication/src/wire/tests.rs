@@ -8,7 +8,7 @@ use proptest::{collection::vec, prelude::*};
 use uuid::Uuid;
 
 use super::*;
-use crate::machine::{FenceAnswer, leader::FollowRefusal};
+use crate::machine::{FenceAnswer, leader::FollowRejection};
 
 const LIST_MAX: usize = 5;
 
@@ -182,15 +182,15 @@ fn leader_says() -> impl Strategy<Value = LeaderSays> {
         high_watermark,
     });
     let why = prop_oneof![
-        Just(FollowRefusal::NotLeading),
-        epoch().prop_map(FollowRefusal::Epoch),
-        Just(FollowRefusal::NotReplica),
-        any::<u64>().prop_map(|life| FollowRefusal::StaleIncarnation(Incarnation(life))),
-        offset().prop_map(FollowRefusal::AboveLogEnd),
+        Just(FollowRejection::NotLeading),
+        epoch().prop_map(FollowRejection::Epoch),
+        Just(FollowRejection::NotReplica),
+        any::<u64>().prop_map(|life| FollowRejection::StaleIncarnation(Incarnation(life))),
+        offset().prop_map(FollowRejection::AboveLogEnd),
     ];
-    let refused = (segment(), why).prop_map(|(segment, why)| RefusedOf { segment, why });
+    let refused = (segment(), why).prop_map(|(segment, why)| RejectedOf { segment, why });
     let memory =
-        (segment(), any::<bool>(), bytes()).prop_map(|(segment, is_last, bytes)| MemoryOf {
+        (segment(), any::<bool>(), bytes()).prop_map(|(segment, is_last, bytes)| ProducerStateOf {
             segment,
             is_last,
             bytes,

@@ -35,8 +35,8 @@ pub use server::{CALL_BYTES_PER_NODE_MAX, CALLS_PER_NODE_MAX};
 use writer::Output;
 
 use crate::{
-    CallError, Lane, PeerIdentity, PeerStream, Refusal, StreamEnd,
-    frame::{FrameError, Kind, encode_refusal},
+    CallError, Lane, PeerIdentity, PeerStream, Rejection, StreamEnd,
+    frame::{FrameError, Kind, encode_rejection},
     handshake::Remote,
     metrics::ConnectionMetrics,
     outbox::Outbox,
@@ -68,7 +68,7 @@ pub(crate) enum Ended {
     /// This node wanted it: it stops, or the other is no node of the cluster.
     Here,
     /// The other side said so.
-    There(Refusal),
+    There(Rejection),
     /// The bytes ended.
     Eof,
     Io(std::io::Error),
@@ -231,11 +231,11 @@ impl Connection {
         };
         drop(running);
         let farewell = match &ended {
-            Ended::Here => Some(Refusal {
+            Ended::Here => Some(Rejection {
                 code: 0,
                 text: String::new(),
             }),
-            Ended::Violation(text) => Some(Refusal {
+            Ended::Violation(text) => Some(Rejection {
                 code: 1,
                 text: text.clone(),
             }),
@@ -244,7 +244,7 @@ impl Connection {
         if let Some(refusal) = farewell
             && !written.is_terminated()
         {
-            let payload = encode_refusal(&refusal);
+            let payload = encode_rejection(&refusal);
             self.outbox
                 .push_small(self.outbox.frame(Kind::Close, 0, payload));
             self.outbox.close();

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, ReadHalf};
 use super::{Connection, Ended, Server, Side};
 use crate::{
     CallError, StreamEnd,
-    frame::{Failure, HEADER_BYTES, Header, Kind, decode_credit, decode_refusal},
+    frame::{Failure, HEADER_BYTES, Header, Kind, decode_credit, decode_rejection},
 };
 
 /// Room that is made for reading at least.
@@ -142,7 +142,7 @@ impl Connection {
         match header.kind {
             Kind::Answer | Kind::Opened => self.answer(id, Ok(payload)),
             Kind::Refuse => {
-                let refusal = decode_refusal(Kind::Refuse, &payload)?;
+                let refusal = decode_rejection(Kind::Refuse, &payload)?;
                 if let Some(stream) = self.stream(id) {
                     stream.finish(&StreamEnd::Refused(refusal));
                     return Ok(());
@@ -226,7 +226,7 @@ impl Connection {
                 return Ok(());
             }
             Kind::Pong => return Ok(()),
-            Kind::Close => return Err(Ended::There(decode_refusal(Kind::Close, &payload)?)),
+            Kind::Close => return Err(Ended::There(decode_rejection(Kind::Close, &payload)?)),
             Kind::Data | Kind::End | Kind::Stop | Kind::Credit => {}
             kind => return Err(violation(&format!("a {kind:?} frame from the wrong side"))),
         }

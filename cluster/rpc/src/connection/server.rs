@@ -10,8 +10,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{Connection, STREAMS_PER_CONNECTION_MAX};
 use crate::{
-    BODY_BYTES_MAX, Handler, Lane, REFUSAL_TEXT_BYTES_MAX, Refusal, Service,
-    frame::{Failure, HEADER_BYTES, Header, Kind, encode_refusal},
+    BODY_BYTES_MAX, Handler, Lane, REJECTION_TEXT_BYTES_MAX, Rejection, Service,
+    frame::{Failure, HEADER_BYTES, Header, Kind, encode_rejection},
 };
 
 /// Calls of a lane that a node answers at a time, over all connections.
@@ -21,7 +21,7 @@ pub const CALL_BYTES_PER_NODE_MAX: usize = 128 << 20;
 
 /// What a stream may say without waiting for room: that it is open, that it ends, that it takes no
 /// more, or a refusal.
-const STREAM_WORDS_BYTES: usize = 4 * HEADER_BYTES + REFUSAL_TEXT_BYTES_MAX;
+const STREAM_WORDS_BYTES: usize = 4 * HEADER_BYTES + REJECTION_TEXT_BYTES_MAX;
 
 /// The services of a node, and how much it does for others at a time.
 #[derive(Debug)]
@@ -149,7 +149,7 @@ impl Connection {
             let answer = answer.and_then(bounded);
             let (kind, payload) = match answer {
                 Ok(body) => (Kind::Answer, body),
-                Err(refusal) => (Kind::Refuse, encode_refusal(&refusal)),
+                Err(refusal) => (Kind::Refuse, encode_rejection(&refusal)),
             };
             match kind {
                 Kind::Answer => connection.metrics.answered.inc(),
@@ -194,12 +194,12 @@ impl Connection {
     }
 }
 
-fn bounded(answer: Bytes) -> Result<Bytes, Refusal> {
+fn bounded(answer: Bytes) -> Result<Bytes, Rejection> {
     if answer.len() <= BODY_BYTES_MAX {
         return Ok(answer);
     }
-    Err(Refusal {
-        code: Refusal::ANSWER_TOO_LARGE,
+    Err(Rejection {
+        code: Rejection::ANSWER_TOO_LARGE,
         text: format!("the answer has {} bytes", answer.len()),
     })
 }

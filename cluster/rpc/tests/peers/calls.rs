@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstem_peers::{BODY_BYTES_MAX, CALLS_PER_CONNECTION_MAX, CallError, Refusal, Unreachable};
+use mainstem_peers::{BODY_BYTES_MAX, CALLS_PER_CONNECTION_MAX, CallError, Rejection, Unreachable};
 use mainstem_record::BrokerId;
 
 use crate::common::{
@@ -50,7 +50,7 @@ fn body_of_any_length_passes_and_one_too_long_is_refused() {
         let answer = one.peers.call(two.id, DATA, body, LONG).await;
         assert_eq!(answer, Err(CallError::TooLarge { bytes }));
         let answer = one.peers.call(two.id, DATA, "much".into(), LONG).await;
-        let code = Refusal::ANSWER_TOO_LARGE;
+        let code = Rejection::ANSWER_TOO_LARGE;
         assert!(matches!(answer, Err(CallError::Refused { code: c, .. }) if c == code));
     });
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_peers::{
-    Handler, PeerAddress, PeerIdentity, PeerStream, Peers, PeersOptions, Refusal, Secret, Service,
+    Handler, PeerAddress, PeerIdentity, PeerStream, Peers, PeersOptions, Rejection, Secret, Service,
 };
 use mainstem_record::BrokerId;
 use prometheus::Registry;
@@ -134,13 +134,13 @@ impl Handler for Echo {
         &'a self,
         from: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(async move {
             self.came.0.add_permits(1);
             match &body[..] {
                 b"wait" => self.gate.notified().await,
                 b"no" => {
-                    return Err(Refusal {
+                    return Err(Rejection {
                         code: 7,
                         text: "no, thank you".to_owned(),
                     });
@@ -162,7 +162,7 @@ impl Handler for Echo {
         Box::pin(async move {
             self.came.0.add_permits(1);
             match &hello[..] {
-                b"no" => stream.refuse(Refusal {
+                b"no" => stream.refuse(Rejection {
                     code: 9,
                     text: "not here".to_owned(),
                 }),

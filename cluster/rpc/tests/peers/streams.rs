@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstem_env::Env;
 use mainstem_peers::{
-    BODY_BYTES_MAX, CallError, HELLO_BYTES_MAX, Refusal, STREAMS_PER_CONNECTION_MAX, StreamEnd,
+    BODY_BYTES_MAX, CallError, HELLO_BYTES_MAX, Rejection, STREAMS_PER_CONNECTION_MAX, StreamEnd,
     WINDOW_BYTES,
 };
 
@@ -116,7 +116,7 @@ fn refusal_of_a_handler_is_the_end_of_its_stream() {
         let stream = one.peers.open(two.id, DATA, "no".into()).await;
         let (sender, mut receiver) = stream.expect("it opens").split();
         assert_eq!(receiver.recv().await, None);
-        let end = StreamEnd::Refused(Refusal {
+        let end = StreamEnd::Refused(Rejection {
             code: 9,
             text: "not here".to_owned(),
         });

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use mainstem_peers::{
-    HandshakeError, Lane, Message as Parts, Refusal, Service,
+    HandshakeError, Lane, Message as Parts, Rejection, Service,
     frame::{
-        Failure, FrameError, HEADER_BYTES, Header, Kind, decode_credit, decode_refusal,
-        encode_refusal,
+        Failure, FrameError, HEADER_BYTES, Header, Kind, decode_credit, decode_rejection,
+        encode_rejection,
     },
     handshake::{Dialler, Listener, MESSAGE_BYTES_MAX, Message, PREFIX_BYTES, rest_bytes},
 };
@@ -87,7 +87,7 @@ proptest! {
         let _ = Message::decode(&bytes);
         let _ = Failure::decode(&bytes);
         let _ = decode_credit(&bytes);
-        let _ = decode_refusal(Kind::Close, &bytes);
+        let _ = decode_rejection(Kind::Close, &bytes);
         if let Some(head) = bytes.first_chunk() {
             let _ = Header::decode(head, 1);
         }
@@ -142,10 +142,10 @@ proptest! {
 
     #[test]
     fn refusal_is_read_as_it_was_written_and_cut_where_too_long(code in any::<u16>(), text in "\\PC{0,600}") {
-        let bytes = encode_refusal(&Refusal { code, text: text.clone() });
-        let read = decode_refusal(Kind::Refuse, &bytes).expect("a refusal");
+        let bytes = encode_rejection(&Rejection { code, text: text.clone() });
+        let read = decode_rejection(Kind::Refuse, &bytes).expect("a refusal");
         prop_assert_eq!(read.code, code);
         prop_assert!(text.starts_with(&read.text));
-        prop_assert!(read.text.len() + 4 > text.len().min(mainstem_peers::REFUSAL_TEXT_BYTES_MAX));
+        prop_assert!(read.text.len() + 4 > text.len().min(mainstem_peers::REJECTION_TEXT_BYTES_MAX));
     }
 }

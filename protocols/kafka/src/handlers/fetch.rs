@@ -44,7 +44,7 @@ struct Limits {
 
 /// Records that this broker lacks, and gets from others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Away {
+enum RemoteRead {
     /// What is wanted is here.
     No,
     /// It is not, and was not asked for yet.
@@ -67,7 +67,7 @@ struct Reading {
     source: Result<FetchPartition, ErrorCode>,
     /// The high watermark before the last read.
     seen: Offset,
-    away: Away,
+    away: RemoteRead,
     response: PartitionResponse,
 }
 
@@ -224,7 +224,7 @@ impl Reading {
             wanted: wanted.clone(),
             source: Err(ErrorCode::UnknownServerError),
             seen: Offset(-1),
-            away: Away::No,
+            away: RemoteRead::No,
             response: PartitionResponse::failed(wanted.index, 0),
         };
         reading.resolve(call, isolation);
@@ -235,7 +235,7 @@ impl Reading {
         let topic = self.wanted.topic.topic_ref();
         let index = PartitionIndex(self.wanted.index);
         let epoch = LeaderEpoch(self.wanted.current_epoch);
-        self.away = Away::No;
+        self.away = RemoteRead::No;
         self.source = call
             .broker()
             .fetch_partition(call.caller, &topic, index, epoch, isolation);
@@ -248,9 +248,9 @@ impl Reading {
     /// About how many bytes a read would give.
     fn available(&self) -> usize {
         let source = match (&self.source, self.away) {
-            (_, Away::Read) => return self.response.bytes(),
-            (Ok(source), Away::No | Away::Wanted { .. }) => source,
-            (Err(_), _) | (_, Away::Failed) => return 0,
+            (_, RemoteRead::Read) => return self.response.bytes(),
+            (Ok(source), RemoteRead::No | RemoteRead::Wanted { .. }) => source,
+            (Err(_), _) | (_, RemoteRead::Failed) => return 0,
         };
         let bytes = source.available_bytes(Offset(self.wanted.offset));
         usize::try_from(bytes)
@@ -273,17 +273,17 @@ impl Reading {
             }
         };
         self.seen = source.high_watermark();
-        if let Away::Read | Away::Failed = self.away {
+        if let RemoteRead::Read | RemoteRead::Failed = self.away {
             return;
         }
-        self.away = Away::No;
+        self.away = RemoteRead::No;
         let mut response = PartitionResponse::failed(self.wanted.index, 0);
         if bytes_max > 0 || first {
             let from = Offset(self.wanted.offset);
             let last_epoch = LeaderEpoch(self.wanted.last_epoch);
             match source.read(from, last_epoch, bytes_max, first).await {
                 Ok(Some(chunk)) => response.records = chunk.batches,
-                Ok(None) => self.away = Away::Wanted { bytes_max, first },
+                Ok(None) => self.away = RemoteRead::Wanted { bytes_max, first },
                 Err(error) if error.code.is_ok() => {
                     response.diverging = error.diverging.map(|(epoch, end)| (epoch.0, end.0));
                 }
@@ -302,25 +302,25 @@ impl Reading {
     }
 
     fn is_wanted(&self) -> bool {
-        matches!(self.away, Away::Wanted { .. })
+        matches!(self.away, RemoteRead::Wanted { .. })
     }
 
     /// Takes what another broker gave, if it fits.
     fn take(&mut self, call: &Call<'_>, read: Result<Vec<Bytes>, FetchError>) {
-        let Away::Wanted { bytes_max, first } = self.away else {
+        let RemoteRead::Wanted { bytes_max, first } = self.away else {
             return;
         };
         match read {
             Ok(records) if first || length(&records) <= bytes_max => {
                 self.response.records = records;
-                self.away = Away::Read;
+                self.away = RemoteRead::Read;
             }
             // The next fetch asks for it again.
-            Ok(_) => self.away = Away::No,
+            Ok(_) => self.away = RemoteRead::No,
             Err(error) => {
                 let code = call.code(error.code);
                 self.response = PartitionResponse::failed(self.wanted.index, code);
-                self.away = Away::Failed;
+                self.away = RemoteRead::Failed;
             }
         }
     }
@@ -399,8 +399,8 @@ impl<'a> Poll<'a> {
         // told at once, it would ask again at once.
         let failed = |reading: &Reading| {
             let error = reading.response.error;
-            let passes =
-                reading.away == Away::Failed && error == ErrorCode::NotLeaderOrFollower.code();
+            let passes = reading.away == RemoteRead::Failed
+                && error == ErrorCode::NotLeaderOrFollower.code();
             (error != 0 && !passes) || reading.response.diverging.is_some()
         };
         let bytes: usize = self
@@ -418,7 +418,7 @@ impl<'a> Poll<'a> {
     async fn read_all(&mut self) {
         let bytes_max = self.lease_memory().await;
         self.read_here(bytes_max).await;
-        if self.read_elsewhere(bytes_max).await {
+        if self.read_remote(bytes_max).await {
             // What was kept free for those who have failed is for those behind them.
             self.read_here(bytes_max).await;
         }
@@ -434,7 +434,7 @@ impl<'a> Poll<'a> {
                 .read(self.call, bytes_max, first, aborted_list)
                 .await;
             let bytes = match reading.away {
-                Away::Wanted { bytes_max, .. } => bytes_max,
+                RemoteRead::Wanted { bytes_max, .. } => bytes_max,
                 _ => reading.response.bytes(),
             };
             first &= bytes == 0 && !reading.is_wanted();
@@ -444,11 +444,12 @@ impl<'a> Poll<'a> {
 
     /// Reads what is not here, after all that is: together, so that the one is not kept waiting by
     /// the broker that is asked for the other. Returns whether something was in vain.
-    async fn read_elsewhere(&mut self, bytes_max: usize) -> bool {
+    async fn read_remote(&mut self, bytes_max: usize) -> bool {
         let env = &self.call.context.env;
         let (mut asked, mut room) = (VecDeque::new(), bytes_max);
         for reading in &self.readings {
-            let (Away::Wanted { bytes_max, .. }, Ok(source)) = (reading.away, &reading.source)
+            let (RemoteRead::Wanted { bytes_max, .. }, Ok(source)) =
+                (reading.away, &reading.source)
             else {
                 continue;
             };
@@ -459,7 +460,7 @@ impl<'a> Poll<'a> {
             room = room.saturating_sub(bytes_max.max(ELSEWHERE_BYTES_MIN));
             let (source, from) = (source.clone(), Offset(reading.wanted.offset));
             let read = async move {
-                let read = source.read_elsewhere(from, bytes_max).await;
+                let read = source.read_remote(from, bytes_max).await;
                 read.map(|chunk| chunk.batches)
             };
             asked.push_back(env.start("fetch-elsewhere", read));
@@ -477,7 +478,7 @@ impl<'a> Poll<'a> {
             // The node stops.
             let read = read.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)));
             reading.take(self.call, read);
-            is_in_vain |= reading.away == Away::Failed;
+            is_in_vain |= reading.away == RemoteRead::Failed;
         }
         is_in_vain
     }

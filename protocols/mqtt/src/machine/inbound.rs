@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Effect, InboundPublish, Options, Receipt, V3Refusal, ack};
+use super::{Effect, InboundPublish, Options, Receipt, V3Rejection, ack};
 use crate::codec::{
     AckKind, DecodeError, PacketId, PropertyId, Publish, QoS, ReasonCode, TopicName, Version,
 };
@@ -205,7 +205,7 @@ impl Inbound {
                     id,
                     outcome: Some(Ok(())),
                 });
-                self.answer_in_order(V3Refusal::Close, effects)
+                self.answer_in_order(V3Rejection::Close, effects)
             }
             Phase::Releasing => Err(DecodeError::protocol("PUBLISH between PUBREL and PUBCOMP")),
         }
@@ -269,7 +269,7 @@ impl Inbound {
     /// Sends all acknowledgements that wait for nothing any more.
     fn answer_in_order<D>(
         &mut self,
-        v3_refusal: V3Refusal,
+        v3_refusal: V3Rejection,
         effects: &mut Vec<Effect<D>>,
     ) -> Result<(), DecodeError> {
         while let Some(&Waiting {
@@ -284,10 +284,10 @@ impl Inbound {
                 && !self.version.is_v5()
             {
                 match v3_refusal {
-                    V3Refusal::Close => {
+                    V3Rejection::Close => {
                         return Err(DecodeError::new(reason, "PUBLISH was refused"));
                     }
-                    V3Refusal::AckAndDrop => outcome = Ok(()),
+                    V3Rejection::AckAndDrop => outcome = Ok(()),
                 }
             }
             let reason = outcome.err().unwrap_or(ReasonCode::SUCCESS);

@@ -67,12 +67,12 @@ pub struct Options {
     /// Whether payloads are checked against their Payload Format Indicator.
     pub payload_format_checked: bool,
     /// What a refused PUBLISH of an older version gets.
-    pub v3_refusal: V3Refusal,
+    pub v3_refusal: V3Rejection,
 }
 
 /// MQTT 3.1 and 3.1.1 have no negative acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum V3Refusal {
+pub enum V3Rejection {
     /// Close the connection.
     #[default]
     Close,

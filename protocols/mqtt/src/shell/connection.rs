@@ -11,8 +11,8 @@ use std::{
     task::{Context as TaskContext, Poll},
 };
 
-use mainstem_broker::{Delivery, OutboundPhase, PublishError, Refusal, Session, SessionEvent};
-use mainstem_config::V3Refusal as ConfiguredRefusal;
+use mainstem_broker::{Delivery, OutboundPhase, PublishError, Rejection, Session, SessionEvent};
+use mainstem_config::V3Rejection as ConfiguredRejection;
 use mainstem_env::Stream;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +32,7 @@ use crate::{
     codec::{DecodeError, Packet, PacketId, Peer, ReasonCode},
     machine::{
         Effect, InboundPublish, Machine, Options, Outbound as Deliverable, Resume, ResumePhase,
-        V3Refusal,
+        V3Rejection,
     },
 };
 
@@ -67,8 +67,8 @@ impl<'s> Shell<'s> {
             session_expiry_secs: start.session_expiry_s,
             payload_format_checked: true,
             v3_refusal: match mqtt.v3_refusal {
-                ConfiguredRefusal::Disconnect => V3Refusal::Close,
-                ConfiguredRefusal::AckAndDrop => V3Refusal::AckAndDrop,
+                ConfiguredRejection::Disconnect => V3Rejection::Close,
+                ConfiguredRejection::AckAndDrop => V3Rejection::AckAndDrop,
             },
         };
         let mut effects = Vec::new();
@@ -455,9 +455,9 @@ fn is_outdated(asked: Option<usize>, wanted: Option<usize>) -> bool {
 }
 
 /// PUBACK and PUBREC have no 0x95 (tables 3-4 and 3-5): a limit is exceeded is what is left to say.
-fn refusal_code(refusal: Refusal) -> ReasonCode {
+fn refusal_code(refusal: Rejection) -> ReasonCode {
     match refusal {
-        Refusal::TooLarge => ReasonCode::QUOTA_EXCEEDED,
+        Rejection::TooLarge => ReasonCode::QUOTA_EXCEEDED,
         other => ReasonCode(other as u8),
     }
 }

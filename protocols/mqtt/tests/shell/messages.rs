@@ -1,6 +1,6 @@
 //! Messages in and out.
 
-use mainstem_config::V3Refusal;
+use mainstem_config::V3Rejection;
 
 use super::{
     World, bytes_of,
@@ -286,7 +286,7 @@ async fn a_refusal_is_said_in_version_5_and_as_configured_before() {
     let mut four = world.dial().enter(4, "four").await;
     four.send(&refused(4)).await;
     assert!(four.rest().await.is_empty());
-    let world = World::with(|config| config.mqtt.v3_refusal = V3Refusal::AckAndDrop).await;
+    let world = World::with(|config| config.mqtt.v3_refusal = V3Rejection::AckAndDrop).await;
     let mut four = world.dial().enter(4, "four").await;
     four.send(&refused(4)).await;
     assert_eq!(four.packet().await, (0x40, vec![0, 7]));

@@ -19,7 +19,7 @@ use mainstem_record::{
 use super::offset_map::OffsetMap;
 use crate::{
     planted::{Bug, planted},
-    producer_state::{Dedupe, transactions::Transactions},
+    producer_state::{ProducerState, transactions::Transactions},
 };
 
 /// Decides about the batches of a partition, from its first one on.
@@ -73,7 +73,7 @@ struct Fate {
 
 impl NewestBatches {
     /// As `dedupe` remembers them at the end of what is compacted.
-    pub(super) fn of(dedupe: Option<&Dedupe>) -> Self {
+    pub(super) fn of(dedupe: Option<&ProducerState>) -> Self {
         Self(dedupe.map(|dedupe| {
             let producers = dedupe.producers.iter();
             let newest = producers.map(|(id, producer)| {

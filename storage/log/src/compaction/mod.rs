@@ -39,7 +39,7 @@ use crate::{
         shared::{Shared, Status},
         spec::SegmentSpec,
     },
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::{
         Segment, SegmentState,
         index::{SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
@@ -463,7 +463,7 @@ async fn newest_batches(
 }
 
 /// What the partition remembers at the end of a sealed segment, from its index file. Blocks.
-fn dedupe_after(tools: &Tools, source: &Source) -> Option<Dedupe> {
+fn dedupe_after(tools: &Tools, source: &Source) -> Option<ProducerState> {
     let path = source.path().with_extension(paths::INDEX);
     let bytes = tools.env.fs.read(&path, INDEX_FILE_BYTES_MAX).ok()?;
     let interval = tools.options.index_interval_bytes;

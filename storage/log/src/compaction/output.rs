@@ -25,7 +25,7 @@ use crate::{
     log::expiry_ms,
     partition::{Tools, spec::SegmentSpec},
     planted::{Bug, planted},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::{
         index::{Index, SEGMENT_BYTES_MAX},
         index_file::{self, Header, Labelled},
@@ -124,7 +124,11 @@ impl Output {
 
     /// Makes the segment durable under its name. `dedupe` is what the partition remembers at its
     /// end; if that is not known, it is told from the batches.
-    pub(super) fn finish(&mut self, tools: &Tools, dedupe: Option<Dedupe>) -> io::Result<Finished> {
+    pub(super) fn finish(
+        &mut self,
+        tools: &Tools,
+        dedupe: Option<ProducerState>,
+    ) -> io::Result<Finished> {
         if !self.buffer.is_empty() {
             self.write()?;
         }
@@ -173,8 +177,8 @@ impl Output {
         })
     }
 
-    fn replay(&self, tools: &Tools) -> io::Result<Dedupe> {
-        let mut dedupe = Dedupe::new(expiry_ms(&tools.options));
+    fn replay(&self, tools: &Tools) -> io::Result<ProducerState> {
+        let mut dedupe = ProducerState::new(expiry_ms(&tools.options));
         let options = ScanOptions {
             rule: BatchRule::of(&self.spec),
             limit: self.written,

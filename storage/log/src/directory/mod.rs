@@ -21,7 +21,6 @@ use std::{
 use mainstem_env::{Env, Fs};
 
 use crate::{
-    directory::paths,
     error::{FormatDamage, LogError},
     recovery::checkpoint::{self, Checkpoint},
 };

@@ -21,7 +21,7 @@ use crate::{
         shared::{Shared, Status},
         spec::{SealInfo, SegmentSpec},
     },
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     recovery::{create_active, points::put_base_point},
     segment::{
         Segment,
@@ -232,7 +232,7 @@ impl NextJob {
         })
     }
 
-    fn make_next(&self, fs: &dyn Fs, memory: &Dedupe) -> io::Result<Active> {
+    fn make_next(&self, fs: &dyn Fs, memory: &ProducerState) -> io::Result<Active> {
         let interval = self.tools.options.index_interval_bytes;
         let wall_ms = self.tools.env.wall_ms();
         let dir = &self.shared.dir;

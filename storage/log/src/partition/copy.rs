@@ -27,7 +27,7 @@ use crate::{
     log::expiry_ms,
     partition::{shared::Shared, spec::SegmentSpec},
     planted::{Bug, planted},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     recovery::{RecoverOptions, scan_without_index},
     segment::{
         Segment, SegmentState,
@@ -58,7 +58,7 @@ pub struct SegmentCopy {
     bytes: u64,
     chunks: Vec<u128>,
     /// What is remembered at the end of the segment, if a source has told.
-    memory: Option<Dedupe>,
+    memory: Option<ProducerState>,
     created_wall_ms: i64,
     missing: BTreeSet<u32>,
     unsynced: u64,
@@ -68,7 +68,7 @@ pub struct SegmentCopy {
 pub(super) struct Checked {
     copy: SegmentCopy,
     scan: Scan,
-    dedupe: Dedupe,
+    dedupe: ProducerState,
 }
 
 // === impl SegmentCopy ===
@@ -270,7 +270,7 @@ impl SegmentCopy {
         let (scan, dedupe) = match self.memory.take() {
             Some(told) => {
                 // What the batches would tell is in it already.
-                let mut replayed = Dedupe::new(options.expiry_ms);
+                let mut replayed = ProducerState::new(options.expiry_ms);
                 let scan = scan(&*self.file, &scan_options, begin, &mut replayed)?;
                 (scan, told)
             }

@@ -14,7 +14,9 @@ use crate::{
     error::PartitionError,
     log::expiry_ms,
     partition::shared::Status,
-    producer_state::{Dedupe, PRODUCER_BYTES_MAX, PRODUCERS_MAX, SESSION_BYTES_MAX, SESSIONS_MAX},
+    producer_state::{
+        PRODUCER_BYTES_MAX, PRODUCERS_MAX, ProducerState, SESSION_BYTES_MAX, SESSIONS_MAX,
+    },
     recovery::points::{base_point, put_memory},
     segment::{
         Segment,
@@ -50,7 +52,7 @@ pub(super) async fn memory(inner: &Inner, id: SegmentId) -> Result<Bytes, Partit
             (None, Some(before)) => at_end(&*fs, &before, expiry_ms(&options))?,
             // Nothing comes before the first one.
             (None, None) if segment.base == Offset::ZERO => {
-                Some(Arc::new(Dedupe::new(expiry_ms(&options))))
+                Some(Arc::new(ProducerState::new(expiry_ms(&options))))
             }
             (None, None) => None,
         };
@@ -65,7 +67,7 @@ fn at_end(
     fs: &dyn mainstem_env::Fs,
     segment: &Segment,
     expiry_ms: i64,
-) -> io::Result<Option<Arc<Dedupe>>> {
+) -> io::Result<Option<Arc<ProducerState>>> {
     let path = segment.path.with_extension(paths::INDEX);
     let bytes = match fs.read(&path, INDEX_FILE_BYTES_MAX) {
         Ok(bytes) => bytes,

@@ -188,7 +188,7 @@ impl Partition {
     /// # Errors
     /// [`PartitionError::NoMemory`]; [`PartitionError`].
     pub async fn memory(&self, id: SegmentId) -> Result<bytes::Bytes, PartitionError> {
-        super::memory::memory(&self.inner, id).await
+        super::producer_snapshot::memory(&self.inner, id).await
     }
 
     /// Takes over what the partition remembers where the active segment begins, as
@@ -199,6 +199,6 @@ impl Partition {
     /// [`PartitionError::BadMemory`] if it is damaged, too long or of another place;
     /// [`PartitionError::NoActiveSegment`] if the segment is not at its base.
     pub async fn install_memory(&self, memory: bytes::Bytes) -> Result<(), PartitionError> {
-        super::memory::install(&self.inner, memory).await
+        super::producer_snapshot::install(&self.inner, memory).await
     }
 }

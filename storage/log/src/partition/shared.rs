@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use crate::{
     partition::{moved::Moved, spec::Ends},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::{
         Segment,
         open_files::{Files, OpenSegment},
@@ -34,7 +34,7 @@ pub(crate) struct Shared {
     /// not yet.
     pub(crate) replacements: Mutex<Vec<Arc<Segment>>>,
     pub(crate) cache: Mutex<TailCache>,
-    pub(crate) dedupe: Mutex<Dedupe>,
+    pub(crate) dedupe: Mutex<ProducerState>,
     /// How long files of segments that are gone stay, in milliseconds.
     delete_delay_ms: AtomicU64,
     keeps_parity: AtomicBool,
@@ -110,7 +110,7 @@ impl Shared {
         dir: PathBuf,
         state: State,
         chain: Vec<Arc<Segment>>,
-        dedupe: Dedupe,
+        dedupe: ProducerState,
     ) -> Self {
         Self {
             id,

@@ -14,14 +14,14 @@ use crate::{QOS2_HEADER, partition::append::Qos2Id};
 
 /// Both memories of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Dedupe {
+pub(crate) struct ProducerState {
     pub(crate) producers: Producers,
     pub(crate) qos2: Qos2,
 }
 
-// === impl Dedupe ===
+// === impl ProducerState ===
 
-impl Dedupe {
+impl ProducerState {
     pub(crate) fn new(expiry_ms: i64) -> Self {
         Self {
             producers: Producers::new(expiry_ms),

@@ -17,7 +17,7 @@ use crate::{
     integrity::digest::Digest,
     partition::spec::SegmentSpec,
     planted::{Bug, planted},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     recovery::{checkpoint::SyncedPoint, points::put_base_point},
     segment::{
         Segment, SegmentState,
@@ -38,7 +38,7 @@ pub(super) struct Found {
     pub(super) segment: Arc<Segment>,
     pub(super) active: Option<Active>,
     pub(super) end: Offset,
-    pub(super) dedupe: Dedupe,
+    pub(super) dedupe: ProducerState,
     pub(super) failure: Option<PartitionFailure>,
     /// It was begun here: what is remembered at its base was known then.
     pub(super) began: bool,
@@ -60,7 +60,7 @@ struct Opening<'a> {
 /// Where to begin, and what is known there.
 struct Start {
     scan: Scan,
-    dedupe: Dedupe,
+    dedupe: ProducerState,
     created_wall_ms: i64,
 }
 
@@ -70,7 +70,7 @@ pub(super) fn open(
     options: &RecoverOptions,
     dir: &Path,
     (spec, memory_known): (&SegmentSpec, bool),
-    before: impl FnOnce() -> Result<Dedupe, LogError>,
+    before: impl FnOnce() -> Result<ProducerState, LogError>,
 ) -> Result<Found, LogError> {
     let fs = &*options.fs;
     let path = paths::segment(dir, spec.base, spec.id);
@@ -192,7 +192,7 @@ impl Opening<'_> {
     }
 
     /// Makes what is remembered at the base durable with the segment: what told it may be dropped.
-    fn remember(&self, dedupe: Dedupe) -> Result<Dedupe, LogError> {
+    fn remember(&self, dedupe: ProducerState) -> Result<ProducerState, LogError> {
         if !self.memory_known {
             return Ok(dedupe);
         }
@@ -205,7 +205,7 @@ impl Opening<'_> {
         Ok(dedupe)
     }
 
-    fn missing(self, dedupe: Dedupe) -> Result<Found, LogError> {
+    fn missing(self, dedupe: ProducerState) -> Result<Found, LogError> {
         let (options, spec) = (self.options, self.spec);
         if self.synced_bytes() == 0 {
             let interval = options.index_interval;
@@ -386,7 +386,7 @@ impl Opening<'_> {
         self,
         (file, len): (Arc<dyn File>, u64),
         scan: Scan,
-        dedupe: Dedupe,
+        dedupe: ProducerState,
     ) -> Result<Found, LogError> {
         let reason = scan.bad.as_ref().map(ToString::to_string);
         let failure = self.failure(scan.position);

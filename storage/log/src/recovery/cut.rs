@@ -11,14 +11,14 @@ use crate::{
     directory::paths,
     error::LogError,
     partition::spec::SegmentSpec,
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::scan::{BatchRule, Scan, ScanOptions, scan},
 };
 
 /// A segment up to an offset.
 pub(crate) struct Rebuilt {
     pub(crate) scan: Scan,
-    pub(crate) dedupe: Dedupe,
+    pub(crate) dedupe: ProducerState,
 }
 
 /// The last of the segments of `chain`, which has `bytes` in `file`, up to `end`; `None` if no batch

@@ -39,7 +39,7 @@ use crate::{
     event::PartitionFailure,
     integrity::damage::DamageKind,
     partition::spec::{Commit, Ends, PartitionSpec, Role, SegmentSpec},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     recovery::{checkpoint::SyncedPoint, progress::Progress},
     segment::{
         Segment,
@@ -75,7 +75,7 @@ pub(crate) struct Recovered {
     pub(crate) chain: Vec<Arc<Segment>>,
     pub(crate) active: Option<Active>,
     pub(crate) ends: Ends,
-    pub(crate) dedupe: Dedupe,
+    pub(crate) dedupe: ProducerState,
     /// Sealed segments that are not whole.
     pub(crate) damaged: Vec<(Arc<Segment>, DamageKind)>,
     pub(crate) failure: Option<PartitionFailure>,
@@ -171,7 +171,7 @@ fn dedupe_before(
     options: &RecoverOptions,
     dir: &Path,
     before: &[SegmentSpec],
-) -> Result<Dedupe, LogError> {
+) -> Result<ProducerState, LogError> {
     sealed::dedupe_after(options, dir, held_run(before))
 }
 
@@ -184,10 +184,10 @@ pub(crate) fn scan_without_index(
     dir: &Path,
     (before, spec): (&[SegmentSpec], &SegmentSpec),
     file: &dyn File,
-) -> Result<(Scan, Dedupe), LogError> {
+) -> Result<(Scan, ProducerState), LogError> {
     let point = sealed::last_point(options, dir, spec)?;
     let mut dedupe = match &point {
-        Some(_) => Dedupe::new(options.expiry_ms),
+        Some(_) => ProducerState::new(options.expiry_ms),
         None => dedupe_before(options, dir, before)?,
     };
     let scan = sealed::scan_sealed(options, file, (spec, point), &mut dedupe);

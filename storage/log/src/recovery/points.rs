@@ -26,7 +26,7 @@ use crate::{
     integrity::digest::{Digest, digest_of_chunks},
     options::LogOptions,
     partition::spec::SegmentSpec,
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::{
         Segment,
         index::{Entry, Index},
@@ -60,7 +60,7 @@ pub(crate) struct Draft {
     /// Lowest and highest timestamp.
     pub(crate) time_range: (i64, i64),
     pub(crate) digest: Digest,
-    pub(crate) dedupe: Dedupe,
+    pub(crate) dedupe: ProducerState,
 }
 
 /// The recovery points of a shard's partitions.
@@ -380,7 +380,7 @@ pub(crate) fn put_base_point(
     dir: &Path,
     spec: &SegmentSpec,
     made: (u32, i64),
-    dedupe: &Dedupe,
+    dedupe: &ProducerState,
 ) -> io::Result<()> {
     if dedupe.is_empty() {
         return Ok(());
@@ -403,7 +403,7 @@ pub(crate) fn put_memory(
 pub(crate) fn base_point(
     spec: &SegmentSpec,
     (interval, wall_ms): (u32, i64),
-    dedupe: &Dedupe,
+    dedupe: &ProducerState,
 ) -> Vec<u8> {
     let index = Index::new(spec.base, interval);
     let (min_timestamp, max_timestamp) = index.time_range();

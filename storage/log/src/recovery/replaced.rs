@@ -5,8 +5,8 @@ use std::path::Path;
 
 use super::{RecoverOptions, sealed::read_contents};
 use crate::{
-    directory::paths, error::LogError, partition::spec::PartitionSpec, producer_state::Dedupe,
-    segment::open_files::delete_file,
+    directory::paths, error::LogError, partition::spec::PartitionSpec,
+    producer_state::ProducerState, segment::open_files::delete_file,
 };
 
 /// Whether the file is the recovery point of a segment in whose place the active one is.
@@ -24,7 +24,7 @@ pub(super) fn dedupe(
     options: &RecoverOptions,
     dir: &Path,
     points: &[String],
-) -> Result<Option<Dedupe>, LogError> {
+) -> Result<Option<ProducerState>, LogError> {
     let mut newest = None;
     for name in points {
         let Some(contents) = read_contents(options, &dir.join(name))? else {

@@ -11,7 +11,7 @@ use crate::{
     error::LogError,
     integrity::{bad_sectors, damage::DamageKind, digest::digest_of_chunks},
     partition::spec::SegmentSpec,
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::{
         Segment, SegmentState,
         index_file::{self, Contents, HEADER_PREFIX_BYTES, Header, INDEX_FILE_BYTES_MAX, Labelled},
@@ -98,8 +98,8 @@ pub(super) fn dedupe_after(
     options: &RecoverOptions,
     dir: &Path,
     sealed: &[SegmentSpec],
-) -> Result<Dedupe, LogError> {
-    let mut dedupe = Dedupe::new(options.expiry_ms);
+) -> Result<ProducerState, LogError> {
+    let mut dedupe = ProducerState::new(options.expiry_ms);
     let mut unread = Vec::new();
     for spec in sealed.iter().rev() {
         if let Some(contents) = decoded(options, dir, spec)? {
@@ -207,7 +207,7 @@ pub(super) fn scan_sealed(
     options: &RecoverOptions,
     file: &dyn File,
     (spec, point): (&SegmentSpec, Option<Contents>),
-    dedupe: &mut Dedupe,
+    dedupe: &mut ProducerState,
 ) -> io::Result<Scan> {
     let mut scan_options = ScanOptions {
         rule: BatchRule::of(spec),
@@ -220,7 +220,7 @@ pub(super) fn scan_sealed(
     if let Some(point) = point {
         // The point remembers what is below it, and also what was before the segment.
         scan_options.stop_at = Some(point.header.end);
-        let mut known = Dedupe::new(options.expiry_ms);
+        let mut known = ProducerState::new(options.expiry_ms);
         scanned = scan(file, &scan_options, scanned, &mut known)?;
         scan_options.stop_at = spec.end;
         *dedupe = point.dedupe;
@@ -239,7 +239,7 @@ fn rebuild(
     dir: &Path,
     spec: &SegmentSpec,
     sealed: Option<Header>,
-    dedupe: &mut Dedupe,
+    dedupe: &mut ProducerState,
 ) -> Result<Opened, LogError> {
     let fs = &*options.fs;
     let path = paths::segment(dir, spec.base, spec.id);

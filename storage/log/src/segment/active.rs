@@ -7,7 +7,7 @@ use mainstem_record::Offset;
 
 use crate::{
     integrity::digest::{Digest, digest_of_chunks},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::{
         Segment,
         index_file::{self, Header, Labelled},
@@ -159,7 +159,7 @@ impl Room {
 impl Frozen {
     /// The content of the index file; `None` if the segment is not active any more, or its digest
     /// not complete.
-    pub(crate) fn index_file(&self, dedupe: &Dedupe) -> Option<Vec<u8>> {
+    pub(crate) fn index_file(&self, dedupe: &ProducerState) -> Option<Vec<u8>> {
         let chunks = self.digest.chunks()?;
         let state = self.segment.state.read();
         let (_, index) = state.open.as_ref()?;

@@ -12,7 +12,7 @@ use crate::{
     integrity::digest::Digest,
     partition::spec::SegmentSpec,
     planted::{Bug, planted},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::index::Index,
 };
 
@@ -239,7 +239,7 @@ pub(crate) fn scan(
     file: &dyn File,
     options: &ScanOptions,
     mut scan: Scan,
-    dedupe: &mut Dedupe,
+    dedupe: &mut ProducerState,
 ) -> io::Result<Scan> {
     let mut reader = BatchReader::new(file, options.limit, WINDOW_BYTES);
     while scan.position < options.limit && options.stop_at.is_none_or(|end| scan.next < end) {

@@ -37,7 +37,7 @@ use crate::{
     segment::{active::Active, open_files::Files, tail_cache::ShardCache},
     shard::{
         acks::Acks,
-        inbox::{Control, FailureReports, Health, Message, Told},
+        inbox::{Control, FailureReports, Health, HighWatermarkUpdates, Message},
         syncer::SyncQueue,
         writer::Writer,
     },
@@ -92,7 +92,7 @@ pub(crate) struct Shard {
     writers: Vec<Option<Box<Writer>>>,
     free: Vec<usize>,
     receiver: mpsc::Receiver<Message>,
-    told: Arc<Told>,
+    told: Arc<HighWatermarkUpdates>,
     /// Those with something staged.
     touched: Vec<usize>,
     rounds: Rounds,
@@ -104,7 +104,7 @@ enum Turn {
     Over(Over),
     Messages(usize),
     /// High watermarks have moved.
-    Told,
+    HighWatermarkUpdates,
     Timer,
 }
 
@@ -204,7 +204,7 @@ impl Shard {
     pub(crate) fn new(
         core: Core,
         (receiver, reports): (mpsc::Receiver<Message>, FailureReports),
-        told: Arc<Told>,
+        told: Arc<HighWatermarkUpdates>,
     ) -> Self {
         Self {
             core,
@@ -236,7 +236,7 @@ impl Shard {
                 count = self.receiver.recv_many(&mut messages, DRAIN_MESSAGES_MAX) => {
                     Turn::Messages(count)
                 }
-                () = self.told.wait() => Turn::Told,
+                () = self.told.wait() => Turn::HighWatermarkUpdates,
                 () = poll_timer(&mut timer) => Turn::Timer,
             };
             self.core.look_at_clock();
@@ -244,7 +244,7 @@ impl Shard {
                 Turn::Over(over) => self.over(over),
                 Turn::Messages(0) => break,
                 Turn::Messages(_) => self.drain(&mut messages).await,
-                Turn::Told => {}
+                Turn::HighWatermarkUpdates => {}
                 Turn::Timer => timer = None,
             }
             self.high_watermarks();

@@ -6,11 +6,11 @@ use mainstem_record::{
     TimestampMs, TopicId,
 };
 use mainstem_replication::{
-    machine::{FenceAnswer, leader::FollowRefusal},
+    machine::{FenceAnswer, leader::FollowRejection},
     wire::{
         AckOf, AppendOf, Asked, Compacted, CopyAnswer, CopyOrder, CopyQuestion, DigestOf,
         DigestQuestion, ExposedOf, FenceOrder, Fenced, FollowOf, FollowerHello, FollowerSays,
-        Heartbeat, HeartbeatAnswer, LeaderSays, MemoryOf, RefusedOf, RollOrder, SealAnswer,
+        Heartbeat, HeartbeatAnswer, LeaderSays, ProducerStateOf, RejectedOf, RollOrder, SealAnswer,
         SealQuestion, Session, Suspect, Unfenced, WantOf, WireError,
     },
 };
@@ -240,14 +240,14 @@ fn leader(segment: SegmentId) -> Vec<Bytes> {
         high_watermark: Offset(7),
     };
     let whys = [
-        FollowRefusal::NotLeading,
-        FollowRefusal::Epoch(LeaderEpoch(3)),
-        FollowRefusal::NotReplica,
-        FollowRefusal::StaleIncarnation(Incarnation(4)),
-        FollowRefusal::AboveLogEnd(Offset(5)),
+        FollowRejection::NotLeading,
+        FollowRejection::Epoch(LeaderEpoch(3)),
+        FollowRejection::NotReplica,
+        FollowRejection::StaleIncarnation(Incarnation(4)),
+        FollowRejection::AboveLogEnd(Offset(5)),
     ];
-    let refused = whys.map(|why| RefusedOf { segment, why });
-    let memory = MemoryOf {
+    let refused = whys.map(|why| RejectedOf { segment, why });
+    let memory = ProducerStateOf {
         segment,
         is_last: true,
         bytes: Bytes::from_static(b"memory"),

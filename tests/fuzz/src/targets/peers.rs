@@ -8,8 +8,8 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env, Net, Random, Stream};
 use mainstem_peers::{
-    Handler, Lane, PeerIdentity, PeerStream, Peers, PeersOptions, Refusal, Secret, Service,
-    frame::{Failure, HEADER_BYTES, Header, Kind, encode_refusal},
+    Handler, Lane, PeerIdentity, PeerStream, Peers, PeersOptions, Rejection, Secret, Service,
+    frame::{Failure, HEADER_BYTES, Header, Kind, encode_rejection},
     handshake::{self, Dialler, Identity, Listener, Local, Message, PREFIX_BYTES, rest_bytes},
 };
 use mainstem_record::BrokerId;
@@ -109,7 +109,7 @@ impl Handler for Echo {
         &'a self,
         _: &'a PeerIdentity,
         body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(async { Ok(body) })
     }
 
@@ -304,7 +304,7 @@ fn frame(kind: Kind, service: u16, id: u64, payload: &[u8]) -> Vec<u8> {
 }
 
 fn sessions() -> Vec<Vec<u8>> {
-    let refusal = encode_refusal(&Refusal {
+    let refusal = encode_rejection(&Rejection {
         code: 3,
         text: "enough".to_owned(),
     });

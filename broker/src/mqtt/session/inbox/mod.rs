@@ -1,18 +1,18 @@
 //! What waits for one session, and what is in flight to it. Pure: no I/O, no clock.
 //!
 //! For every partition that the session wants there is a *feed*. A live feed is pushed by the
-//! partition's follower. When the queue is full, a message of QoS 1 or 2 is not dropped: the feed
+//! partition's dispatcher. When the queue is full, a message of QoS 1 or 2 is not dropped: the feed
 //! falls behind at its offset, nothing more is pushed, and the session itself reads the log from
-//! there once it has room, until it has caught up with the follower and is live again.
+//! there once it has room, until it has caught up with the dispatcher and is live again.
 //!
 //! ```text
-//!                queue full                          read up to what the follower handles
+//!                queue full                          read up to what the dispatcher handles
 //!   Live(from) ─────────────> Behind(next)  ────────────────────────────────> Live(next)
 //! ```
 //!
 //! I-MQTT-1: a record of QoS 1 or 2 that matches is in the queue, handed out, in flight, done, or at
 //! or above [`Inbox::positions`] of its partition. The positions are what survives, so nothing is
-//! missed. Becoming live again is safe because a follower announces which records it is about to
+//! missed. Becoming live again is safe because a dispatcher announces which records it is about to
 //! handle ([`Position::begin`]) before it matches them, and pushes under the same lock.
 
 use std::{
@@ -65,18 +65,18 @@ pub(crate) struct Inbox {
 #[derive(Debug)]
 pub(crate) struct Feed {
     pub(crate) mode: Mode,
-    /// Where the follower is.
+    /// Where the dispatcher is.
     pub(crate) position: Arc<Position>,
     /// QoS 0 below it was published while the session had no connection, and is not delivered.
     pub(crate) online_from: Offset,
-    /// Keeps the follower running.
+    /// Keeps the dispatcher running.
     pub(crate) _interest: Option<Interest>,
 }
 
 /// How a feed gets its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// The follower pushes what is at or above.
+    /// The dispatcher pushes what is at or above.
     Live(Offset),
     /// The session reads from here.
     Behind(Offset),
@@ -168,7 +168,7 @@ impl Inbox {
         is_ahead && delivery.qos > QoS::AtMostOnce
     }
 
-    /// What the follower of a partition found, in order.
+    /// What the dispatcher of a partition found, in order.
     pub(crate) fn push_live(
         &mut self,
         partition: PartitionId,
@@ -204,7 +204,7 @@ impl Inbox {
             }
             passed = offset.next();
         }
-        // The follower says that it has passed them a little later. Until then a position below one
+        // The dispatcher says that it has passed them a little later. Until then a position below one
         // of them could be written together with its flight, and it would come a second time.
         if let Some(feed) = self.feeds.get_mut(&partition) {
             feed.mode = Mode::Live(passed);

@@ -48,7 +48,7 @@ fn delivery(offset: i64) -> Delivery {
     Delivery::new(Arc::new(message), &options, token)
 }
 
-/// A partition, its follower, a session and its client, step by step.
+/// A partition, its dispatcher, a session and its client, step by step.
 struct World {
     log_end: i64,
     position: Arc<Position>,
@@ -364,9 +364,9 @@ fn what_is_not_sent_before_the_next_call_is_let_go() {
     assert_eq!(world.inbox.positions()[0].1, Offset(3));
 }
 
-/// The follower has pushed a record and not yet said that it has passed it.
+/// The dispatcher has pushed a record and not yet said that it has passed it.
 #[test]
-fn what_is_in_flight_is_above_no_position_while_the_follower_is_at_it() {
+fn what_is_in_flight_is_above_no_position_while_the_dispatcher_is_at_it() {
     let mut inbox = Inbox::new(LIMITS);
     let position = Arc::new(Position::new(Offset(0)));
     let feed = Feed {

@@ -30,7 +30,7 @@ pub(super) struct Freeze {
 
 /// Why a leader does not freeze.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FreezeRefusal {
+pub enum FreezeRejection {
     /// It leads no more, or is frozen already.
     #[error("not appending")]
     NotAppending,
@@ -47,15 +47,15 @@ impl Leader {
     ///
     /// # Errors
     /// Not now.
-    pub fn freeze(&mut self, now: Duration) -> Result<Vec<LeaderEffect>, FreezeRefusal> {
+    pub fn freeze(&mut self, now: Duration) -> Result<Vec<LeaderEffect>, FreezeRejection> {
         if !self.may_append() {
-            return Err(FreezeRefusal::NotAppending);
+            return Err(FreezeRejection::NotAppending);
         }
         if self.pending.is_some() {
-            return Err(FreezeRefusal::ProposalPending);
+            return Err(FreezeRejection::ProposalPending);
         }
         if !self.has_min_insync() && Rule::R28Min.holds() {
-            return Err(FreezeRefusal::TooFewInSync);
+            return Err(FreezeRejection::TooFewInSync);
         }
         self.freeze = Some(Freeze {
             since: now,

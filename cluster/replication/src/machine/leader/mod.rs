@@ -23,7 +23,7 @@ use std::{
 use mainstem_metadata::{Rule, SegmentState};
 use mainstem_record::{BrokerId, Incarnation, LeaderEpoch, Member, Offset, SegmentId};
 
-pub use freeze::{FreezeRefusal, SealProposal};
+pub use freeze::{FreezeRejection, SealProposal};
 pub use isr::{AlterIsrOutcome, IsrProposal};
 pub use lag::Behind;
 
@@ -55,7 +55,7 @@ pub enum LeaderEffect {
 
 /// Why a follower is not streamed to, or its ack not counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FollowRefusal {
+pub enum FollowRejection {
     /// This broker does not lead the segment, or no more.
     #[error("not the leader")]
     NotLeading,
@@ -217,9 +217,9 @@ impl Leader {
         follower: Member,
         leo: Offset,
         now: Duration,
-    ) -> Result<Vec<LeaderEffect>, FollowRefusal> {
+    ) -> Result<Vec<LeaderEffect>, FollowRejection> {
         if epoch != self.image.epoch {
-            return Err(FollowRefusal::Epoch(self.image.epoch));
+            return Err(FollowRejection::Epoch(self.image.epoch));
         }
         self.ack(follower, leo, now)
     }
@@ -233,15 +233,15 @@ impl Leader {
         follower: Member,
         leo: Offset,
         now: Duration,
-    ) -> Result<Vec<LeaderEffect>, FollowRefusal> {
+    ) -> Result<Vec<LeaderEffect>, FollowRejection> {
         if self.stopped || follower.broker == self.me.broker {
-            return Err(FollowRefusal::NotLeading);
+            return Err(FollowRejection::NotLeading);
         }
         if !self.image.replicas.contains(&follower.broker) {
-            return Err(FollowRefusal::NotReplica);
+            return Err(FollowRejection::NotReplica);
         }
         if leo > self.ends.log_end {
-            return Err(FollowRefusal::AboveLogEnd(self.ends.log_end));
+            return Err(FollowRejection::AboveLogEnd(self.ends.log_end));
         }
         let shorter = self.note_progress(follower, leo, now)?;
         let mut effects: Vec<_> = shorter
@@ -259,7 +259,7 @@ impl Leader {
         follower: Member,
         leo: Offset,
         now: Duration,
-    ) -> Result<bool, FollowRefusal> {
+    ) -> Result<bool, FollowRejection> {
         let log_end = self.ends.log_end;
         let known = self.followers.get(&follower.broker).copied();
         let fresh = Progress {
@@ -274,7 +274,7 @@ impl Leader {
             return Ok(false);
         };
         if progress.incarnation > follower.incarnation {
-            return Err(FollowRefusal::StaleIncarnation(progress.incarnation));
+            return Err(FollowRejection::StaleIncarnation(progress.incarnation));
         }
         if progress.incarnation < follower.incarnation {
             let shorter = self.image.flush_always && leo < progress.leo;

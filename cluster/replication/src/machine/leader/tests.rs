@@ -97,11 +97,11 @@ fn acks_of_an_earlier_life_and_above_the_log_are_refused() {
     assert_eq!(leader.high_watermark(), Offset(0));
     assert_eq!(
         leader.ack(member(2), Offset(5), ms(3)),
-        Err(FollowRefusal::StaleIncarnation(Incarnation(2)))
+        Err(FollowRejection::StaleIncarnation(Incarnation(2)))
     );
     assert_eq!(
         leader.ack(member(3), Offset(6), ms(3)),
-        Err(FollowRefusal::AboveLogEnd(Offset(5)))
+        Err(FollowRejection::AboveLogEnd(Offset(5)))
     );
 }
 
@@ -176,7 +176,7 @@ fn below_min_insync_nothing_is_exposed_or_sealed() {
     let mut leader = leader(&[1]);
     assert_eq!(leader.wrote(ends(2), ms(1)), []);
     assert_eq!(leader.high_watermark(), Offset(0));
-    assert_eq!(leader.freeze(ms(2)), Err(FreezeRefusal::TooFewInSync));
+    assert_eq!(leader.freeze(ms(2)), Err(FreezeRejection::TooFewInSync));
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn replicas_that_lack_a_sealed_segment_copy_it_and_become_complete() {
             nodes[0].seal().await;
         }
         assert_eq!(meta.complete(meta.sealed()[0].id), [first(1)]);
-        let before = nodes[1].repair.read_elsewhere(partition(), Offset(1), 100);
+        let before = nodes[1].repair.read_remote(partition(), Offset(1), 100);
         let before = before.await.unwrap();
         assert_eq!((before.next, before.batches.len()), (Offset(2), 1));
         for node in &nodes[1..] {

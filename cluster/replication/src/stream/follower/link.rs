@@ -18,7 +18,7 @@ use super::{batches::end_of, session::Session};
 use crate::{
     host::NotAppended,
     stream::{CREDIT_BYTES, REFUSED_RETRY, ROLE_RETRY, Replicas, until, when},
-    wire::{AckOf, AppendOf, FollowOf, FollowerSays, LeaderSays, RefusedOf, SEGMENTS_MAX, WantOf},
+    wire::{AckOf, AppendOf, FollowOf, FollowerSays, LeaderSays, RejectedOf, SEGMENTS_MAX, WantOf},
 };
 
 /// Credit is given back in parts of this, or with an ack.
@@ -385,7 +385,7 @@ impl<'a, R: Replicas> Link<'a, R> {
         }
     }
 
-    fn refused(&mut self, refused: RefusedOf) {
+    fn refused(&mut self, refused: RejectedOf) {
         let Some(id) = self.by_segment.get(&refused.segment).copied() else {
             return;
         };

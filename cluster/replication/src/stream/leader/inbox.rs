@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use super::super::Replicas;
 use crate::{
-    machine::leader::FollowRefusal,
+    machine::leader::FollowRejection,
     wire::{AckOf, FollowOf, FollowerHello, FollowerSays, SEGMENTS_MAX, WantOf},
 };
 
@@ -22,7 +22,7 @@ pub(super) enum Ask {
     Unfollow(SegmentId),
     Want(WantOf),
     /// An ack did not count: the segment is sent no more.
-    Refuse(SegmentId, FollowRefusal),
+    Refuse(SegmentId, FollowRejection),
 }
 
 /// Between what comes from a follower and what goes to it.

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_log::Moved;
-use mainstem_peers::{Handler, PeerIdentity, PeerStream, Refusal};
+use mainstem_peers::{Handler, PeerIdentity, PeerStream, Rejection};
 use mainstem_record::{BrokerId, Member, PartitionId};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -102,8 +102,8 @@ impl<R: Replicas> Leaders<R> {
         }
     }
 
-    fn admit(&self, from: &PeerIdentity, hello: Bytes) -> Result<FollowerHello, Refusal> {
-        let refusal = |code, text: String| Refusal { code, text };
+    fn admit(&self, from: &PeerIdentity, hello: Bytes) -> Result<FollowerHello, Rejection> {
+        let refusal = |code, text: String| Rejection { code, text };
         let hello =
             FollowerHello::decode(hello).map_err(|error| refusal(MALFORMED, error.to_string()))?;
         if hello.follower.broker != from.node {
@@ -149,9 +149,13 @@ impl<R: Replicas> Leaders<R> {
 }
 
 impl<R: Replicas> Handler for Leaders<R> {
-    fn call<'a>(&'a self, _: &'a PeerIdentity, _: Bytes) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    fn call<'a>(
+        &'a self,
+        _: &'a PeerIdentity,
+        _: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         let text = "this service has streams only".to_owned();
-        Box::pin(std::future::ready(Err(Refusal {
+        Box::pin(std::future::ready(Err(Rejection {
             code: MALFORMED,
             text,
         })))

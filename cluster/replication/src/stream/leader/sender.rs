@@ -30,11 +30,11 @@ use super::{
     inbox::{Ask, Inbox},
 };
 use crate::{
-    machine::leader::FollowRefusal,
+    machine::leader::FollowRejection,
     stream::{EXPOSED_DELAY, Replicas, until, when},
     wire::{
-        AppendFrame, BATCHES_BYTES_MAX, ExposedOf, FRAME_BYTES, FollowOf, LeaderSays, MemoryOf,
-        RefusedOf, SEGMENTS_MAX, WantOf,
+        AppendFrame, BATCHES_BYTES_MAX, ExposedOf, FRAME_BYTES, FollowOf, LeaderSays,
+        ProducerStateOf, RejectedOf, SEGMENTS_MAX, WantOf,
     },
 };
 
@@ -68,10 +68,10 @@ pub(super) struct Sender<'a, R> {
     /// With a high watermark that was not told, and when it is to be told.
     unexposed: BTreeSet<PartitionId>,
     expose_at: Option<Duration>,
-    refused: Vec<RefusedOf>,
+    refused: Vec<RejectedOf>,
     wanted: VecDeque<WantOf>,
     recalling: Option<BoxFuture<'static, Recalled>>,
-    memory: VecDeque<MemoryOf>,
+    memory: VecDeque<ProducerStateOf>,
     next_turn: u64,
 }
 
@@ -227,7 +227,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 self.parked.retain(|_, follow| follow.segment != segment);
             }
             Ask::Want(want) if self.wanted.len() < FOLLOWED_MAX => self.wanted.push_back(want),
-            Ask::Want(want) => self.refuse(want.segment, FollowRefusal::NotLeading),
+            Ask::Want(want) => self.refuse(want.segment, FollowRejection::NotLeading),
             Ask::Refuse(segment, why) => {
                 if let Some(id) = self.inbox.end(segment) {
                     self.sent.remove(&id);
@@ -245,10 +245,10 @@ impl<'a, R: Replicas> Sender<'a, R> {
         match replicas.follow(id, segment, self.follower, follow.leo) {
             Ok((log, _)) if log.epoch() == follow.epoch => self.begin(log, follow),
             // Its image is newer than ours, or what it names is being opened.
-            Ok(_) | Err(FollowRefusal::NotLeading) if self.parked.len() < FOLLOWED_MAX => {
+            Ok(_) | Err(FollowRejection::NotLeading) if self.parked.len() < FOLLOWED_MAX => {
                 self.parked.insert(id, follow);
             }
-            Ok(_) => self.refuse(follow.segment, FollowRefusal::NotLeading),
+            Ok(_) => self.refuse(follow.segment, FollowRejection::NotLeading),
             Err(why) => self.refuse(follow.segment, why),
         }
     }
@@ -259,7 +259,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         let subscription = log.subscribe_moved(&self.moved);
         let log_end = log.ends().log_end;
         if follow.log_end > log_end {
-            return self.refuse(follow.segment, FollowRefusal::AboveLogEnd(log_end));
+            return self.refuse(follow.segment, FollowRejection::AboveLogEnd(log_end));
         }
         self.inbox.begin(follow.segment, id);
         self.next_turn += 1;
@@ -284,7 +284,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             if let Some(segment) = sent
                 && !self.leaders.replicas.leads(*id, segment)
             {
-                self.end(*id, FollowRefusal::NotLeading);
+                self.end(*id, FollowRejection::NotLeading);
             }
             if let Some(follow) = self.parked.remove(id) {
                 self.follow(follow);
@@ -299,7 +299,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         }
     }
 
-    fn end(&mut self, id: PartitionId, why: FollowRefusal) {
+    fn end(&mut self, id: PartitionId, why: FollowRejection) {
         if let Some(sent) = self.sent.get(&id) {
             let segment = sent.segment;
             self.forget(id);
@@ -307,9 +307,9 @@ impl<'a, R: Replicas> Sender<'a, R> {
         }
     }
 
-    fn refuse(&mut self, segment: SegmentId, why: FollowRefusal) {
+    fn refuse(&mut self, segment: SegmentId, why: FollowRejection) {
         self.leaders.metrics.refused.inc();
-        self.refused.push(RefusedOf { segment, why });
+        self.refused.push(RejectedOf { segment, why });
     }
 
     // === what has moved ===
@@ -326,7 +326,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         };
         let ends = sent.log.ends();
         if !sent.is_open() {
-            return self.end(id, FollowRefusal::NotLeading);
+            return self.end(id, FollowRejection::NotLeading);
         }
         if ends.log_end > sent.next && sent.place == Place::Idle {
             sent.place = Place::Ready;
@@ -433,7 +433,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             Err(error) => {
                 tracing::warn!(partition = %id, follower = %self.follower, %error,
                     "cannot be read for a follower");
-                self.end(id, FollowRefusal::NotLeading);
+                self.end(id, FollowRejection::NotLeading);
                 None
             }
         }
@@ -447,13 +447,13 @@ impl<'a, R: Replicas> Sender<'a, R> {
         let ends = sent.log.ends();
         // Looked at after the read: what was read before the next segment began is of this one.
         if !sent.is_open() {
-            self.end(id, FollowRefusal::NotLeading);
+            self.end(id, FollowRejection::NotLeading);
             return None;
         }
         if chunk.bytes > BATCHES_BYTES_MAX || first_offset(&chunk) != Some(sent.next) {
             tracing::error!(partition = %id, at = %sent.next, bytes = chunk.bytes,
                 "cannot be sent to a follower: no batch begins there, or it is too long");
-            self.end(id, FollowRefusal::NotLeading);
+            self.end(id, FollowRejection::NotLeading);
             return None;
         }
         let part = Part {
@@ -487,7 +487,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             };
             let committed = sent.log.ends().committed_end;
             if !sent.is_open() {
-                self.end(id, FollowRefusal::NotLeading);
+                self.end(id, FollowRejection::NotLeading);
                 continue;
             }
             sent.told = committed;

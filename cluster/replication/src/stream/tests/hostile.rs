@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Flush};
-use mainstem_peers::{Handler, PeerIdentity, PeerStream, Peers, Refusal, Service, StreamEnd};
+use mainstem_peers::{Handler, PeerIdentity, PeerStream, Peers, Rejection, Service, StreamEnd};
 use mainstem_record::{BATCH_HEADER_BYTES, BrokerId, LeaderEpoch, Member, Offset, SegmentId};
 use mainstem_simulation::{HostId, Process, World, run};
 use parking_lot::Mutex;
@@ -14,11 +14,11 @@ use uuid::Uuid;
 
 use super::node::{Node, Start, equal, member, partition, produce, segment, start_peers};
 use crate::{
-    machine::{Segment, leader::FollowRefusal},
+    machine::{Segment, leader::FollowRejection},
     stream::CREDIT_BYTES,
     wire::{
         AckOf, AppendOf, ExposedOf, FRAME_BYTES, FollowOf, FollowerHello, FollowerSays, LeaderSays,
-        MemoryOf, RefusedOf, WantOf,
+        ProducerStateOf, RejectedOf, WantOf,
     },
 };
 
@@ -76,7 +76,7 @@ async fn says(stream: &mut PeerStream) -> LeaderSays {
     LeaderSays::decode(message).expect("it speaks its own protocol")
 }
 
-async fn refusal(stream: &mut PeerStream) -> Refusal {
+async fn refusal(stream: &mut PeerStream) -> Rejection {
     assert_eq!(stream.recv().await, None);
     match stream.end() {
         Some(StreamEnd::Refused(refusal)) => refusal,
@@ -200,7 +200,7 @@ fn what_a_follower_must_not_say_is_refused_and_others_are_served() {
         stream.send(follow(&open, 2).encode()).await.unwrap();
         assert_eq!(
             refused(says(&mut stream).await),
-            FollowRefusal::AboveLogEnd(Offset(1))
+            FollowRejection::AboveLogEnd(Offset(1))
         );
         let epoch = Segment {
             epoch: LeaderEpoch(7),
@@ -209,7 +209,7 @@ fn what_a_follower_must_not_say_is_refused_and_others_are_served() {
         stream.send(follow(&epoch, 0).encode()).await.unwrap();
         assert_eq!(
             refused(says(&mut stream).await),
-            FollowRefusal::Epoch(LeaderEpoch(0))
+            FollowRejection::Epoch(LeaderEpoch(0))
         );
         let ack = |segment, leo| FollowerSays::Ack {
             credit: 0,
@@ -234,14 +234,17 @@ fn what_a_follower_must_not_say_is_refused_and_others_are_served() {
             .send(FollowerSays::Want(vec![want]).encode())
             .await
             .unwrap();
-        assert_eq!(refused(says(&mut stream).await), FollowRefusal::NotLeading);
+        assert_eq!(
+            refused(says(&mut stream).await),
+            FollowRejection::NotLeading
+        );
         // An ack above the log end ends the segment, not the stream.
         stream.send(follow(&open, 0).encode()).await.unwrap();
         assert!(matches!(says(&mut stream).await, LeaderSays::Append(_)));
         stream.send(ack(open.id, 9).encode()).await.unwrap();
         assert_eq!(
             refused(says(&mut stream).await),
-            FollowRefusal::AboveLogEnd(Offset(1))
+            FollowRejection::AboveLogEnd(Offset(1))
         );
         produce(&node.part(1), 100, Ack::Durable)
             .await
@@ -264,7 +267,10 @@ fn an_older_life_is_refused_once_a_later_one_has_followed() {
         let LeaderSays::Refused(refused) = says(&mut older).await else {
             panic!("R10")
         };
-        assert!(matches!(refused[0].why, FollowRefusal::StaleIncarnation(_)));
+        assert!(matches!(
+            refused[0].why,
+            FollowRejection::StaleIncarnation(_)
+        ));
         // A newer stream of the same node takes the place of the one before.
         assert_eq!(later.recv().await, None);
     });
@@ -277,7 +283,11 @@ struct Liar {
 }
 
 impl Handler for Liar {
-    fn call<'a>(&'a self, _: &'a PeerIdentity, _: Bytes) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    fn call<'a>(
+        &'a self,
+        _: &'a PeerIdentity,
+        _: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         unreachable!("streams only")
     }
 
@@ -343,14 +353,14 @@ fn what_a_leader_must_not_say_changes_nothing() {
         };
         let long = Bytes::from(vec![0; 1 << 20]);
         let credit = CREDIT_BYTES as usize;
-        let memory = LeaderSays::Memory(MemoryOf {
+        let memory = LeaderSays::Memory(ProducerStateOf {
             segment: nobody,
             is_last: false,
             bytes: long.clone(),
         });
-        let refused = LeaderSays::Refused(vec![RefusedOf {
+        let refused = LeaderSays::Refused(vec![RejectedOf {
             segment: nobody,
-            why: FollowRefusal::NotReplica,
+            why: FollowRejection::NotReplica,
         }]);
         let exposed = LeaderSays::Exposed(vec![ExposedOf {
             segment: nobody,

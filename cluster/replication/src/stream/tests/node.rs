@@ -30,7 +30,7 @@ use crate::{
     host::{Following, NotAppended},
     machine::{
         Ends, Segment, Timers,
-        leader::{FollowRefusal, Leader, LeaderEffect},
+        leader::{FollowRejection, Leader, LeaderEffect},
     },
 };
 
@@ -472,9 +472,9 @@ impl Double {
     fn count(
         &self,
         id: PartitionId,
-        input: impl FnOnce(&mut Leader, Duration) -> Result<Vec<LeaderEffect>, FollowRefusal>,
-    ) -> Result<Offset, FollowRefusal> {
-        let mut hw = Err(FollowRefusal::NotLeading);
+        input: impl FnOnce(&mut Leader, Duration) -> Result<Vec<LeaderEffect>, FollowRejection>,
+    ) -> Result<Offset, FollowRejection> {
+        let mut hw = Err(FollowRejection::NotLeading);
         self.lead(id, |leader, ends, now| {
             let mut effects = leader.wrote(ends, now);
             let counted = input(leader, now);
@@ -559,11 +559,11 @@ impl Replicas for Double {
         (segment, epoch): (SegmentId, LeaderEpoch),
         follower: Member,
         leo: Offset,
-    ) -> Result<(Partition, Offset), FollowRefusal> {
+    ) -> Result<(Partition, Offset), FollowRejection> {
         if !self.leads(id, segment) {
-            return Err(FollowRefusal::NotLeading);
+            return Err(FollowRejection::NotLeading);
         }
-        let log = self.log(id).ok_or(FollowRefusal::NotLeading)?;
+        let log = self.log(id).ok_or(FollowRejection::NotLeading)?;
         let hw = self.count(id, |leader, now| leader.follow(epoch, follower, leo, now))?;
         Ok((log, hw))
     }
@@ -574,9 +574,9 @@ impl Replicas for Double {
         segment: SegmentId,
         follower: Member,
         leo: Offset,
-    ) -> Result<Offset, FollowRefusal> {
+    ) -> Result<Offset, FollowRejection> {
         if !self.leads(id, segment) {
-            return Err(FollowRefusal::NotLeading);
+            return Err(FollowRejection::NotLeading);
         }
         self.count(id, |leader, now| leader.ack(follower, leo, now))
     }

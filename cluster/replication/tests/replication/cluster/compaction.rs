@@ -124,7 +124,7 @@ async fn newest(node: &Node, log: &Partition) -> BTreeMap<String, (Offset, Optio
         };
         let chunk = match log.read(read).await {
             Err(ReadError::NotHeld { .. }) => {
-                let elsewhere = node.replication.read_elsewhere(id(), from, 1 << 20);
+                let elsewhere = node.replication.read_remote(id(), from, 1 << 20);
                 elsewhere.await.expect("somebody has it")
             }
             read => read.expect("readable"),

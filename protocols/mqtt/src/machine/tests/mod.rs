@@ -25,7 +25,7 @@ fn options(version: Version) -> Options {
         window: 2,
         session_expiry_secs: 60,
         payload_format_checked: false,
-        v3_refusal: V3Refusal::Close,
+        v3_refusal: V3Rejection::Close,
     }
 }
 

@@ -189,7 +189,7 @@ fn refusals_of_older_clients_close_or_are_swallowed() {
         assert_eq!(closes(&refused), Some(ReasonCode::NOT_AUTHORIZED.0));
 
         let lenient = Options {
-            v3_refusal: V3Refusal::AckAndDrop,
+            v3_refusal: V3Rejection::AckAndDrop,
             ..options(Version::V311)
         };
         let mut steps = Steps::new(lenient);

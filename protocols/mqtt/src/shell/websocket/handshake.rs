@@ -26,7 +26,7 @@ const PATHS: [&str; 2] = ["/mqtt", "/"];
 
 /// What a request that is none of ours is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Refusal {
+enum Rejection {
     /// No WebSocket, or none of MQTT.
     BadRequest,
     /// Another path.
@@ -61,7 +61,9 @@ pub(crate) async fn upgrade(
 }
 
 /// The response, and the bytes that came after the request.
-async fn read_request(stream: &mut dyn Stream) -> io::Result<Result<(Response, Vec<u8>), Refusal>> {
+async fn read_request(
+    stream: &mut dyn Stream,
+) -> io::Result<Result<(Response, Vec<u8>), Rejection>> {
     let mut bytes = Vec::new();
     let mut scratch = [0; READ_BYTES];
     loop {
@@ -75,17 +77,17 @@ async fn read_request(stream: &mut dyn Stream) -> io::Result<Result<(Response, V
                 let ahead = bytes.split_off(request_bytes);
                 return Ok(answer(&request).map(|response| (response, ahead)));
             }
-            Ok(None) if bytes.len() >= REQUEST_BYTES_MAX => return Ok(Err(Refusal::TooLarge)),
+            Ok(None) if bytes.len() >= REQUEST_BYTES_MAX => return Ok(Err(Rejection::TooLarge)),
             Ok(None) => {}
-            Err(_) => return Ok(Err(Refusal::BadRequest)),
+            Err(_) => return Ok(Err(Rejection::BadRequest)),
         }
     }
 }
 
-fn answer(request: &Request) -> Result<Response, Refusal> {
-    let mut response = create_response(request).map_err(|_| Refusal::BadRequest)?;
+fn answer(request: &Request) -> Result<Response, Rejection> {
+    let mut response = create_response(request).map_err(|_| Rejection::BadRequest)?;
     if !PATHS.contains(&request.uri().path()) {
-        return Err(Refusal::NotFound);
+        return Err(Rejection::NotFound);
     }
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL);
     let offered: Vec<&str> = offered
@@ -96,16 +98,16 @@ fn answer(request: &Request) -> Result<Response, Refusal> {
     let chosen = PROTOCOLS
         .into_iter()
         .find(|protocol| offered.contains(protocol))
-        .ok_or(Refusal::BadRequest)?;
+        .ok_or(Rejection::BadRequest)?;
     response
         .headers_mut()
         .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(chosen));
     Ok(response)
 }
 
-// === impl Refusal ===
+// === impl Rejection ===
 
-impl Refusal {
+impl Rejection {
     fn response(self) -> &'static [u8] {
         match self {
             Self::BadRequest => {

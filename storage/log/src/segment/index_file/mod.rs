@@ -18,7 +18,7 @@ pub(crate) use labels::{Dictionary, LabelsBuilder};
 
 use crate::{
     integrity::digest::{Digest, digest_of_chunks},
-    producer_state::{Dedupe, Fields, Producers, Qos2},
+    producer_state::{Fields, ProducerState, Producers, Qos2},
     segment::{
         index::{Entry, Index, SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
         scan::read_range,
@@ -102,7 +102,7 @@ pub(crate) struct Header {
 pub(crate) struct Contents {
     pub(crate) header: Header,
     pub(crate) index: Index,
-    pub(crate) dedupe: Dedupe,
+    pub(crate) dedupe: ProducerState,
     pub(crate) digest: Digest,
 }
 
@@ -157,7 +157,12 @@ impl Labelled {
 
 // === encoding ===
 
-pub(crate) fn encode(header: &Header, chunks: &[u128], index: &Index, dedupe: &Dedupe) -> Vec<u8> {
+pub(crate) fn encode(
+    header: &Header,
+    chunks: &[u128],
+    index: &Index,
+    dedupe: &ProducerState,
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(HEADER_PREFIX_BYTES + index.entries().len() * 16 + 1024);
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
@@ -333,7 +338,7 @@ pub(crate) fn decode(
     let mut fields = checked(file)?;
     let mut found_header = None;
     let (mut offsets, mut times, mut chunks) = (&[][..], &[][..], &[][..]);
-    let mut dedupe = Dedupe::new(expiry_ms);
+    let mut dedupe = ProducerState::new(expiry_ms);
     while !fields.0.is_empty() {
         let (tag, payload) = next_section(&mut fields)?;
         let bad = IndexFileError::Section(tag);

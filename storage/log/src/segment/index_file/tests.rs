@@ -7,7 +7,7 @@ use crate::integrity::digest::CHUNK_BYTES;
 
 const CHUNKS: [u128; 3] = [1 << 99, 7, 8];
 
-fn sample(count: u32) -> (Header, Index, Dedupe) {
+fn sample(count: u32) -> (Header, Index, ProducerState) {
     let header = Header {
         labelled: Labelled::NotYet,
         segment: SegmentId(uuid::Uuid::from_u128(5)),
@@ -29,7 +29,7 @@ fn sample(count: u32) -> (Header, Index, Dedupe) {
         })
         .collect();
     let index = Index::from_parts(Offset(100), 4096, entries, (-1, 55));
-    (header, index, Dedupe::new(10))
+    (header, index, ProducerState::new(10))
 }
 
 #[test]

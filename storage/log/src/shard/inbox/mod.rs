@@ -18,7 +18,7 @@ use crate::{
         shared::{Shared, Status},
         spec::{Ends, PartitionSettings, Role},
     },
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     recovery::Rebuilt,
     segment::{
         Segment,
@@ -40,13 +40,13 @@ pub(crate) struct Inbox {
     bytes_max: u32,
     health: Arc<Health>,
     decompressed_bytes_max: usize,
-    told: Arc<Told>,
+    told: Arc<HighWatermarkUpdates>,
 }
 
 /// Partitions with a high watermark that their shard has not looked at, each at most once. They are
 /// not in the queue, which may be full: what completes appends must not wait behind them.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct HighWatermarkUpdates {
     partitions: Mutex<Vec<Arc<Shared>>>,
     notify: Notify,
 }
@@ -122,11 +122,14 @@ pub(crate) enum Control {
     /// Seal the last segment, if it is active, and go on in the next one.
     Install(Box<Install>, oneshot::Sender<Result<(), PartitionError>>),
     /// Say what is remembered where the active segment begins.
-    Memory(oneshot::Sender<Option<Arc<Dedupe>>>),
+    Memory(oneshot::Sender<Option<Arc<ProducerState>>>),
     /// Say how far the active segment is, and its digest.
     Look(oneshot::Sender<Option<Frozen>>),
     /// Take that over.
-    InstallMemory(Box<Dedupe>, oneshot::Sender<Result<(), PartitionError>>),
+    InstallMemory(
+        Box<ProducerState>,
+        oneshot::Sender<Result<(), PartitionError>>,
+    ),
     /// Forget what lies above the cut, and say so in the journal. Nothing is written until
     /// [`Control::Recut`].
     Cut(Cut, CutSender),
@@ -166,7 +169,7 @@ pub(crate) struct Install {
     /// The same, to be written; `None` if it is not held here.
     pub(crate) active: Option<Active>,
     /// What is remembered at its base, as far as that is known here.
-    pub(crate) memory: Arc<Dedupe>,
+    pub(crate) memory: Arc<ProducerState>,
 }
 
 pub(crate) type FlushSender = oneshot::Sender<Result<Offset, PartitionError>>;
@@ -266,9 +269,9 @@ impl ReplicaWork {
     }
 }
 
-// === impl Told ===
+// === impl HighWatermarkUpdates ===
 
-impl Told {
+impl HighWatermarkUpdates {
     /// Lets the shard look at the partition. Never waits.
     pub(crate) fn push(&self, shared: &Arc<Shared>) {
         self.partitions.lock().push(shared.clone());
@@ -308,7 +311,7 @@ impl Inbox {
     }
 
     /// What the shard looks at besides the queue.
-    pub(crate) fn told(&self) -> &Arc<Told> {
+    pub(crate) fn told(&self) -> &Arc<HighWatermarkUpdates> {
         &self.told
     }
 

@@ -34,7 +34,7 @@ use crate::{
         shared::{Shared, Status},
         spec::{PartitionSettings, Role},
     },
-    producer_state::{Dedupe, Producer, Qos2Undo},
+    producer_state::{Producer, ProducerState, Qos2Undo},
     segment::active::{Active, Frozen},
     shard::{
         Core,
@@ -73,7 +73,7 @@ pub(crate) struct Writer {
     /// Appends that wait for the high watermark, in order.
     committing: VecDeque<Waiter>,
     /// What is remembered where the active segment begins, while it is led here for others.
-    base_memory: Option<Arc<Dedupe>>,
+    base_memory: Option<Arc<ProducerState>>,
     /// Who waits for the frozen segment to be synced in its own file.
     freezing: Vec<oneshot::Sender<Result<Frozen, PartitionError>>>,
     syncing: Syncing,

@@ -13,7 +13,7 @@ use crate::{
         spec::{Commit, Ends, Flush, Role},
     },
     planted::{Bug, planted},
-    producer_state::Dedupe,
+    producer_state::ProducerState,
     segment::active::{Active, Frozen},
     shard::{
         Core,
@@ -255,7 +255,7 @@ impl Writer {
 
     /// A segment begins. What is remembered there is known if the one before it was here, `whole`,
     /// and what it began with was known.
-    pub(super) fn begin_memory(&mut self, whole: bool, memory: Arc<Dedupe>) {
+    pub(super) fn begin_memory(&mut self, whole: bool, memory: Arc<ProducerState>) {
         if !whole {
             self.shared.needs_memory.store(true, Ordering::Release);
         }
@@ -269,12 +269,12 @@ impl Writer {
     }
 
     /// What is remembered where the active segment begins, if it is led here.
-    pub(crate) fn base_memory(&self) -> Option<Arc<Dedupe>> {
+    pub(crate) fn base_memory(&self) -> Option<Arc<ProducerState>> {
         self.base_memory.clone().filter(|_| self.active.is_some())
     }
 
     /// Takes over what is remembered where the active segment begins. Nothing was appended to it.
-    pub(crate) fn install_memory(&mut self, memory: Dedupe) -> Result<(), PartitionError> {
+    pub(crate) fn install_memory(&mut self, memory: ProducerState) -> Result<(), PartitionError> {
         if !self.is_at_base() {
             return Err(PartitionError::NoActiveSegment);
         }

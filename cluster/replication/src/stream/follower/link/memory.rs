@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use super::{Installed, Link, Recalling};
 use crate::{
     stream::{MEMORY_BYTES_MAX, REFUSED_RETRY, Replicas},
-    wire::{MemoryOf, WantOf},
+    wire::{ProducerStateOf, WantOf},
 };
 
 impl<R: Replicas> Link<'_, R> {
@@ -32,7 +32,7 @@ impl<R: Replicas> Link<'_, R> {
         }
     }
 
-    pub(super) fn recalled(&mut self, memory: &MemoryOf) -> Result<(), String> {
+    pub(super) fn recalled(&mut self, memory: &ProducerStateOf) -> Result<(), String> {
         let Some(recalling) = self.recalling.as_mut() else {
             return Ok(());
         };

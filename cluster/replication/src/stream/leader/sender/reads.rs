@@ -2,9 +2,9 @@
 
 use super::{AROUND_BYTES, Fetched, Place, Recalled, Sender};
 use crate::{
-    machine::leader::FollowRefusal,
+    machine::leader::FollowRejection,
     stream::{MEMORY_BYTES_MAX, Replicas},
-    wire::{FRAME_BYTES, MemoryOf},
+    wire::{FRAME_BYTES, ProducerStateOf},
 };
 
 impl<R: Replicas> Sender<'_, R> {
@@ -42,7 +42,7 @@ impl<R: Replicas> Sender<'_, R> {
             let (id, segment) = (want.partition, want.segment);
             let log = self.leaders.replicas.log(id);
             let Some(log) = log.filter(|_| self.leaders.replicas.leads(id, segment)) else {
-                self.refuse(segment, FollowRefusal::NotLeading);
+                self.refuse(segment, FollowRejection::NotLeading);
                 continue;
             };
             self.recalling = Some(Box::pin(async move {
@@ -58,18 +58,18 @@ impl<R: Replicas> Sender<'_, R> {
             Ok(memory) if memory.len() <= MEMORY_BYTES_MAX => memory,
             Ok(memory) => {
                 tracing::error!(%segment, bytes = memory.len(), "too much is remembered to be sent");
-                return self.refuse(segment, FollowRefusal::NotLeading);
+                return self.refuse(segment, FollowRejection::NotLeading);
             }
             Err(error) => {
                 tracing::warn!(%segment, %error, "what a follower needs is not remembered here");
-                return self.refuse(segment, FollowRefusal::NotLeading);
+                return self.refuse(segment, FollowRejection::NotLeading);
             }
         };
         let mut at = 0;
         loop {
             let end = memory.len().min(at + FRAME_BYTES);
             let is_last = end == memory.len();
-            self.memory.push_back(MemoryOf {
+            self.memory.push_back(ProducerStateOf {
                 segment,
                 is_last,
                 bytes: memory.slice(at..end),

@@ -34,12 +34,14 @@ impl Machine {
             .expect("written");
     }
 
-    async fn load(&self) -> Life {
-        Life::load(&self.env, Path::new(DIR)).await.expect("loaded")
+    async fn load(&self) -> IncarnationFile {
+        IncarnationFile::load(&self.env, Path::new(DIR))
+            .await
+            .expect("loaded")
     }
 
     /// A life that registers and runs.
-    async fn live(&self, incarnation: u64) -> Life {
+    async fn live(&self, incarnation: u64) -> IncarnationFile {
         let life = self.load().await;
         life.prepare(request(incarnation)).await.expect("noted");
         life.begin(Incarnation(incarnation)).await.expect("noted");
@@ -108,7 +110,7 @@ async fn a_failing_disk_leaves_no_proof_but_the_directory() {
 #[tokio::test]
 async fn restored_directory_names_an_older_life() {
     let machine = Machine::new();
-    let path = Path::new(DIR).join(LIFE_FILE);
+    let path = Path::new(DIR).join(INCARNATION_FILE);
     machine.live(4).await.end().await.expect("noted");
     let copy = machine.env.fs.read(&path, 10_000).expect("read");
     machine.live(5).await;
@@ -157,7 +159,7 @@ async fn later_starts_know_the_life_that_an_earlier_one_was_given() {
 async fn damaged_note_proves_nothing() {
     let machine = Machine::new();
     machine.live(4).await;
-    let path = Path::new(DIR).join(LIFE_FILE);
+    let path = Path::new(DIR).join(INCARNATION_FILE);
     let text = machine.env.fs.read(&path, 10_000).expect("read");
     let text = String::from_utf8(text).expect("text");
     let other = text.replace("\"incarnation\": 4", "\"incarnation\": 5");

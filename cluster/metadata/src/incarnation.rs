@@ -28,7 +28,7 @@ use uuid::Uuid;
 use crate::{error::MetadataError, image::Broker};
 
 /// The name of the file in the data directory.
-pub const LIFE_FILE: &str = "life.json";
+pub const INCARNATION_FILE: &str = "life.json";
 /// Where Linux tells which boot this is.
 pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The format that this build writes; it reads no other.
@@ -42,7 +42,7 @@ const BOOT_ID_BYTES_MAX: usize = 64;
 
 /// What the directory says of lives. Cheap to clone.
 #[derive(Clone)]
-pub struct Life {
+pub struct IncarnationFile {
     env: Env,
     path: PathBuf,
     boot_id: Option<String>,
@@ -87,9 +87,9 @@ struct Document<T> {
     crc32c: u32,
 }
 
-// === impl Life ===
+// === impl IncarnationFile ===
 
-impl Life {
+impl IncarnationFile {
     /// Reads the file in `dir`. One that is missing or damaged proves nothing.
     ///
     /// # Errors
@@ -97,7 +97,7 @@ impl Life {
     pub async fn load(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
         let (world, dir) = (env.clone(), dir.to_owned());
         let load = move || {
-            let path = dir.join(LIFE_FILE);
+            let path = dir.join(INCARNATION_FILE);
             let note = read(&world, &path)?.unwrap_or(Note::EMPTY);
             Ok(Self {
                 boot_id: boot_id(&world),
@@ -199,9 +199,9 @@ impl Life {
     }
 }
 
-impl std::fmt::Debug for Life {
+impl std::fmt::Debug for IncarnationFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Life")
+        f.debug_struct("IncarnationFile")
             .field("path", &self.path)
             .field("note", &self.note)
             .finish_non_exhaustive()
