@@ -140,11 +140,13 @@ impl Layout {
             end: (number < self.sealed).then(|| base(number + 1)),
             ..segment(index, number, base(number))
         });
+        let id = PartitionId {
+            topic: TopicId(Uuid::from_u128(0x6d73_626e)),
+            index: PartitionIndex(index),
+        };
         PartitionSpec {
-            id: PartitionId {
-                topic: TopicId(Uuid::from_u128(0x6d73_626e)),
-                index: PartitionIndex(index),
-            },
+            id,
+            name: id.into(),
             log_start: Offset(0),
             segments: segments.collect(),
             settings: settings(self.policy.of(index)),

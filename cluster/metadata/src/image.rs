@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::{OrdMap, Vector};
 use mainstem_record::{
-    BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, SegmentId, TimestampMs,
-    TopicId,
+    BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionName, SegmentId,
+    TimestampMs, TopicId,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -284,6 +284,15 @@ impl Image {
     /// The topic of that id.
     pub fn topic_by_id(&self, id: TopicId) -> Option<&Arc<Topic>> {
         self.topics_by_id.get(&id)
+    }
+
+    /// A partition's name for messages; its id if the topic does not exist. It allocates.
+    pub fn partition_name(&self, id: PartitionId) -> PartitionName {
+        let topic = self.topic_by_id(id.topic);
+        topic.map_or_else(
+            || id.into(),
+            |topic| PartitionName::new(&topic.name, id.index),
+        )
     }
 
     /// A partition.

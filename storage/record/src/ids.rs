@@ -101,6 +101,29 @@ impl fmt::Display for PartitionId {
     }
 }
 
+/// A partition as messages name it: `sensors-0`, or by its id where the topic's name is not known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionName(std::sync::Arc<str>);
+
+impl PartitionName {
+    /// The name of partition `index` of `topic`.
+    pub fn new(topic: &str, index: PartitionIndex) -> Self {
+        Self(format!("{topic}-{index}").into())
+    }
+}
+
+impl From<PartitionId> for PartitionName {
+    fn from(id: PartitionId) -> Self {
+        Self(id.to_string().into())
+    }
+}
+
+impl fmt::Display for PartitionName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// One life of a broker: what the lists of in-sync, eligible and complete replicas hold.
 ///
 /// Metadata formats 1 and 2 store it as the list `[broker, incarnation]`, which reading takes too.

@@ -29,8 +29,8 @@ pub use builder::{BatchBuilder, BatchOptions, EncodedRecord};
 pub use compression::{Codec, CodecError, compress, decompress};
 pub use control::{ControlType, control_type};
 pub use ids::{
-    BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, ProducerEpoch,
-    ProducerId, SegmentId, Sequence, TimestampMs, TopicId, UNCLEAN_GAP,
+    BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, PartitionName,
+    ProducerEpoch, ProducerId, SegmentId, Sequence, TimestampMs, TopicId, UNCLEAN_GAP,
 };
 pub use partitioner::{murmur2, partition_for_key};
 pub use records::{

@@ -78,6 +78,7 @@ pub(super) fn partition_spec(
     };
     PartitionSpec {
         id,
+        name: image.partition_name(id),
         log_start: record.log_start,
         segments: segments.collect(),
         settings,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mainstem_record::{
-    LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, SegmentId, Sequence, TimestampMs,
-    TimestampType,
+    LeaderEpoch, Offset, PartitionId, PartitionName, ProducerEpoch, ProducerId, SegmentId,
+    Sequence, TimestampMs, TimestampType,
 };
 
 /// A partition as metadata knows it.
@@ -12,6 +12,8 @@ use mainstem_record::{
 pub struct PartitionSpec {
     /// Which one.
     pub id: PartitionId,
+    /// What messages call it.
+    pub name: PartitionName,
     /// The first offset that may be read.
     pub log_start: Offset,
     /// The chain, oldest first, without holes; only the last one may be active. Without an active

@@ -95,6 +95,7 @@ async fn open(fs: &SimFs, clock: &SimClock, chain: &[(SegmentSpec, i64)]) -> (Lo
     let (log, _events) = Log::start(env, options, &registry).await.unwrap();
     let spec = PartitionSpec {
         id: partition_id(0),
+        name: partition_id(0).into(),
         log_start: Offset(0),
         segments: chain.iter().map(|(spec, _)| *spec).collect(),
         settings: settings(Flush::Always),

@@ -55,6 +55,7 @@ async fn source(env: Env, sizes: &[usize]) -> Source {
     let (log, _events) = started.unwrap();
     let spec = PartitionSpec {
         id: partition_id(0),
+        name: partition_id(0).into(),
         log_start: Offset(0),
         segments: vec![segment_spec(0, 0)],
         settings: settings(Flush::Os),
@@ -112,6 +113,7 @@ fn replica_spec(source: &Source, held: impl Fn(usize) -> bool) -> PartitionSpec 
     }
     PartitionSpec {
         id: partition_id(0),
+        name: partition_id(0).into(),
         log_start: Offset(0),
         segments,
         settings: settings(Flush::Os),
@@ -552,6 +554,7 @@ fn digest_near_the_end_is_that_of_a_seal_there() {
         let (log, _events) = Log::start(env, options(), &registry).await.unwrap();
         let spec = |index| PartitionSpec {
             id: partition_id(index),
+            name: partition_id(index).into(),
             log_start: Offset(0),
             segments: vec![segment_spec(0, 0)],
             settings: settings(Flush::Os),

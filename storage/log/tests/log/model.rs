@@ -517,6 +517,7 @@ impl World {
 fn spec(chain: &[SegmentSpec], log_start: i64, flush: Flush) -> PartitionSpec {
     PartitionSpec {
         id: partition_id(0),
+        name: partition_id(0).into(),
         log_start: Offset(log_start),
         segments: chain.to_vec(),
         settings: settings(flush),

@@ -165,6 +165,7 @@ pub(crate) fn settings(flush: Flush) -> PartitionSettings {
 pub(crate) fn spec(flush: Flush) -> PartitionSpec {
     PartitionSpec {
         id: partition_id(0),
+        name: partition_id(0).into(),
         log_start: Offset(0),
         segments: vec![segment_spec(0, 0)],
         settings: settings(flush),

@@ -78,11 +78,13 @@ pub(super) fn segment(number: u128, base: Offset, end: Option<Offset>) -> Segmen
 }
 
 pub(super) fn spec(segments: Vec<SegmentSpec>) -> PartitionSpec {
+    let id = PartitionId {
+        topic: TopicId(Uuid::from_u128(0xabc)),
+        index: PartitionIndex(0),
+    };
     PartitionSpec {
-        id: PartitionId {
-            topic: TopicId(Uuid::from_u128(0xabc)),
-            index: PartitionIndex(0),
-        },
+        id,
+        name: id.into(),
         log_start: Offset(0),
         segments,
         role: Role::Leader(Commit::Own),

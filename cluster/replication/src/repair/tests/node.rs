@@ -210,6 +210,7 @@ impl Node {
         };
         let opened = log.open_partition(PartitionSpec {
             id: partition(),
+            name: partition().into(),
             log_start: Offset(0),
             segments: segments
                 .map(|segment| spec(segment, held(segment)))

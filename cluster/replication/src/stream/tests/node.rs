@@ -230,6 +230,7 @@ impl Node {
         };
         let spec = PartitionSpec {
             id: partition(index),
+            name: partition(index).into(),
             log_start: Offset(0),
             segments: chain.iter().map(held).collect(),
             settings: PartitionSettings {

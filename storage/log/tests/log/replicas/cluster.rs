@@ -141,6 +141,7 @@ impl Cluster {
         };
         let spec = PartitionSpec {
             id: partition_id(0),
+            name: partition_id(0).into(),
             log_start: Offset(0),
             segments: self.chain.iter().map(held).collect(),
             settings: settings(self.flush),

@@ -94,6 +94,7 @@ impl Model {
     pub(crate) fn spec(&self) -> PartitionSpec {
         PartitionSpec {
             id: partition_id(self.index as i32),
+            name: partition_id(self.index as i32).into(),
             log_start: Offset(self.log_start),
             segments: self.chain.clone(),
             settings: settings(self.flush),
