@@ -62,27 +62,35 @@ pub(crate) fn check(config: &Config, places: &Places, errors: &mut Vec<ConfigErr
     }
 }
 
-/// Clients of every listener are told something that they can connect to.
+/// Clients of every listener are given an advertised address that they can connect to.
 fn check_advertised(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
-    let told = &config.kafka_advertised_listeners.0;
-    let mut check = |listener, address: SocketAddr, key, is_told: bool| {
-        if !is_told && address.ip().is_unspecified() {
+    let advertised = &config.kafka_advertised_listeners.0;
+    let mut check = |listener, address: SocketAddr, key, is_advertised: bool| {
+        if !is_advertised && address.ip().is_unspecified() {
             fail(listener, Problem::NotAdvertisable { key, address });
         }
     };
-    let is_told = config.kafka_advertise.is_some();
+    let is_advertised = config.kafka_advertise.is_some();
     check(
         "kafka.listen",
         config.kafka_listen,
         "kafka.advertise",
-        is_told,
+        is_advertised,
     );
     for (name, address) in &config.kafka_listeners.0 {
         let key = "kafka.advertised.listeners";
-        check("kafka.listeners", *address, key, told.contains_key(name));
+        check(
+            "kafka.listeners",
+            *address,
+            key,
+            advertised.contains_key(name),
+        );
     }
     let listeners = &config.kafka_listeners.0;
-    for name in told.keys().filter(|name| !listeners.contains_key(*name)) {
+    for name in advertised
+        .keys()
+        .filter(|name| !listeners.contains_key(*name))
+    {
         let name = name.clone();
         fail("kafka.advertised.listeners", Problem::NoListener { name });
     }

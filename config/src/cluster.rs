@@ -40,64 +40,69 @@ pub struct ClusterSecret(Option<String>);
 
 section! {
     /// What concerns this node as one of several.
-    pub struct ClusterConfig, at cluster, titled "The cluster" {
-        /// Where other nodes connect; empty: nowhere, unless there are seeds, and then
-        /// 127.0.0.1:9301. Clients have no business there.
+    pub struct ClusterConfig, at cluster, titled "Cluster" {
+        /// The address of the inter-node listener, which is not for clients. Empty: 127.0.0.1:9301
+        /// if `cluster.seeds` is set, otherwise no listener.
         "cluster.listen" => listen: Option<SocketAddr> = None, String,
-            Allowed::Any("an IP address and a port, for instance 10.0.0.1:9301; or empty");
-        /// Where the first nodes of the cluster listen for each other, this one perhaps among them,
-        /// as `host:port`; the same list on each. When all of them are started for the first time
-        /// they make the cluster and vote on its metadata; later nodes join through any that
-        /// answers. Empty: a cluster of one, which others may join.
+            Allowed::Any("an IP address and a port, for example 10.0.0.1:9301; or empty");
+        /// The inter-node addresses (`host:port`) of the initial nodes, which may include this one;
+        /// use the same list on every node. When all seeds have started for the first time they
+        /// bootstrap the cluster and form its metadata quorum; later nodes join through any
+        /// reachable seed. Empty: a single-node cluster, which other nodes may join.
         "cluster.seeds" => seeds: Vec<String> = Vec::new(), List,
-            Allowed::Matching(are_seeds, "up to 15 of host:port, separated by commas, none twice");
-        /// What nodes prove to know before anything else is said between them. Required unless all
-        /// their addresses are of loopback.
+            Allowed::Matching(are_seeds, "up to 15 distinct host:port entries, separated by commas");
+        /// The shared secret with which nodes authenticate each other before any other traffic.
+        /// Required unless all inter-node addresses are loopback addresses.
         "cluster.secret" => secret: ClusterSecret = ClusterSecret(None), Password,
             Allowed::Matching(is_secret, "16 to 1024 bytes, or empty");
-        /// The `host:port` at which other nodes reach this one; empty: the listening address. Where
-        /// this node is a seed it must be written as in `cluster.seeds`.
+        /// The `host:port` advertised to other nodes; empty: the listen address. On a seed it must
+        /// match the node's entry in `cluster.seeds`.
         "cluster.advertise" => advertise: Option<String> = None, String,
             Allowed::Matching(is_advertisable, "host:port with a port from 1 to 65535, or empty");
-        /// What this node does: holds data and serves clients (`broker`), votes on metadata
-        /// (`controller`) if the cluster needs another voter, or both.
+        /// The roles of this node: `broker` stores data and serves clients, `controller` becomes a
+        /// voter in the metadata quorum if the cluster needs another one; or both.
         "process.roles" => roles: ProcessRoles = ProcessRoles::BrokerAndController, List,
             Allowed::OneOf(&["broker", "controller", "broker,controller", "controller,broker"]);
-        /// Milliseconds between two heartbeats of a broker to the controller.
+        /// Milliseconds between a broker's heartbeats to the controller.
         "broker.heartbeat.interval.ms" => heartbeat_interval_ms: u64 = 500, Int, ints(10, 600_000);
-        /// Milliseconds without a heartbeat after which a broker is taken for dead and what it leads
-        /// is led by others.
+        /// Milliseconds without a heartbeat after which a broker is fenced and its partitions get
+        /// new leaders.
         "broker.session.timeout.ms" => session_timeout_ms: u64 = 3000, Int, ints(100, 3_600_000);
-        /// Milliseconds that a replica may lag behind before it is no longer waited for.
+        /// Milliseconds that a follower may lag before it is removed from the in-sync replicas
+        /// (ISR).
         "replica.lag.time.max.ms" => replica_lag_ms_max: u64 = 30_000, Long, ints(100, 3_600_000);
-        /// Milliseconds that a replica with something to take may acknowledge nothing, while others
-        /// do, before it is no longer waited for.
+        /// Milliseconds that a follower with outstanding data may acknowledge nothing, while other
+        /// followers do, before it is removed from the ISR.
         "replica.stall.max.ms" => replica_stall_ms_max: u64 = 3000, Long, ints(100, 3_600_000);
-        /// Milliseconds that a seal waits for replicas that have not answered, once enough have.
+        /// Milliseconds that a segment seal waits for the remaining replicas once enough have
+        /// responded.
         "seal.answer.wait.ms" => seal_answer_wait_ms: u64 = 200, Long, ints(0, 600_000);
-        /// Milliseconds that a seal waits for a replica to copy what it lacks of the tail.
+        /// Milliseconds that a segment seal waits for a replica to copy the part of the tail that
+        /// it is missing.
         "seal.copy.wait.ms" => seal_copy_wait_ms: u64 = 2000, Long, ints(0, 600_000);
-        /// Milliseconds that appends wait for the next segment when one is sealed as planned.
+        /// Maximum milliseconds that appends wait for the next segment during a planned seal.
         "seal.freeze.max.ms" => seal_freeze_ms_max: u64 = 1000, Long, ints(1, 600_000);
-        /// Seconds that a broker leads a tenth more than its share before it hands partitions over when their
-        /// segments are rolled: clients have to look for the new leader.
+        /// Seconds that a broker may lead over 10% more than its share of partitions before it
+        /// transfers leadership as their segments roll. Clients must then discover the new leader.
         "leader.imbalance.check.interval.seconds" => leader_imbalance_s_max: u64 = 300, Long,
             ints(0, 86_400);
-        /// Milliseconds from when a replica that acknowledges nothing is no longer waited for until
-        /// another broker takes its place in a new segment.
+        /// Milliseconds from the removal of a stalled replica from the ISR until another broker
+        /// replaces it in a new segment.
         "segment.seal.backoff.ms" => segment_seal_backoff_ms: u64 = 1000, Long, ints(0, 60_000);
-        /// Milliseconds that a broker may be away before what it holds of sealed segments is copied to those
-        /// who have taken its place: most come back, and have it still.
+        /// Milliseconds that a broker may be offline before its sealed segments are re-replicated
+        /// to the brokers that replaced it. The delay avoids copies for brokers that return with
+        /// their data.
         "replica.away.max.ms" => replica_away_ms_max: u64 = 600_000, Long, ints(0, 604_800_000);
-        /// Bytes per second of sealed segments that this node copies from other nodes, all together.
+        /// Maximum total bytes per second of sealed segments that this node copies from other
+        /// nodes.
         "follower.replication.throttled.rate" => copy_bytes_per_second: u64 = i64::MAX as u64,
             Long, ints(1, i64::MAX as i128);
-        /// Bytes per second that this node reads from disk for replicas that are not in sync, all
-        /// together. What is new, and replicas in sync, do not count.
+        /// Maximum total bytes per second that this node reads from disk for out-of-sync replicas.
+        /// New data and in-sync replicas are not throttled.
         "leader.replication.throttled.rate" => catch_up_bytes_per_second: u64 = i64::MAX as u64,
             Long, ints(1, i64::MAX as i128);
-        /// Milliseconds after which `unclean.leader.election.enable` takes effect for a partition
-        /// that has no leader.
+        /// Milliseconds that a partition must be leaderless before `unclean.leader.election.enable`
+        /// takes effect.
         "unclean.recovery.timeout.ms" => unclean_recovery_timeout_ms: u64 = 300_000, Long,
             ints(0, 86_400_000);
     }

@@ -27,13 +27,13 @@ pub enum Place {
 #[derive(Debug, thiserror::Error)]
 pub enum Problem {
     /// There is no such key.
-    #[error("there is no such key{}", suggestion.as_ref().map(|s| format!("; did you mean {s}?")).unwrap_or_default())]
+    #[error("unknown key{}", suggestion.as_ref().map(|s| format!("; did you mean {s}?")).unwrap_or_default())]
     UnknownKey {
         /// The nearest key, written as it would be in this place.
         suggestion: Option<String>,
     },
     /// The value is not allowed.
-    #[error("{value:?} is not allowed: {reason}")]
+    #[error("invalid value {value:?}: {reason}")]
     Invalid {
         /// The value as given.
         value: String,
@@ -41,21 +41,21 @@ pub enum Problem {
         reason: String,
     },
     /// The same key twice in the file, in two ways of writing it.
-    #[error("it is already set on line {first_line}")]
+    #[error("duplicate key: already set on line {first_line}")]
     Duplicate {
         /// Where it was set first.
         first_line: usize,
     },
     /// The listener can be reached from outside.
     #[error(
-        "listen on {address} is reachable from other machines and there is no authentication yet: add --insecure to allow it"
+        "listener {address} is reachable from other machines and there is no authentication yet: add --insecure to allow it"
     )]
     Exposed {
         /// The address.
         address: std::net::SocketAddr,
     },
     /// Other machines reach nodes that prove nothing.
-    #[error("{address} is reachable from other machines: nodes there need cluster.secret")]
+    #[error("{address} is reachable from other machines: set cluster.secret to authenticate nodes")]
     SecretNeeded {
         /// The address.
         address: String,
@@ -69,10 +69,10 @@ pub enum Problem {
         address: std::net::SocketAddr,
     },
     /// There is nothing to advertise.
-    #[error("cluster.advertise needs cluster.listen or cluster.seeds")]
+    #[error("cluster.advertise requires cluster.listen or cluster.seeds")]
     NotListening,
     /// Two listeners want the same address.
-    #[error("{address} is already taken by {other}")]
+    #[error("{address} is already used by {other}")]
     SameAddress {
         /// The address.
         address: std::net::SocketAddr,
@@ -94,10 +94,10 @@ pub enum Problem {
         name: String,
     },
     /// A node that only votes on metadata has nobody to vote for.
-    #[error("a node that is no broker needs others: set cluster.seeds or cluster.listen")]
+    #[error("a controller-only node needs other nodes: set cluster.seeds or cluster.listen")]
     NoBroker,
     /// A value is larger than another that bounds it.
-    #[error("{value} is more than {other}, which is {bound}")]
+    #[error("{value} exceeds {other}, which is {bound}")]
     AboveOther {
         /// The value.
         value: i128,
@@ -110,7 +110,7 @@ pub enum Problem {
     #[error("{0}")]
     Syntax(String),
     /// The file cannot be read.
-    #[error("cannot be read: {0}")]
+    #[error("failed to read the file: {0}")]
     Unreadable(#[source] io::Error),
 }
 

@@ -15,32 +15,35 @@ fn is_factor(text: &str) -> bool {
 section! {
     /// What concerns Kafka clients.
     pub struct KafkaConfig, at kafka, titled "Kafka clients" {
-        /// Partitions of a topic that is made without saying how many.
+        /// The default number of partitions of a new topic.
         "num.partitions" => num_partitions: i32 = 1, Int, ints(1, 10_000);
-        /// Whether a topic that a client asks for and that is not there is made.
+        /// Whether a topic is created automatically when a client requests one that does not exist.
         "auto.create.topics.enable" => auto_create_topics: bool = true, Boolean, BOOLEAN;
-        /// Replicas of a topic that is made without saying how many; -1: as many as there are
-        /// brokers, up to 3; those that no admin has made get more when brokers join.
+        /// The default replication factor of a new topic; -1: the number of brokers, up to 3, and
+        /// topics that no admin created gain replicas as brokers join.
         "default.replication.factor" => default_replication_factor: i16 = -1, Int,
             Allowed::Matching(is_factor, "-1, or from 1 to 32767");
-        /// Bytes of the largest request; a larger one closes its connection before anything is
-        /// allocated.
+        /// The maximum size of a request in bytes. A larger request closes its connection before
+        /// any memory is allocated.
         "socket.request.max.bytes" => request_bytes_max: usize = 104_857_600, Int, int_from(1024);
-        /// Connections of Kafka clients at a time, of each listener; more are closed at once.
+        /// The maximum number of Kafka connections per listener. Further connections are closed
+        /// immediately.
         "max.connections" => connections_max: usize = 10_000, Int, int_from(0);
-        /// Milliseconds without a request after which a connection is closed.
+        /// Milliseconds without a request after which an idle connection is closed.
         "connections.max.idle.ms" => connections_idle_ms: u64 = 600_000, Long, long_from(1);
-        /// Bytes of records in one fetch response at most, whatever the client asks for.
+        /// The maximum bytes of records in a fetch response, whatever the client requests.
         "fetch.max.bytes" => fetch_bytes_max: i32 = 57_671_680, Int, int_from(1024);
-        /// Incremental fetch sessions kept at a time; clients without one send whole requests.
+        /// The maximum number of incremental fetch sessions. Clients without a session send full
+        /// fetch requests.
         "max.incremental.fetch.session.cache.slots" => fetch_sessions_max: usize = 1000, Int,
             int_from(0);
-        /// Whether DeleteTopics is allowed.
+        /// Whether topics can be deleted (DeleteTopics).
         "delete.topic.enable" => delete_topic_enable: bool = true, Boolean, BOOLEAN;
-        /// Bytes of all requests being worked on; when they are used up, connections are not read.
+        /// The maximum total bytes of in-flight requests. At the limit the broker stops reading
+        /// from connections.
         "queued.max.request.bytes" => inflight_bytes_max: usize = 268_435_456, Long,
             long_from(1_048_576);
-        /// Milliseconds after which the sequence state of an idle producer is forgotten.
+        /// Milliseconds after which the producer state of an idle producer expires.
         "producer.id.expiration.ms" => producer_id_expiration_ms: i64 = 86_400_000, Int, int_from(1);
     }
     also {}
@@ -56,20 +59,21 @@ pub(crate) mod group {
             /// Milliseconds that the first rebalance of an empty group waits for more members.
             "group.initial.rebalance.delay.ms" => initial_rebalance_delay_ms: u64 = 3000, Int,
                 int_from(0);
-            /// The shortest session timeout, in milliseconds, that a member may ask for.
+            /// The minimum session timeout, in milliseconds, that a group member may request.
             "group.min.session.timeout.ms" => session_timeout_ms_min: i32 = 6000, Int, int_from(1);
-            /// The longest session timeout, in milliseconds, that a member may ask for.
+            /// The maximum session timeout, in milliseconds, that a group member may request.
             "group.max.session.timeout.ms" => session_timeout_ms_max: i32 = 1_800_000, Int,
                 int_from(1);
-            /// Members of one group at most.
+            /// The maximum number of members in a consumer group.
             "group.max.size" => size_max: usize = i32::MAX as usize, Int, int_from(1);
-            /// Partitions of `__consumer_offsets`; fixed when it is made. Kafka's default is 50.
+            /// The number of partitions of `__consumer_offsets`, fixed when the topic is created.
+            /// Kafka's default is 50.
             "offsets.topic.num.partitions" => offsets_partitions: i32 = 16, Int, ints(1, 10_000);
-            /// Minutes that the offsets of a group without members are kept.
+            /// Minutes that the committed offsets of an empty group are retained.
             "offsets.retention.minutes" => offsets_retention_minutes: i64 = 10_080, Int, int_from(1);
-            /// Bytes of the metadata that a client may attach to a committed offset.
+            /// The maximum size in bytes of the metadata attached to a committed offset.
             "offset.metadata.max.bytes" => offset_metadata_bytes_max: usize = 4096, Int, int_from(0);
-            /// Milliseconds between two looks for expired offsets.
+            /// Milliseconds between checks for expired offsets.
             "offsets.retention.check.interval.ms" => offsets_retention_check_ms: u64 = 600_000, Long,
                 long_from(1);
         }

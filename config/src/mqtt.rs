@@ -22,75 +22,79 @@ words!(V3Rejection { "disconnect" => V3Rejection::Disconnect, "drop" => V3Reject
 section! {
     /// What concerns MQTT clients.
     pub struct MqttConfig, at mqtt, titled "MQTT clients" {
-        /// Milliseconds from the connection to a whole CONNECT.
+        /// Milliseconds that a new connection has to send a complete CONNECT packet.
         "mqtt.connect.timeout.ms" => connect_timeout_ms: u64 = 10_000, Long, ints(1, 3_600_000);
-        /// Bytes of the largest packet in either direction.
+        /// The maximum packet size in bytes, in either direction.
         "mqtt.max.packet.size" => packet_bytes_max: usize = 2_000_000, Int, ints(1024, 268_435_455);
-        /// Levels of a topic name or filter.
+        /// The maximum number of levels in a topic name or topic filter.
         "mqtt.max.topic.levels" => topic_levels_max: usize = 128, Int, ints(1, 65_535);
-        /// Filters in one SUBSCRIBE or UNSUBSCRIBE.
+        /// The maximum number of topic filters in one SUBSCRIBE or UNSUBSCRIBE packet.
         "mqtt.max.subscriptions.per.packet" => subscriptions_per_packet_max: usize = 100, Int,
             ints(1, 100_000);
-        /// Subscriptions of one client.
+        /// The maximum number of subscriptions per client.
         "mqtt.max.subscriptions.per.client" => subscriptions_per_client_max: usize = 1000, Int,
             ints(1, 1_000_000);
-        /// QoS 1 and 2 messages that a client may send before the first is acknowledged
-        /// (MQTT 5 Receive Maximum of the server).
+        /// The maximum number of unacknowledged QoS 1 and 2 messages from a client (the server's
+        /// Receive Maximum in MQTT 5).
         "mqtt.receive.maximum" => receive_maximum: u16 = 32, Int, ints(1, 65_535);
-        /// QoS 1 and 2 messages sent to a client before the first is acknowledged, whatever its own
-        /// Receive Maximum allows.
+        /// The maximum number of in-flight QoS 1 and 2 messages to a client, even if its Receive
+        /// Maximum is higher.
         "mqtt.max.inflight" => outgoing_inflight_max: u16 = 1024, Int, ints(1, 65_535);
-        /// Topic aliases that a client may set; 0: none.
+        /// The maximum number of topic aliases that a client may set; 0 disables them.
         "mqtt.topic.alias.maximum" => topic_alias_maximum: u16 = 10, Int, ints(0, 65_535);
-        /// The longest keep alive in seconds; an MQTT 5 client that asks for more, or for none, is
-        /// given this one.
+        /// The maximum keep alive in seconds. An MQTT 5 client that requests a longer one, or none,
+        /// is assigned this value.
         "mqtt.max.keepalive" => keep_alive_s_max: u16 = 3600, Int, ints(1, 65_535);
-        /// The longest session expiry in seconds; more is cut to this.
+        /// The maximum session expiry interval in seconds. Longer intervals are reduced to this
+        /// value.
         "mqtt.max.session.expiry.interval" => session_expiry_s_max: u32 = 604_800, Long,
             ints(0, u32::MAX as i128);
-        /// Seconds that a session of MQTT 3 without clean session is kept after its client left.
+        /// Seconds that an MQTT 3 persistent session (clean session off) is kept after its client
+        /// disconnects.
         "mqtt.persistent.client.expiration" => v3_session_expiry_s: u32 = 7200, Long,
             ints(0, u32::MAX as i128);
-        /// QoS 2 messages of one client that wait for its PUBREL.
+        /// The maximum number of QoS 2 messages per client that await a PUBREL.
         "mqtt.max.awaiting.rel" => awaiting_rel_max: u16 = 100, Int, ints(1, 65_535);
-        /// Messages that wait in memory for one online session.
+        /// The maximum number of messages queued in memory per connected session.
         "mqtt.max.queued.messages" => queue_messages_max: usize = 1000, Int, ints(1, 10_000_000);
-        /// Bytes of the messages that wait in memory for one online session.
+        /// The maximum bytes of messages queued in memory per connected session.
         "mqtt.max.queued.bytes" => queue_bytes_max: usize = 8_388_608, Long, long_from(1024);
-        /// Retained messages, all topics together.
+        /// The maximum number of retained messages across all topics.
         "mqtt.retained.max.messages" => retained_messages_max: usize = 1_000_000, Int, int_from(0);
-        /// Bytes of the payload of a retained message.
+        /// The maximum payload size of a retained message in bytes.
         "mqtt.retained.max.payload.bytes" => retained_bytes_max: usize = 1_048_576, Int,
             ints(0, 268_435_455);
-        /// Bytes of a will: topic, payload and properties.
+        /// The maximum size of a will message in bytes, including topic, payload and properties.
         "mqtt.will.max.bytes" => will_bytes_max: usize = 262_144, Int, ints(0, 268_435_455);
-        /// Connections of MQTT clients at a time, over TCP and WebSocket each; more are closed at
-        /// once.
+        /// The maximum number of MQTT connections, counted separately for TCP and WebSocket.
+        /// Further connections are closed immediately.
         "mqtt.max.connections" => connections_max: usize = 100_000, Int, int_from(0);
-        /// Kafka topics that MQTT publishes may create; what comes after goes to `mqtt.messages`.
+        /// The maximum number of Kafka topics that MQTT publishes may auto-create. Beyond it,
+        /// messages for new topics go to `mqtt.messages`.
         "mqtt.created.topics.max" => created_topics_max: usize = 100, Int, ints(0, 100_000);
-        /// `retention.ms` of a topic that an MQTT publish created; -1: no limit.
+        /// The `retention.ms` of topics auto-created by MQTT publishes; -1: no limit.
         "mqtt.created.topic.retention.ms" => created_topic_retention_ms: i64 = 86_400_000, Long,
             long_from(-1);
-        /// Per cent of the disk that all topics created by MQTT publishes may take together; the
-        /// oldest segments go first.
+        /// The maximum percentage of the disk that topics auto-created by MQTT publishes may use in
+        /// total. The oldest segments are deleted first.
         "mqtt.created.topics.disk.percent" => created_topics_disk_percent: u8 = 20, Int, ints(1, 100);
-        /// Milliseconds that a client may take nothing of what is sent to it before it is
+        /// Milliseconds that a write to a client may make no progress before the client is
         /// disconnected.
         "mqtt.write.stall.ms" => write_stall_ms: u64 = 30_000, Long, ints(1, 3_600_000);
-        /// Partitions of `__mqtt_sessions`; fixed when it is made.
+        /// The number of partitions of `__mqtt_sessions`, fixed when the topic is created.
         "mqtt.sessions.partitions" => sessions_partitions: i32 = 8, Int, ints(1, 10_000);
-        /// Partitions of `__mqtt_retained`; fixed when it is made.
+        /// The number of partitions of `__mqtt_retained`, fixed when the topic is created.
         "mqtt.retained.partitions" => retained_partitions: i32 = 4, Int, ints(1, 10_000);
-        /// Seconds between two publications of the `$SYS` topics; 0: none.
+        /// Seconds between updates of the `$SYS` topics; 0 disables them.
         "mqtt.sys.interval" => sys_interval_s: u64 = 10, Long, ints(0, 86_400);
-        /// What happens to a message that is refused and came by MQTT 3, which cannot say no:
-        /// `disconnect` closes the connection, `drop` acknowledges the message and drops it.
+        /// How to reject a PUBLISH in MQTT 3, which has no negative acknowledgement: `disconnect`
+        /// closes the connection, `drop` acknowledges the message and discards it.
         "mqtt.v3.refusal" => v3_refusal: V3Rejection = V3Rejection::Disconnect, String,
             Allowed::OneOf(&["disconnect", "drop"]);
-        /// Milliseconds between two checkpoints of the cursors of persistent sessions.
+        /// Milliseconds between checkpoints of the delivery positions (cursors) of persistent
+        /// sessions.
         "mqtt.cursor.checkpoint.ms" => cursor_checkpoint_ms: u64 = 1000, Long, ints(1, 3_600_000);
-        /// Bytes of one WebSocket frame.
+        /// The maximum size of a WebSocket frame in bytes.
         "mqtt.ws.max.frame.bytes" => ws_frame_bytes_max: usize = 2_097_152, Int,
             ints(1024, 268_435_466);
     }

@@ -26,41 +26,42 @@ words!(LogFormat { "human" => LogFormat::Human, "json" => LogFormat::Json });
 
 section! {
     /// The configuration of one node.
-    pub struct Config, at root, titled "The node" {
-        /// The id of this node in its cluster; fixed for the life of a data directory.
+    pub struct Config, at root, titled "Node" {
+        /// The id of this node in its cluster. It cannot change once the data directory exists.
         "node.id" => node_id: i32 = 1, Int, int_from(0);
-        /// The directory that holds everything this node stores. One node per directory.
+        /// The directory for all data of this node. Each node needs its own.
         "data.dir" => data_dir: PathBuf = PathBuf::from("./data"), String, PATH;
-        /// Where Kafka clients connect.
+        /// The address of the Kafka listener.
         "kafka.listen" => kafka_listen: SocketAddr = loopback(9092), String, LISTEN;
-        /// The `host:port` that Kafka clients are told to connect to; empty: the listening address.
+        /// The `host:port` advertised to Kafka clients; empty: the listen address.
         "kafka.advertise" => kafka_advertise: Option<HostPort> = None, String,
             Allowed::Any("host:port with a port from 1 to 65535, or empty");
-        /// More listeners for Kafka clients, as `NAME://IP:PORT`, separated by commas, for instance
-        /// `external://10.0.0.1:9093`. Who connects to one is told where each node has the one of the
-        /// same name.
+        /// Additional Kafka listeners as comma-separated `NAME://IP:PORT`, for example
+        /// `external://10.0.0.1:9093`. A client that connects to one receives each node's
+        /// advertised address for the listener of the same name.
         "kafka.listeners" => kafka_listeners: ByListener<SocketAddr> = ByListener::default(), List,
-            Allowed::Any("up to 15 of NAME://IP:PORT, no name twice or 'kafka'; or empty");
-        /// What clients of these listeners are told to connect to, as `NAME://HOST:PORT`, separated by
-        /// commas; the listening address where there is nothing for a listener.
+            Allowed::Any("up to 15 NAME://IP:PORT entries with distinct names other than 'kafka', or empty");
+        /// The addresses advertised for `kafka.listeners`, as comma-separated `NAME://HOST:PORT`. A
+        /// listener without an entry advertises its listen address.
         "kafka.advertised.listeners" => kafka_advertised_listeners: ByListener<HostPort> =
             ByListener::default(), List,
             Allowed::Any("NAME://HOST:PORT for listeners of kafka.listeners; or empty");
-        /// Where MQTT clients connect over TCP.
+        /// The address of the MQTT listener (TCP).
         "mqtt.listen" => mqtt_listen: SocketAddr = loopback(1883), String, LISTEN;
-        /// Where MQTT clients connect over WebSocket.
+        /// The address of the MQTT over WebSocket listener.
         "mqtt.ws.listen" => mqtt_ws_listen: SocketAddr = loopback(8083), String, LISTEN;
-        /// Where metrics, health and status are served over HTTP.
+        /// The address of the admin HTTP listener, which serves metrics, health checks and status.
         "admin.listen" => admin_listen: SocketAddr = loopback(9404), String, LISTEN;
-        /// Allows listeners that other machines can reach, although nobody is authenticated yet.
+        /// Allows listeners on non-loopback addresses, although clients are not authenticated yet.
         "insecure" => insecure: bool = false, Boolean, BOOLEAN;
-        /// How log lines look: for people, or one JSON object a line.
+        /// The log output format: human-readable text, or one JSON object per line.
         "mainstem.log.format" => log_format: LogFormat = LogFormat::Human, String,
             Allowed::OneOf(&["human", "json"]);
-        /// What is logged: a level (error, warn, info, debug, trace), also per module
+        /// The log level (error, warn, info, debug, trace), optionally per module
         /// (`info,mainstem_log=debug`).
         "mainstem.log.level" => log_level: String = "info".to_owned(), String, TEXT;
-        /// Milliseconds that connections get to finish their work when the node stops.
+        /// Milliseconds that connections get to finish in-flight requests during a graceful
+        /// shutdown.
         "mainstem.drain.ms" => drain_ms: u64 = 10_000, Long, ints(0, 3_600_000);
     }
     also {

@@ -10,11 +10,11 @@ use crate::{
 const WIDTH: usize = 96;
 
 const HEAD: &str = "\
-# Every key of Mainstem with its default, commented out: a node needs none of them.
+# Every Mainstem configuration key with its default, commented out. All keys are optional.
 #
-# Written by the program from its own table of keys (a test compares them): change the table,
-# not this file. A key can be set here, in the environment (the name is given with each key), or
-# on the command line (--set key=value); the later of these wins. A TOML table is a dot:
+# Generated from the key table in the source (a test compares them): change the table, not this
+# file. Set a key here, in the environment variable listed with it, or on the command line
+# (--set key=value); each of these overrides the one before. A TOML table is a key prefix:
 #     [mqtt]
 #     listen = \"127.0.0.1:1884\"
 # is the same as mqtt.listen = \"127.0.0.1:1884\". Unknown keys are errors.

@@ -99,148 +99,154 @@ macro_rules! topic_table {
     };
 }
 
-const NO_REMOTE: &str = "segments in object storage are not built yet";
+const NO_REMOTE: &str = "tiered storage is not implemented yet";
 
 topic_table! {
-    /// What becomes of old records: `delete` removes them by age and size, `compact` keeps the last one
-    /// of each key; or both.
+    /// The cleanup policy: `delete` removes old records by age and size, `compact` keeps the latest
+    /// record of each key; or both.
     "cleanup.policy" / Some("log.cleanup.policy") => cleanup: CleanupPolicy = CleanupPolicy::DELETE,
         List, Allowed::Any("delete, compact or compact,delete");
-    /// Milliseconds that a record is kept; -1: no limit. The broker also takes Kafka's
-    /// `log.retention.minutes` and `log.retention.hours`, where no finer unit is set.
+    /// Milliseconds that records are retained; -1: no limit. The broker also accepts Kafka's
+    /// `log.retention.minutes` and `log.retention.hours`; the finest unit that is set wins.
     "retention.ms" / Some("log.retention.ms") => retention_ms: i64 = 604_800_000, Long, long_from(-1);
-    /// Bytes that a partition keeps; -1: no limit.
+    /// Bytes retained per partition; -1: no limit.
     "retention.bytes" / Some("log.retention.bytes") => retention_bytes: i64 = -1, Long, long_from(-1);
-    /// Bytes after which a segment is sealed and the next one begun. Kafka's default is 1 GiB; ours
-    /// is 256 MiB, because a sealed segment is the unit of repair and of retention.
+    /// The size in bytes at which a segment is sealed and a new one is rolled. The default is 256
+    /// MiB rather than Kafka's 1 GiB, because a sealed segment is the unit of repair and retention.
     "segment.bytes" / Some("log.segment.bytes") => segment_bytes: u64 = 268_435_456, Int,
         int_from(16_384);
-    /// Milliseconds after which a segment is sealed although it is not full. The broker also takes
+    /// Milliseconds after which a segment is rolled even if it is not full. The broker also accepts
     /// Kafka's `log.roll.hours`.
     "segment.ms" / Some("log.roll.ms") => segment_ms: i64 = 604_800_000, Long, long_from(1);
-    /// Milliseconds, random up to this for each segment, by which that is shortened. The broker also
-    /// takes Kafka's `log.roll.jitter.hours`.
+    /// The maximum random jitter, in milliseconds, subtracted from each segment's roll time
+    /// (`segment.ms`). The broker also accepts Kafka's `log.roll.jitter.hours`.
     "segment.jitter.ms" / Some("log.roll.jitter.ms") => segment_jitter_ms: i64 = 0, Long, long_from(0);
-    /// Bytes of the largest record batch that is accepted, after compression. Replicas take a batch in
-    /// one message, which bounds it.
+    /// The maximum size of a record batch in bytes, after compression. The upper bound exists
+    /// because a batch is replicated in a single message.
     "max.message.bytes" / Some("message.max.bytes") => max_message_bytes: i32 = 1_048_588, Int,
         ints(0, BATCH_BYTES_MAX as i128);
-    /// The compression of stored batches: `producer` keeps what the producer chose.
+    /// The compression of stored batches: `producer` keeps the producer's codec.
     "compression.type" / Some("compression.type") => compression_type: CompressionType =
         CompressionType::Producer, String,
-        Allowed::Only("producer", "recompression by the broker is not built yet");
-    /// Kept for tools: has no effect yet because the broker does not compress. The level of gzip;
-    /// -1: gzip's default.
+        Allowed::Only("producer", "recompression by the broker is not implemented yet");
+    /// Accepted for compatibility; has no effect yet because the broker does not compress. The gzip
+    /// compression level; -1: gzip's default.
     "compression.gzip.level" / Some("compression.gzip.level") => compression_gzip_level: i32 = -1, Int,
         Allowed::Matching(is_gzip_level, "an integer from 1 to 9, or -1");
-    /// Kept for tools: has no effect yet because the broker does not compress. The level of lz4.
+    /// Accepted for compatibility; has no effect yet because the broker does not compress. The lz4
+    /// compression level.
     "compression.lz4.level" / Some("compression.lz4.level") => compression_lz4_level: i32 = 9, Int,
         ints(1, 17);
-    /// Kept for tools: has no effect yet because the broker does not compress. The level of zstd.
+    /// Accepted for compatibility; has no effect yet because the broker does not compress. The zstd
+    /// compression level.
     "compression.zstd.level" / Some("compression.zstd.level") => compression_zstd_level: i32 = 3, Int,
         ints(-131_072, 22);
-    /// Whose clock a record's timestamp tells: the producer's (`CreateTime`) or the broker's
+    /// Whether a record's timestamp is set by the producer (`CreateTime`) or by the broker
     /// (`LogAppendTime`).
     "message.timestamp.type" / Some("log.message.timestamp.type") => message_timestamp_type:
         TimestampType = TimestampType::CreateTime, String,
         Allowed::OneOf(&["CreateTime", "LogAppendTime"]);
-    /// Milliseconds that a producer's timestamp may lie before the broker's clock.
+    /// The maximum milliseconds that a producer's timestamp may be behind the broker's clock.
     "message.timestamp.before.max.ms" / Some("log.message.timestamp.before.max.ms") =>
         timestamp_before_max_ms: i64 = i64::MAX, Long, long_from(0);
-    /// Milliseconds that a producer's timestamp may lie after the broker's clock.
+    /// The maximum milliseconds that a producer's timestamp may be ahead of the broker's clock.
     "message.timestamp.after.max.ms" / Some("log.message.timestamp.after.max.ms") =>
         timestamp_after_max_ms: i64 = 3_600_000, Long, long_from(0);
-    /// Replicas that must have a record before acks=all and MQTT's QoS 1 and 2 are answered. Where this
-    /// is 1, topics that get three or more without anybody asking for a number need 2 all the same. The first
-    /// node that starts with another value sets it for the cluster; from then on `kafka-configs` changes it.
+    /// The minimum number of in-sync replicas that must have a record before acks=all, or MQTT QoS
+    /// 1 or 2, is acknowledged. If this is 1, topics that get three or more replicas without an
+    /// explicit replication factor still require 2. The first node that starts with another value
+    /// sets it for the cluster; after that, change it with `kafka-configs`.
     "min.insync.replicas" / Some("min.insync.replicas") => min_insync_replicas: i32 = 1, Int,
         int_from(1);
-    /// Milliseconds that compaction keeps a tombstone after it has first met it.
+    /// Milliseconds that a tombstone is retained after compaction first sees it.
     "delete.retention.ms" / Some("log.cleaner.delete.retention.ms") => delete_retention_ms: i64 =
         86_400_000, Long, long_from(0);
-    /// The share of not yet compacted bytes above which a partition is compacted.
+    /// The ratio of uncompacted (dirty) bytes above which a partition is compacted.
     "min.cleanable.dirty.ratio" / Some("log.cleaner.min.cleanable.ratio") => min_cleanable_dirty_ratio:
         f64 = 0.5, Double, Allowed::Ratio;
-    /// Milliseconds that compaction leaves a record alone.
+    /// The minimum milliseconds that a record stays uncompacted.
     "min.compaction.lag.ms" / Some("log.cleaner.min.compaction.lag.ms") => min_compaction_lag_ms: i64 =
         0, Long, long_from(0);
-    /// Milliseconds after which a record can be compacted at the latest, however few there are; the
-    /// segment that holds it is sealed by then.
+    /// The maximum milliseconds until a record is eligible for compaction, regardless of the dirty
+    /// ratio. Its segment is sealed by then.
     "max.compaction.lag.ms" / Some("log.cleaner.max.compaction.lag.ms") => max_compaction_lag_ms: i64 =
         i64::MAX, Long, long_from(1);
-    /// Milliseconds that the files of a segment stay after it was deleted or compacted, for those who
-    /// still read them.
+    /// Milliseconds that the files of a deleted or compacted segment are kept for reads in
+    /// progress.
     "file.delete.delay.ms" / Some("log.segment.delete.delay.ms") => file_delete_delay_ms: u64 = 60_000,
         Long, long_from(0);
-    /// When acknowledged records are on the disk: `always` before the acknowledgement, `interval`
-    /// soon after it, `os` when the operating system likes; `auto`: `always` where a replica may be
-    /// alone (there is one, or one of two is enough), else `interval`.
+    /// When records are flushed to disk (fsync): `always` before the acknowledgement, `interval`
+    /// soon after it, `os` when the operating system decides. `auto` is `always` where one replica
+    /// may hold the only copy (one replica, or two with `min.insync.replicas` of 1), otherwise
+    /// `interval`.
     "mainstem.flush" / Some("mainstem.flush") => flush: Option<FlushPolicy> = None, String,
         Allowed::OneOf(&["auto", "os", "interval", "always"]);
-    /// With `mainstem.flush = interval`: bytes of a partition not yet synced that start a sync.
+    /// With `mainstem.flush = interval`: the unflushed bytes of a partition that trigger an fsync.
     "mainstem.flush.interval.bytes" / Some("mainstem.flush.interval.bytes") => flush_interval_bytes:
         u64 = 8_388_608, Long, long_from(1);
-    /// With `mainstem.flush = interval`: milliseconds after a write by which a sync begins.
+    /// With `mainstem.flush = interval`: the maximum milliseconds from a write to the start of an
+    /// fsync.
     "mainstem.flush.interval.ms" / Some("mainstem.flush.interval.ms") => flush_interval_ms: u64 = 100,
         Long, long_from(1);
-    /// Records after which a sync is forced: 1 means `mainstem.flush = always`, any other value but
-    /// the default means `interval`. Records are not counted beyond that: bytes and time are.
+    /// Kafka's number of records between forced flushes: 1 means `mainstem.flush = always`, any
+    /// other non-default value means `interval`, which flushes by bytes and time and does not count
+    /// records.
     "flush.messages" / Some("log.flush.interval.messages") => flush_messages: i64 = i64::MAX, Long,
         long_from(1);
-    /// Milliseconds after which a sync is forced: any value but the default means
-    /// `mainstem.flush = interval` and, where `mainstem.flush.interval.ms` is not set beside it, that
-    /// time (at least 1).
+    /// Milliseconds after which a flush is forced. Any non-default value means `mainstem.flush =
+    /// interval` with this interval (at least 1), unless `mainstem.flush.interval.ms` is also set.
     "flush.ms" / Some("log.flush.interval.ms") => flush_ms: i64 = i64::MAX, Long, long_from(0);
-    /// Kept for tools: has no effect yet because the broker's `log.index.interval.bytes` holds for
-    /// all topics. Bytes of log between two entries of a segment's index.
+    /// Accepted for compatibility; has no effect yet because the broker's
+    /// `log.index.interval.bytes` applies to all topics. Bytes of log between entries of a
+    /// segment's index.
     "index.interval.bytes" / Some("log.index.interval.bytes") => index_interval_bytes: u32 = 4096, Int,
         int_from(1024);
-    /// Kept for tools; our index needs no size.
+    /// Accepted for compatibility; has no effect because segment indexes need no size limit.
     "segment.index.bytes" / Some("log.index.size.max.bytes") => segment_index_bytes: i32 = 10_485_760,
         Int, int_from(4);
-    /// Kept for tools; segments are never preallocated.
+    /// Accepted for compatibility; has no effect because segments are never preallocated.
     "preallocate" / Some("log.preallocate") => preallocate: bool = false, Boolean, BOOLEAN;
-    /// Whether a replica that may lack acknowledged records is to lead when those that have them are
-    /// away for `unclean.recovery.timeout.ms`.
+    /// Whether a replica that may be missing acknowledged records can become leader after the
+    /// replicas that have them have been offline for `unclean.recovery.timeout.ms`.
     "unclean.leader.election.enable" / Some("unclean.leader.election.enable") =>
         unclean_leader_election: bool = false, Boolean, BOOLEAN;
-    /// Kept for tools; replication is not throttled.
+    /// Accepted for compatibility; has no effect because replication is not throttled per replica.
     "leader.replication.throttled.replicas" / None => leader_throttled_replicas: String =
         String::new(), List, THROTTLED;
-    /// Kept for tools; replication is not throttled.
+    /// Accepted for compatibility; has no effect because replication is not throttled per replica.
     "follower.replication.throttled.replicas" / None => follower_throttled_replicas: String =
         String::new(), List, THROTTLED;
-    /// Whether sealed segments go to object storage.
+    /// Whether sealed segments are copied to object storage (tiered storage).
     "remote.storage.enable" / None => remote_storage_enable: bool = false, Boolean,
         Allowed::Only("false", NO_REMOTE);
-    /// Whether no more segments go to object storage.
+    /// Whether copying segments to object storage is stopped.
     "remote.log.copy.disable" / None => remote_log_copy_disable: bool = false, Boolean,
         Allowed::Only("false", NO_REMOTE);
-    /// Whether segments leave object storage when tiering is turned off.
+    /// Whether segments are deleted from object storage when tiered storage is disabled.
     "remote.log.delete.on.disable" / None => remote_log_delete_on_disable: bool = false, Boolean,
         Allowed::Only("false", NO_REMOTE);
-    /// Kept for tools: has no effect yet because segments in object storage are not built.
-    /// Milliseconds that a tiered record is to be kept locally too; -2: as `retention.ms`.
+    /// Accepted for compatibility; has no effect yet because tiered storage is not implemented.
+    /// Milliseconds that tiered records are also retained locally; -2: the same as `retention.ms`.
     "local.retention.ms" / Some("log.local.retention.ms") => local_retention_ms: i64 = -2, Long,
         long_from(-2);
-    /// Kept for tools: has no effect yet because segments in object storage are not built. Bytes
-    /// of tiered segments that are to be kept locally too; -2: as `retention.bytes`.
+    /// Accepted for compatibility; has no effect yet because tiered storage is not implemented.
+    /// Bytes of tiered segments that are also retained locally; -2: the same as `retention.bytes`.
     "local.retention.bytes" / Some("log.local.retention.bytes") => local_retention_bytes: i64 = -2,
         Long, long_from(-2);
-    /// What MQTT clients may do with the topic; `auto`: both, but nothing with internal topics,
-    /// names that begin with `_` and compacted topics.
+    /// Whether MQTT clients may subscribe to (`read`) and publish to (`write`) the topic. `auto` is
+    /// `both`, except `none` for internal topics, compacted topics and names that start with `_`.
     "mqtt.access" / Some("mqtt.access") => mqtt_access: Option<MqttAccess> = None, String,
         Allowed::OneOf(&["auto", "none", "read", "write", "both"]);
-    /// Kept for tools: has no effect yet because transactions are not built. Whether MQTT
-    /// subscribers are to wait for transactions to end (`read_committed`) or see their records at once
-    /// (`read_uncommitted`).
+    /// Accepted for compatibility; has no effect yet because transactions are not implemented.
+    /// Whether MQTT subscribers wait for transactions to complete (`read_committed`) or see their
+    /// records immediately (`read_uncommitted`).
     "mqtt.isolation" / Some("mqtt.isolation") => mqtt_isolation: Isolation = Isolation::ReadCommitted,
         String, Allowed::OneOf(&["read_committed", "read_uncommitted"]);
 }
 
 const THROTTLED: Allowed = Allowed::Matching(
     is_throttled_list,
-    "*, or partition:broker pairs separated by commas, or nothing",
+    "*, or partition:broker pairs separated by commas, or empty",
 );
 
 static BY_NAME: LazyLock<HashMap<&'static str, usize>> = LazyLock::new(|| {
@@ -266,7 +272,7 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
     for (key, value) in overrides {
         let result = match topic_key(key) {
             Some(known) => (known.set)(&mut scratch, value),
-            None => Err("there is no such topic config".to_owned()),
+            None => Err("unknown topic config".to_owned()),
         };
         if let Err(reason) = result {
             invalid.push(InvalidValue {
@@ -380,7 +386,7 @@ pub(crate) fn synonym_keys(defaults: &Config) -> Vec<BrokerKey> {
             default: (key.broker_get)(defaults),
             allowed: key.allowed,
             read_only: true,
-            section: "Defaults of topic configs",
+            section: "Topic config defaults",
             set: key.broker_set,
             get: key.broker_get,
         })

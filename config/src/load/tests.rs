@@ -110,7 +110,7 @@ fn variables_that_kubernetes_makes_of_a_service_are_left_aside() {
             env: pairs(&[(typo, "1")]),
             ..Sources::default()
         };
-        assert!(failure(sources).contains("there is no such key"), "{typo}");
+        assert!(failure(sources).contains("unknown key"), "{typo}");
     }
 }
 
@@ -121,7 +121,7 @@ fn a_default_of_no_replicas_is_refused() {
     }
     assert_eq!(
         failure(flags(&[("default.replication.factor", "0")])),
-        "command line: default.replication.factor: \"0\" is not allowed: expected -1, or from 1 to 32767"
+        "command line: default.replication.factor: invalid value \"0\": expected -1, or from 1 to 32767"
     );
 }
 
@@ -202,18 +202,18 @@ fn everything_wrong_is_reported_at_once_with_its_place() {
         ("insecure", "yes"),
     ]);
     let expected = "\
-m.toml:1: num.partitions: \"0\" is not allowed: expected an integer from 1 to 10000
-m.toml:4: mqtt.receive.maximum: \"70000\" is not allowed: expected an integer from 1 to 65535
-m.toml:5: mqtt.recieve.maximum: there is no such key; did you mean mqtt.receive.maximum?
-m.toml:6: mqtt.max.queued.bytes: \"true\" is not allowed: expected an integer of 1024 or more, up to 9223372036854775807
-m.toml:8: kafka.listen: \"9092\" is not allowed: expected an IP address and a port, for instance 127.0.0.1:9092 or [::1]:9092; port 0 takes a free one, in quotes; this is a TOML integer
-m.toml:9: route: there is no such key
-environment variable MAINSTEM_LOG_LEVEL: there is no such key; did you mean MAINSTEM_MAINSTEM_LOG_LEVEL?
-environment variable MAINSTEM_NODE_ID: node.id: \"-1\" is not allowed: expected an integer of 0 or more, up to 2147483647
-environment variable MAINSTEM_TYPO: there is no such key
-command line: log.dirs: there is no such key; did you mean data.dir?
-command line: log.retention.hours: \"long\" is not allowed: expected an integer
-command line: insecure: \"yes\" is not allowed: expected true or false";
+m.toml:1: num.partitions: invalid value \"0\": expected an integer from 1 to 10000
+m.toml:4: mqtt.receive.maximum: invalid value \"70000\": expected an integer from 1 to 65535
+m.toml:5: mqtt.recieve.maximum: unknown key; did you mean mqtt.receive.maximum?
+m.toml:6: mqtt.max.queued.bytes: invalid value \"true\": expected an integer of 1024 or more, up to 9223372036854775807
+m.toml:8: kafka.listen: invalid value \"9092\": expected an IP address and a port, for example 127.0.0.1:9092 or [::1]:9092; port 0 picks a free port, in quotes; this is a TOML integer
+m.toml:9: route: unknown key
+environment variable MAINSTEM_LOG_LEVEL: unknown key; did you mean MAINSTEM_MAINSTEM_LOG_LEVEL?
+environment variable MAINSTEM_NODE_ID: node.id: invalid value \"-1\": expected an integer of 0 or more, up to 2147483647
+environment variable MAINSTEM_TYPO: unknown key
+command line: log.dirs: unknown key; did you mean data.dir?
+command line: log.retention.hours: invalid value \"long\": expected an integer
+command line: insecure: invalid value \"yes\": expected true or false";
     assert_eq!(failure(sources), expected);
 }
 
@@ -228,7 +228,10 @@ fn broken_toml_names_the_line() {
 #[test]
 fn one_key_in_two_forms_is_a_duplicate() {
     let message = failure(file("node.id = 1\n\n\"node.id\" = 2\n"));
-    assert_eq!(message, "m.toml:3: node.id: it is already set on line 1");
+    assert_eq!(
+        message,
+        "m.toml:3: node.id: duplicate key: already set on line 1"
+    );
 }
 
 #[test]
@@ -236,7 +239,7 @@ fn listeners_that_others_reach_need_insecure() {
     let message = failure(flags(&[("mqtt.listen", "192.0.2.1:1883")]));
     assert_eq!(
         message,
-        "command line: mqtt.listen: listen on 192.0.2.1:1883 is reachable from other machines \
+        "command line: mqtt.listen: listener 192.0.2.1:1883 is reachable from other machines \
          and there is no authentication yet: add --insecure to allow it"
     );
     let open = [("mqtt.listen", "192.0.2.1:1883"), ("insecure", "true")];
@@ -285,7 +288,7 @@ fn kafka_clients_have_listeners_with_names() {
     assert!(failure(flags(&[two, told])).contains("--insecure"));
     assert!(failure(flags(&[told])).contains("no listener 'external'"));
     let taken = ("kafka.listeners", "a://127.0.0.1:9092");
-    assert!(failure(flags(&[taken])).contains("already taken by kafka.listen"));
+    assert!(failure(flags(&[taken])).contains("already used by kafka.listen"));
     for wrong in [
         "127.0.0.1:9093",
         "a://",
@@ -341,7 +344,7 @@ fn two_listeners_cannot_share_an_address() {
     let message = failure(flags(&[("admin.listen", "127.0.0.1:1883")]));
     assert_eq!(
         message,
-        "command line: admin.listen: 127.0.0.1:1883 is already taken by mqtt.listen"
+        "command line: admin.listen: 127.0.0.1:1883 is already used by mqtt.listen"
     );
     let free = [
         ("admin.listen", "127.0.0.1:0"),
@@ -355,7 +358,7 @@ fn limits_must_not_cross() {
     let message = failure(flags(&[("group.max.session.timeout.ms", "5000")]));
     assert_eq!(
         message,
-        "default: group.min.session.timeout.ms: 6000 is more than group.max.session.timeout.ms, which is 5000"
+        "default: group.min.session.timeout.ms: 6000 exceeds group.max.session.timeout.ms, which is 5000"
     );
 }
 
@@ -411,11 +414,11 @@ fn files_that_cannot_be_read_are_refused_with_their_name() {
     let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("m.toml");
     let refused = |path: &Path| load_file(path).expect_err("refused").to_string();
-    assert!(refused(&path).contains("m.toml: cannot be read: "));
+    assert!(refused(&path).contains("m.toml: failed to read the file: "));
     fs::write(&path, b"\xff\xfe").expect("write");
-    assert!(refused(&path).contains("cannot be read"));
+    assert!(refused(&path).contains("failed to read the file"));
     fs::write(&path, vec![b'#'; FILE_BYTES_MAX as usize + 1]).expect("write");
-    assert!(refused(&path).contains("cannot be read"));
+    assert!(refused(&path).contains("failed to read the file"));
     fs::write(&path, "node.id = 5\n").expect("write");
     let source = load_file(&path).expect("fine");
     assert_eq!(load(file(&source.contents)).expect("valid").node_id, 5);

@@ -122,7 +122,8 @@ fn keys_without_effect_say_so_and_why() {
         "local.retention.bytes",
         "mqtt.isolation",
     ];
-    let says_so = |doc: &str| doc.starts_with("Kept for tools: has no effect yet because ");
+    let says_so =
+        |doc: &str| doc.starts_with("Accepted for compatibility; has no effect yet because ");
     for name in idle {
         let key = topic_key(name).expect(name);
         assert!(says_so(key.doc), "{name}: {}", key.doc);
@@ -210,7 +211,7 @@ fn all_invalid_overrides_are_reported() {
     );
     assert_eq!(
         invalid[1].to_string(),
-        "invalid value \"lz4\" for compression.type: expected producer (recompression by the broker is not built yet)"
+        "invalid value \"lz4\" for compression.type: expected producer (recompression by the broker is not implemented yet)"
     );
 }
 
