@@ -17,17 +17,16 @@ pub(crate) struct Addresses {
 }
 
 fn client_rows(clients: &ClientAddresses) -> Vec<(String, String)> {
-    let told = |kafka: &KafkaAddress| {
-        format!("{}  (clients are told {})", kafka.address, kafka.advertised)
-    };
+    let row =
+        |kafka: &KafkaAddress| format!("{}  (advertised as {})", kafka.address, kafka.advertised);
     let first = clients.kafka(KAFKA_LISTENER).into_iter();
     let mut rows: Vec<_> = first
-        .map(|kafka| ("Kafka".to_owned(), told(kafka)))
+        .map(|kafka| ("Kafka".to_owned(), row(kafka)))
         .collect();
     rows.extend(
         clients
             .named()
-            .map(|kafka| (format!("Kafka {}", kafka.listener), told(kafka))),
+            .map(|kafka| (format!("Kafka {}", kafka.listener), row(kafka))),
     );
     rows.push(("MQTT".to_owned(), clients.mqtt.to_string()));
     let ws = format!("ws://{}/mqtt", clients.mqtt_ws);
@@ -41,10 +40,10 @@ fn examples(clients: &ClientAddresses) -> String {
         .map(|kafka| kafka.address.to_string());
     format!(
         "\nTry it:\n  \
-             mosquitto_pub -h {} -p {} -q 1 -t sensors/kitchen/temp -m 21.5\n  \
-             kcat -b {} -C -t sensors -o beginning -e -f '%k %s\\n'\n\n  \
-             An MQTT topic is the Kafka topic + '/' + the key. Topics whose first level is empty or\n  \
-             no legal Kafka name go to the Kafka topic 'mqtt.messages' with the whole name as key.\n",
+         mosquitto_pub -h {} -p {} -q 1 -t sensors/kitchen/temp -m 21.5\n  \
+         kcat -b {} -C -t sensors -o beginning -e -f '%k %s\\n'\n\n  \
+         An MQTT topic is the Kafka topic + '/' + the key. Topics whose first level is empty or\n  \
+         not a valid Kafka name go to the Kafka topic 'mqtt.messages', keyed by the full name.\n",
         clients.mqtt.ip(),
         clients.mqtt.port(),
         kafka.unwrap_or_default(),
@@ -77,10 +76,7 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
     let admin = addresses.admin;
     let mut rows: Vec<(String, String)> = Vec::new();
     if let Some(address) = addresses.cluster {
-        let nodes = format!(
-            "{address}  (node {}; other nodes connect here)",
-            config.node_id
-        );
+        let nodes = format!("{address}  (node {}; inter-node listener)", config.node_id);
         rows.push(("Cluster".to_owned(), nodes));
     }
     match &addresses.clients {
@@ -110,7 +106,7 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
     if config.insecure {
         let _ = writeln!(
             out,
-            "\n  WARNING: --insecure: whoever reaches these addresses may read and write everything.",
+            "\n  WARNING: --insecure: anyone who can reach these addresses can read and write all data.",
         );
     }
     out

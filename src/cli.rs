@@ -23,143 +23,143 @@ pub(crate) enum Command {
     /// Work with configuration files.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Ask a running node what it knows of its cluster.
+    /// Show the cluster state as a running node sees it.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Look into the files of a node's log, whether the node runs or not. Nothing is changed.
+    /// Inspect a node's log files, read-only. The node may be running or stopped.
     #[command(subcommand)]
     Log(LogCommand),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LogCommand {
-    /// Check every batch, index, digest and synced point, and name what is damaged.
+    /// Verify every record batch, index, digest and synced position, and report corruption.
     ///
-    /// One line per finding, then a summary. `damage`: what was stored safely is not as it was
-    /// stored, with the file, the byte position and the offsets. `unreadable`: the file system
-    /// does not let us look. `note`: as it must be after a crash, or on a node that runs; a torn
-    /// tail above the synced point is one, since the next start cuts it off. What a killed node
-    /// leaves is no damage. Offsets that no segment has, between two that are there, are damage,
-    /// and so is a segment that is missing although it is known to be synced.
+    /// Prints one line per finding, then a summary. `damage`: durably stored data is corrupt or
+    /// missing; the line gives the file, byte position and offsets. This includes an offset gap
+    /// between two segments, and a missing segment that is known to have been synced. `unreadable`:
+    /// a file system error prevented the check. `note`: expected after a crash or on a running
+    /// node, such as a torn write above the synced position, which the next start truncates.
+    /// Killing a node causes no damage.
     ///
-    /// The metadata is not read: that the oldest segments of a partition are gone cannot be told
-    /// from retention, nor a whole partition from a deleted topic.
+    /// Cluster metadata is not read, so the loss of a partition's oldest segments looks like
+    /// retention, and the loss of a whole partition looks like a deleted topic.
     ///
-    /// Exit codes: 0 nothing is damaged, 1 something could not be read, 2 a wrong command line,
-    /// 3 damage.
+    /// Exit codes: 0 no damage, 1 read error, 2 usage error, 3 damage found.
     Verify(VerifyArguments),
-    /// Print what the files hold: synced points, segments, index files, producers, batches.
+    /// Print the contents of the log files: synced positions, segments, index files, producer state
+    /// and record batches.
     ///
-    /// One line per item: what it is, then `name=value` pairs. Damaged batches are shown as such
-    /// and passed over.
+    /// Prints one line per item: its kind, then `name=value` pairs. Corrupt batches are marked and
+    /// skipped.
     ///
-    /// Exit codes: 0 shown, 1 something could not be read, 2 a wrong command line.
+    /// Exit codes: 0 success, 1 read error, 2 usage error.
     Dump(DumpArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArguments {
-    /// The data directory of a node, or the directory of its log.
+    /// A node's data directory, or its log directory.
     pub(crate) dir: PathBuf,
-    /// One JSON object per line instead of text.
+    /// Print one JSON object per line instead of text.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct DumpArguments {
-    /// The data directory of a node, or the directory of its log.
+    /// A node's data directory, or its log directory.
     pub(crate) dir: PathBuf,
-    /// Only this partition, named like its directory.
+    /// Dump only this partition, given as in its directory path.
     #[arg(long, value_name = "TOPIC-ID/INDEX", value_parser = log_command::parse_partition)]
     pub(crate) partition: Option<PartitionId>,
-    /// Do not print batches, nor the records of the journal.
+    /// Omit record batches and journal records.
     #[arg(long, conflicts_with = "records")]
     pub(crate) no_batches: bool,
-    /// Print the records of each batch: offset, timestamp, key, sizes and names of headers.
+    /// Print the records of each batch: offset, timestamp, key, sizes and header names.
     #[arg(long)]
     pub(crate) records: bool,
-    /// Print every entry of the sections of index files.
+    /// Print every entry in each section of the index files.
     #[arg(long)]
     pub(crate) index: bool,
-    /// One JSON object per line instead of text.
+    /// Print one JSON object per line instead of text.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// The cluster in short: who leads the metadata, who votes, who is fenced.
+    /// Show a cluster summary: metadata leader, voters and fenced brokers.
     ///
-    /// One line per value: name, then value. Exit codes: 0 shown, 1 the node cannot be asked, 2 a
-    /// wrong command line.
-    Status(AskArguments),
-    /// Every node, one per line as `name=value` pairs.
+    /// Prints one name and value per line. Exit codes: 0 success, 1 the query failed, 2 usage
+    /// error.
+    Status(QueryArguments),
+    /// List all nodes, one per line as `name=value` pairs.
     ///
-    /// `matched` is the last metadata entry that it holds; only the leader knows that of others. Exit
-    /// codes: 0 shown, 1 the node cannot be asked, 2 a wrong command line.
-    Nodes(AskArguments),
+    /// `matched` is the last metadata log entry replicated to the node; only the metadata leader
+    /// knows it for other nodes. Exit codes: 0 success, 1 the query failed, 2 usage error.
+    Nodes(QueryArguments),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AskArguments {
+pub(crate) struct QueryArguments {
     /// The admin address (`admin.listen`) of any node.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9404")]
     pub(crate) admin: std::net::SocketAddr,
-    /// JSON instead of text.
+    /// Print JSON instead of text.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Read a configuration file and report every unknown key and invalid value.
+    /// Validate a configuration file and report every unknown key and invalid value.
     Check {
-        /// The file, in TOML.
+        /// The configuration file (TOML).
         file: PathBuf,
     },
 }
 
-/// Flags win over the environment (`MAINSTEM_DATA_DIR` for data.dir and so on), which wins over the
-/// file.
+/// Flags override environment variables (`MAINSTEM_DATA_DIR` for data.dir and so on), which
+/// override the configuration file.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArguments {
     /// Configuration file in TOML; every key is described in config/mainstem.toml.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Directory of the node's data, made on the first start [default: ./data].
+    /// Data directory, created on the first start [default: ./data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The id of this node in its cluster; fixed for the life of a data directory [default: 1].
+    /// Node id in the cluster; cannot change once the data directory exists [default: 1].
     #[arg(long, value_name = "N")]
     node_id: Option<String>,
-    /// Where other nodes connect [default: nowhere, or 127.0.0.1:9301 with --cluster-seeds].
+    /// Inter-node listen address [default: none, or 127.0.0.1:9301 with --cluster-seeds].
     #[arg(long, value_name = "ADDRESS")]
     cluster_listen: Option<String>,
-    /// Where the first nodes listen for each other, the same list on each; when all are started for
-    /// the first time they make the cluster, later nodes join through any of them. Where other
-    /// machines are among them, set cluster.secret too.
+    /// Inter-node addresses of the initial nodes, the same list on every node. Once all have
+    /// started they bootstrap the cluster; later nodes join through any of them. Non-loopback
+    /// addresses also require cluster.secret.
     #[arg(long, value_name = "HOST:PORT,...")]
     cluster_seeds: Option<String>,
-    /// Where Kafka clients connect; port 0 takes a free one [default: 127.0.0.1:9092].
+    /// Kafka listen address; port 0 picks a free port [default: 127.0.0.1:9092].
     #[arg(long, value_name = "ADDRESS")]
     kafka_listen: Option<String>,
-    /// Where MQTT clients connect [default: 127.0.0.1:1883].
+    /// MQTT listen address [default: 127.0.0.1:1883].
     #[arg(long, value_name = "ADDRESS")]
     mqtt_listen: Option<String>,
-    /// Where MQTT clients connect over WebSocket [default: 127.0.0.1:8083].
+    /// MQTT over WebSocket listen address [default: 127.0.0.1:8083].
     #[arg(long, value_name = "ADDRESS")]
     mqtt_ws_listen: Option<String>,
-    /// Metrics, health and status over HTTP [default: 127.0.0.1:9404].
+    /// Admin HTTP listen address for metrics, health and status [default: 127.0.0.1:9404].
     #[arg(long, value_name = "ADDRESS")]
     admin_listen: Option<String>,
-    /// Host and port that Kafka clients are told to use [default: the listening address].
+    /// Host and port advertised to Kafka clients [default: the listen address].
     #[arg(long, value_name = "HOST:PORT")]
     kafka_advertise: Option<String>,
-    /// Allow listeners that other machines can reach, though nobody has to authenticate yet.
+    /// Allow listeners on non-loopback addresses, although clients are not authenticated yet.
     #[arg(long)]
     insecure: bool,
-    /// Any configuration key, for instance --set num.partitions=4. May be repeated.
+    /// Set any configuration key, for example --set num.partitions=4. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }

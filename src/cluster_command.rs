@@ -6,7 +6,7 @@ use mainstem_env::Env;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::cli::{AskArguments, ClusterCommand};
+use crate::cli::{ClusterCommand, QueryArguments};
 
 /// Bytes of the largest answer that is read.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
@@ -15,19 +15,19 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 /// Why there is nothing to show.
 #[derive(Debug, thiserror::Error)]
-enum AskError {
+enum QueryError {
     #[error("{address}: {source}; is the node running, and is this its admin.listen?")]
     Io {
         address: SocketAddr,
         source: std::io::Error,
     },
-    #[error("{0}: no answer in {ANSWER_WAIT:?}")]
-    Slow(SocketAddr),
+    #[error("{0}: no response within {ANSWER_WAIT:?}")]
+    Timeout(SocketAddr),
     #[error("{address}: {what}")]
     Starting { address: SocketAddr, what: String },
-    #[error("{address}: what answers is no Mainstem: {what}")]
+    #[error("{address}: unexpected response, not from a Mainstem admin listener: {what}")]
     Answer { address: SocketAddr, what: String },
-    #[error("runtime: {0}")]
+    #[error("failed to start the async runtime: {0}")]
     Runtime(std::io::Error),
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn run(command: &ClusterCommand) -> ExitCode {
         ClusterCommand::Status(arguments) => ("/cluster/status", arguments),
         ClusterCommand::Nodes(arguments) => ("/cluster/nodes", arguments),
     };
-    match ask(arguments, path) {
+    match query(arguments, path) {
         Ok(answer) if arguments.json => println!("{answer:#}"),
         Ok(answer) => print!("{}", shown(&answer)),
         Err(error) => {
@@ -48,31 +48,31 @@ pub(crate) fn run(command: &ClusterCommand) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn ask(arguments: &AskArguments, path: &str) -> Result<Value, AskError> {
+fn query(arguments: &QueryArguments, path: &str) -> Result<Value, QueryError> {
     let address = arguments.admin;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(AskError::Runtime)?;
+        .map_err(QueryError::Runtime)?;
     let answer = runtime.block_on(async {
         let env = Env::real();
         let asked = get(&env, address, path);
         env.timeout(ANSWER_WAIT, asked).await
     });
     let bytes = answer
-        .map_err(|_| AskError::Slow(address))?
-        .map_err(|source| AskError::Io { address, source })?;
-    let wrong = |what: String| AskError::Answer { address, what };
+        .map_err(|_| QueryError::Timeout(address))?
+        .map_err(|source| QueryError::Io { address, source })?;
+    let wrong = |what: String| QueryError::Answer { address, what };
     let text = String::from_utf8(bytes).map_err(|error| wrong(error.to_string()))?;
     let (head, body) = text
         .split_once("\r\n\r\n")
-        .ok_or_else(|| wrong("no HTTP".to_owned()))?;
+        .ok_or_else(|| wrong("not an HTTP response".to_owned()))?;
     let status = head.lines().next().unwrap_or_default();
     match status.split(' ').nth(1) {
         Some("200") => {}
         Some("503") => {
             let what = body.trim_end().to_owned();
-            return Err(AskError::Starting { address, what });
+            return Err(QueryError::Starting { address, what });
         }
         _ => return Err(wrong(status.to_owned())),
     }

@@ -40,7 +40,7 @@ pub(crate) fn run(command: &LogCommand) -> ExitCode {
 
 /// `<topic id>/<index>`, as the directories are called.
 pub(crate) fn parse_partition(text: &str) -> Result<PartitionId, String> {
-    let wrong = || "expected <topic id>/<index>, as the directories are called".to_owned();
+    let wrong = || "expected <topic id>/<index>, as in the partition's directory path".to_owned();
     let (topic, index) = text.split_once('/').ok_or_else(wrong)?;
     Ok(PartitionId {
         topic: TopicId(topic.parse().map_err(|_| wrong())?),
@@ -151,7 +151,7 @@ fn summary_text(summary: &Summary) -> String {
     };
     let verdict = match worst {
         Severity::Damage => "DAMAGED",
-        Severity::Unreadable => "not everything could be read",
+        Severity::Unreadable => "incomplete (read errors)",
         Severity::Note => "good",
     };
     format!(
