@@ -2,31 +2,31 @@
 
 use std::{io, path::PathBuf};
 
-use mainstem_record::{Offset, PartitionId, ProducerId, SegmentId, Sequence};
+use mainstem_record::{Offset, PartitionId, PartitionName, ProducerId, SegmentId, Sequence};
 
 /// Why an append failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
     /// There is no room for it now.
-    #[error("the shard's inbox is full")]
+    #[error("the I/O shard's append queue is full")]
     WouldBlock,
     /// The log is closed, or closed while it waited: it may or may not have been written.
     #[error("the log is closed")]
     Closed,
     /// The partition was removed.
-    #[error("the partition was removed")]
+    #[error("the partition was deleted from this node")]
     Removed,
     /// The partition cannot be written any more; it can still be read.
-    #[error("the partition has failed")]
+    #[error("the partition has failed and is read-only")]
     PartitionFailed,
     /// A sync failed: nothing more is acknowledged. Whether it was stored is unknown.
-    #[error("the shard has failed")]
+    #[error("the I/O shard has failed and no longer acknowledges appends")]
     ShardFailed,
     /// The disk is full, or nearly so. Nothing was written.
-    #[error("no space left for appends")]
+    #[error("not enough disk space for appends")]
     NoSpace,
     /// The write failed. Nothing of it is visible.
-    #[error("the write failed: {0}")]
+    #[error("write failed: {0}")]
     Io(io::ErrorKind),
     /// The active segment holds all that it can; it must be rolled first.
     #[error("the active segment is full")]
@@ -37,24 +37,26 @@ pub enum AppendError {
     NotLeader,
     /// This node does not follow in the partition (any more). If it did when it was asked, whether
     /// it was stored is unknown.
-    #[error("not a follower in the partition")]
+    #[error("not a follower of the partition")]
     NotFollower,
     /// Batches of a leader that do not go on where this log ends. Nothing was written.
-    #[error("the log ends at {end}")]
+    #[error("replicated batches do not start at the log end offset {end}")]
     NotAtEnd {
         /// Where they must begin.
         end: Offset,
     },
     /// Batches of a leader for another segment than the active one, or of another leader epoch.
     /// Nothing was written.
-    #[error("not of the active segment")]
+    #[error("replicated batches belong to another segment or leader epoch than the active one")]
     WrongSegment,
-    /// What is remembered where the active segment begins must be installed first
+    /// The producer state at the base of the active segment must be installed first
     /// ([`crate::Partition::install_memory`]).
-    #[error("what the partition remembers is not known here")]
+    #[error("producer state is not available on this replica")]
     NoMemory,
     /// An idempotent producer left out, or repeated, a sequence.
-    #[error("producer {producer}: sequence {got}, expected {expected}")]
+    #[error(
+        "out of order sequence number for producer {producer}: expected {expected}, found {got}"
+    )]
     OutOfOrderSequence {
         /// The producer.
         producer: ProducerId,
@@ -65,16 +67,16 @@ pub enum AppendError {
     },
     /// An idempotent producer left out a sequence soon after an append has failed or the leader has changed: what is
     /// missing will probably come again, and this after it.
-    #[error("an earlier batch of the producer must be sent again first")]
+    #[error("an earlier batch of this producer is missing and must be retried first")]
     EarlierMissing,
     /// A producer or QoS 2 session with a newer epoch has written.
-    #[error("an older epoch than the newest one seen")]
+    #[error("stale producer epoch: a newer epoch has already written")]
     InvalidProducerEpoch,
     /// It is longer than a batch may be.
-    #[error("the batch is too large")]
+    #[error("the record batch is too large")]
     BatchTooLarge,
     /// It is no whole batch of version 2, or has no record.
-    #[error("not a whole batch")]
+    #[error("invalid record batch: incomplete, empty or not format v2")]
     InvalidBatch,
 }
 
@@ -85,35 +87,39 @@ pub enum PartitionError {
     #[error("the log is closed")]
     Closed,
     /// The partition was removed.
-    #[error("the partition was removed")]
+    #[error("the partition was deleted from this node")]
     Removed,
     /// The partition cannot be written any more.
-    #[error("the partition has failed")]
+    #[error("the partition has failed and is read-only")]
     Failed,
     /// A sync failed: nothing more is acknowledged.
-    #[error("the shard has failed")]
+    #[error("the I/O shard has failed and no longer acknowledges appends")]
     ShardFailed,
     /// There is no active segment.
     #[error("the partition has no active segment")]
     NoActiveSegment,
     /// A seal was not begun.
-    #[error("no seal was begun")]
+    #[error("no seal is in progress")]
     NotFrozen,
     /// The next segment does not begin where the last one ends, or is sealed already.
-    #[error("the next segment does not follow the last one, which ends at {end}")]
+    #[error(
+        "segments are not contiguous: the next segment must be unsealed and start at offset {end}"
+    )]
     NotNext {
         /// Where it must begin.
         end: Offset,
     },
     /// The segment is active, unknown, or reaches above the new log start.
-    #[error("segment {0} cannot be dropped")]
+    #[error("cannot delete segment {0}: it is active or extends past the new log start offset")]
     CannotDrop(SegmentId),
     /// They are not sealed neighbours of the chain, or the new segment does not cover exactly their
     /// offsets.
-    #[error("segment {0} cannot replace others")]
+    #[error(
+        "segment {0} does not cover exactly the adjacent sealed segments that it would replace"
+    )]
     CannotReplace(SegmentId),
     /// The offset is above the committed end.
-    #[error("offset {offset} is above the committed end {committed_end}")]
+    #[error("offset {offset} is above the high watermark {committed_end}")]
     AboveCommitted {
         /// What was asked for.
         offset: Offset,
@@ -121,28 +127,30 @@ pub enum PartitionError {
         committed_end: Offset,
     },
     /// This node leads the partition: a leader never cuts its own segment.
-    #[error("this node leads the partition")]
+    #[error("this node is the leader of the partition")]
     Leading,
     /// The log cannot be cut there: no batch ends there, or what lies above it may have been read.
-    #[error("the log cannot be cut at {end}")]
+    #[error(
+        "cannot truncate the log to offset {end}: not a batch boundary, or below the high watermark"
+    )]
     CannotCut {
         /// Where it should have ended.
         end: Offset,
     },
-    /// What is remembered where the active segment begins is not known here.
-    #[error("what the partition remembers is not known here")]
+    /// The producer state at the base of the active segment is not known here.
+    #[error("producer state is not available on this replica")]
     NoMemory,
-    /// These bytes are not what is remembered where the active segment begins.
-    #[error("not what the partition remembers where its active segment begins")]
+    /// These bytes are not the producer state at the base of the active segment.
+    #[error("invalid producer state snapshot for the base offset of the active segment")]
     BadMemory,
     /// The segment is not one that can be copied here: it is held, active or not of the chain.
-    #[error("segment {0} cannot be copied here")]
+    #[error("cannot copy segment {0} to this node: it is already stored here, active or unknown")]
     CannotCopy(SegmentId),
     /// The copied bytes are not those of the segment.
-    #[error("the copy of segment {0} is not what its digest says")]
+    #[error("the copy of segment {0} does not match its digest")]
     BadCopy(SegmentId),
     /// The file system failed; the state is as before, and it may be tried again.
-    #[error("input or output failed: {0}")]
+    #[error("I/O error: {0}")]
     Io(io::ErrorKind),
 }
 
@@ -150,7 +158,7 @@ pub enum PartitionError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// The offset is below the log start or above the log end.
-    #[error("offset out of range: {log_start} to {log_end}")]
+    #[error("offset out of range: log start offset {log_start}, log end offset {log_end}")]
     OutOfRange {
         /// The first offset that may be read.
         log_start: Offset,
@@ -158,7 +166,7 @@ pub enum ReadError {
         log_end: Offset,
     },
     /// The records from `base` to `end` (exclusive) are missing or damaged on this node.
-    #[error("segment {segment} is damaged from {base} to {end}")]
+    #[error("segment {segment} is corrupt or missing from offset {base} to {end}")]
     Damaged {
         /// The segment.
         segment: SegmentId,
@@ -168,7 +176,7 @@ pub enum ReadError {
         end: Offset,
     },
     /// The records are of a segment that is not on this node.
-    #[error("segment {segment} is not held here")]
+    #[error("segment {segment} is not stored on this node")]
     NotHeld {
         /// The segment.
         segment: SegmentId,
@@ -176,10 +184,10 @@ pub enum ReadError {
         end: Option<Offset>,
     },
     /// The partition was removed.
-    #[error("the partition was removed")]
+    #[error("the partition was deleted from this node")]
     Removed,
     /// The file system failed.
-    #[error("the read failed: {0}")]
+    #[error("read failed: {0}")]
     Io(io::ErrorKind),
 }
 
@@ -187,10 +195,12 @@ pub enum ReadError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FormatDamage {
     /// Its checksum or its first bytes are wrong.
-    #[error("damaged: it does not tell the format of the log any more; restore the directory")]
+    #[error("corrupt format file: cannot determine the log format version; restore the directory")]
     Bytes,
     /// A newer version of Mainstem has written it.
-    #[error("format version {found}, but this version of Mainstem knows only version {known}")]
+    #[error(
+        "unsupported format version {found}: this version of Mainstem supports only version {known}"
+    )]
     Version {
         /// What it says.
         found: u32,
@@ -203,13 +213,13 @@ pub enum FormatDamage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JournalDamage {
     /// What tells its records apart cannot be read.
-    #[error("the journal is damaged at byte {position}")]
+    #[error("the journal header is corrupt at byte {position}")]
     Slot {
         /// Where, in bytes.
         position: u64,
     },
     /// The file was cut or extended.
-    #[error("the journal has {found} bytes instead of {expected}")]
+    #[error("journal size mismatch: expected {expected} bytes, found {found}")]
     Length {
         /// Bytes that it must have.
         expected: u64,
@@ -217,13 +227,13 @@ pub enum JournalDamage {
         found: u64,
     },
     /// A newer version of Mainstem has written it.
-    #[error("journal version {found} is newer than this version of Mainstem")]
+    #[error("unsupported journal version {found}: written by a newer version of Mainstem")]
     Version {
         /// What it says.
         found: u32,
     },
     /// A record that was on stable storage cannot be read, and it cannot be told whose it was.
-    #[error("the journal is damaged: record {sequence} cannot be read{}", at(*position))]
+    #[error("the journal is corrupt: record {sequence} is unreadable{}", at(*position))]
     Record {
         /// The number of the record.
         sequence: u64,
@@ -249,7 +259,7 @@ pub enum LogError {
     },
     /// The directory, or a part of it, is gone. Nothing was made in its place.
     #[error(
-        "the log directory {dir} has lost the data that this node stored in it: {missing} is missing; mount or restore it, or remove the whole data directory to begin without its records"
+        "the log directory {dir} has lost this node's data: {missing} is missing; mount or restore it, or delete the whole data directory to start without its records"
     )]
     Lost {
         /// The directory of the log.
@@ -274,7 +284,9 @@ pub enum LogError {
         damage: FormatDamage,
     },
     /// What was acknowledged may be in this journal only. Nothing was changed.
-    #[error("{path}: {damage}; restore it, or move it away to begin without what only it holds")]
+    #[error(
+        "{path}: {damage}; restore the file, or move it away to start without the records that exist only in it"
+    )]
     Journal {
         /// The file.
         path: PathBuf,
@@ -282,17 +294,26 @@ pub enum LogError {
         damage: JournalDamage,
     },
     /// A metric of this name is there already.
-    #[error("cannot register the metrics: {0}")]
+    #[error("failed to register metrics: {0}")]
     Metrics(#[from] prometheus::Error),
     /// The options are unusable.
     #[error("{0}")]
     Options(&'static str),
-    /// The chain of segments has holes, or an active one that is not the last.
-    #[error("partition {0}: the chain of segments is not one")]
-    Chain(PartitionId),
+    /// Segments overlap or are out of order, or an active one is not the last.
+    #[error(
+        "partition {partition}: segments are out of order: segment {segment} at base offset {base} overlaps its predecessor, follows the active segment or ends before it starts"
+    )]
+    Chain {
+        /// The partition.
+        partition: PartitionName,
+        /// The first segment that is out of order.
+        segment: SegmentId,
+        /// Its base offset.
+        base: Offset,
+    },
     /// The partition is open already.
-    #[error("partition {0} is open already")]
-    AlreadyOpen(PartitionId),
+    #[error("partition {0} is already open")]
+    AlreadyOpen(PartitionName),
     /// The partition is not open.
     #[error("partition {0} is not open")]
     NotOpen(PartitionId),
@@ -300,7 +321,7 @@ pub enum LogError {
     #[error("the log is closed")]
     Closed,
     /// Shards or partitions have failed: the log could not be closed cleanly.
-    #[error("not everything could be synced")]
+    #[error("unclean shutdown: not all data could be synced to disk")]
     NotClean,
 }
 

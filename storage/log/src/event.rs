@@ -62,7 +62,7 @@ pub enum RollReason {
 
 /// Why a shard stopped acknowledging.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("sync of {path} failed: {error}", path = path.display())]
+#[error("fsync of {path} failed: {error}", path = path.display())]
 pub struct ShardFailure {
     /// The file whose sync failed.
     pub path: PathBuf,
@@ -74,7 +74,7 @@ pub struct ShardFailure {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PartitionFailure {
     /// Damage below the synced point: what was acknowledged may be lost. Nothing was cut.
-    #[error("{path} is damaged at byte {position}, below the synced point {synced}", path = path.display())]
+    #[error("{path} is corrupt at byte {position}, below the synced position {synced}", path = path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -84,7 +84,7 @@ pub enum PartitionFailure {
         synced: u64,
     },
     /// After a failed write the file could not be cut back.
-    #[error("{path} could not be cut back to byte {position}: {error}", path = path.display())]
+    #[error("failed to truncate {path} to byte {position}: {error}", path = path.display())]
     Truncate {
         /// The file.
         path: PathBuf,

@@ -28,14 +28,14 @@ pub(crate) struct Metrics {
     pub(crate) shard_failed: IntGauge,
     /// 1 while appends are refused for want of space.
     pub(crate) out_of_space: IntGauge,
-    pub(crate) refused_no_space: IntCounter,
+    pub(crate) rejected_no_space: IntCounter,
     /// Segments that are known to be lost or damaged.
     pub(crate) damaged_segments: IntGauge,
     pub(crate) scrub_bytes: IntCounter,
     pub(crate) scrub_damaged: IntCounter,
     pub(crate) scrub_unreadable: IntCounter,
     pub(crate) scrub_passes: IntCounter,
-    pub(crate) mended_blocks: IntCounter,
+    pub(crate) repaired_blocks: IntCounter,
 }
 
 // === impl Metrics ===
@@ -65,84 +65,90 @@ impl Metrics {
         };
         let reads = labelled(
             "mainstem_log_read_bytes_total",
-            "Bytes of batches read, by where they came from",
+            "Bytes of record batches read, by source (tail cache or file)",
             "source",
         )?;
-        let refused = labelled(
+        let rejected = labelled(
             "mainstem_log_appends_refused_total",
-            "Appends refused, by reason",
+            "Appends rejected, by reason",
             "reason",
         )?;
         Ok(Self {
             append_bytes: counter(
                 "mainstem_log_append_bytes_total",
-                "Bytes of batches appended",
+                "Bytes of record batches appended",
             )?,
-            append_batches: counter("mainstem_log_append_batches_total", "Batches appended")?,
-            syncs: counter("mainstem_log_sync_total", "Syncs of segment files in place")?,
-            sync_seconds: seconds("mainstem_log_sync_seconds", "Duration of a round of syncs")?,
+            append_batches: counter(
+                "mainstem_log_append_batches_total",
+                "Record batches appended",
+            )?,
+            syncs: counter("mainstem_log_sync_total", "Direct fsyncs of segment files")?,
+            sync_seconds: seconds(
+                "mainstem_log_sync_seconds",
+                "Duration of one round of segment fsyncs",
+            )?,
             journal_bytes: counter(
                 "mainstem_log_journal_bytes_total",
                 "Bytes written to the journals",
             )?,
             journal_records: counter(
                 "mainstem_log_journal_records_total",
-                "Records written to the journals: one for each round of syncs",
+                "Journal records written, one per sync round",
             )?,
             journal_used_bytes: gauge(
                 "mainstem_log_journal_used_bytes",
-                "Bytes of the journals that may not be overwritten yet",
+                "Journal bytes in use, which cannot be overwritten yet",
             )?,
             journal_seconds: seconds(
                 "mainstem_log_journal_seconds",
-                "Duration of writing and syncing a record of a journal",
+                "Time to write and fsync one journal record",
             )?,
             journal_trim_syncs: counter(
                 "mainstem_log_journal_trim_syncs_total",
-                "Syncs of segment files that made room in a journal",
+                "Segment fsyncs done to free journal space",
             )?,
             durable_seconds: seconds(
                 "mainstem_log_append_durable_seconds",
-                "From taking an append out of the inbox to its being synced",
+                "Time from dequeuing an append until it is synced to disk",
             )?,
             cache_bytes: gauge(
                 "mainstem_log_tail_cache_bytes",
-                "Bytes of recent batches kept in memory",
+                "Bytes of recent record batches in the tail cache",
             )?,
             read_bytes_cache: reads.with_label_values(&["cache"]),
             read_bytes_file: reads.with_label_values(&["file"]),
             shard_failed: gauge(
                 "mainstem_log_shard_failed",
-                "Shards that no longer acknowledge appends",
+                "Failed I/O shards, which no longer acknowledge appends",
             )?,
             out_of_space: gauge(
                 "mainstem_log_out_of_space",
-                "1 while appends are refused because the disk is nearly full",
+                "1 while appends are rejected because of low disk space",
             )?,
-            refused_no_space: refused.with_label_values(&["no_space"]),
+            rejected_no_space: rejected.with_label_values(&["no_space"]),
             damaged_segments: gauge(
                 "mainstem_log_damaged_segments",
-                "Segments known to be missing, unreadable, short or damaged",
+                "Segments known to be missing, unreadable, truncated or corrupt",
             )?,
             scrub_bytes: counter(
                 "mainstem_log_scrub_bytes_total",
-                "Bytes of sealed segments compared with their digests",
+                "Bytes of sealed segments that the scrub verified against their digests",
             )?,
             scrub_damaged: counter(
                 "mainstem_log_scrub_damaged_chunks_total",
-                "Chunks of sealed segments that the scrub found damaged",
+                "Corrupt chunks that the scrub found in sealed segments",
             )?,
             scrub_unreadable: counter(
                 "mainstem_log_scrub_unreadable_chunks_total",
                 "Chunks of sealed segments that the scrub could not read",
             )?,
-            mended_blocks: counter(
+            repaired_blocks: counter(
                 "mainstem_log_mended_blocks_total",
-                "Damaged blocks of sealed segments that were mended from parity",
+                "Corrupt blocks of sealed segments repaired from parity",
             )?,
             scrub_passes: counter(
                 "mainstem_log_scrub_passes_total",
-                "Whole passes of the scrub over all sealed segments",
+                "Completed scrub passes over all sealed segments",
             )?,
         })
     }

@@ -40,7 +40,7 @@ const MAX_TIMESTAMP_AT: usize = 35;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BatchError {
     /// The bytes end before the batch does.
-    #[error("a batch needs {need} bytes, there are {have}")]
+    #[error("truncated record batch: expected {need} bytes, found {have}")]
     Truncated {
         /// How many bytes the batch (or its header) takes.
         need: usize,
@@ -48,7 +48,7 @@ pub enum BatchError {
         have: usize,
     },
     /// There is something after the batch, where exactly one batch was expected.
-    #[error("{bytes} bytes follow the batch")]
+    #[error("{bytes} trailing bytes after the record batch")]
     Trailing {
         /// How many bytes.
         bytes: usize,
@@ -57,13 +57,13 @@ pub enum BatchError {
     #[error("unsupported batch magic {0}")]
     Magic(i8),
     /// The length field is too small for a header.
-    #[error("impossible batch length {0}")]
+    #[error("invalid batch length {0}")]
     Length(i32),
     /// The base offset of a stored batch is negative or its last offset does not exist.
-    #[error("impossible base offset {0}")]
+    #[error("invalid base offset {0}")]
     BaseOffset(i64),
     /// The checksum does not fit.
-    #[error("batch checksum is {computed:08x}, its header says {stored:08x}")]
+    #[error("batch checksum mismatch: stored CRC {stored:08x}, computed {computed:08x}")]
     Crc {
         /// What the header says.
         stored: u32,
@@ -71,7 +71,9 @@ pub enum BatchError {
         computed: u32,
     },
     /// The number of records does not fit the offsets or the body.
-    #[error("batch has {record_count} records and last offset delta {last_offset_delta}")]
+    #[error(
+        "invalid record count {record_count} for a batch with last offset delta {last_offset_delta}"
+    )]
     Count {
         /// The record count of the header.
         record_count: i32,
@@ -85,10 +87,10 @@ pub enum BatchError {
     #[error("malformed record: {0}")]
     Record(#[from] RecordError),
     /// The body cannot be decompressed.
-    #[error("the records cannot be decompressed: {0}")]
+    #[error("failed to decompress the records: {0}")]
     Decompress(#[source] CodecError),
     /// The decompressed records, or a batch to be built, are larger than allowed.
-    #[error("the records take more than the {bytes_max} bytes allowed")]
+    #[error("the records exceed the limit of {bytes_max} bytes")]
     TooLarge {
         /// What is allowed.
         bytes_max: usize,

@@ -38,13 +38,13 @@ pub struct UnknownCodec(pub String);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CodecError {
     /// The result would be larger than the caller allows.
-    #[error("decompressing yields more than the {bytes_max} bytes allowed")]
+    #[error("decompressed size exceeds the limit of {bytes_max} bytes")]
     TooLarge {
         /// What the caller allows.
         bytes_max: usize,
     },
     /// The bytes are not what the codec writes.
-    #[error("bytes are not valid {codec}: {detail}")]
+    #[error("invalid {codec} data: {detail}")]
     Corrupt {
         /// The codec.
         codec: Codec,
@@ -313,7 +313,7 @@ fn decompress_snappy(mut input: &[u8], bytes_max: usize) -> Result<Vec<u8>, Code
         if let Some(rest) = input.strip_prefix(&XERIAL_MAGIC) {
             // The versions say nothing that readers depend on: there has been only one layout.
             let after = rest.get(XERIAL_VERSIONS.len()..);
-            input = after.ok_or_else(|| corrupt(Codec::Snappy)("the stream header is cut off"))?;
+            input = after.ok_or_else(|| corrupt(Codec::Snappy)("truncated stream header"))?;
             continue;
         }
         let block = input
@@ -322,7 +322,7 @@ fn decompress_snappy(mut input: &[u8], bytes_max: usize) -> Result<Vec<u8>, Code
                 let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
                 rest.split_at_checked(length)
             })
-            .ok_or_else(|| corrupt(Codec::Snappy)("a block is cut off"))?;
+            .ok_or_else(|| corrupt(Codec::Snappy)("truncated block"))?;
         decompress_snappy_block(block.0, bytes_max, &mut out)?;
         input = block.1;
     }
@@ -338,7 +338,7 @@ fn decompress_snappy_block(
     let claimed = snap::raw::decompress_len(block).map_err(corrupt(Codec::Snappy))?;
     if claimed > block.len().saturating_mul(SNAPPY_RATIO_MAX) {
         return Err(corrupt(Codec::Snappy)(
-            "the claimed length is beyond what the bytes can hold",
+            "the declared length exceeds what the block can decompress to",
         ));
     }
     let start = out.len();

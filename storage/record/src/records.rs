@@ -34,10 +34,10 @@ pub enum RecordError {
     #[error(transparent)]
     Varint(#[from] VarintError),
     /// A length is negative where it may not be.
-    #[error("impossible length {0}")]
+    #[error("invalid length {0}")]
     Length(i32),
     /// A length reaches past the end of the record or of the batch.
-    #[error("a field of {need} bytes in {have} remaining bytes")]
+    #[error("truncated field: expected {need} bytes, found {have}")]
     Truncated {
         /// What the length field says.
         need: usize,
@@ -45,10 +45,10 @@ pub enum RecordError {
         have: usize,
     },
     /// More headers than the remaining bytes can hold, or fewer than none.
-    #[error("impossible header count {0}")]
+    #[error("invalid header count {0}")]
     HeaderCount(i32),
     /// The offset delta does not rise, or is beyond the last one of the batch.
-    #[error("offset delta {delta} after {previous}, the batch ends at {last}")]
+    #[error("invalid offset delta {delta}: expected above {previous} and at most {last}")]
     OffsetDelta {
         /// The record's offset delta.
         delta: i32,
@@ -58,7 +58,7 @@ pub enum RecordError {
         last: i32,
     },
     /// A record is longer than its fields.
-    #[error("{bytes} bytes follow the fields of a record")]
+    #[error("{bytes} trailing bytes after the fields of a record")]
     RecordTrailing {
         /// How many bytes are left over.
         bytes: usize,
@@ -70,7 +70,7 @@ pub enum RecordError {
         missing: i32,
     },
     /// The body goes on after all records that the batch header announces.
-    #[error("{bytes} bytes follow the last record")]
+    #[error("{bytes} trailing bytes after the last record")]
     Trailing {
         /// How many bytes are left over.
         bytes: usize,

@@ -14,10 +14,10 @@ pub const VARLONG_BYTES_MAX: usize = 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum VarintError {
     /// The input ended inside the integer.
-    #[error("the input ends inside a variable-length integer")]
+    #[error("truncated varint")]
     Truncated,
     /// The integer takes more bits than its type has.
-    #[error("a variable-length integer is too long for its type")]
+    #[error("varint is too long for its type")]
     TooLong,
 }
 

@@ -32,7 +32,7 @@ use self::{
 };
 use crate::{
     directory::paths,
-    integrity::upkeep::mend,
+    integrity::upkeep::repair_segment,
     log::expiry_ms,
     partition::{
         Tools,
@@ -72,7 +72,7 @@ pub struct CompactOptions {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CompactError {
     /// A segment is damaged: it cannot be compacted before it is repaired.
-    #[error("segment {segment} is damaged at position {position}: {reason}")]
+    #[error("segment {segment} is corrupt at byte {position}: {reason}")]
     Damaged {
         /// The segment.
         segment: SegmentId,
@@ -81,23 +81,23 @@ pub enum CompactError {
         /// What is wrong there.
         reason: String,
     },
-    /// A segment was damaged and is mended: it can be compacted now.
-    #[error("segment {0} was damaged and is mended")]
-    Mended(SegmentId),
+    /// A segment was corrupt and has been repaired: it can be compacted now.
+    #[error("segment {0} was corrupt and has been repaired")]
+    Repaired(SegmentId),
     /// A batch cannot be read or built.
     #[error(transparent)]
     Batch(#[from] BatchError),
     /// What stays would not fit a segment.
-    #[error("the new segment would be larger than a segment may be")]
+    #[error("the compacted segment would exceed the maximum segment size")]
     TooLarge,
     /// The partition was removed.
-    #[error("the partition was removed")]
+    #[error("the partition was deleted from this node")]
     Removed,
     /// The log is closed.
     #[error("the log is closed")]
     Closed,
     /// The file system failed; it may be tried again.
-    #[error("input or output failed: {0}")]
+    #[error("I/O error: {0}")]
     Io(io::ErrorKind),
 }
 
@@ -330,7 +330,13 @@ impl Compaction {
             max_timestamp,
             open: None,
         };
-        let segment = Segment::new(&self.shared.dir, &new, created_wall_ms, state);
+        let segment = Segment::new(
+            &self.shared.name,
+            &self.shared.dir,
+            &new,
+            created_wall_ms,
+            state,
+        );
         self.shared.replacements.lock().push(Arc::new(segment));
         Ok(Replacement {
             old: group.iter().map(|source| source.spec.id).collect(),
@@ -482,13 +488,13 @@ async fn run<T: Send + 'static>(
     if shared.status() == Status::Removed {
         return Err(CompactError::Removed);
     }
-    let mends = shared.mends();
+    let repairs = shared.repairs();
     let result = tools.env.blocking("log-compact", work).await;
     if let Some(Err(CompactError::Damaged { segment: id, .. })) = result
         && let Some(segment) = shared.segment(id)
-        && mend(tools, shared, &segment, mends).await
+        && repair_segment(tools, shared, &segment, repairs).await
     {
-        return Err(CompactError::Mended(id));
+        return Err(CompactError::Repaired(id));
     }
     result.unwrap_or(Err(CompactError::Closed))
 }

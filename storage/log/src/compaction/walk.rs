@@ -3,7 +3,7 @@
 use std::{io, path::PathBuf, sync::Arc};
 
 use mainstem_env::{File, Fs, OpenMode};
-use mainstem_record::{BatchHeader, Offset};
+use mainstem_record::{BatchHeader, Offset, PartitionName};
 
 use super::CompactError;
 use crate::{
@@ -22,6 +22,7 @@ pub(super) struct Source {
     pub(super) end: Offset,
     pub(super) bytes: u64,
     pub(super) created_wall_ms: i64,
+    partition: PartitionName,
     path: PathBuf,
 }
 
@@ -69,6 +70,7 @@ impl Source {
             end,
             bytes: info.bytes,
             created_wall_ms: info.created_wall_ms,
+            partition: segment.partition.clone(),
             path: segment.path.clone(),
         })
     }
@@ -81,8 +83,8 @@ impl Source {
     /// What would be written anew with a wrong offset must be found before.
     fn open(&self, fs: &dyn Fs) -> io::Result<Arc<dyn File>> {
         match self.spec.compacted_from {
-            Some(_) => checked::open(fs, &self.path, self.bytes),
-            None => bad_sectors::open(fs, &self.path, OpenMode::Read),
+            Some(_) => checked::open(fs, &self.partition, &self.path, self.bytes),
+            None => bad_sectors::open(fs, &self.partition, &self.path, OpenMode::Read),
         }
     }
 
@@ -132,8 +134,8 @@ impl Walk {
                     position: self.position,
                     reason: bad.to_string(),
                 };
-                let io = |error: io::Error| match checked::spoilt(&error) {
-                    Some(spoilt) => damaged(spoilt),
+                let io = |error: io::Error| match checked::corrupt_range(&error) {
+                    Some(corrupt) => damaged(corrupt),
                     None => error.into(),
                 };
                 let header = reader.header(self.position).map_err(io)?;
@@ -157,7 +159,10 @@ impl Walk {
                 return Err(CompactError::Damaged {
                     segment: source.spec.id,
                     position: self.position,
-                    reason: format!("it ends at offset {}, not {}", self.next, source.end),
+                    reason: format!(
+                        "end offset mismatch: found {}, expected {}",
+                        self.next, source.end
+                    ),
                 });
             }
             self.at += 1;

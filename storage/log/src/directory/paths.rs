@@ -70,7 +70,7 @@ pub(crate) fn ring(dir: &Path, shard: usize) -> PathBuf {
 }
 
 /// The shard whose ring has this name.
-pub(crate) fn parse_ring(name: &str) -> Result<usize, NotOurs> {
+pub(crate) fn parse_ring(name: &str) -> Result<usize, UnknownName> {
     let said = name
         .split_once('.')
         .filter(|(_, extension)| extension.eq_ignore_ascii_case(RING))
@@ -97,7 +97,7 @@ fn segment_file(base: Offset, id: SegmentId, extension: &str) -> String {
 }
 
 /// Base, id and extension of a segment's file.
-pub(crate) fn parse_segment(name: &str) -> Result<(Offset, SegmentId, &str), NotOurs> {
+pub(crate) fn parse_segment(name: &str) -> Result<(Offset, SegmentId, &str), UnknownName> {
     let said = || {
         let (stem, extension) = name.split_once('.')?;
         let (base, id) = stem.split_once('-')?;
@@ -111,19 +111,19 @@ pub(crate) fn parse_segment(name: &str) -> Result<(Offset, SegmentId, &str), Not
     })
 }
 
-pub(crate) fn parse_topic(name: &str) -> Result<TopicId, NotOurs> {
+pub(crate) fn parse_topic(name: &str) -> Result<TopicId, UnknownName> {
     let said = Uuid::parse_str(name).ok().map(TopicId);
     as_written(name, said, |topic| topic.0.to_string())
 }
 
-pub(crate) fn parse_index(name: &str) -> Result<PartitionIndex, NotOurs> {
+pub(crate) fn parse_index(name: &str) -> Result<PartitionIndex, UnknownName> {
     let said = name.parse().ok().filter(|index| *index >= 0);
     as_written(name, said.map(PartitionIndex), |index| index.0.to_string())
 }
 
 /// A name that the log gives to nothing.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct NotOurs {
+pub(crate) struct UnknownName {
     /// The name of what it seems to be. Nothing looks for that under another one.
     pub(crate) meant: Option<String>,
 }
@@ -133,14 +133,14 @@ fn as_written<T>(
     name: &str,
     said: Option<T>,
     write: impl FnOnce(&T) -> String,
-) -> Result<T, NotOurs> {
-    let said = said.ok_or(NotOurs { meant: None })?;
+) -> Result<T, UnknownName> {
+    let said = said.ok_or(UnknownName { meant: None })?;
     let written = write(&said);
     if written == name {
         Ok(said)
     } else {
         let meant = Some(written);
-        Err(NotOurs { meant })
+        Err(UnknownName { meant })
     }
 }
 
@@ -155,7 +155,7 @@ mod tests {
         let name = path.file_name().and_then(|n| n.to_str()).expect("utf-8");
         assert!(name.starts_with("00000000000000000042-"));
         assert_eq!(parse_segment(name), Ok((Offset(42), id, LOG)));
-        assert_eq!(parse_segment("x"), Err(NotOurs { meant: None }));
+        assert_eq!(parse_segment("x"), Err(UnknownName { meant: None }));
     }
 
     #[test]
@@ -167,17 +167,17 @@ mod tests {
         let short = good.trim_start_matches('0');
         for name in [&*upper, &bare, short, &format!("+{good}")] {
             let meant = Some(good.clone());
-            assert_eq!(parse_segment(name), Err(NotOurs { meant }), "{name}");
+            assert_eq!(parse_segment(name), Err(UnknownName { meant }), "{name}");
         }
         let meant = Some(id.to_owned());
-        assert_eq!(parse_topic(&id.to_uppercase()), Err(NotOurs { meant }));
+        assert_eq!(parse_topic(&id.to_uppercase()), Err(UnknownName { meant }));
         for name in ["00", "+0"] {
             let meant = Some("0".to_owned());
-            assert_eq!(parse_index(name), Err(NotOurs { meant }));
+            assert_eq!(parse_index(name), Err(UnknownName { meant }));
         }
-        assert_eq!(parse_index("-1"), Err(NotOurs { meant: None }));
+        assert_eq!(parse_index("-1"), Err(UnknownName { meant: None }));
         let meant = Some("7.ring".to_owned());
-        assert_eq!(parse_ring("07.ring"), Err(NotOurs { meant }));
+        assert_eq!(parse_ring("07.ring"), Err(UnknownName { meant }));
         assert_eq!(parse_ring("7.ring"), Ok(7));
     }
 }

@@ -45,7 +45,7 @@ struct AlarmState {
     /// under way may still take.
     taken: u64,
     /// The latter alone.
-    under_way: u64,
+    in_flight: u64,
     /// A warning was logged, and its end not yet.
     warned: bool,
     warned_at: Option<Duration>,
@@ -145,27 +145,27 @@ impl SpaceAlarm {
         let is_enough = state.free().saturating_sub(bytes) >= self.low_bytes;
         if !state.checked_at.is_some_and(is_young) || !(is_enough || state.low) {
             // All that was written by now will show.
-            let written = state.taken - state.under_way;
+            let written = state.taken - state.in_flight;
             state.checked_at = Some(now);
             // A look that lasts keeps no other shard waiting.
             drop(state);
             let available = self.look(env);
             state = self.state.lock();
             state.available = available.unwrap_or(u64::MAX);
-            state.taken = state.taken.saturating_sub(written).max(state.under_way);
+            state.taken = state.taken.saturating_sub(written).max(state.in_flight);
             state.low = state.available < self.low_bytes;
             self.tell(&mut state, available, now);
         }
         let free = state.free();
         state.taken += bytes;
-        state.under_way += bytes;
+        state.in_flight += bytes;
         (free, state.low)
     }
 
     /// A turn is over that was to take at most `reserved` bytes, and took `taken`.
     fn settle(&self, (reserved, taken): (u64, u64)) {
         let mut state = self.state.lock();
-        state.under_way -= reserved;
+        state.in_flight -= reserved;
         state.taken = state.taken - reserved + taken;
     }
 
@@ -174,7 +174,7 @@ impl SpaceAlarm {
             Ok(space) => Some(space.available),
             Err(error) => {
                 // A full disk is still told by the write itself.
-                tracing::warn!(%error, dir = %self.dir.display(), "cannot tell the free space");
+                tracing::warn!(%error, dir = %self.dir.display(), "failed to read free disk space");
                 None
             }
         }
@@ -189,13 +189,13 @@ impl SpaceAlarm {
             state.warned_at = Some(now);
             tracing::warn!(
                 free_bytes, limit_bytes, %dir,
-                "the disk is nearly full: appends are refused until as much as the limit is free"
+                "low disk space: rejecting appends until free space reaches the limit"
             );
         } else if !state.low && state.warned {
             state.warned = false;
             tracing::info!(
                 free_bytes, limit_bytes, %dir,
-                "there is space on the disk again: appends are no longer refused"
+                "disk space recovered: accepting appends again"
             );
         }
     }

@@ -122,7 +122,7 @@ pub(crate) fn empty(fs: &dyn Fs, dir: &Path, seen: &Seen, now: Duration) -> io::
         } else {
             fs.remove_file(&path)?;
         }
-        tracing::info!(path = %path.display(), "removed for good");
+        tracing::info!(path = %path.display(), "permanently deleted from the trash");
         removed += 1;
     }
     Ok(removed)

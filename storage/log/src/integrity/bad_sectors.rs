@@ -18,6 +18,7 @@ use std::{
 };
 
 use mainstem_env::{Clock, File, Fs, OpenMode};
+use mainstem_record::PartitionName;
 use parking_lot::Mutex;
 
 /// What the disk gives back or does not; pages of the operating system.
@@ -37,18 +38,25 @@ const EIO: i32 = 5;
 
 struct Lossy {
     file: Arc<dyn File>,
+    /// `None` in offline tools, which read no metadata.
+    partition: Option<PartitionName>,
     path: PathBuf,
     /// `None` takes each error as lasting.
     clock: Option<Arc<dyn Clock>>,
     /// The first and the last failure.
     failing: Mutex<Option<(Duration, Duration)>>,
     /// That it has lost something is told once.
-    told: AtomicBool,
+    corruption_logged: AtomicBool,
 }
 
 /// Opens the file of a sealed segment for who only looks what is damaged there.
-pub(crate) fn open(fs: &dyn Fs, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
-    Ok(of_sealed(fs.open(path, mode)?, path, None))
+pub(crate) fn open(
+    fs: &dyn Fs,
+    partition: &PartitionName,
+    path: &Path,
+    mode: OpenMode,
+) -> io::Result<Arc<dyn File>> {
+    Ok(of_sealed(fs.open(path, mode)?, Some(partition), path, None))
 }
 
 /// Whether the disk has not given back what was asked for.
@@ -59,15 +67,17 @@ pub(crate) fn is_lost_sector(error: &io::Error) -> bool {
 /// The file of a sealed segment that is open; readers say what time it is.
 pub(crate) fn of_sealed(
     file: Arc<dyn File>,
+    partition: Option<&PartitionName>,
     path: &Path,
     clock: Option<Arc<dyn Clock>>,
 ) -> Arc<dyn File> {
     Arc::new(Lossy {
         file,
+        partition: partition.cloned(),
         path: path.to_owned(),
         clock,
         failing: Mutex::new(None),
-        told: AtomicBool::new(false),
+        corruption_logged: AtomicBool::new(false),
     })
 }
 
@@ -110,10 +120,11 @@ impl Lossy {
                 Err(_) => return Err(error),
             }
         }
-        if lost > 0 && !self.told.swap(true, Ordering::Relaxed) {
+        if lost > 0 && !self.corruption_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
+                partition = self.partition.as_ref().map(tracing::field::display),
                 path = %self.path.display(), position = offset, pages = lost,
-                "the disk does not give back what was written"
+                "unreadable disk sectors in a sealed segment"
             );
         }
         Ok(filled)
@@ -218,7 +229,12 @@ mod tests {
             .expect("write");
         let lost = 5 * PAGE_BYTES as usize..7 * PAGE_BYTES as usize;
         let sectors = lost.start as u64 + 512..lost.end as u64 - 512;
-        let lossy = of_sealed(Arc::new(Bad(file.clone(), sectors)), Path::new("/f"), None);
+        let lossy = of_sealed(
+            Arc::new(Bad(file.clone(), sectors)),
+            None,
+            Path::new("/f"),
+            None,
+        );
         let mut expected = bytes;
         expected[lost].fill(0);
         for start in [0, 777, 5 * 4096 + 3] {
@@ -228,7 +244,8 @@ mod tests {
             assert!(read[6..] == expected[start..]);
         }
         let failed = Bad(file, 0..LOST_PAGES_MAX as u64 * PAGE_BYTES + 1);
-        let read = of_sealed(Arc::new(failed), Path::new("/f"), None).read_at(&mut [0; 100_000], 0);
+        let read =
+            of_sealed(Arc::new(failed), None, Path::new("/f"), None).read_at(&mut [0; 100_000], 0);
         assert_eq!(read.err().and_then(|error| error.raw_os_error()), Some(EIO));
     }
     #[derive(Default)]
@@ -256,7 +273,7 @@ mod tests {
             .expect("write");
         let clock = Arc::new(Hand::default());
         let bad = Arc::new(Bad(file, 0..1));
-        let lossy = of_sealed(bad, Path::new("/f"), Some(clock.clone()));
+        let lossy = of_sealed(bad, None, Path::new("/f"), Some(clock.clone()));
         let mut read_at = |seconds| {
             *clock.0.lock() = Duration::from_secs(seconds);
             lossy.read_at(&mut [0; 9000], 0).is_ok()

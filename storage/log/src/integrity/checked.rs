@@ -15,6 +15,7 @@ use std::{
 };
 
 use mainstem_env::{File, Fs, OpenMode};
+use mainstem_record::PartitionName;
 
 use crate::{
     directory::paths,
@@ -48,28 +49,33 @@ pub(crate) struct CheckedFile {
 
 /// Which bytes of a file are not what was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Spoilt(pub(crate) Range<u64>);
+pub(crate) struct CorruptRange(pub(crate) Range<u64>);
 
-impl fmt::Display for Spoilt {
+impl fmt::Display for CorruptRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "bytes {} to {} have another digest",
+            "digest mismatch in bytes {} to {}",
             self.0.start, self.0.end
         )
     }
 }
 
-impl std::error::Error for Spoilt {}
+impl std::error::Error for CorruptRange {}
 
 /// What the error of a read says to be spoilt.
-pub(crate) fn spoilt(error: &io::Error) -> Option<&Spoilt> {
+pub(crate) fn corrupt_range(error: &io::Error) -> Option<&CorruptRange> {
     error.get_ref()?.downcast_ref()
 }
 
 /// Opens the file of a compacted segment of `bytes`; without an index file nothing can be compared.
-pub(crate) fn open(fs: &dyn Fs, path: &std::path::Path, bytes: u64) -> io::Result<Arc<dyn File>> {
-    let file = bad_sectors::open(fs, path, OpenMode::Read)?;
+pub(crate) fn open(
+    fs: &dyn Fs,
+    partition: &PartitionName,
+    path: &std::path::Path,
+    bytes: u64,
+) -> io::Result<Arc<dyn File>> {
+    let file = bad_sectors::open(fs, partition, path, OpenMode::Read)?;
     let index = fs.read(&path.with_extension(paths::INDEX), INDEX_FILE_BYTES_MAX);
     let contents = index
         .ok()
@@ -147,7 +153,10 @@ impl CheckedFile {
             }
             let range = chunk_range(number as u64, checks.bytes);
             if !checks.has_bad_batch(&range)? {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, Spoilt(range)));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    CorruptRange(range),
+                ));
             }
         }
         Ok(())

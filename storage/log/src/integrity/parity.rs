@@ -131,7 +131,7 @@ mod tests {
         (0..len).map(|at| (at * 31 + at / 251) as u8).collect()
     }
 
-    fn restored(bytes: &[u8], rotten: &[u8]) -> Outcome {
+    fn restored(bytes: &[u8], corrupted: &[u8]) -> Outcome {
         let chunks: Vec<&[u8]> = bytes.chunks(CHUNK_BYTES as usize).collect();
         let mut parity = Parity::default();
         chunks.iter().for_each(|chunk| parity.add(chunk));
@@ -141,7 +141,7 @@ mod tests {
             .collect();
         let fs = MemFs::new();
         let file = fs.open(Path::new("/f"), OpenMode::Create).expect("file");
-        file.write_all_vectored_at(&[IoSlice::new(rotten)], 0)
+        file.write_all_vectored_at(&[IoSlice::new(corrupted)], 0)
             .expect("write");
         let whole = (bytes.len() as u64, &digests[..]);
         restore(&*file, whole, &parity.into_bytes()).expect("read")
@@ -171,21 +171,21 @@ mod tests {
             rot in prop::collection::vec(1u8.., 1..100),
         ) {
             let bytes = content(len);
-            let mut rotten = bytes.clone();
+            let mut corrupted = bytes.clone();
             let at = at.index(len);
             let end = len.min(at - at % BLOCK_BYTES + BLOCK_BYTES);
-            for (byte, rot) in rotten[at..end].iter_mut().zip(&rot) {
+            for (byte, rot) in corrupted[at..end].iter_mut().zip(&rot) {
                 *byte ^= rot;
             }
             let start = at - at % BLOCK_BYTES;
-            prop_assert_eq!(restored(&bytes, &rotten), Outcome::One(Restored {
+            prop_assert_eq!(restored(&bytes, &corrupted), Outcome::One(Restored {
                 position: start as u64,
                 bytes: bytes[start..end].to_vec(),
             }));
             let more = more.index(len);
             if more / BLOCK_BYTES != at / BLOCK_BYTES {
-                rotten[more] ^= 1;
-                prop_assert_eq!(restored(&bytes, &rotten), Outcome::TooMuch);
+                corrupted[more] ^= 1;
+                prop_assert_eq!(restored(&bytes, &corrupted), Outcome::TooMuch);
             }
         }
     }

@@ -173,7 +173,7 @@ fn write_header(file: &dyn File, header: &Header) -> io::Result<()> {
     if let Err(error) = file.write_all_vectored_at(&[IoSlice::new(&header.encode())], position) {
         // A part of it may be there, and half a slot is damage. The other slot counts, as before.
         if let Err(error) = file.write_all_vectored_at(&[IoSlice::new(&before)], position) {
-            tracing::error!(%error, position, "a slot of the journal may be half written");
+            tracing::error!(%error, position, "failed to restore a journal header slot: it may be partially written");
         }
         return Err(error);
     }

@@ -90,7 +90,7 @@ pub(crate) fn encode(head: &Head, entries: &[Entry]) -> Vec<u8> {
         out.extend_from_slice(&number.to_le_bytes());
     }
     for count in [head.entries, head.payload] {
-        let count = u32::try_from(count).expect("bounded by what a round takes");
+        let count = u32::try_from(count).expect("bounded by the size of a sync round");
         out.extend_from_slice(&count.to_le_bytes());
     }
     // Filled in at the end; the four bytes after it are spare.

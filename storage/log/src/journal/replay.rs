@@ -86,7 +86,7 @@ pub(crate) async fn replay(
     let in_use = checkpoint.take_rings();
     let plan = env.blocking("log-replay", move || {
         for shard in in_use {
-            tell_if_gone(&*fs, &paths::ring(&root, shard))?;
+            report_if_missing(&*fs, &paths::ring(&root, shard))?;
         }
         look(&*fs, &root, shards)
     });
@@ -126,11 +126,11 @@ pub(crate) async fn replay(
 
 /// A ring that was in use is there. If not, the process may go on all the same: what it held was written to
 /// the segments, too, and is lost only if they had not been synced when the power went.
-fn tell_if_gone(fs: &dyn Fs, path: &Path) -> Result<(), LogError> {
+fn report_if_missing(fs: &dyn Fs, path: &Path) -> Result<(), LogError> {
     if !fs.exists(path).map_err(LogError::io(path))? {
         tracing::error!(
             path = %path.display(),
-            "the ring of a shard is gone: what was acknowledged last may be lost"
+            "journal file of a shard is missing: the most recently acknowledged records may be lost"
         );
     }
     Ok(())
@@ -150,7 +150,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize) -> Result<Plan, LogError> {
             continue;
         }
         let Ok(shard) = paths::parse_ring(&entry.name) else {
-            tracing::warn!(path = %path.display(), "a file that is none of the log's");
+            tracing::warn!(path = %path.display(), "ignoring an unknown file in the log directory");
             continue;
         };
         if shard >= shards {
@@ -312,7 +312,7 @@ fn apply_to(
         Ok(file) => file,
         // Either it was dropped meanwhile, or recovery will miss it.
         Err(error) if is_lost(&error) => {
-            tracing::warn!(path = %path.display(), %error, "the journal has bytes of a segment without a file");
+            tracing::warn!(path = %path.display(), %error, "journal holds data for a segment whose file is missing");
             pieces.iter().for_each(|piece| unapplied.add(&piece.file));
             return Ok(());
         }
@@ -333,7 +333,7 @@ fn apply_to(
         if position > length {
             // What comes before was synced here, and is gone: recovery will see it, and nothing
             // must be made of it.
-            tracing::error!(path = %path.display(), length, position, "a segment was cut");
+            tracing::error!(path = %path.display(), length, position, "segment file is truncated: cannot replay the journal into it");
             let rest = pieces.iter().skip(index);
             rest.for_each(|piece| unapplied.add(&piece.file));
             break;
@@ -346,7 +346,7 @@ fn apply_to(
             let journal_position = at;
             tracing::error!(
                 path = %path.display(), position, journal_position, lost,
-                "the journal is damaged"
+                "journal entry is corrupt"
             );
             if lost {
                 unapplied.add(ring);
@@ -389,7 +389,7 @@ fn empty(
         let place = trash::put_ring(fs, dir, &ring.path, wall_ms).map_err(io)?;
         tracing::error!(
             path = %ring.path.display(), moved_to = %place.display(),
-            "not all of this ring could be written to its segments; it is kept for a day"
+            "journal file could not be fully replayed: moved to the trash for one day"
         );
     }
     for path in &rings.leftover {

@@ -119,11 +119,11 @@ impl Log {
         must_exist: bool,
     ) -> Result<(Self, mpsc::Receiver<LogEvent>), LogError> {
         if options.shards == 0 {
-            return Err(LogError::Options("the log needs at least one shard"));
+            return Err(LogError::Options("the log needs at least one I/O shard"));
         }
         let journal = options.journal_bytes;
         if journal != 0 && !(RING_BYTES_MIN..=RING_BYTES_MAX).contains(&journal) {
-            return Err(LogError::Options("the journal is too small or too large"));
+            return Err(LogError::Options("the journal size is out of range"));
         }
         let metrics = Metrics::register(metrics_registry)?;
         let options = Arc::new(options);
@@ -160,7 +160,7 @@ impl Log {
             let (health, reports) = Health::new(shard);
             let (inbox, messages) = Inbox::new(options, health.clone());
             let core = Core::new(&tools, health, (events.clone(), checkpoint.clone()));
-            let run = Shard::new(core, (messages, reports), inbox.told().clone()).run();
+            let run = Shard::new(core, (messages, reports), inbox.hw_updates().clone()).run();
             env.tasks
                 .dedicated("log-shard", shard, Box::pin(run))
                 .map_err(LogError::io(&options.dir))?;
@@ -256,12 +256,14 @@ impl Log {
         if inner.closed.load(Ordering::Acquire) {
             return Err(LogError::Closed);
         }
-        let id = spec.id;
-        let mut reservation = inner.reserve(id)?;
+        let (id, name) = (spec.id, spec.name.clone());
+        let Some(mut reservation) = inner.reserve(id) else {
+            return Err(LogError::AlreadyOpen(name));
+        };
         let (settings, role) = (spec.settings, spec.role);
         let dir = paths::partition(&inner.tools.options.dir, id);
         let inbox = inner.shard_of(id).ok_or(LogError::Closed)?;
-        let recover_options = inner.recover_options(id, inbox);
+        let recover_options = inner.recover_options(&spec, inbox);
         let recover_dir = dir.clone();
         let recovered = inner
             .tools
@@ -278,15 +280,17 @@ impl Log {
             dedupe,
             damaged,
             failure,
-            needs_memory,
+            needs_producer_state,
         } = recovered;
         let status = match failure {
             Some(_) => Status::Failed,
             None => Status::Open,
         };
         let state = State { ends, status };
-        let shared = Arc::new(Shared::new(id, dir, state, chain, dedupe));
-        shared.needs_memory.store(needs_memory, Ordering::Release);
+        let shared = Arc::new(Shared::new(id, name, dir, state, chain, dedupe));
+        shared
+            .needs_producer_state
+            .store(needs_producer_state, Ordering::Release);
         inbox
             .ask(&shared, |reply| {
                 Control::Open(active.map(Box::new), settings, role, reply)
@@ -391,13 +395,14 @@ impl WeakLog {
 // === impl Inner ===
 
 impl Inner {
-    fn reserve(&self, id: PartitionId) -> Result<Reservation<'_>, LogError> {
+    /// `None` if the partition is open, or is being opened or removed.
+    fn reserve(&self, id: PartitionId) -> Option<Reservation<'_>> {
         let mut partitions = self.partitions.write();
         if partitions.contains_key(&id) {
-            return Err(LogError::AlreadyOpen(id));
+            return None;
         }
         partitions.insert(id, Entry::Busy);
-        Ok(Reservation {
+        Some(Reservation {
             inner: self,
             id,
             filled: false,
@@ -412,9 +417,10 @@ impl Inner {
         self.shards.get(shard as usize)
     }
 
-    fn recover_options(&self, id: PartitionId, inbox: &Inbox) -> RecoverOptions {
+    fn recover_options(&self, spec: &PartitionSpec, inbox: &Inbox) -> RecoverOptions {
         let options = &self.tools.options;
         RecoverOptions {
+            partition: spec.name.clone(),
             fs: self.tools.env.fs.clone(),
             pool: self.tools.pool.for_shard(inbox.health().clone()),
             wall_ms: self.tools.env.wall_ms(),
@@ -424,7 +430,7 @@ impl Inner {
             clean: self.clean,
             log_dir: options.dir.clone(),
             progress: self.progress.clone(),
-            synced: self.checkpoint.get(id),
+            synced: self.checkpoint.get(spec.id),
             dirs: self.dirs.clone(),
         }
     }

@@ -124,7 +124,7 @@ impl Inner {
             let topic_dir = dir.join(&topic_entry.name);
             let topic = paths::parse_topic(&topic_entry.name).ok();
             let Some(topic) = topic.filter(|_| topic_entry.is_dir) else {
-                tracing::warn!(path = %topic_dir.display(), "not a directory of the log");
+                tracing::warn!(path = %topic_dir.display(), "ignoring an entry that is not a topic directory");
                 continue;
             };
             for entry in fs.read_dir(&topic_dir)? {
@@ -140,7 +140,7 @@ impl Inner {
                     continue;
                 }
                 // Nobody can open it meanwhile, and nobody else waits.
-                let Ok(_reservation) = self.reserve(id) else {
+                let Some(_reservation) = self.reserve(id) else {
                     continue;
                 };
                 let what = (
@@ -150,7 +150,7 @@ impl Inner {
                 let place = trash::put(fs, &self.tools.options.dir, &partition_dir, what)?;
                 tracing::warn!(
                     path = %partition_dir.display(), moved_to = %place.display(),
-                    "metadata does not name this partition; it is removed in a day"
+                    "partition directory is not in the metadata: moved to the trash, to be deleted in one day"
                 );
                 moved += 1;
             }

@@ -104,7 +104,7 @@ pub struct Appended {
 ///
 /// Dropping it does not take the append back.
 #[derive(Debug)]
-#[must_use = "an append may fail, and only its ticket tells"]
+#[must_use = "an append may fail, and only its ticket reports the result"]
 pub struct AppendTicket {
     receiver: oneshot::Receiver<Result<Appended, AppendError>>,
 }

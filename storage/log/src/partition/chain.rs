@@ -10,7 +10,7 @@ use std::{
 };
 
 use mainstem_env::Fs;
-use mainstem_record::{Offset, SegmentId};
+use mainstem_record::{Offset, PartitionName, SegmentId};
 
 use super::{Inner, Tools};
 use crate::{
@@ -38,13 +38,16 @@ pub(super) async fn seal_begin(inner: &Inner) -> Result<SealInfo, PartitionError
     let mut admin = inner.admin.lock().await;
     let mut frozen = inner.inbox.ask(&inner.shared, Control::Freeze).await??;
     if frozen.digest.chunks().is_none() {
-        frozen = blocking((&inner.tools, &inner.shared.dir), move || {
+        frozen = blocking(inner, move || {
             frozen.digest.complete(&*frozen.file)?;
             Ok(frozen)
         })
         .await?;
     }
-    let chunks = frozen.digest.chunks().expect("complete, as just ensured");
+    let chunks = frozen
+        .digest
+        .chunks()
+        .expect("the digest was just completed");
     let info = SealInfo {
         segment: frozen.segment.id,
         end: frozen.end,
@@ -83,7 +86,7 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
     }
     let (end, held) = check_step(&step, active.as_deref(), shared.ends().log_end)?;
     let last_is_here = shared.chain.read().last().is_none_or(|last| last.held);
-    let needs_memory = shared.needs_memory.load(Ordering::Acquire);
+    let needs_producer_state = shared.needs_producer_state.load(Ordering::Acquire);
     // The frozen segment stays with the caller until the next one is there.
     let frozen = admin.clone().filter(|frozen| held && frozen.bytes > 0);
     let job = NextJob {
@@ -91,16 +94,16 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
         tools: inner.tools.clone(),
         pool: inner.tools.pool.for_shard(inner.inbox.health().clone()),
         begins_again: step.sealed.is_some_and(|sealed| sealed.id == step.next.id),
-        remembers: held && last_is_here && !needs_memory,
+        has_producer_state: held && last_is_here && !needs_producer_state,
         next: step.next,
     };
     // Appends wait for both.
     let (fs, sealed) = (inner.tools.env.fs.clone(), shared.clone());
-    let index = blocking((&inner.tools, &shared.dir), move || match frozen {
+    let index = blocking(inner, move || match frozen {
         Some(frozen) => write_index(&*fs, &frozen, &sealed),
         None => Ok(()),
     });
-    let next = blocking((&inner.tools, &shared.dir), move || job.run());
+    let next = blocking(inner, move || job.run());
     let (indexed, made) = tokio::join!(index, next);
     indexed?;
     let install = Box::new(Install { end, held, ..made? });
@@ -143,13 +146,13 @@ fn check_step(
     log_end: Offset,
 ) -> Result<(Offset, bool), PartitionError> {
     let next = &step.next;
-    let refused = PartitionError::NotNext { end: log_end };
+    let rejected = PartitionError::NotNext { end: log_end };
     let (end, held) = match (&step.sealed, active) {
         (None, _) => (log_end, true),
         // It was sealed before.
         (Some(sealed), None) => (sealed.end.unwrap_or(next.base), true),
         (Some(sealed), Some(active)) => {
-            let end = sealed.end.ok_or(refused)?;
+            let end = sealed.end.ok_or(rejected)?;
             let whole = sealed.held && active.held;
             // Who has more must be cut first.
             let fits = if whole {
@@ -158,7 +161,7 @@ fn check_step(
                 end >= log_end
             };
             if sealed.id != active.id || !fits {
-                return Err(refused);
+                return Err(rejected);
             }
             (end, whole)
         }
@@ -169,7 +172,7 @@ fn check_step(
         Some(_) => next.base >= end,
     };
     if !follows || next.end.is_some() {
-        return Err(refused);
+        return Err(rejected);
     }
     Ok((end, held))
 }
@@ -177,7 +180,7 @@ fn check_step(
 /// An empty file is nobody's loss; one that stays is removed when the log start passes it.
 async fn remove_empty(inner: &Inner, segment: Arc<Segment>) {
     let files = inner.tools.files.clone();
-    let _ = blocking((&inner.tools, &inner.shared.dir), move || {
+    let _ = blocking(inner, move || {
         files.evict(&segment);
         delete_file(&*files.fs, &segment.path)?;
         delete_file(&*files.fs, &segment.path.with_extension(paths::SNAPSHOT))
@@ -202,8 +205,8 @@ struct NextJob {
     pool: ShardPool,
     /// The next segment is the last one, which was not held.
     begins_again: bool,
-    /// All that came before the next segment is remembered here.
-    remembers: bool,
+    /// The producer state up to the next segment is complete here.
+    has_producer_state: bool,
     next: SegmentSpec,
 }
 
@@ -213,26 +216,30 @@ impl NextJob {
     /// Makes it with what is remembered at its base. May be repeated after an error.
     fn run(self) -> io::Result<Install> {
         let fs = &*self.tools.env.fs;
-        let memory = Arc::new(self.shared.dedupe.lock().clone());
+        let producer_state = Arc::new(self.shared.dedupe.lock().clone());
         let active = if self.next.held {
-            Some(self.make_next(fs, &memory)?)
+            Some(self.make_next(fs, &producer_state)?)
         } else {
             None
         };
         let next = match &active {
             Some(active) => active.segment.clone(),
-            None => Arc::new(Segment::not_held(&self.shared.dir, &self.next)),
+            None => Arc::new(Segment::not_held(
+                &self.shared.name,
+                &self.shared.dir,
+                &self.next,
+            )),
         };
         Ok(Install {
             end: self.next.base,
             held: true,
             next,
             active,
-            memory,
+            producer_state,
         })
     }
 
-    fn make_next(&self, fs: &dyn Fs, memory: &ProducerState) -> io::Result<Active> {
+    fn make_next(&self, fs: &dyn Fs, producer_state: &ProducerState) -> io::Result<Active> {
         let interval = self.tools.options.index_interval_bytes;
         let wall_ms = self.tools.env.wall_ms();
         let dir = &self.shared.dir;
@@ -242,11 +249,18 @@ impl NextJob {
             delete_segments(fs, dir, &[batches])?;
         }
         // A start would take the point for all there is to remember, and not ask others.
-        if self.remembers {
-            put_base_point(fs, dir, &self.next, (interval, wall_ms), memory)?;
+        if self.has_producer_state {
+            put_base_point(fs, dir, &self.next, (interval, wall_ms), producer_state)?;
         }
         // Syncs the directory.
-        create_active((fs, &self.pool), dir, &self.next, interval, wall_ms)
+        create_active(
+            (fs, &self.pool),
+            &self.shared.name,
+            dir,
+            &self.next,
+            interval,
+            wall_ms,
+        )
     }
 }
 
@@ -290,13 +304,14 @@ pub(super) async fn delete_files(
     let delay = inner.shared.delete_delay();
     let delete = deletion(inner, gone);
     if delay.is_zero() {
-        return blocking((&inner.tools, &inner.shared.dir), delete).await;
+        return blocking(inner, delete).await;
     }
-    let (tools, partition) = (inner.tools.clone(), inner.shared.dir.clone());
+    let tools = inner.tools.clone();
+    let (partition, dir) = (inner.shared.name.clone(), inner.shared.dir.clone());
     inner.tools.env.spawn("log-delete", async move {
         tools.env.sleep(delay).await;
         // Logged; what stays goes when the partition is opened.
-        let _ = blocking((&tools, &partition), delete).await;
+        let _ = blocking_in(&tools, &partition, &dir, delete).await;
     });
     Ok(())
 }
@@ -342,14 +357,27 @@ pub(super) fn raise_log_start(shared: &Shared, log_start: Offset) -> Result<(), 
     Ok(())
 }
 
-/// Runs file work of the partition in `dir`, which a failure names.
+/// Runs file work of a partition on the blocking pool, and logs a failure.
 pub(super) async fn blocking<T: Send + 'static>(
-    (tools, dir): (&Tools, &Path),
+    inner: &Inner,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, PartitionError> {
+    blocking_in(&inner.tools, &inner.shared.name, &inner.shared.dir, work).await
+}
+
+/// As [`blocking`], for work that may outlive the partition's handle.
+pub(super) async fn blocking_in<T: Send + 'static>(
+    tools: &Tools,
+    partition: &PartitionName,
+    dir: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, PartitionError> {
     match tools.env.blocking("log-chain", work).await {
         Some(result) => result.map_err(|error| {
-            tracing::error!(%error, dir = %dir.display(), "a change of the chain failed");
+            tracing::error!(
+                %partition, %error, dir = %dir.display(),
+                "segment file operation failed"
+            );
             PartitionError::Io(error.kind())
         }),
         None => Err(PartitionError::Closed),

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     directory::paths,
     error::{PartitionError, ReadError},
-    integrity::{digest::chunk_range, upkeep::mend},
+    integrity::{digest::chunk_range, upkeep::repair_segment},
     partition::{
         shared::{Shared, Status},
         spec::SegmentSpec,
@@ -63,10 +63,10 @@ impl Partition {
     pub async fn read_chunk(&self, id: SegmentId, number: u32) -> Result<Bytes, ReadError> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
         let segment = held(shared, id)?;
-        let mends = shared.mends();
+        let repairs = shared.repairs();
         let read = read_chunk(tools, segment.clone(), number).await;
         match read {
-            Err(_) if mend(tools, shared, &segment, mends).await => {
+            Err(_) if repair_segment(tools, shared, &segment, repairs).await => {
                 read_chunk(tools, segment, number).await
             }
             read => read,
@@ -92,7 +92,7 @@ impl Partition {
         let segment = lacking(&self.inner.shared, id)?;
         let (tools, shared) = (self.inner.tools.clone(), self.inner.shared.clone());
         let options = recover_options(&self.inner);
-        chain::blocking((&self.inner.tools, &self.inner.shared.dir), move || {
+        chain::blocking(&self.inner, move || {
             SegmentCopy::of_own_file(&tools, (&options, &shared), segment, (bytes, digest))
         })
         .await
@@ -149,18 +149,18 @@ impl Partition {
     pub async fn remove_copy(&self, id: SegmentId) -> Result<(), PartitionError> {
         let _admin = self.inner.admin.lock().await;
         let shared = &self.inner.shared;
-        let refused = PartitionError::CannotCopy(id);
+        let rejected = PartitionError::CannotCopy(id);
         let removed = {
             let mut chain = shared.chain.write();
             let place = chain.iter_mut().find(|segment| segment.id == id);
             let place = place.filter(|segment| segment.end().is_some());
-            let place = place.ok_or(refused)?;
+            let place = place.ok_or(rejected)?;
             if !place.held {
                 return Ok(());
             }
             let mut spec = place.spec();
             spec.held = false;
-            let without = Segment::not_held(&shared.dir, &spec);
+            let without = Segment::not_held(&shared.name, &shared.dir, &spec);
             without.state.write().max_timestamp = place.state.read().max_timestamp;
             std::mem::replace(place, Arc::new(without))
         };
@@ -210,16 +210,13 @@ pub(super) async fn begin(
         let _admin = inner.admin.lock().await;
         let segment = find(&inner.shared)?;
         let (tools, id) = (inner.tools.clone(), segment.id);
-        chain::blocking((&inner.tools, &inner.shared.dir), move || {
+        chain::blocking(inner, move || {
             SegmentCopy::open(&tools, segment, digest, &facts)
         })
         .await?
         .ok_or(PartitionError::BadCopy(id))?
     };
-    chain::blocking((&inner.tools, &inner.shared.dir), move || {
-        opened.look_at_what_is_there()
-    })
-    .await
+    chain::blocking(inner, move || opened.look_at_what_is_there()).await
 }
 
 /// Makes a whole copy durable under its name, if `may_come` still, and has `place` put it where it
@@ -230,15 +227,15 @@ pub(super) async fn add(
     may_come: impl FnOnce(&Shared) -> Result<(), PartitionError>,
     place: impl FnOnce(&Shared, Arc<Segment>),
 ) -> Result<(), PartitionError> {
-    let (options, dir) = (recover_options(inner), inner.shared.dir.clone());
+    let options = recover_options(inner);
     let (id, shared) = (copy.id(), inner.shared.clone());
     let check = move || copy.check(&options, &shared);
-    let checked = chain::blocking((&inner.tools, &dir), check).await?;
+    let checked = chain::blocking(inner, check).await?;
     let checked = checked.ok_or(PartitionError::BadCopy(id))?;
     let _admin = inner.admin.lock().await;
     may_come(&inner.shared)?;
     let tools = inner.tools.clone();
-    let segment = chain::blocking((&inner.tools, &dir), move || checked.name(&tools)).await?;
+    let segment = chain::blocking(inner, move || checked.name(&tools)).await?;
     place(&inner.shared, Arc::new(segment));
     Ok(())
 }

@@ -16,10 +16,10 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_env::{File, Fs, OpenMode};
-use mainstem_record::{SegmentId, TimestampMs};
+use mainstem_record::{PartitionName, SegmentId, TimestampMs};
 use twox_hash::XxHash3_128;
 
-use super::{Tools, cut::io_of, producer_snapshot::MEMORY_BYTES_MAX};
+use super::{Tools, cut::io_of, producer_snapshot::PRODUCER_STATE_BYTES_MAX};
 use crate::{
     directory::paths,
     error::PartitionError,
@@ -41,7 +41,7 @@ use crate::{
 /// The longest facts that are taken: what is remembered, and the digests of as many chunks as the
 /// longest segment has.
 const FACTS_BYTES_MAX: usize =
-    MEMORY_BYTES_MAX + (SEGMENT_BYTES_MAX / CHUNK_BYTES + 1) as usize * size_of::<u128>();
+    PRODUCER_STATE_BYTES_MAX + (SEGMENT_BYTES_MAX / CHUNK_BYTES + 1) as usize * size_of::<u128>();
 
 /// After so many bytes what was copied is synced, so that the last sync is short.
 const SYNC_BYTES: u64 = 32 << 20;
@@ -49,6 +49,8 @@ const SYNC_BYTES: u64 = 32 << 20;
 /// A copy of a sealed segment that is being made. Dropped, what it has so far stays on the disk.
 pub struct SegmentCopy {
     tools: Tools,
+    /// The name of its partition, for messages.
+    partition: PartitionName,
     spec: SegmentSpec,
     /// The name that the segment will have, in the directory of its partition.
     path: PathBuf,
@@ -57,8 +59,8 @@ pub struct SegmentCopy {
     file: Arc<dyn File>,
     bytes: u64,
     chunks: Vec<u128>,
-    /// What is remembered at the end of the segment, if a source has told.
-    memory: Option<ProducerState>,
+    /// The producer state at the end of the segment, if a source has sent it.
+    producer_state: Option<ProducerState>,
     created_wall_ms: i64,
     missing: BTreeSet<u32>,
     unsynced: u64,
@@ -106,8 +108,8 @@ impl SegmentCopy {
         }
         let digest = self.chunks.get(number as usize).copied();
         let fits = bytes.len() as u64 == self.chunk_bytes(number);
-        let refused = PartitionError::BadCopy(self.spec.id);
-        let digest = digest.filter(|_| fits).ok_or(refused)?;
+        let rejected = PartitionError::BadCopy(self.spec.id);
+        let digest = digest.filter(|_| fits).ok_or(rejected)?;
         self.unsynced += bytes.len() as u64;
         let syncs = self.unsynced >= SYNC_BYTES;
         if syncs {
@@ -130,9 +132,9 @@ impl SegmentCopy {
             Ok(true)
         };
         let dir = self.path.parent().unwrap_or(&self.path).to_owned();
-        let is_good = super::chain::blocking((&self.tools, &dir), write).await?;
+        let is_good = super::chain::blocking_in(&self.tools, &self.partition, &dir, write).await?;
         if !is_good {
-            return Err(refused);
+            return Err(rejected);
         }
         self.missing.remove(&number);
         Ok(())
@@ -168,6 +170,7 @@ impl SegmentCopy {
         let chunks = contents.digest.chunks().unwrap_or_default();
         Ok(Some(Self {
             tools: tools.clone(),
+            partition: segment.partition.clone(),
             spec: SegmentSpec { held: true, ..spec },
             path,
             named: copy,
@@ -175,7 +178,7 @@ impl SegmentCopy {
             bytes,
             missing: (0..).take(chunks.len()).collect(),
             chunks,
-            memory: Some(contents.dedupe),
+            producer_state: Some(contents.dedupe),
             created_wall_ms: contents.header.created_wall_ms,
             unsynced: 0,
         }))
@@ -231,16 +234,17 @@ impl SegmentCopy {
         };
         let own = own_index(tools, &path, &spec);
         let created_wall_ms = own.as_ref().map(|own| own.header.created_wall_ms);
-        let memory = own.map(|own| own.dedupe);
+        let producer_state = own.map(|own| own.dedupe);
         let whole = Self {
             tools: tools.clone(),
+            partition: segment.partition.clone(),
             spec,
             path,
             named,
             file,
             bytes,
             chunks,
-            memory,
+            producer_state,
             created_wall_ms: created_wall_ms.unwrap_or_else(|| tools.env.wall_ms()),
             missing: BTreeSet::new(),
             unsynced: 0,
@@ -267,12 +271,12 @@ impl SegmentCopy {
             decompressed_bytes_max: options.decompressed_bytes_max,
         };
         let begin = Scan::new(self.spec.base, options.index_interval);
-        let (scan, dedupe) = match self.memory.take() {
-            Some(told) => {
+        let (scan, dedupe) = match self.producer_state.take() {
+            Some(received) => {
                 // What the batches would tell is in it already.
                 let mut replayed = ProducerState::new(options.expiry_ms);
                 let scan = scan(&*self.file, &scan_options, begin, &mut replayed)?;
-                (scan, told)
+                (scan, received)
             }
             None => {
                 let before = self.before(shared);
@@ -289,9 +293,9 @@ impl SegmentCopy {
             && digest == Some(digest_of_chunks(&self.chunks));
         if !is_whole && !planted(Bug::UncheckedCopy) {
             tracing::error!(
-                path = %named.display(), position = scan.position, bytes = self.bytes,
-                reason = scan.bad.as_ref().map(ToString::to_string),
-                "a copy is not the segment"
+                partition = %self.partition, path = %named.display(), position = scan.position,
+                bytes = self.bytes, reason = scan.bad.as_ref().map(ToString::to_string),
+                "segment copy failed verification: discarding it"
             );
             discard(fs, named)?;
             return Ok(None);
@@ -360,7 +364,13 @@ impl Checked {
             max_timestamp: TimestampMs(max_timestamp.max(TimestampMs::NONE.0)),
             open: None,
         };
-        Ok(Segment::new(dir, &copy.spec, copy.created_wall_ms, state))
+        Ok(Segment::new(
+            &copy.partition,
+            dir,
+            &copy.spec,
+            copy.created_wall_ms,
+            state,
+        ))
     }
 }
 

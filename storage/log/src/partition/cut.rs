@@ -13,7 +13,7 @@
 //! ```
 //! Recovery points never reach above the committed end, so none is in the way.
 
-use std::{io, path::Path, sync::Arc};
+use std::{io, sync::Arc};
 
 use mainstem_record::Offset;
 
@@ -88,8 +88,7 @@ async fn prepare(inner: &Inner, frozen: &Frozen, end: Offset) -> Result<Rebuilt,
         chain.iter().map(|segment| segment.spec()).collect()
     };
     let (file, bytes, segment) = (frozen.file.clone(), frozen.bytes, frozen.segment.id);
-    let dir: &Path = &inner.shared.dir;
-    blocking((&inner.tools, dir), move || {
+    blocking(inner, move || {
         let found = rebuild(&options, &shared.dir, &chain, (&*file, bytes), end);
         let Some(rebuilt) = found.map_err(io_of)? else {
             return Ok(None);
@@ -110,6 +109,7 @@ async fn prepare(inner: &Inner, frozen: &Frozen, end: Offset) -> Result<Rebuilt,
 pub(super) fn recover_options(inner: &Inner) -> RecoverOptions {
     let tools = &inner.tools;
     RecoverOptions {
+        partition: inner.shared.name.clone(),
         fs: tools.env.fs.clone(),
         pool: tools.pool.for_shard(inner.inbox.health().clone()),
         wall_ms: tools.env.wall_ms(),

@@ -47,13 +47,12 @@ async fn digest_at(
     if !segment.held {
         return Ok(None);
     }
-    let tools = (&inner.tools, &*inner.shared.dir);
     if let Some(sealed_end) = segment.end() {
         if sealed_end != end {
             return Ok(None);
         }
         let fs = inner.tools.env.fs.clone();
-        return blocking(tools, move || {
+        return blocking(inner, move || {
             let header = good_header(&*fs, &segment.path, &segment.spec());
             Ok(header.map(|header| SealInfo {
                 segment: id,
@@ -72,7 +71,7 @@ async fn digest_at(
     if end < segment.base || end > frozen.end {
         return Ok(None);
     }
-    blocking(tools, move || up_to(frozen, end)).await
+    blocking(inner, move || up_to(frozen, end)).await
 }
 
 fn up_to(frozen: Frozen, end: Offset) -> io::Result<Option<SealInfo>> {

@@ -113,12 +113,18 @@ pub(super) async fn matching(
         let dictionary = match found {
             Ok(Ok(dictionary)) => dictionary,
             Ok(Err(error)) => {
-                tracing::warn!(%error, path = %path.display(), "the dictionary is damaged");
+                tracing::warn!(
+                    partition = %segment.partition, %error, path = %path.display(),
+                    "label dictionary is corrupt"
+                );
                 segment.set_labelled(Labelled::Never);
                 None
             }
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "cannot read the dictionary");
+                tracing::warn!(
+                    partition = %segment.partition, %error, path = %path.display(),
+                    "failed to read the label dictionary"
+                );
                 None
             }
         };

@@ -17,7 +17,7 @@ use crate::{
     producer_state::{
         PRODUCER_BYTES_MAX, PRODUCERS_MAX, ProducerState, SESSION_BYTES_MAX, SESSIONS_MAX,
     },
-    recovery::points::{base_point, put_memory},
+    recovery::points::{base_point, put_producer_state},
     segment::{
         Segment,
         index_file::{self, INDEX_FILE_BYTES_MAX},
@@ -27,10 +27,10 @@ use crate::{
 
 /// The longest memory that is taken over, in bytes: as many producers and sessions as a partition
 /// remembers, and a header.
-pub(super) const MEMORY_BYTES_MAX: usize =
+pub(super) const PRODUCER_STATE_BYTES_MAX: usize =
     PRODUCERS_MAX * PRODUCER_BYTES_MAX + SESSIONS_MAX * SESSION_BYTES_MAX + 4096;
 
-pub(super) async fn memory(inner: &Inner, id: SegmentId) -> Result<Bytes, PartitionError> {
+pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes, PartitionError> {
     let (segment, before) = {
         let chain = inner.shared.chain.read();
         let at = chain.iter().position(|segment| segment.id == id);
@@ -41,12 +41,15 @@ pub(super) async fn memory(inner: &Inner, id: SegmentId) -> Result<Bytes, Partit
     };
     let mut led = None;
     if segment.end().is_none() {
-        led = inner.inbox.ask(&inner.shared, Control::Memory).await?;
+        led = inner
+            .inbox
+            .ask(&inner.shared, Control::ProducerState)
+            .await?;
     }
     let options = inner.tools.options.clone();
     let made = (options.index_interval_bytes, segment.created_wall_ms);
     let fs = inner.tools.env.fs.clone();
-    blocking((&inner.tools, &inner.shared.dir), move || {
+    blocking(inner, move || {
         let dedupe = match (led, before.filter(|before| before.held)) {
             (Some(led), _) => Some(led),
             (None, Some(before)) => at_end(&*fs, &before, expiry_ms(&options))?,
@@ -82,14 +85,14 @@ fn at_end(
     Ok(ours.map(|contents| Arc::new(contents.dedupe)))
 }
 
-pub(super) async fn install(inner: &Inner, memory: Bytes) -> Result<(), PartitionError> {
+pub(super) async fn install(inner: &Inner, producer_state: Bytes) -> Result<(), PartitionError> {
     let _admin = inner.admin.lock().await;
     let shared = &inner.shared;
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);
     }
     if !shared
-        .needs_memory
+        .needs_producer_state
         .load(std::sync::atomic::Ordering::Acquire)
     {
         return Ok(());
@@ -98,7 +101,7 @@ pub(super) async fn install(inner: &Inner, memory: Bytes) -> Result<(), Partitio
     let active = active
         .filter(|last| last.held && last.end().is_none())
         .ok_or(PartitionError::NoActiveSegment)?;
-    if memory.len() > MEMORY_BYTES_MAX {
+    if producer_state.len() > PRODUCER_STATE_BYTES_MAX {
         return Err(PartitionError::BadMemory);
     }
     let options = inner.tools.options.clone();
@@ -107,8 +110,8 @@ pub(super) async fn install(inner: &Inner, memory: Bytes) -> Result<(), Partitio
         shared.dir.clone(),
         active.spec(),
     );
-    let decoded = blocking((&inner.tools, &inner.shared.dir), move || {
-        let Ok(contents) = index_file::decode(&memory, 1, expiry_ms(&options)) else {
+    let decoded = blocking(inner, move || {
+        let Ok(contents) = index_file::decode(&producer_state, 1, expiry_ms(&options)) else {
             return Ok(None);
         };
         let header = &contents.header;
@@ -117,13 +120,13 @@ pub(super) async fn install(inner: &Inner, memory: Bytes) -> Result<(), Partitio
             && header.epoch == spec.epoch
             && header.bytes == 0;
         if ours {
-            put_memory(&*fs, &dir, &spec, &memory)?;
+            put_producer_state(&*fs, &dir, &spec, &producer_state)?;
             fs.sync_dir(&dir)?;
         }
         Ok(Some(contents.dedupe).filter(|_| ours))
     })
     .await?
     .ok_or(PartitionError::BadMemory)?;
-    let install = |reply| Control::InstallMemory(Box::new(decoded), reply);
+    let install = |reply| Control::InstallProducerState(Box::new(decoded), reply);
     inner.inbox.ask(shared, install).await?
 }

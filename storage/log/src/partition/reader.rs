@@ -11,7 +11,7 @@ use mainstem_record::{BatchHeader, Offset, check_stored};
 use super::Tools;
 use crate::{
     error::ReadError,
-    integrity::{checked, damage::DamageKind, upkeep::mend},
+    integrity::{checked, damage::DamageKind, upkeep::repair_segment},
     partition::{
         read::{Chunk, Read},
         shared::{Shared, Status},
@@ -121,7 +121,7 @@ async fn read_file(
     bound: Offset,
 ) -> Result<Chunk, ReadError> {
     loop {
-        let mends = shared.mends();
+        let repairs = shared.repairs();
         let Some(segment) = shared.segment_at(read.from) else {
             return Ok(Chunk::empty(read.from));
         };
@@ -144,7 +144,7 @@ async fn read_file(
                 // Or replaced by a compacted one, which has what was looked for.
                 if shared.has_segment(segment.id) {
                     // An error of the disk may be a sector that cannot be read any more.
-                    if mend(tools, shared, &segment, mends).await {
+                    if repair_segment(tools, shared, &segment, repairs).await {
                         continue;
                     }
                     if matches!(error, ReadError::Damaged { .. }) && segment.end().is_some() {
@@ -261,7 +261,10 @@ pub(super) fn io_error(
             end,
         },
         kind => {
-            tracing::error!(%error, path = %segment.path.display(), "read failed");
+            tracing::error!(
+                partition = %segment.partition, %error, path = %segment.path.display(),
+                "failed to read segment"
+            );
             ReadError::Io(kind)
         }
     }
@@ -286,9 +289,11 @@ fn read_segment(
     let damaged = |position: u64, end_hint: Option<Offset>| {
         let after = segment.offset_after(files, position, end);
         let hint = end_hint.filter(|hint| *hint > from && *hint <= after);
-        if !segment.told.swap(true, Ordering::Relaxed) {
+        if !segment.corruption_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
-                path = %segment.path.display(), position, offset = from.0, "damaged batch"
+                partition = %segment.partition, path = %segment.path.display(), position,
+                offset = from.0,
+                "corrupt record batch"
             );
         }
         ReadError::Damaged {
@@ -299,13 +304,13 @@ fn read_segment(
     };
 
     // What has another digest is left out as a whole.
-    let io = |error: io::Error| match checked::spoilt(&error) {
-        Some(spoilt) => damaged(spoilt.0.end.saturating_sub(1), None),
+    let io = |error: io::Error| match checked::corrupt_range(&error) {
+        Some(corrupt) => damaged(corrupt.0.end.saturating_sub(1), None),
         None => io(error),
     };
     let (position, first) = match seek(segment, &located, from, sealed_end).map_err(io)? {
         Ok(found) => found,
-        Err(Spoilt { position, end }) => return Err(damaged(position, end)),
+        Err(CorruptBatch { position, end }) => return Err(damaged(position, end)),
     };
     if first.base_offset >= bound {
         // All before it was compacted away.
@@ -323,10 +328,10 @@ fn read_segment(
     let reaches_end = sealed_end.is_some() && ask_ahead(segment, &located, position);
     let stop = located.limit.min(position.saturating_add(wanted as u64));
     let bytes = match read_range(&*located.file, position, stop) {
-        Err(error) => match checked::spoilt(&error).map(|spoilt| spoilt.0.start) {
+        Err(error) => match checked::corrupt_range(&error).map(|corrupt| corrupt.0.start) {
             // What comes before it is good.
-            Some(spoilt) if spoilt > position => {
-                read_range(&*located.file, position, spoilt).map_err(io)?
+            Some(corrupt) if corrupt > position => {
+                read_range(&*located.file, position, corrupt).map_err(io)?
             }
             _ => return Err(io(error)),
         },
@@ -347,7 +352,7 @@ fn read_segment(
 }
 
 /// A batch that is damaged, and what its header says to come after it, if that can be told.
-struct Spoilt {
+struct CorruptBatch {
     position: u64,
     end: Option<Offset>,
 }
@@ -361,21 +366,21 @@ fn seek(
     located: &Located,
     from: Offset,
     sealed_end: Option<Offset>,
-) -> io::Result<Result<(u64, BatchHeader), Spoilt>> {
-    let spoilt = |position, end| Ok(Err(Spoilt { position, end }));
+) -> io::Result<Result<(u64, BatchHeader), CorruptBatch>> {
+    let corrupt = |position, end| Ok(Err(CorruptBatch { position, end }));
     let mut reader = BatchReader::new(&*located.file, located.limit, SEEK_WINDOW_BYTES);
     let (mut position, mut next) = (located.start, located.next);
     let mut passed = None;
     loop {
         let header = match reader.header(position)? {
             Ok(header) if segment.rule.check(&header, next).is_ok() => header,
-            Ok(_) | Err(_) => return spoilt(position, None),
+            Ok(_) | Err(_) => return corrupt(position, None),
         };
         let begins_after = header.base_offset > from;
         if let Some((before, passed)) = passed.take_if(|_| begins_after)
             && reader.batch(before, &passed)?.is_err()
         {
-            return spoilt(before, Some(header.base_offset));
+            return corrupt(before, Some(header.base_offset));
         }
         let is_last = sealed_end.is_some_and(|end| header.next_offset() >= end);
         if header.last_offset() >= from {
@@ -383,7 +388,7 @@ fn seek(
                 return Ok(Ok((position, header)));
             }
             if reader.batch(position, &header)?.is_err() {
-                return spoilt(position, Some(header.next_offset()));
+                return corrupt(position, Some(header.next_offset()));
             }
         } else {
             passed = Some((position, header));

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use super::{Partition, cut::recover_options};
 use crate::{
-    recovery::remake_index,
+    recovery::rebuild_index,
     segment::{Redundancy, Segment},
 };
 
 impl Partition {
     /// Makes the index file of a sealed segment anew if it is damaged; `false` if it is not, or cannot
     /// be: its batches are not what was sealed either.
-    pub(crate) async fn remake_index(&self, segment: &Arc<Segment>) -> bool {
+    pub(crate) async fn rebuild_index(&self, segment: &Arc<Segment>) -> bool {
         let tools = &self.inner.tools;
         let (options, files) = (recover_options(&self.inner), tools.files.clone());
         let before = {
@@ -25,7 +25,7 @@ impl Partition {
             if of.is_dropped() {
                 return Ok(false);
             }
-            let is_new = remake_index(&options, &of, &before)?;
+            let is_new = rebuild_index(&options, &of, &before)?;
             if is_new {
                 // Who reads it next opens it with the new one.
                 files.close(of.id);
@@ -36,13 +36,19 @@ impl Partition {
         match tools.env.blocking("log-index", work).await {
             Some(Ok(false)) | None => false,
             Some(Ok(true)) => {
-                tracing::warn!(%path, "the index file of a sealed segment was damaged and is made anew");
+                tracing::warn!(
+                    partition = %segment.partition, %path,
+                    "rebuilt the corrupt index file of a sealed segment"
+                );
                 segment.set_redundancy(Redundancy::Unknown);
                 true
             }
             Some(Err(error)) => {
                 let error: crate::LogError = error;
-                tracing::error!(%error, %path, "cannot make a damaged index file anew");
+                tracing::error!(
+                    partition = %segment.partition, %error, %path,
+                    "failed to rebuild a corrupt index file"
+                );
                 false
             }
         }

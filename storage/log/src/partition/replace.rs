@@ -63,7 +63,7 @@ impl Partition {
     ) -> Result<SegmentCopy, PartitionError> {
         let unknown = |shared: &Shared| {
             may_wait(shared, new.id)?;
-            Ok(Arc::new(Segment::not_held(&shared.dir, &new)))
+            Ok(Arc::new(Segment::not_held(&shared.name, &shared.dir, &new)))
         };
         copies::begin(&self.inner, unknown, (Some(digest), facts)).await
     }
@@ -116,7 +116,7 @@ async fn replace_segments(
         Some(here) => here,
         // The old ones are all that there is.
         None if new.held => return Err(PartitionError::CannotReplace(new.id)),
-        None => Arc::new(Segment::not_held(&shared.dir, &new)),
+        None => Arc::new(Segment::not_held(&shared.name, &shared.dir, &new)),
     };
     let held = segment.held;
     let gone = splice(inner, old, segment)?;
@@ -131,19 +131,19 @@ fn splice(
     old: &[SegmentId],
     new: Arc<Segment>,
 ) -> Result<Vec<Arc<Segment>>, PartitionError> {
-    let refused = PartitionError::CannotReplace(new.id);
+    let rejected = PartitionError::CannotReplace(new.id);
     let mut chain = inner.shared.chain.write();
     let begins = chain
         .iter()
         .position(|segment| Some(&segment.id) == old.first())
-        .ok_or(refused)?;
+        .ok_or(rejected)?;
     let range = begins..begins + old.len();
-    let run = chain.get(range.clone()).ok_or(refused)?;
+    let run = chain.get(range.clone()).ok_or(rejected)?;
     let same = run.iter().map(|segment| &segment.id).eq(old);
     let covers = run.first().is_some_and(|first| first.base == new.base)
         && run.last().is_some_and(|last| last.end() == new.end());
     if !same || !covers || new.end().is_none() {
-        return Err(refused);
+        return Err(rejected);
     }
     Ok(chain.splice(range, [new]).collect())
 }
@@ -155,8 +155,14 @@ async fn discard(inner: &Inner, new: SegmentSpec) {
         return;
     }
     let segment = inner.shared.take_replacement(new.id);
-    let segment = segment.unwrap_or_else(|| Arc::new(Segment::not_held(&inner.shared.dir, &new)));
+    let segment = segment.unwrap_or_else(|| {
+        Arc::new(Segment::not_held(
+            &inner.shared.name,
+            &inner.shared.dir,
+            &new,
+        ))
+    });
     let delete = deletion(inner, vec![segment]);
     // Logged; the log is closing if it does not run.
-    let _ = blocking((&inner.tools, &inner.shared.dir), delete).await;
+    let _ = blocking(inner, delete).await;
 }

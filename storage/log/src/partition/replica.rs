@@ -69,7 +69,7 @@ impl Partition {
     pub fn set_high_watermark(&self, high_watermark: Offset) {
         let shared = &self.inner.shared;
         if shared.tell_high_watermark(high_watermark) {
-            self.inner.inbox.told().push(shared);
+            self.inner.inbox.hw_updates().push(shared);
         }
     }
 
@@ -178,7 +178,10 @@ impl Partition {
     /// Whether [`Partition::install_memory`] must be called before anything is appended: this node
     /// has not what came before the active segment.
     pub fn needs_memory(&self) -> bool {
-        self.inner.shared.needs_memory.load(Ordering::Acquire)
+        self.inner
+            .shared
+            .needs_producer_state
+            .load(Ordering::Acquire)
     }
 
     /// What the partition remembers of producers and QoS 2 sessions where segment `id` begins, for
@@ -188,7 +191,7 @@ impl Partition {
     /// # Errors
     /// [`PartitionError::NoMemory`]; [`PartitionError`].
     pub async fn memory(&self, id: SegmentId) -> Result<bytes::Bytes, PartitionError> {
-        super::producer_snapshot::memory(&self.inner, id).await
+        super::producer_snapshot::producer_state(&self.inner, id).await
     }
 
     /// Takes over what the partition remembers where the active segment begins, as

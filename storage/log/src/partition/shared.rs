@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_record::{Offset, PartitionId, SegmentId};
+use mainstem_record::{Offset, PartitionId, PartitionName, SegmentId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
@@ -24,6 +24,8 @@ use crate::{
 /// A partition. Only its shard moves the ends up; only administrative calls move the log start.
 pub(crate) struct Shared {
     pub(crate) id: PartitionId,
+    /// What messages call it.
+    pub(crate) name: PartitionName,
     pub(crate) dir: PathBuf,
     /// Where the shard keeps its writer; set before the first handle is given out.
     pub(crate) slot: AtomicUsize,
@@ -38,9 +40,9 @@ pub(crate) struct Shared {
     /// How long files of segments that are gone stay, in milliseconds.
     delete_delay_ms: AtomicU64,
     keeps_parity: AtomicBool,
-    /// Held while a sealed segment is mended: one at a time, and all who need it wait for it.
-    pub(crate) mending: tokio::sync::Mutex<()>,
-    mends: AtomicU32,
+    /// Held while a sealed segment is repaired: one at a time, and all who need it wait for it.
+    pub(crate) repair_lock: tokio::sync::Mutex<()>,
+    repairs: AtomicU32,
     subscribers: Mutex<Subscribers>,
     /// How many of them are told of the log end too.
     tail_subscribers: AtomicUsize,
@@ -48,10 +50,10 @@ pub(crate) struct Shared {
     /// whether it is here yet or not.
     high_watermark: AtomicI64,
     /// The shard will look at it.
-    pub(crate) is_told: AtomicBool,
-    /// What is remembered where the active segment begins must be installed before anything is
+    pub(crate) hw_update_queued: AtomicBool,
+    /// The producer state at the base of the active segment must be installed before anything is
     /// appended to it.
-    pub(crate) needs_memory: AtomicBool,
+    pub(crate) needs_producer_state: AtomicBool,
     /// How often its end was cut.
     pub(crate) cuts: AtomicU64,
 }
@@ -107,6 +109,7 @@ pub struct Subscription {
 impl Shared {
     pub(crate) fn new(
         id: PartitionId,
+        name: PartitionName,
         dir: PathBuf,
         state: State,
         chain: Vec<Arc<Segment>>,
@@ -114,6 +117,7 @@ impl Shared {
     ) -> Self {
         Self {
             id,
+            name,
             dir,
             slot: AtomicUsize::new(usize::MAX),
             state: RwLock::new(state),
@@ -123,13 +127,13 @@ impl Shared {
             dedupe: Mutex::new(dedupe),
             delete_delay_ms: AtomicU64::new(0),
             keeps_parity: AtomicBool::new(false),
-            mending: tokio::sync::Mutex::new(()),
-            mends: AtomicU32::new(0),
+            repair_lock: tokio::sync::Mutex::new(()),
+            repairs: AtomicU32::new(0),
             subscribers: Mutex::default(),
             tail_subscribers: AtomicUsize::new(0),
             high_watermark: AtomicI64::new(0),
-            is_told: AtomicBool::new(false),
-            needs_memory: AtomicBool::new(false),
+            hw_update_queued: AtomicBool::new(false),
+            needs_producer_state: AtomicBool::new(false),
             cuts: AtomicU64::new(0),
         }
     }
@@ -247,12 +251,12 @@ impl Shared {
     }
 
     /// How many blocks of sealed segments have been mended in this life.
-    pub(crate) fn mends(&self) -> u32 {
-        self.mends.load(Ordering::Acquire)
+    pub(crate) fn repairs(&self) -> u32 {
+        self.repairs.load(Ordering::Acquire)
     }
 
-    pub(crate) fn note_mend(&self) {
-        self.mends.fetch_add(1, Ordering::Release);
+    pub(crate) fn note_repair(&self) {
+        self.repairs.fetch_add(1, Ordering::Release);
     }
 
     pub(crate) fn delete_delay(&self) -> Duration {
@@ -264,7 +268,7 @@ impl Shared {
         let before = self
             .high_watermark
             .fetch_max(high_watermark.0, Ordering::AcqRel);
-        before < high_watermark.0 && !self.is_told.swap(true, Ordering::AcqRel)
+        before < high_watermark.0 && !self.hw_update_queued.swap(true, Ordering::AcqRel)
     }
 
     pub(crate) fn high_watermark(&self) -> Offset {
@@ -294,7 +298,7 @@ impl Shared {
                 chain.pop();
                 let mut spec = last.spec();
                 (spec.end, spec.held) = (Some(end), false);
-                chain.push(Arc::new(Segment::not_held(&self.dir, &spec)));
+                chain.push(Arc::new(Segment::not_held(&self.name, &self.dir, &spec)));
             }
         }
         chain.push(next);

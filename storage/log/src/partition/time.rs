@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     error::ReadError,
-    integrity::upkeep::mend,
+    integrity::upkeep::repair_segment,
     partition::shared::{Shared, Status},
     segment::{
         Segment,
@@ -126,14 +126,14 @@ async fn search<T: Send + 'static>(
     look: impl Fn(&Files, &[Arc<Segment>], Range) -> Result<T, ReadError> + Clone + Send + 'static,
 ) -> Result<T, ReadError> {
     loop {
-        let mends = shared.mends();
+        let repairs = shared.repairs();
         let start = shared.ends().log_start;
         let found = search_once(shared, tools, from, look.clone()).await;
         // A segment may have been dropped or replaced meanwhile: that is no damage.
         let is_gone = match found {
             Ok(_) => false,
             Err(ReadError::Damaged { segment, .. }) => match shared.segment(segment) {
-                Some(segment) => mend(tools, shared, &segment, mends).await,
+                Some(segment) => repair_segment(tools, shared, &segment, repairs).await,
                 None => true,
             },
             Err(_) => shared.ends().log_start != start,

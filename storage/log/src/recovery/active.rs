@@ -7,7 +7,7 @@ use std::{
 };
 
 use mainstem_env::{File, Fs, OpenMode};
-use mainstem_record::{Offset, TimestampMs};
+use mainstem_record::{Offset, PartitionName, TimestampMs};
 
 use super::{RecoverOptions, sealed::read_contents};
 use crate::{
@@ -52,8 +52,8 @@ struct Opening<'a> {
     path: PathBuf,
     /// Up to where it is known to be on stable storage.
     synced: Option<SyncedPoint>,
-    /// It can be told what is remembered at its base.
-    memory_known: bool,
+    /// The producer state at its base is known.
+    producer_state_known: bool,
     began: bool,
 }
 
@@ -69,7 +69,7 @@ struct Start {
 pub(super) fn open(
     options: &RecoverOptions,
     dir: &Path,
-    (spec, memory_known): (&SegmentSpec, bool),
+    (spec, producer_state_known): (&SegmentSpec, bool),
     before: impl FnOnce() -> Result<ProducerState, LogError>,
 ) -> Result<Found, LogError> {
     let fs = &*options.fs;
@@ -79,7 +79,7 @@ pub(super) fn open(
     delete_file(fs, &index_path).map_err(LogError::io(&index_path))?;
     let point = read_point(options, &path, spec)?;
     let mut opening = Opening {
-        memory_known,
+        producer_state_known,
         began: point.is_some(),
         synced: later(
             options.synced.filter(|s| s.segment == spec.id),
@@ -95,7 +95,7 @@ pub(super) fn open(
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let dedupe = match point {
                 Some(point) => point.dedupe,
-                None => opening.remember(before()?)?,
+                None => opening.save_base_producer_state(before()?)?,
             };
             return opening.missing(dedupe);
         }
@@ -110,7 +110,7 @@ pub(super) fn open(
         None => Start {
             scan: Scan::new(spec.base, options.index_interval),
             dedupe: match is_new {
-                true => opening.remember(before()?)?,
+                true => opening.save_base_producer_state(before()?)?,
                 // One that does not fit tells of damage, and stays.
                 false => before()?,
             },
@@ -123,6 +123,7 @@ pub(super) fn open(
 /// Makes the file of a new active segment, or takes an empty one that is there.
 pub(crate) fn create_active(
     (fs, pool): (&dyn Fs, &ShardPool),
+    partition: &PartitionName,
     dir: &Path,
     spec: &SegmentSpec,
     index_interval: u32,
@@ -137,11 +138,12 @@ pub(crate) fn create_active(
         fs.sync_dir(dir)?;
     }
     let index = Index::new(spec.base, index_interval);
-    let segment = active_segment(dir, spec, wall_ms, (file.clone(), index), 0);
+    let segment = active_segment(partition, dir, spec, wall_ms, (file.clone(), index), 0);
     Ok(Active::new(segment, file, (spec.base, 0), Digest::new()))
 }
 
 fn active_segment(
+    partition: &PartitionName,
     dir: &Path,
     spec: &SegmentSpec,
     created_wall_ms: i64,
@@ -154,7 +156,7 @@ fn active_segment(
         max_timestamp: index.max_timestamp(),
         open: Some((file, index)),
     };
-    Arc::new(Segment::new(dir, spec, created_wall_ms, state))
+    Arc::new(Segment::new(partition, dir, spec, created_wall_ms, state))
 }
 
 /// The recovery point of the segment, if there is a good one.
@@ -192,8 +194,8 @@ impl Opening<'_> {
     }
 
     /// Makes what is remembered at the base durable with the segment: what told it may be dropped.
-    fn remember(&self, dedupe: ProducerState) -> Result<ProducerState, LogError> {
-        if !self.memory_known {
+    fn save_base_producer_state(&self, dedupe: ProducerState) -> Result<ProducerState, LogError> {
+        if !self.producer_state_known {
             return Ok(dedupe);
         }
         let (fs, options) = (&*self.options.fs, self.options);
@@ -211,6 +213,7 @@ impl Opening<'_> {
             let interval = options.index_interval;
             let active = create_active(
                 (&*options.fs, &options.pool),
+                &options.partition,
                 self.dir,
                 spec,
                 interval,
@@ -233,9 +236,18 @@ impl Opening<'_> {
             open: None,
         };
         let failure = self.failure(0);
-        tracing::error!(%failure, "the partition has failed");
+        tracing::error!(
+            partition = %self.options.partition, %failure,
+            "the partition has failed and is read-only"
+        );
         Ok(Found {
-            segment: Arc::new(Segment::new(self.dir, spec, options.wall_ms, state)),
+            segment: Arc::new(Segment::new(
+                &options.partition,
+                self.dir,
+                spec,
+                options.wall_ms,
+                state,
+            )),
             active: None,
             end: self.synced.map_or(spec.base, |point| point.offset),
             dedupe,
@@ -273,8 +285,9 @@ impl Opening<'_> {
         };
         let Some(digest) = digest else {
             tracing::warn!(
-                path = %self.path.display(), position = header.bytes, bytes = len,
-                "the recovery point is of something else than the segment"
+                partition = %self.options.partition, path = %self.path.display(),
+                position = header.bytes, bytes = len,
+                "recovery point does not match the segment: ignoring it"
             );
             return Ok(None);
         };
@@ -334,15 +347,16 @@ impl Opening<'_> {
         if scan.position < len {
             let reason = scan.bad.as_ref().map(ToString::to_string);
             tracing::warn!(
-                path = %self.path.display(), position = scan.position,
-                cut_bytes = len - scan.position, reason,
-                "cutting a torn tail above the synced point"
+                partition = %self.options.partition, path = %self.path.display(),
+                position = scan.position, cut_bytes = len - scan.position, reason,
+                "truncating a torn write above the synced position"
             );
             file.set_len(scan.position)
                 .map_err(LogError::io(&self.path))?;
         }
         self.make_durable(&*file, (scan.position, len))?;
         let segment = active_segment(
+            &self.options.partition,
             self.dir,
             self.spec,
             start.created_wall_ms,
@@ -390,7 +404,10 @@ impl Opening<'_> {
     ) -> Result<Found, LogError> {
         let reason = scan.bad.as_ref().map(ToString::to_string);
         let failure = self.failure(scan.position);
-        tracing::error!(%failure, reason, "the partition has failed");
+        tracing::error!(
+            partition = %self.options.partition, %failure, reason,
+            "the partition has failed and is read-only"
+        );
         let (spec, options) = (self.spec, self.options);
         let index = index_headers(
             &*file,
@@ -400,7 +417,14 @@ impl Opening<'_> {
         )
         .map_err(LogError::io(&self.path))?;
         Ok(Found {
-            segment: active_segment(self.dir, spec, options.wall_ms, (file, index), len),
+            segment: active_segment(
+                &self.options.partition,
+                self.dir,
+                spec,
+                options.wall_ms,
+                (file, index),
+                len,
+            ),
             active: None,
             // Readers must meet the damage, not an end of the log before it.
             end: self

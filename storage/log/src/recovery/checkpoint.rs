@@ -72,13 +72,13 @@ impl Checkpoint {
     pub(crate) fn load(env: Env, path: PathBuf) -> io::Result<Self> {
         let saved = match env.fs.read(&path, FILE_BYTES_MAX) {
             Ok(bytes) => decode(&bytes).unwrap_or_else(|| {
-                tracing::error!(path = %path.display(), "the checkpoint is damaged, ignoring it");
+                tracing::error!(path = %path.display(), "checkpoint file is corrupt: ignoring it");
                 Saved::default()
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::error!(
                     path = %path.display(),
-                    "the checkpoint is gone: what was synced is known less well"
+                    "checkpoint file is missing: loss of synced data may go undetected"
                 );
                 Saved::default()
             }
@@ -139,7 +139,7 @@ impl Checkpoint {
             Box::new(move || {
                 if let Err(error) = this.write(&*this.env.fs) {
                     let path = this.path.display();
-                    tracing::warn!(%error, %path, "cannot write the checkpoint");
+                    tracing::warn!(%error, %path, "failed to write the checkpoint file");
                 }
                 this.writing.store(false, Ordering::Release);
             }),

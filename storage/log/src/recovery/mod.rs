@@ -18,7 +18,7 @@ pub(crate) mod progress;
 mod replaced;
 mod sealed;
 
-pub(crate) use sealed::{good_header, remake_index};
+pub(crate) use sealed::{good_header, rebuild_index};
 
 use std::{
     collections::BTreeSet,
@@ -27,7 +27,7 @@ use std::{
 };
 
 use mainstem_env::{File, Fs};
-use mainstem_record::Offset;
+use mainstem_record::{Offset, PartitionName};
 use parking_lot::RwLock;
 
 pub(crate) use active::create_active;
@@ -52,6 +52,8 @@ use crate::{
 
 /// What recovery needs to know besides the chain.
 pub(crate) struct RecoverOptions {
+    /// The name of the partition, for messages.
+    pub(crate) partition: PartitionName,
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) pool: ShardPool,
     pub(crate) wall_ms: i64,
@@ -79,8 +81,8 @@ pub(crate) struct Recovered {
     /// Sealed segments that are not whole.
     pub(crate) damaged: Vec<(Arc<Segment>, DamageKind)>,
     pub(crate) failure: Option<PartitionFailure>,
-    /// What is remembered at its base is not known.
-    pub(crate) needs_memory: bool,
+    /// The producer state at its base is not known.
+    pub(crate) needs_producer_state: bool,
 }
 
 /// Opens the partition in `dir`, and makes what is new.
@@ -101,7 +103,7 @@ pub(crate) fn recover(
     for (at, segment) in sealed.iter().enumerate() {
         let before = held_run(sealed.get(..at).unwrap_or_default());
         if !segment.held {
-            chain.push(Arc::new(Segment::not_held(dir, segment)));
+            chain.push(Arc::new(Segment::not_held(&spec.name, dir, segment)));
             continue;
         }
         let (segment, damage) = sealed::open(options, dir, segment, before)?;
@@ -113,7 +115,7 @@ pub(crate) fn recover(
     let last_end = spec.segments.iter().rev().find_map(|segment| segment.end);
     let mut end = last_end.unwrap_or(first);
     let (mut active, mut failure) = (None, None);
-    let mut needs_memory = !is_memory_known(spec, &sealed, end);
+    let mut needs_producer_state = !is_producer_state_known(spec, &sealed, end);
     let dedupe;
     let last = spec.segments.last().filter(|s| s.end.is_none());
     if let Some(last) = last.filter(|last| last.held) {
@@ -121,11 +123,11 @@ pub(crate) fn recover(
             Some(dedupe) => Ok(dedupe),
             None => dedupe_after_sealed(),
         };
-        let found = active::open(options, dir, (last, !needs_memory), before)?;
+        let found = active::open(options, dir, (last, !needs_producer_state), before)?;
         if found.failure.is_none() {
             replaced::remove_points(options, dir, &replaced)?;
         }
-        needs_memory &= !found.began;
+        needs_producer_state &= !found.began;
         chain.push(found.segment);
         active = found.active;
         failure = found.failure;
@@ -134,7 +136,7 @@ pub(crate) fn recover(
     } else {
         dedupe = dedupe_after_sealed()?;
         if let Some(last) = last {
-            chain.push(Arc::new(Segment::not_held(dir, last)));
+            chain.push(Arc::new(Segment::not_held(&spec.name, dir, last)));
             end = last.base;
         }
     }
@@ -161,7 +163,7 @@ pub(crate) fn recover(
         dedupe,
         damaged,
         failure,
-        needs_memory,
+        needs_producer_state,
     })
 }
 
@@ -202,8 +204,8 @@ fn held_run(sealed: &[SegmentSpec]) -> &[SegmentSpec] {
         .unwrap_or(sealed)
 }
 
-/// Whether it can be told here what is remembered after the sealed segments, which end at `end`.
-fn is_memory_known(spec: &PartitionSpec, sealed: &[SegmentSpec], end: Offset) -> bool {
+/// Whether the producer state is known here after the sealed segments, which end at `end`.
+fn is_producer_state_known(spec: &PartitionSpec, sealed: &[SegmentSpec], end: Offset) -> bool {
     match sealed.last() {
         Some(last) => last.held,
         // Nothing was ever dropped, or by a node that was ever alone, which remembers it.
@@ -227,7 +229,11 @@ fn check_chain(spec: &PartitionSpec) -> Result<(), LogError> {
         let follows = next.is_some_and(|next| segment.base >= next);
         let forward = segment.end.is_none_or(|end| end >= segment.base);
         if !follows || !forward {
-            return Err(LogError::Chain(spec.id));
+            return Err(LogError::Chain {
+                partition: spec.name.clone(),
+                segment: segment.id,
+                base: segment.base,
+            });
         }
         next = segment.end;
     }
@@ -274,7 +280,10 @@ fn tidy(
             continue;
         }
         let Ok((base, id, extension)) = paths::parse_segment(&entry.name) else {
-            tracing::warn!(path = %path.display(), "a file that is none of the log's");
+            tracing::warn!(
+                partition = %spec.name, path = %path.display(),
+                "ignoring an unknown file in the log directory"
+            );
             continue;
         };
         if replaced::is_point(spec, &entry.name) {
@@ -305,8 +314,8 @@ fn tidy(
         let place = trash::put(fs, &options.log_dir, &path, (&what, options.wall_ms))
             .map_err(LogError::io(&path))?;
         tracing::warn!(
-            path = %path.display(), moved_to = %place.display(),
-            "metadata does not name this segment; it is removed in a day"
+            partition = %spec.name, path = %path.display(), moved_to = %place.display(),
+            "segment file is not in the metadata: moved to the trash, to be deleted in one day"
         );
     }
     if !gone.is_empty() {

@@ -305,7 +305,10 @@ impl Draft {
         let saved = match self.write(fs, interval, sync) {
             Ok(saved) => saved,
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "cannot write a recovery point");
+                tracing::warn!(
+                    partition = %segment.partition, %error, path = %path.display(),
+                    "failed to write a recovery point"
+                );
                 false
             }
         };
@@ -385,11 +388,11 @@ pub(crate) fn put_base_point(
     if dedupe.is_empty() {
         return Ok(());
     }
-    put_memory(fs, dir, spec, &base_point(spec, made, dedupe))
+    put_producer_state(fs, dir, spec, &base_point(spec, made, dedupe))
 }
 
 /// Writes such a point, also one that says that nothing is remembered. Blocks.
-pub(crate) fn put_memory(
+pub(crate) fn put_producer_state(
     fs: &dyn Fs,
     dir: &Path,
     spec: &SegmentSpec,

@@ -3,7 +3,7 @@
 use std::{io, path::Path, sync::Arc};
 
 use mainstem_env::{File, Fs, OpenMode};
-use mainstem_record::TimestampMs;
+use mainstem_record::{PartitionName, TimestampMs};
 
 use super::{RecoverOptions, dedupe_before};
 use crate::{
@@ -39,12 +39,13 @@ pub(super) fn open(
             Ok(len) if len >= header.bytes => None,
             Ok(len) => {
                 tracing::error!(
-                    path = %path.display(), bytes = len, sealed_bytes = header.bytes,
-                    "a sealed segment is short"
+                    partition = %options.partition, path = %path.display(), bytes = len,
+                    sealed_bytes = header.bytes,
+                    "sealed segment is truncated"
                 );
                 Some(DamageKind::Short)
             }
-            Err(error) => Some(unopened(&path, &error)),
+            Err(error) => Some(unopened(&options.partition, &path, &error)),
         };
         let state = SegmentState {
             end: spec.end,
@@ -52,7 +53,7 @@ pub(super) fn open(
             max_timestamp: TimestampMs(header.max_timestamp.max(TimestampMs::NONE.0)),
             open: None,
         };
-        let segment = Segment::new(dir, spec, header.created_wall_ms, state);
+        let segment = Segment::new(&options.partition, dir, spec, header.created_wall_ms, state);
         segment.set_labelled(header.labelled);
         return Ok((Arc::new(segment), damage));
     }
@@ -63,7 +64,7 @@ pub(super) fn open(
 /// Makes the index file of a sealed segment anew if there is no good one, and its batches are what was
 /// sealed: as far as the header is left to tell that. `before` are the segments before it. `false` if
 /// nothing was made.
-pub(crate) fn remake_index(
+pub(crate) fn rebuild_index(
     options: &RecoverOptions,
     segment: &Segment,
     before: &[SegmentSpec],
@@ -81,12 +82,15 @@ pub(crate) fn remake_index(
 }
 
 /// Tells that the file of a sealed segment cannot be opened: its range is lost, all else is served.
-fn unopened(path: &Path, error: &io::Error) -> DamageKind {
+fn unopened(partition: &PartitionName, path: &Path, error: &io::Error) -> DamageKind {
     if error.kind() == io::ErrorKind::NotFound {
-        tracing::error!(path = %path.display(), "a sealed segment is missing");
+        tracing::error!(%partition, path = %path.display(), "sealed segment is missing");
         DamageKind::Missing
     } else {
-        tracing::error!(path = %path.display(), %error, "a sealed segment cannot be opened");
+        tracing::error!(
+            %partition, path = %path.display(), %error,
+            "failed to open sealed segment"
+        );
         DamageKind::Unreadable
     }
 }
@@ -178,7 +182,10 @@ fn beside(options: &RecoverOptions, path: &Path) -> Result<Option<Contents>, Log
         Err(LogError::Io { source, .. })
             if is_lost(&source) || bad_sectors::is_lost_sector(&source) =>
         {
-            tracing::error!(path = %path.display(), error = %source, "cannot be read, and counts as gone");
+            tracing::error!(
+                partition = %options.partition, path = %path.display(), error = %source,
+                "index file or recovery point is unreadable: treating it as missing"
+            );
             Ok(None)
         }
         read => read,
@@ -252,8 +259,8 @@ fn rebuild(
     let file = match fs.open(&path, OpenMode::ReadWrite) {
         Ok(file) => file,
         Err(error) if is_lost(&error) => {
-            let damage = unopened(&path, &error);
-            let segment = Segment::new(dir, spec, options.wall_ms, state);
+            let damage = unopened(&options.partition, &path, &error);
+            let segment = Segment::new(&options.partition, dir, spec, options.wall_ms, state);
             return Ok((Arc::new(segment), Some(damage)));
         }
         Err(error) => return Err(LogError::io(path)(error)),
@@ -270,13 +277,14 @@ fn rebuild(
     if Some(scan.next) != spec.end || is_other {
         let reason = scan.bad.as_ref().map(ToString::to_string);
         tracing::error!(
-            path = %path.display(), position = scan.position, reason,
-            "a sealed segment is damaged"
+            partition = %options.partition, path = %path.display(), position = scan.position,
+            reason,
+            "sealed segment is corrupt"
         );
         state.bytes = file.len().map_err(LogError::io(&path))?;
         // The highest timestamp may be in what cannot be read.
         state.max_timestamp = TimestampMs(i64::MAX);
-        let segment = Segment::new(dir, spec, options.wall_ms, state);
+        let segment = Segment::new(&options.partition, dir, spec, options.wall_ms, state);
         return Ok((Arc::new(segment), Some(DamageKind::Damaged)));
     }
     state.bytes = scan.position;
@@ -303,6 +311,6 @@ fn rebuild(
     let index_path = path.with_extension(paths::INDEX);
     fs.write_atomic(&index_path, &bytes)
         .map_err(LogError::io(&index_path))?;
-    let segment = Segment::new(dir, spec, options.wall_ms, state);
+    let segment = Segment::new(&options.partition, dir, spec, options.wall_ms, state);
     Ok((Arc::new(segment), None))
 }

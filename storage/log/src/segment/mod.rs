@@ -20,7 +20,7 @@ use std::{
 };
 
 use mainstem_env::{File, Fs};
-use mainstem_record::{LeaderEpoch, Offset, SegmentId, TimestampMs};
+use mainstem_record::{LeaderEpoch, Offset, PartitionName, SegmentId, TimestampMs};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
@@ -37,6 +37,8 @@ use crate::{
 
 /// One segment.
 pub(crate) struct Segment {
+    /// The name of its partition, for messages.
+    pub(crate) partition: PartitionName,
     pub(crate) id: SegmentId,
     pub(crate) base: Offset,
     pub(crate) epoch: LeaderEpoch,
@@ -57,12 +59,12 @@ pub(crate) struct Segment {
     /// A [`Redundancy`].
     redundancy: AtomicU8,
     /// Whether the log says that it is damaged: readers come again and again.
-    pub(crate) told: AtomicBool,
+    pub(crate) corruption_logged: AtomicBool,
     pub(crate) state: RwLock<SegmentState>,
     pub(crate) read_ahead: ReadAhead,
 }
 
-/// Whether damage of a sealed segment can be mended.
+/// Whether corruption of a sealed segment can be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Redundancy {
@@ -71,9 +73,9 @@ pub(crate) enum Redundancy {
     /// It has parity.
     Parity,
     /// It has parity, and was found whole although a reader had met damage.
-    Doubted,
+    Suspect,
     /// No: it was damaged before it had any, or is too much so.
-    Spent,
+    Unrepairable,
 }
 
 /// What changes of a segment.
@@ -101,12 +103,14 @@ pub(crate) struct Located {
 
 impl Segment {
     pub(crate) fn new(
+        partition: &PartitionName,
         dir: &Path,
         spec: &SegmentSpec,
         created_wall_ms: i64,
         state: SegmentState,
     ) -> Self {
         Self {
+            partition: partition.clone(),
             id: spec.id,
             base: spec.base,
             epoch: spec.epoch,
@@ -118,21 +122,21 @@ impl Segment {
             names: Mutex::new(()),
             labelled: AtomicU8::new(Labelled::NotYet.to_byte()),
             redundancy: AtomicU8::new(Redundancy::Unknown as u8),
-            told: AtomicBool::new(false),
+            corruption_logged: AtomicBool::new(false),
             state: RwLock::new(state),
             read_ahead: ReadAhead::default(),
         }
     }
 
     /// One whose records are not to be had here.
-    pub(crate) fn not_held(dir: &Path, spec: &SegmentSpec) -> Self {
+    pub(crate) fn not_held(partition: &PartitionName, dir: &Path, spec: &SegmentSpec) -> Self {
         let state = SegmentState {
             end: spec.end,
             bytes: 0,
             max_timestamp: TimestampMs::NONE,
             open: None,
         };
-        Self::new(dir, spec, 0, state)
+        Self::new(partition, dir, spec, 0, state)
     }
 
     pub(crate) fn info(&self) -> SegmentInfo {
@@ -174,8 +178,8 @@ impl Segment {
     pub(crate) fn redundancy(&self) -> Redundancy {
         match self.redundancy.load(Ordering::Acquire) {
             1 => Redundancy::Parity,
-            2 => Redundancy::Doubted,
-            3 => Redundancy::Spent,
+            2 => Redundancy::Suspect,
+            3 => Redundancy::Unrepairable,
             _ => Redundancy::Unknown,
         }
     }

@@ -102,7 +102,12 @@ impl Files {
             return Ok(open);
         }
         let file = self.fs.open(&segment.path, OpenMode::Read)?;
-        let file = bad_sectors::of_sealed(file, &segment.path, Some(self.clock.clone()));
+        let file = bad_sectors::of_sealed(
+            file,
+            Some(&segment.partition),
+            &segment.path,
+            Some(self.clock.clone()),
+        );
         let (index, chunks) = match self.load_index(segment) {
             Some((index, digest)) => (index, digest.chunks()),
             // Derived data: it can always be made again from the batches.
@@ -142,7 +147,10 @@ impl Files {
         let bytes = match self.fs.read(&path, INDEX_FILE_BYTES_MAX) {
             Ok(bytes) => bytes,
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "cannot read the index file");
+                tracing::warn!(
+                    partition = %segment.partition, %error, path = %path.display(),
+                    "failed to read the index file"
+                );
                 return None;
             }
         };
@@ -151,11 +159,17 @@ impl Files {
                 Some((contents.index, contents.digest))
             }
             Ok(_) => {
-                tracing::warn!(path = %path.display(), "the index file is of another segment");
+                tracing::warn!(
+                    partition = %segment.partition, path = %path.display(),
+                    "index file belongs to another segment"
+                );
                 None
             }
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "the index file is damaged");
+                tracing::warn!(
+                    partition = %segment.partition, %error, path = %path.display(),
+                    "index file is corrupt"
+                );
                 None
             }
         }
@@ -330,7 +344,9 @@ mod tests {
             max_timestamp: TimestampMs::NONE,
             open: None,
         };
-        let segment = Arc::new(Segment::new(Path::new("/p"), &spec, 0, state));
+        let partition =
+            mainstem_record::PartitionName::new("p", mainstem_record::PartitionIndex(0));
+        let segment = Arc::new(Segment::new(&partition, Path::new("/p"), &spec, 0, state));
         fs.open(&segment.path, OpenMode::Create).expect("file");
         let files = Files::new((fs, Env::real().clock), 10, 4096, 0);
         let open = files.get(&segment, 0).expect("opens");

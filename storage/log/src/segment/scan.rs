@@ -27,16 +27,16 @@ pub(crate) const SEEK_WINDOW_BYTES: usize = 8 << 10;
 pub(crate) enum Bad {
     #[error(transparent)]
     Batch(#[from] BatchError),
-    #[error("offset {got} where {expected} must be")]
+    #[error("unexpected base offset: expected {expected}, found {got}")]
     Offset { got: Offset, expected: Offset },
-    #[error("leader epoch {got} in a segment of epoch {expected}")]
+    #[error("unexpected leader epoch: the segment has epoch {expected}, found {got}")]
     Epoch {
         got: LeaderEpoch,
         expected: LeaderEpoch,
     },
-    #[error("the file ends within a batch")]
+    #[error("the file ends in the middle of a batch")]
     Short,
-    #[error("a batch that reaches into the next one")]
+    #[error("the batch length overlaps the next batch")]
     Length,
 }
 

@@ -43,7 +43,7 @@ use crate::{
     },
 };
 
-use rounds::{Over, Rounds};
+use rounds::{Completion, Rounds};
 
 /// How many messages are taken out of the inbox at once.
 const DRAIN_MESSAGES_MAX: usize = 4096;
@@ -92,7 +92,7 @@ pub(crate) struct Shard {
     writers: Vec<Option<Box<Writer>>>,
     free: Vec<usize>,
     receiver: mpsc::Receiver<Message>,
-    told: Arc<HighWatermarkUpdates>,
+    hw_updates: Arc<HighWatermarkUpdates>,
     /// Those with something staged.
     touched: Vec<usize>,
     rounds: Rounds,
@@ -101,7 +101,7 @@ pub(crate) struct Shard {
 
 /// What a turn of the loop begins with.
 enum Turn {
-    Over(Over),
+    Completion(Completion),
     Messages(usize),
     /// High watermarks have moved.
     HighWatermarkUpdates,
@@ -204,14 +204,14 @@ impl Shard {
     pub(crate) fn new(
         core: Core,
         (receiver, reports): (mpsc::Receiver<Message>, FailureReports),
-        told: Arc<HighWatermarkUpdates>,
+        hw_updates: Arc<HighWatermarkUpdates>,
     ) -> Self {
         Self {
             core,
             writers: Vec::new(),
             free: Vec::new(),
             receiver,
-            told,
+            hw_updates,
             touched: Vec::new(),
             rounds: Rounds::new(reports),
             closing: None,
@@ -232,16 +232,16 @@ impl Shard {
             }
             let turn = tokio::select! {
                 biased;
-                over = self.rounds.next(&mut self.core.journal) => Turn::Over(over),
+                over = self.rounds.next(&mut self.core.journal) => Turn::Completion(over),
                 count = self.receiver.recv_many(&mut messages, DRAIN_MESSAGES_MAX) => {
                     Turn::Messages(count)
                 }
-                () = self.told.wait() => Turn::HighWatermarkUpdates,
+                () = self.hw_updates.wait() => Turn::HighWatermarkUpdates,
                 () = poll_timer(&mut timer) => Turn::Timer,
             };
             self.core.look_at_clock();
             match turn {
-                Turn::Over(over) => self.over(over),
+                Turn::Completion(over) => self.over(over),
                 Turn::Messages(0) => break,
                 Turn::Messages(_) => self.drain(&mut messages).await,
                 Turn::HighWatermarkUpdates => {}
@@ -303,9 +303,9 @@ impl Shard {
 
     /// Looks at the high watermarks that have moved.
     fn high_watermarks(&mut self) {
-        for shared in self.told.take() {
+        for shared in self.hw_updates.take() {
             // First: what is told from here on is looked at once more.
-            shared.is_told.store(false, Ordering::Release);
+            shared.hw_update_queued.store(false, Ordering::Release);
             if let Some(writer) = find(&mut self.writers, shared.slot(), &shared) {
                 writer.look_at_high_watermark(&mut self.core);
             }
@@ -335,11 +335,11 @@ impl Shard {
                 // Nobody may be waiting.
                 let _ = reply.send(writer.look());
             }
-            Control::Memory(reply) => {
-                let _ = reply.send(writer.base_memory());
+            Control::ProducerState(reply) => {
+                let _ = reply.send(writer.base_producer_state());
             }
-            Control::InstallMemory(memory, reply) => {
-                let _ = reply.send(writer.install_memory(*memory));
+            Control::InstallProducerState(producer_state, reply) => {
+                let _ = reply.send(writer.install_producer_state(*producer_state));
             }
             Control::Cut(cut, reply) => writer.cut(core, cut, reply),
             Control::Recut(rebuilt, reply) => {
@@ -435,7 +435,7 @@ impl Shard {
             return;
         }
         let shard = self.core.health.shard;
-        tracing::error!(shard, %failure, "the shard has failed");
+        tracing::error!(shard, %failure, "the I/O shard has failed and no longer acknowledges appends");
         self.core.metrics.shard_failed.inc();
         for writer in self.writers.iter_mut().flatten() {
             writer.fail_all(&mut self.core, PartitionError::ShardFailed);

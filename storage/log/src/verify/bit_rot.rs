@@ -36,8 +36,8 @@ pub(super) struct Restored<'a> {
     bytes: Vec<u8>,
 }
 
-/// The batch whose bit has rotten: where it begins, its header as it was, and the file with it.
-pub(super) type Rotten<'a> = (u64, BatchHeader, Restored<'a>);
+/// The batch with a flipped bit: where it begins, its header as it was, and the file with it.
+pub(super) type FlippedBatch<'a> = (u64, BatchHeader, Restored<'a>);
 
 /// Looks for it in a segment; `None` if all is well, or something else is wrong. With its parity there is
 /// nothing to be tried.
@@ -45,7 +45,7 @@ pub(super) fn find<'a>(
     file: &'a dyn File,
     contents: &Contents,
     parity: Option<&[u8]>,
-) -> io::Result<Option<Rotten<'a>>> {
+) -> io::Result<Option<FlippedBatch<'a>>> {
     if let Some(parity) = parity {
         return by_parity(file, contents, parity);
     }
@@ -101,19 +101,19 @@ fn by_parity<'a>(
     file: &'a dyn File,
     contents: &Contents,
     parity: &[u8],
-) -> io::Result<Option<Rotten<'a>>> {
+) -> io::Result<Option<FlippedBatch<'a>>> {
     let chunks = contents.digest.chunks().unwrap_or_default();
     let Outcome::One(block) = restore(file, (contents.header.bytes, &chunks), parity)? else {
         return Ok(None);
     };
     let end = block.position + block.bytes.len() as u64;
-    let rotten = read_range(file, block.position, end)?;
+    let corrupted = read_range(file, block.position, end)?;
     let restored = Restored {
         file,
         at: block.position,
         bytes: block.bytes,
     };
-    let changed = (block.position..).zip(rotten.iter().zip(&restored.bytes));
+    let changed = (block.position..).zip(corrupted.iter().zip(&restored.bytes));
     let mut changed = changed.filter(|(_, (is, was))| is != was);
     let Some((first, _)) = changed.next() else {
         return Ok(None);

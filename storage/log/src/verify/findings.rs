@@ -37,13 +37,13 @@ pub struct Finding {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// A batch is not as it was written.
-    #[error("damaged batch: {reason}")]
+    #[error("corrupt record batch: {reason}")]
     Batch {
         /// How that shows.
         reason: String,
     },
     /// A file has fewer bytes than were stored safely.
-    #[error("the file has {bytes} bytes of {expected} that were stored")]
+    #[error("truncated file: expected {expected} bytes, found {bytes}")]
     Short {
         /// How many there are.
         bytes: u64,
@@ -51,7 +51,9 @@ pub enum Problem {
         expected: u64,
     },
     /// The batches of a sealed segment do not end where it was sealed.
-    #[error("the batches end at offset {found}, the segment was sealed at {expected}")]
+    #[error(
+        "end offset mismatch: the segment was sealed at {expected}, its batches end at {found}"
+    )]
     End {
         /// Where the batches end.
         found: Offset,
@@ -59,7 +61,7 @@ pub enum Problem {
         expected: Offset,
     },
     /// The bytes of a segment, or of one chunk of it, have another digest than when it was sealed.
-    #[error("the digest of {bytes} bytes is not the one taken at the seal")]
+    #[error("digest mismatch: {bytes} bytes do not match the digest recorded at the seal")]
     Digest {
         /// How many bytes, from the position on.
         bytes: u64,
@@ -78,10 +80,10 @@ pub enum Problem {
         reason: String,
     },
     /// An entry of the index does not say what the batches say.
-    #[error("an index entry that the batches do not bear out")]
+    #[error("index entry does not match the batches")]
     IndexEntry,
     /// The header of an index file does not say what the batches say.
-    #[error("the index file says timestamps {found:?}, the batches {expected:?}")]
+    #[error("timestamp range mismatch: {found:?} in the index file, {expected:?} in the batches")]
     IndexTimes {
         /// Lowest and highest timestamp as the file says.
         found: (i64, i64),
@@ -89,7 +91,9 @@ pub enum Problem {
         expected: (i64, i64),
     },
     /// The newest batch of a producer is not the one that the index file remembers.
-    #[error("producer {id}: remembered up to offset {found}, the batches say {expected}")]
+    #[error(
+        "producer state mismatch for producer {id}: last offset {found} in the index file, {expected} in the batches"
+    )]
     Producer {
         /// The producer.
         id: ProducerId,
@@ -110,15 +114,17 @@ pub enum Problem {
         end: Offset,
     },
     /// The file of synced points cannot be used.
-    #[error("the checkpoint is damaged")]
+    #[error("the checkpoint file is corrupt")]
     Checkpoint,
     /// There is no file of synced points, though every log has one: what was synced is known less well,
     /// and so a torn tail may have held what was acknowledged.
-    #[error("the checkpoint is missing; a torn tail may have been acknowledged")]
+    #[error("the checkpoint file is missing; a torn write may have held acknowledged records")]
     NoCheckpoint,
     /// The ring of a shard was in use and is not there: after a power cut it may have had the only copy
     /// of what was acknowledged last.
-    #[error("the ring is missing; what was acknowledged last may have been in it only")]
+    #[error(
+        "the journal file is missing; it may have held the only copy of the most recently acknowledged records"
+    )]
     NoRing,
     /// A ring of the journal has lost a record that was on stable storage.
     #[error("{reason}")]
@@ -133,7 +139,7 @@ pub enum Problem {
         reason: String,
     },
     /// Something else is in the place of a file: a link that leads nowhere, a FIFO, a directory.
-    #[error("not a file that can be read: {reason}")]
+    #[error("not a readable file: {reason}")]
     NoFile {
         /// What is wrong with it.
         reason: String,
@@ -142,57 +148,57 @@ pub enum Problem {
     #[error("not a directory")]
     NoDirectory,
     /// A name that is not written as the log writes it: the node does not look there.
-    #[error("not read under this name; the log would call it {name}")]
+    #[error("ignored because of its name; expected {name}")]
     Misnamed {
         /// What the log would call it.
         name: String,
     },
     /// A read failed.
-    #[error("cannot be read: {reason}")]
+    #[error("read failed: {reason}")]
     Io {
         /// What the operating system said.
         reason: String,
     },
     /// Bytes above the synced point that are no whole batch: the next start cuts them off.
-    #[error("torn tail of {bytes} bytes above the synced point")]
+    #[error("torn write of {bytes} bytes above the synced position")]
     TornTail {
         /// How many bytes.
         bytes: u64,
     },
     /// Bytes that only the journal has: the next start writes them into the file.
-    #[error("the journal holds {bytes} bytes more")]
+    #[error("{bytes} more bytes are in the journal, not yet in this file")]
     Journalled {
         /// How many.
         bytes: u64,
     },
     /// Bytes above the sealed end: they were never acknowledged.
-    #[error("{bytes} bytes above the sealed end")]
+    #[error("{bytes} trailing bytes after the sealed end")]
     Beyond {
         /// How many.
         bytes: u64,
     },
     /// A segment that is not the last one has no index file: the next start makes it again if its
     /// batches are whole.
-    #[error("no index file; the next start makes it again if the batches are whole")]
+    #[error("no index file; the next start rebuilds it if the batches are intact")]
     NoIndex,
     /// What an interrupted operation has left: the next start removes it.
-    #[error("left by an interrupted operation")]
+    #[error("left over from an interrupted operation")]
     Leftover,
     /// A file that is none of the log's.
-    #[error("not a file of the log")]
+    #[error("unknown file")]
     UnknownFile,
     /// It was there when the directory was listed and is not any more: the node is running.
-    #[error("gone since the directory was listed")]
+    #[error("deleted since the directory was listed")]
     Vanished,
     /// A segment whose offsets another one has, too: replaced by compaction, or not known to the
     /// metadata.
-    #[error("its offsets are in segment {other}, too")]
+    #[error("offsets overlap with segment {other}")]
     Overlap {
         /// The other one.
         other: SegmentId,
     },
     /// Offsets between two segments that no segment has.
-    #[error("no segment has these offsets, between {before} and {after}")]
+    #[error("offset gap between segments {before} and {after}")]
     Hole {
         /// The name of the file before them.
         before: String,
@@ -267,7 +273,7 @@ impl Problem {
         let reason = error.to_string();
         match error.kind() {
             io::ErrorKind::NotFound if leads_nowhere(fs, path) => Self::NoFile {
-                reason: "a link that leads nowhere".to_owned(),
+                reason: "dangling symbolic link".to_owned(),
             },
             io::ErrorKind::NotFound => Self::Vanished,
             io::ErrorKind::InvalidInput

@@ -48,8 +48,8 @@ impl Checker<'_> {
         };
         for entry in entries {
             let path = journal.join(&entry.name);
-            if let Err(not_ours) = paths::parse_ring(&entry.name) {
-                self.found(layout::other(path, not_ours));
+            if let Err(unknown_name) = paths::parse_ring(&entry.name) {
+                self.found(layout::other(path, unknown_name));
                 continue;
             }
             match read_ring(self.fs, &path) {

@@ -11,7 +11,7 @@ use mainstem_env::{DirEntry, Fs};
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
 use super::{Finding, Problem};
-use crate::directory::paths::{self, NotOurs};
+use crate::directory::paths::{self, UnknownName};
 
 /// The highest base offset that is looked at: far above what a log reaches, far below overflow.
 const BASE_MAX: i64 = i64::MAX / 2;
@@ -93,19 +93,19 @@ pub(super) fn partitions(
 /// What a directory is of, if it is one of the log's.
 fn directory<T>(
     (entry, path): (&DirEntry, &Path),
-    said: Result<T, NotOurs>,
+    said: Result<T, UnknownName>,
     mut tell: impl FnMut(Finding),
 ) -> Option<T> {
     match said {
         Ok(said) if entry.is_dir => return Some(said),
         Ok(_) => tell(Finding::new(path, Problem::NoDirectory)),
-        Err(not_ours) => tell(other(path.to_owned(), not_ours)),
+        Err(unknown_name) => tell(other(path.to_owned(), unknown_name)),
     }
     None
 }
 
 /// What has a name that the log gives to nothing.
-pub(super) fn other(path: PathBuf, NotOurs { meant }: NotOurs) -> Finding {
+pub(super) fn other(path: PathBuf, UnknownName { meant }: UnknownName) -> Finding {
     let problem = match meant {
         _ if is_leftover(&path) => Problem::Leftover,
         Some(name) => Problem::Misnamed { name },
@@ -123,13 +123,13 @@ pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
         let known = [paths::LOG, paths::INDEX, paths::SNAPSHOT, RETIRED];
         let said = match paths::parse_segment(&entry.name) {
             Ok(said) if (0..=BASE_MAX).contains(&said.0.0) && known.contains(&said.2) => Ok(said),
-            Ok(_) => Err(NotOurs { meant: None }),
-            Err(not_ours) => Err(not_ours),
+            Ok(_) => Err(UnknownName { meant: None }),
+            Err(unknown_name) => Err(unknown_name),
         };
         let (base, id, extension) = match said {
             Ok(said) => said,
-            Err(not_ours) => {
-                listing.others.push(other(path, not_ours));
+            Err(unknown_name) => {
+                listing.others.push(other(path, unknown_name));
                 continue;
             }
         };

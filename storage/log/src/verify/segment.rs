@@ -91,13 +91,13 @@ impl Checker<'_> {
                     self.dictionary(&index_path, &contents);
                     self.sealed(
                         &path,
-                        &*bad_sectors::of_sealed(file, &path, None),
+                        &*bad_sectors::of_sealed(file, None, &path, None),
                         &contents,
                     )
                 }
                 None => self.unindexed(
                     &path,
-                    &bad_sectors::of_sealed(file, &path, None),
+                    &bad_sectors::of_sealed(file, None, &path, None),
                     files,
                     None,
                 ),
@@ -131,7 +131,7 @@ impl Checker<'_> {
                 return Some(contents);
             }
             Ok(_) => Problem::IndexFile {
-                reason: "it is of another segment".to_owned(),
+                reason: "it belongs to another segment".to_owned(),
             },
             Err(problem) => problem,
         };
@@ -159,11 +159,11 @@ impl Checker<'_> {
                     return;
                 }
                 Problem::IndexFile {
-                    reason: "a dictionary of other batches".to_owned(),
+                    reason: "the label dictionary does not match the batches".to_owned(),
                 }
             }
             Ok(Ok(None)) => Problem::IndexFile {
-                reason: "the dictionary is missing".to_owned(),
+                reason: "the label dictionary is missing".to_owned(),
             },
             Ok(Err(error)) => Problem::IndexFile {
                 reason: error.to_string(),
@@ -193,17 +193,17 @@ impl Checker<'_> {
         }
         let limit = len.min(header.bytes);
         let parity = self.parity(&path.with_extension(paths::INDEX));
-        let rotten = match header.compacted_from {
+        let corrupted = match header.compacted_from {
             Some(_) if limit == header.bytes => bit_rot::find(file, contents, parity.as_deref())?,
             _ => None,
         };
-        if let Some((position, batch, _)) = &rotten {
+        if let Some((position, batch, _)) = &corrupted {
             let reason = "a bit of its offset or epoch has changed".to_owned();
             let finding = Finding::new(path, Problem::Batch { reason }).at(*position);
             self.found(finding.of(batch.base_offset, batch.next_offset()));
         }
         // The rest is as it was.
-        let file = rotten.as_ref().map_or(file, |(_, _, restored)| restored);
+        let file = corrupted.as_ref().map_or(file, |(_, _, restored)| restored);
         let expected = Expected {
             base: header.base,
             rule: Some(BatchRule::new(header.epoch, header.compacted_from)),

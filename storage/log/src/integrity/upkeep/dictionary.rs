@@ -111,7 +111,10 @@ async fn make(tools: &Tools, segment: Arc<Segment>, labeller: Box<dyn Labeller>)
         making = match progress {
             Some(Ok(Progress::More(making))) => making,
             Some(Ok(Progress::GivenUp)) => {
-                tracing::warn!(path = %path.display(), "no dictionary of a damaged segment");
+                tracing::warn!(
+                    partition = %segment.partition, path = %path.display(),
+                    "skipping the label dictionary of a corrupt segment"
+                );
                 segment.set_labelled(Labelled::Never);
                 return false;
             }
@@ -126,7 +129,10 @@ async fn make(tools: &Tools, segment: Arc<Segment>, labeller: Box<dyn Labeller>)
 
 fn failed(error: &io::Error, segment: &Segment) -> bool {
     if error.kind() != io::ErrorKind::NotFound {
-        tracing::warn!(%error, path = %segment.path.display(), "no dictionary was made");
+        tracing::warn!(
+            partition = %segment.partition, %error, path = %segment.path.display(),
+            "failed to build the label dictionary of a segment"
+        );
     }
     false
 }

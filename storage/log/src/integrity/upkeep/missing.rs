@@ -47,8 +47,9 @@ impl Log {
         }
         let end = segment.end().unwrap_or(partition.ends().log_end);
         tracing::error!(
-            path = %segment.path.display(), base = segment.base.0, end = end.0,
-            "the file of a segment is gone"
+            partition = %segment.partition, path = %segment.path.display(), base = segment.base.0,
+            end = end.0,
+            "segment file is missing"
         );
         self.tell(LogEvent::SegmentDamaged {
             partition: id,

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use mainstem_env::Env;
 
-pub(crate) use repair::mend;
+pub(crate) use repair::repair_segment;
 pub(crate) use scrub::ScrubState;
 #[cfg(test)]
 pub(crate) use scrub::{MAGIC as SCRUB_MAGIC, VERSION as SCRUB_VERSION};

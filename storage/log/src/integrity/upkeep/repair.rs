@@ -1,4 +1,4 @@
-//! Making the parity of sealed segments, and mending damage with it.
+//! Making the parity of sealed segments, and repairing corruption with it.
 
 use std::{
     io::{self, IoSlice},
@@ -29,7 +29,7 @@ const SLICE_CHUNKS: u64 = 4;
 
 /// How often blocks of a partition are mended in one life: a disk that needs more of it does not keep
 /// what is written.
-const MENDS_MAX: u32 = 100;
+const REPAIRS_MAX: u32 = 100;
 
 /// The file of a sealed segment, and what it must be.
 struct Source {
@@ -73,8 +73,9 @@ impl Log {
                 }
                 let mut made_it = make(tools, &segment).await;
                 // Without a good index file there is nothing to add to.
-                let lacks_index = made_it.is_err() || segment.redundancy() == Redundancy::Spent;
-                if lacks_index && partition.remake_index(&segment).await {
+                let lacks_index =
+                    made_it.is_err() || segment.redundancy() == Redundancy::Unrepairable;
+                if lacks_index && partition.rebuild_index(&segment).await {
                     made_it = make(tools, &segment).await;
                 }
                 match made_it {
@@ -82,10 +83,10 @@ impl Log {
                     Err(_) if !self.is_open() || segment.is_dropped() => {}
                     Err(error) => {
                         tracing::warn!(
-                            %error, path = %segment.path.display(),
-                            "no parity for a sealed segment: damage of it will not be mended"
+                            partition = %segment.partition, %error, path = %segment.path.display(),
+                            "failed to create parity for a sealed segment: corruption cannot be repaired locally"
                         );
-                        segment.set_redundancy(Redundancy::Spent);
+                        segment.set_redundancy(Redundancy::Unrepairable);
                     }
                 }
             }
@@ -125,53 +126,56 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Whether it is worth while to read a sealed segment again that was damaged: with its parity, one
-/// damaged block is written as it was. `mends` is [`Shared::mends`] before the read that met the damage.
-pub(crate) async fn mend(
+/// damaged block is written as it was. `repairs` is [`Shared::repairs`] before the failed read.
+pub(crate) async fn repair_segment(
     tools: &Tools,
     shared: &Shared,
     segment: &Arc<Segment>,
-    mends: u32,
+    repairs: u32,
 ) -> bool {
     if !shared.keeps_parity() || segment.end().is_none() {
         return false;
     }
-    let _turn = shared.mending.lock().await;
-    if shared.mends() != mends {
+    let _turn = shared.repair_lock.lock().await;
+    if shared.repairs() != repairs {
         return true;
     }
-    if segment.redundancy() == Redundancy::Spent || mends >= MENDS_MAX {
+    if segment.redundancy() == Redundancy::Unrepairable || repairs >= REPAIRS_MAX {
         return false;
     }
     let (fs, of) = (tools.env.fs.clone(), segment.clone());
-    match blocking(tools, move || mend_file(&*fs, &of)).await {
-        Ok(Mend::Done) => {
-            shared.note_mend();
-            segment.told.store(false, Ordering::Relaxed);
-            tools.metrics.mended_blocks.inc();
+    match blocking(tools, move || repair_file(&*fs, &of)).await {
+        Ok(RepairOutcome::Done) => {
+            shared.note_repair();
+            segment.corruption_logged.store(false, Ordering::Relaxed);
+            tools.metrics.repaired_blocks.inc();
             tools.damages.clear(shared.id, segment);
             true
         }
         // An error that has passed, if it happens once. What is damaged all the same was so when its digest
         // was made.
-        Ok(Mend::Needless) if segment.redundancy() != Redundancy::Doubted => {
-            shared.note_mend();
-            segment.set_redundancy(Redundancy::Doubted);
+        Ok(RepairOutcome::Needless) if segment.redundancy() != Redundancy::Suspect => {
+            shared.note_repair();
+            segment.set_redundancy(Redundancy::Suspect);
             true
         }
-        Ok(Mend::Needless | Mend::Impossible) => {
-            segment.set_redundancy(Redundancy::Spent);
+        Ok(RepairOutcome::Needless | RepairOutcome::Impossible) => {
+            segment.set_redundancy(Redundancy::Unrepairable);
             false
         }
-        Ok(Mend::NoParity) => false,
+        Ok(RepairOutcome::NoParity) => false,
         Err(error) => {
-            tracing::error!(%error, path = %segment.path.display(), "cannot mend a damaged segment");
+            tracing::error!(
+                partition = %segment.partition, %error, path = %segment.path.display(),
+                "failed to repair a corrupt segment from parity"
+            );
             false
         }
     }
 }
 
-/// What came of a mend.
-enum Mend {
+/// The result of a repair.
+enum RepairOutcome {
     Done,
     /// All is as it was written.
     Needless,
@@ -181,7 +185,7 @@ enum Mend {
     NoParity,
 }
 
-fn mend_file(fs: &dyn Fs, segment: &Segment) -> io::Result<Mend> {
+fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
     let opened = {
         // Index file and batches of one segment, not of one that comes in its place.
         let _names = segment.names.lock();
@@ -197,20 +201,21 @@ fn mend_file(fs: &dyn Fs, segment: &Segment) -> io::Result<Mend> {
         parity: Some(parity),
     }) = opened
     else {
-        return Ok(Mend::NoParity);
+        return Ok(RepairOutcome::NoParity);
     };
     let restored = match restore(&*file, (bytes, &chunks), &parity)? {
         Outcome::One(restored) => restored,
-        Outcome::Whole => return Ok(Mend::Needless),
-        Outcome::TooMuch => return Ok(Mend::Impossible),
+        Outcome::Whole => return Ok(RepairOutcome::Needless),
+        Outcome::TooMuch => return Ok(RepairOutcome::Impossible),
     };
     file.write_all_vectored_at(&[IoSlice::new(&restored.bytes)], restored.position)?;
     file.sync_data()?;
     tracing::warn!(
-        path = %segment.path.display(), position = restored.position, bytes = restored.bytes.len(),
-        "a sealed segment was damaged and is mended from its parity: look after the disk"
+        partition = %segment.partition, path = %segment.path.display(),
+        position = restored.position, bytes = restored.bytes.len(),
+        "repaired a corrupt sealed segment from parity: check the disk"
     );
-    Ok(Mend::Done)
+    Ok(RepairOutcome::Done)
 }
 
 // === impl Source ===
@@ -231,7 +236,7 @@ impl Source {
         };
         let file = match mode {
             // What is to be restored may be what cannot be read.
-            OpenMode::ReadWrite => bad_sectors::open(fs, &segment.path, mode)?,
+            OpenMode::ReadWrite => bad_sectors::open(fs, &segment.partition, &segment.path, mode)?,
             _ => fs.open(&segment.path, mode)?,
         };
         Ok(Some(Self {
@@ -249,7 +254,7 @@ impl Making {
     /// `None` if there is nothing to do: it is there, or cannot be.
     fn open(fs: &dyn Fs, segment: Arc<Segment>) -> io::Result<Option<Self>> {
         let Some(source) = Source::open(fs, &segment, OpenMode::Read)? else {
-            segment.set_redundancy(Redundancy::Spent);
+            segment.set_redundancy(Redundancy::Unrepairable);
             return Ok(None);
         };
         if source.parity.is_some() {
@@ -277,7 +282,7 @@ impl Making {
             let range = chunk_range(number, *bytes);
             let chunk = read_range(&**file, range.start, range.end)?;
             if twox_hash::XxHash3_128::oneshot(&chunk) != *digest {
-                self.segment.set_redundancy(Redundancy::Spent);
+                self.segment.set_redundancy(Redundancy::Unrepairable);
                 return Ok(None);
             }
             self.parity.add(&chunk);

@@ -15,7 +15,7 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::{pause, repair::mend};
+use super::{pause, repair::repair_segment};
 use crate::{
     directory::paths,
     error::LogError,
@@ -86,7 +86,7 @@ impl ScrubState {
     fn save(&self, fs: &dyn Fs) {
         let bytes = encode(&self.place.lock());
         if let Err(error) = fs.write_atomic(&self.path, &bytes) {
-            tracing::warn!(%error, path = %self.path.display(), "cannot note the scrub");
+            tracing::warn!(%error, path = %self.path.display(), "failed to save scrub progress");
         }
     }
 }
@@ -206,14 +206,17 @@ impl Log {
             tools.env.blocking("log-scrub", open)
         };
         let mut opened = open().await?;
-        if opened.is_err() && partition.remake_index(segment).await {
+        if opened.is_err() && partition.rebuild_index(segment).await {
             opened = open().await?;
         }
         let mut check = match opened {
             Ok(check) => check,
             Err(error) => {
                 // Dropped meanwhile, gone, or without a good index file: others tell of that.
-                tracing::debug!(%error, path = %segment.path.display(), "not scrubbed");
+                tracing::debug!(
+                    partition = %segment.partition, %error, path = %segment.path.display(),
+                    "scrub skipped a segment"
+                );
                 return Some(0);
             }
         };
@@ -226,7 +229,7 @@ impl Log {
                 is_whole = false;
                 break;
             }
-            let mends = shared.mends();
+            let repairs = shared.repairs();
             let (checked, is_good) = tools
                 .env
                 .blocking("log-scrub", move || {
@@ -237,14 +240,17 @@ impl Log {
             check = checked;
             match is_good {
                 Ok(true) => {}
-                _ if mend(tools, shared, segment, mends).await => {}
+                _ if repair_segment(tools, shared, segment, repairs).await => {}
                 Ok(false) => {
                     damaged += 1;
                     check = self.report(id, check, number).await?;
                 }
                 Err(error) => {
                     is_whole = false;
-                    tracing::error!(%error, path = %segment.path.display(), "scrub: cannot read");
+                    tracing::error!(
+                        partition = %segment.partition, %error, path = %segment.path.display(),
+                        "scrub failed to read a segment"
+                    );
                     tools.metrics.scrub_unreadable.inc();
                 }
             }
@@ -278,8 +284,9 @@ impl Log {
         let position = number as u64 * CHUNK_BYTES;
         let (base, end) = found.unwrap_or((check.contents.header.base, check.contents.header.end));
         tracing::error!(
-            path = %segment.path.display(), position, base = base.0, end = end.0,
-            "a sealed segment is damaged"
+            partition = %segment.partition, path = %segment.path.display(), position, base = base.0,
+            end = end.0,
+            "sealed segment is corrupt"
         );
         tools.metrics.scrub_damaged.inc();
         tools.damages.note(id, segment, DamageKind::Damaged);

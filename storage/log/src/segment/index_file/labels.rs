@@ -342,11 +342,11 @@ mod tests {
     fn too_many_labels_are_refused() {
         let mut builder = LabelsBuilder::default();
         let long = vec![b'x'; LABEL_BYTES_MAX];
-        let refused = (0..u32::MAX).find(|number| {
+        let rejected = (0..u32::MAX).find(|number| {
             let mut label = long.clone();
             label[..4].copy_from_slice(&number.to_le_bytes());
             builder.add(*number, Some(&label)).is_err()
         });
-        assert!(refused.is_some_and(|at| (at as usize) < LABELS_BYTES_MAX / LABEL_BYTES_MAX + 1));
+        assert!(rejected.is_some_and(|at| (at as usize) < LABELS_BYTES_MAX / LABEL_BYTES_MAX + 1));
     }
 }

@@ -40,7 +40,7 @@ pub(crate) struct Inbox {
     bytes_max: u32,
     health: Arc<Health>,
     decompressed_bytes_max: usize,
-    told: Arc<HighWatermarkUpdates>,
+    hw_updates: Arc<HighWatermarkUpdates>,
 }
 
 /// Partitions with a high watermark that their shard has not looked at, each at most once. They are
@@ -122,11 +122,11 @@ pub(crate) enum Control {
     /// Seal the last segment, if it is active, and go on in the next one.
     Install(Box<Install>, oneshot::Sender<Result<(), PartitionError>>),
     /// Say what is remembered where the active segment begins.
-    Memory(oneshot::Sender<Option<Arc<ProducerState>>>),
+    ProducerState(oneshot::Sender<Option<Arc<ProducerState>>>),
     /// Say how far the active segment is, and its digest.
     Look(oneshot::Sender<Option<Frozen>>),
     /// Take that over.
-    InstallMemory(
+    InstallProducerState(
         Box<ProducerState>,
         oneshot::Sender<Result<(), PartitionError>>,
     ),
@@ -169,7 +169,7 @@ pub(crate) struct Install {
     /// The same, to be written; `None` if it is not held here.
     pub(crate) active: Option<Active>,
     /// What is remembered at its base, as far as that is known here.
-    pub(crate) memory: Arc<ProducerState>,
+    pub(crate) producer_state: Arc<ProducerState>,
 }
 
 pub(crate) type FlushSender = oneshot::Sender<Result<Offset, PartitionError>>;
@@ -305,14 +305,14 @@ impl Inbox {
             bytes_max,
             health,
             decompressed_bytes_max: options.decompressed_bytes_max,
-            told: Arc::default(),
+            hw_updates: Arc::default(),
         };
         (inbox, receiver)
     }
 
     /// What the shard looks at besides the queue.
-    pub(crate) fn told(&self) -> &Arc<HighWatermarkUpdates> {
-        &self.told
+    pub(crate) fn hw_updates(&self) -> &Arc<HighWatermarkUpdates> {
+        &self.hw_updates
     }
 
     pub(crate) fn health(&self) -> &Arc<Health> {

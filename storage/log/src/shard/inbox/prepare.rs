@@ -21,7 +21,7 @@ pub(super) fn prepare(append: Append) -> Result<(Work, Ack), AppendError> {
             let header = batch_header(&batch)?;
             debug_assert!(
                 mainstem_record::validate(&batch).is_ok(),
-                "validated by the caller"
+                "the caller must validate the batch"
             );
             let batch = owned(batch);
             let internal = false;

@@ -57,7 +57,7 @@ impl Shard {
                 self.rounds.make_after = self.core.now + JOURNAL_RETRY;
                 tracing::warn!(
                     shard, %error,
-                    "no journal: small appends are synced in their segments' files until there is one"
+                    "failed to create the journal: syncing small appends in their segment files until a retry succeeds"
                 );
             }
         }

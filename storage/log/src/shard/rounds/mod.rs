@@ -42,7 +42,7 @@ pub(super) struct Rounds {
 }
 
 /// What is over.
-pub(super) enum Over {
+pub(super) enum Completion {
     Journal(RoundDone),
     InPlace(Vec<SyncDone>),
     Trim(Vec<SyncDone>),
@@ -69,14 +69,14 @@ impl Rounds {
     }
 
     /// Waits for the next one to be over; for ever if there is none.
-    pub(super) async fn next(&mut self, journal: &mut Option<Journal>) -> Over {
+    pub(super) async fn next(&mut self, journal: &mut Option<Journal>) -> Completion {
         tokio::select! {
             biased;
-            Some(failure) = self.reports.recv() => Over::Failed(failure),
-            done = journal_done(journal) => Over::Journal(done),
-            done = in_place_done(&mut self.in_place) => Over::InPlace(done),
-            done = trim_done(&mut self.trim) => Over::Trim(done),
-            made = made(&mut self.making) => Over::Made(made),
+            Some(failure) = self.reports.recv() => Completion::Failed(failure),
+            done = journal_done(journal) => Completion::Journal(done),
+            done = in_place_done(&mut self.in_place) => Completion::InPlace(done),
+            done = trim_done(&mut self.trim) => Completion::Trim(done),
+            made = made(&mut self.making) => Completion::Made(made),
         }
     }
 
@@ -134,13 +134,13 @@ impl Shard {
         self.make_journal();
     }
 
-    pub(super) fn over(&mut self, over: Over) {
+    pub(super) fn over(&mut self, over: Completion) {
         match over {
-            Over::Journal(done) => self.journal_round_over(done),
-            Over::InPlace(done) => self.in_place_over(done),
-            Over::Trim(done) => self.trim_over(done),
-            Over::Made(made) => self.journal_made(made),
-            Over::Failed(failure) => self.fail(failure),
+            Completion::Journal(done) => self.journal_round_over(done),
+            Completion::InPlace(done) => self.in_place_over(done),
+            Completion::Trim(done) => self.trim_over(done),
+            Completion::Made(made) => self.journal_made(made),
+            Completion::Failed(failure) => self.fail(failure),
         }
     }
 

@@ -47,7 +47,7 @@ impl Writer {
         }
         self.settle(core);
         self.schedule_sync(core);
-        self.tell_roll(core);
+        self.request_roll(core);
         bytes
     }
 
@@ -55,7 +55,7 @@ impl Writer {
         let active = self
             .active
             .as_mut()
-            .expect("staged only while there is one");
+            .expect("appends are staged only while there is an active segment");
         active.reserve(self.staged.bytes, now);
         let mut position = active.position;
         let mut next = active.next;
@@ -63,7 +63,7 @@ impl Writer {
         let mut bytes = 0;
         for (header, batch) in &self.staged.batches {
             // What is acknowledged must be found again by recovery.
-            assert_eq!(header.base_offset, next, "offsets follow each other");
+            assert_eq!(header.base_offset, next, "offsets must be contiguous");
             next = header.next_offset();
             if bytes > 0 && bytes + batch.len() > WRITE_BYTES_MAX {
                 active.file.write_all_vectored_at(&slices, position)?;
@@ -80,7 +80,10 @@ impl Writer {
     /// After a failed write: cuts the file back, takes all that was staged back and fails it.
     fn unwind(&mut self, core: &mut Core, error: &io::Error) {
         let kind = error.kind();
-        tracing::error!(%error, partition = %self.shared.id, "write failed");
+        tracing::error!(
+            partition = %self.shared.name, %error,
+            "failed to write to the active segment"
+        );
         {
             let mut dedupe = self.shared.dedupe.lock();
             if planted(Bug::NoUnwind) {
@@ -94,14 +97,14 @@ impl Writer {
             }
         }
         self.cut_back(core);
-        self.doubt.raise(core.now);
+        self.gap_guard.arm(core.now);
         let error = match kind {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => AppendError::NoSpace,
             other => AppendError::Io(other),
         };
         if error == AppendError::NoSpace {
-            let refused = self.staged.tickets.len() as u64;
-            core.metrics.refused_no_space.inc_by(refused);
+            let rejected = self.staged.tickets.len() as u64;
+            core.metrics.rejected_no_space.inc_by(rejected);
         }
         self.staged.batches.clear();
         self.staged.bytes = 0;
@@ -114,7 +117,7 @@ impl Writer {
         let active = self
             .active
             .as_ref()
-            .expect("staged only while there is one");
+            .expect("appends are staged only while there is an active segment");
         let Err(error) = active.file.set_len(active.position) else {
             return;
         };
@@ -123,7 +126,10 @@ impl Writer {
             position: active.position,
             error: Arc::from(error.to_string()),
         };
-        tracing::error!(%failure, "the partition has failed");
+        tracing::error!(
+            partition = %self.shared.name, %failure,
+            "the partition has failed and is read-only"
+        );
         self.shared.set_status(Status::Failed);
         core.tell(LogEvent::PartitionFailed {
             partition: self.shared.id,
@@ -137,7 +143,7 @@ impl Writer {
         let active = self
             .active
             .as_mut()
-            .expect("staged only while there is one");
+            .expect("appends are staged only while there is an active segment");
         let batches = &self.staged.batches;
         {
             let mut state = active.segment.state.write();
@@ -230,8 +236,8 @@ impl Writer {
     }
 
     /// Looks whether the segment should be rolled.
-    fn tell_roll(&mut self, core: &mut Core) {
-        let asks = !self.roll_told && matches!(self.role, Role::Leader(_));
+    fn request_roll(&mut self, core: &mut Core) {
+        let asks = !self.roll_requested && matches!(self.role, Role::Leader(_));
         let Some(active) = self.active.as_ref().filter(|_| asks) else {
             return;
         };
@@ -261,15 +267,15 @@ impl Writer {
 
     /// Tells the owner, once per segment, that it should be rolled; says whether it has been told.
     pub(super) fn want_roll(&mut self, core: &mut Core, reason: RollReason) -> bool {
-        let Some(active) = self.active.as_ref().filter(|_| !self.roll_told) else {
-            return self.roll_told;
+        let Some(active) = self.active.as_ref().filter(|_| !self.roll_requested) else {
+            return self.roll_requested;
         };
-        self.roll_told = core.tell(LogEvent::RollWanted {
+        self.roll_requested = core.tell(LogEvent::RollWanted {
             partition: self.shared.id,
             segment: active.segment.id,
             reason,
         });
-        self.roll_told
+        self.roll_requested
     }
 }
 

@@ -19,7 +19,7 @@ use crate::{
 impl Writer {
     /// Answers when everything appended before is synced.
     pub(crate) fn flush(&mut self, core: &mut Core, reply: FlushSender) {
-        if let Some(error) = self.refusal(core) {
+        if let Some(error) = self.rejection(core) {
             let _ = reply.send(Err(error));
             return;
         }
@@ -32,7 +32,7 @@ impl Writer {
 
     /// Answers when everything that is written is synced, whatever waits for the next segment.
     pub(crate) fn sync(&mut self, core: &mut Core, reply: FlushSender) {
-        if let Some(error) = self.refusal(core) {
+        if let Some(error) = self.rejection(core) {
             let _ = reply.send(Err(error));
             return;
         }
@@ -56,7 +56,7 @@ impl Writer {
         core: &mut Core,
         reply: oneshot::Sender<Result<Frozen, PartitionError>>,
     ) {
-        if let Some(error) = self.refusal(core) {
+        if let Some(error) = self.rejection(core) {
             let _ = reply.send(Err(error));
             return;
         }
@@ -84,7 +84,7 @@ impl Writer {
         core: &mut Core,
         install: Install,
     ) -> Result<(), PartitionError> {
-        if let Some(error) = self.refusal(core) {
+        if let Some(error) = self.rejection(core) {
             return Err(error);
         }
         // A segment is left only when all of it is synced.
@@ -96,7 +96,7 @@ impl Writer {
             held,
             next,
             active,
-            memory,
+            producer_state,
         } = install;
         // Whoever waits for what is synced already must not wait for the next segment.
         self.release_waiters(core);
@@ -104,7 +104,7 @@ impl Writer {
         let last_is_here = self.shared.chain.read().last().is_none_or(|last| last.held);
         assert!(
             base >= self.shared.ends().log_end && base >= end,
-            "no offset is given out twice"
+            "an offset must not be assigned twice"
         );
         self.shared.replace_last(&core.files, (end, held), next);
         {
@@ -120,9 +120,9 @@ impl Writer {
         }
         self.active = active;
         core.points.track(self.slot, 0);
-        self.roll_told = false;
+        self.roll_requested = false;
         self.gate.is_lenient = false;
-        self.begin_memory(held && last_is_here, memory);
+        self.begin_producer_state(held && last_is_here, producer_state);
         self.open_gate(core);
         self.shared.wake();
         Ok(())
@@ -141,7 +141,7 @@ impl Writer {
             return;
         }
         self.gate.closed = false;
-        self.roll_told = false;
+        self.roll_requested = false;
         // Whoever asked has given up.
         self.freezing.clear();
         for queued in self.gate.take(core) {

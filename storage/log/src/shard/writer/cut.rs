@@ -57,7 +57,7 @@ impl Writer {
     }
 
     fn check_cut(&self, core: &Core, cut: Cut) -> Result<(), PartitionError> {
-        if let Some(error) = self.refusal(core) {
+        if let Some(error) = self.rejection(core) {
             return Err(error);
         }
         if matches!(self.role, Role::Leader(_)) {
@@ -86,7 +86,10 @@ impl Writer {
         let Rebuilt { scan, dedupe } = match rebuilt {
             Ok(rebuilt) => *rebuilt,
             Err(failure) => {
-                tracing::error!(%failure, "the partition has failed");
+                tracing::error!(
+                    partition = %self.shared.name, %failure,
+                    "the partition has failed and is read-only"
+                );
                 self.shared.set_status(Status::Failed);
                 core.tell(LogEvent::PartitionFailed {
                     partition: self.shared.id,

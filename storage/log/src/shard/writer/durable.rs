@@ -232,7 +232,7 @@ impl Writer {
         assert_eq!(
             (kept.from, kept.from + kept.bytes as u64),
             (active.synced_position, active.position),
-            "the journal goes on where the last sync ended"
+            "journaled bytes must span from the synced position to the end of the segment"
         );
         if active.journaled.is_none() {
             active.journaled = Some(sequence);
@@ -240,7 +240,7 @@ impl Writer {
                 journal.hold(sequence, self.slot);
             }
         }
-        let length = u32::try_from(kept.bytes).expect("below the longest payload");
+        let length = u32::try_from(kept.bytes).expect("bounded by the maximum journal payload");
         Some(JournalJob {
             mark: Self::mark(self.slot, active),
             entry: Entry {

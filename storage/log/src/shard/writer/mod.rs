@@ -12,10 +12,10 @@
 mod commit;
 mod control;
 mod cut;
-mod doubt;
 mod durable;
 mod point;
 mod replica;
+mod sequence_gaps;
 mod stage;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -24,8 +24,8 @@ use bytes::Bytes;
 use mainstem_record::{BatchBuilder, BatchHeader, Offset, ProducerId};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use doubt::Doubt;
 use durable::{Kept, Syncing};
+use sequence_gaps::SequenceGapGuard;
 
 use crate::{
     error::{AppendError, PartitionError},
@@ -66,14 +66,14 @@ pub(crate) struct Writer {
     /// The active segment while its file is being cut.
     cutting: Option<Active>,
     gate: Gate,
-    doubt: Doubt,
+    gap_guard: SequenceGapGuard,
     staged: Staged,
     /// Who waits for a sync, in order.
     waiters: VecDeque<Waiter>,
     /// Appends that wait for the high watermark, in order.
     committing: VecDeque<Waiter>,
     /// What is remembered where the active segment begins, while it is led here for others.
-    base_memory: Option<Arc<ProducerState>>,
+    base_producer_state: Option<Arc<ProducerState>>,
     /// Who waits for the frozen segment to be synced in its own file.
     freezing: Vec<oneshot::Sender<Result<Frozen, PartitionError>>>,
     syncing: Syncing,
@@ -84,7 +84,7 @@ pub(crate) struct Writer {
     /// A timer will ask for a sync.
     interval_armed: bool,
     /// The owner has been told that the active segment should be rolled.
-    roll_told: bool,
+    roll_requested: bool,
     /// It is in the list of those that have something staged.
     pub(crate) touched: bool,
 }
@@ -174,25 +174,25 @@ impl Writer {
             active,
             cutting: None,
             gate,
-            doubt: Doubt::default(),
+            gap_guard: SequenceGapGuard::default(),
             staged: Staged::default(),
             waiters: VecDeque::new(),
             committing: VecDeque::new(),
-            base_memory: None,
+            base_producer_state: None,
             freezing: Vec::new(),
             syncing: Syncing::No,
             kept: None,
             note_wanted: false,
             interval_armed: false,
-            roll_told: false,
+            roll_requested: false,
             touched: false,
         };
-        writer.keep_base_memory();
+        writer.keep_base_producer_state();
         writer
     }
 
     /// Why nothing can be appended, if so.
-    fn refusal(&self, core: &Core) -> Option<PartitionError> {
+    fn rejection(&self, core: &Core) -> Option<PartitionError> {
         if core.health.has_failed() {
             return Some(PartitionError::ShardFailed);
         }
@@ -207,7 +207,7 @@ impl Writer {
     fn hold_back(&mut self, core: &mut Core, message: AppendMessage) {
         self.gate.push(core, message);
         if self.gate.overflowed {
-            self.doubt.raise(core.now);
+            self.gap_guard.arm(core.now);
         }
     }
 

@@ -27,14 +27,14 @@ impl Writer {
     // === role ===
 
     /// Why such an append cannot be made in this role, if so.
-    pub(super) fn role_refusal(&self, work: &Work) -> Option<AppendError> {
+    pub(super) fn role_rejection(&self, work: &Work) -> Option<AppendError> {
         let Work::Replica(replica) = work else {
             let leads = matches!(self.role, Role::Leader(_));
             return (!leads).then_some(AppendError::NotLeader);
         };
         match (self.role, replica.copied) {
             (Role::Follower, false) | (Role::Fenced, true) => {
-                self.needs_memory().then_some(AppendError::NoMemory)
+                self.needs_producer_state().then_some(AppendError::NoMemory)
             }
             _ if planted(Bug::UnfencedReplica) => None,
             _ => Some(AppendError::NotFollower),
@@ -43,12 +43,12 @@ impl Writer {
 
     /// Takes on a role. Who waits for an append of the old one learns that its outcome is unknown.
     pub(crate) fn set_role(&mut self, core: &mut Core, role: Role) -> Result<Ends, PartitionError> {
-        if let Some(error) = self.refusal(core) {
+        if let Some(error) = self.rejection(core) {
             return Err(error);
         }
         if matches!(role, Role::Leader(_)) {
-            self.forget_what_was_dropped();
-            if self.needs_memory() {
+            self.reset_producer_state_if_all_dropped();
+            if self.needs_producer_state() {
                 return Err(PartitionError::NoMemory);
             }
         }
@@ -60,7 +60,7 @@ impl Writer {
             (Role::Leader(_), Role::Leader(_)) => self.wait_anew(core),
             (Role::Leader(_), _) => self.fail_appends(core, AppendError::NotLeader),
             (Role::Follower | Role::Fenced, _) => {
-                self.doubt.raise(core.now);
+                self.gap_guard.arm(core.now);
                 self.fail_appends(core, AppendError::NotFollower);
             }
         }
@@ -69,7 +69,7 @@ impl Writer {
         if moved {
             self.shared.wake();
         }
-        self.keep_base_memory();
+        self.keep_base_producer_state();
         Ok(self.shared.ends())
     }
 
@@ -180,7 +180,7 @@ impl Writer {
         if first != end {
             return finish(caller.ticket, Err(AppendError::NotAtEnd { end }));
         }
-        self.remember(core, &batches, &qos2);
+        self.update_producer_state(core, &batches, &qos2);
         self.staged.bytes += bytes;
         self.staged.batches.append(&mut batches);
         let appended = Appended {
@@ -193,7 +193,7 @@ impl Writer {
         self.push_ticket(caller, appended, next);
     }
 
-    fn remember(
+    fn update_producer_state(
         &mut self,
         core: &Core,
         batches: &[(mainstem_record::BatchHeader, bytes::Bytes)],
@@ -221,22 +221,24 @@ impl Writer {
 
     // === what is remembered at the base ===
 
-    fn needs_memory(&self) -> bool {
-        self.shared.needs_memory.load(Ordering::Acquire)
+    fn needs_producer_state(&self) -> bool {
+        self.shared.needs_producer_state.load(Ordering::Acquire)
     }
 
     /// Where all that came before was dropped, nobody can tell any more what was remembered, but
     /// replicas that went on all the time: the leader begins with nothing then, as with producers
     /// that have expired.
-    fn forget_what_was_dropped(&self) {
-        if self.needs_memory() && self.shared.has_dropped_all_sealed() {
+    fn reset_producer_state_if_all_dropped(&self) {
+        if self.needs_producer_state() && self.shared.has_dropped_all_sealed() {
             tracing::info!(
-                partition = %self.shared.id,
-                "all records were dropped before this node started: no producer is remembered"
+                partition = %self.shared.name,
+                "all records were deleted before this node started: starting with empty producer state"
             );
             // What it knows of some was true before others wrote on.
             self.shared.dedupe.lock().clear();
-            self.shared.needs_memory.store(false, Ordering::Release);
+            self.shared
+                .needs_producer_state
+                .store(false, Ordering::Release);
         }
     }
 
@@ -246,21 +248,24 @@ impl Writer {
     }
 
     /// For the followers that begin with the segment which is led here from its base on.
-    pub(super) fn keep_base_memory(&mut self) {
+    pub(super) fn keep_base_producer_state(&mut self) {
         let leads = self.role == Role::Leader(Commit::External);
-        if leads && self.is_at_base() && !self.needs_memory() {
-            self.base_memory = Some(Arc::new(self.shared.dedupe.lock().clone()));
+        if leads && self.is_at_base() && !self.needs_producer_state() {
+            self.base_producer_state = Some(Arc::new(self.shared.dedupe.lock().clone()));
         }
     }
 
     /// A segment begins. What is remembered there is known if the one before it was here, `whole`,
     /// and what it began with was known.
-    pub(super) fn begin_memory(&mut self, whole: bool, memory: Arc<ProducerState>) {
+    pub(super) fn begin_producer_state(&mut self, whole: bool, producer_state: Arc<ProducerState>) {
         if !whole {
-            self.shared.needs_memory.store(true, Ordering::Release);
+            self.shared
+                .needs_producer_state
+                .store(true, Ordering::Release);
         }
         let leads = self.role == Role::Leader(Commit::External);
-        self.base_memory = Some(memory).filter(|_| leads && !self.needs_memory());
+        self.base_producer_state =
+            Some(producer_state).filter(|_| leads && !self.needs_producer_state());
     }
 
     /// The active segment as it is now, synced or not.
@@ -269,18 +274,25 @@ impl Writer {
     }
 
     /// What is remembered where the active segment begins, if it is led here.
-    pub(crate) fn base_memory(&self) -> Option<Arc<ProducerState>> {
-        self.base_memory.clone().filter(|_| self.active.is_some())
+    pub(crate) fn base_producer_state(&self) -> Option<Arc<ProducerState>> {
+        self.base_producer_state
+            .clone()
+            .filter(|_| self.active.is_some())
     }
 
     /// Takes over what is remembered where the active segment begins. Nothing was appended to it.
-    pub(crate) fn install_memory(&mut self, memory: ProducerState) -> Result<(), PartitionError> {
+    pub(crate) fn install_producer_state(
+        &mut self,
+        producer_state: ProducerState,
+    ) -> Result<(), PartitionError> {
         if !self.is_at_base() {
             return Err(PartitionError::NoActiveSegment);
         }
-        *self.shared.dedupe.lock() = memory;
-        self.shared.needs_memory.store(false, Ordering::Release);
-        self.keep_base_memory();
+        *self.shared.dedupe.lock() = producer_state;
+        self.shared
+            .needs_producer_state
+            .store(false, Ordering::Release);
+        self.keep_base_producer_state();
         Ok(())
     }
 }

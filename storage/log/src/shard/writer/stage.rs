@@ -43,11 +43,11 @@ struct MqttRecord {
 impl Writer {
     /// Gives an append its offsets, queues it, or refuses it.
     pub(crate) fn stage(&mut self, core: &mut Core, message: AppendMessage) {
-        if let Some(error) = self.refusal(core) {
+        if let Some(error) = self.rejection(core) {
             message.fail(error.into());
             return;
         }
-        if let Some(error) = self.role_refusal(&message.work) {
+        if let Some(error) = self.role_rejection(&message.work) {
             message.fail(error);
             return;
         }
@@ -57,13 +57,13 @@ impl Writer {
         }
         let internal = matches!(&message.work, Work::Batch { internal, .. } if *internal);
         if !core.space.admits(internal) {
-            core.metrics.refused_no_space.inc();
-            self.doubt.raise(core.now);
+            core.metrics.rejected_no_space.inc();
+            self.gap_guard.arm(core.now);
             message.fail(AppendError::NoSpace);
             return;
         }
         if let Err(error) = self.has_room(&message) {
-            self.doubt.raise(core.now);
+            self.gap_guard.arm(core.now);
             message.fail(error);
             return;
         }
@@ -144,7 +144,7 @@ impl Writer {
         if header.has_producer() {
             let verdict = {
                 let producers = &self.shared.dedupe.lock().producers;
-                self.doubt
+                self.gap_guard
                     .check(producers, &header, (core.now, core.wall_ms))
             };
             match verdict {
@@ -254,14 +254,14 @@ impl Writer {
         let active = self
             .active
             .as_ref()
-            .expect("staged only while there is one");
+            .expect("appends are staged only while there is an active segment");
         let epoch = active.segment.epoch;
         let mut batch = open
             .builder
             .finish()
-            .expect("not empty, and its size was checked record by record");
+            .expect("the batch is not empty, and its size was checked for each record");
         stamp(&mut batch, open.base, epoch);
-        let mut header = BatchHeader::parse(&batch).expect("this is a batch that was just built");
+        let mut header = BatchHeader::parse(&batch).expect("the batch was just built");
         self.stamp_time(core, &mut batch, &mut header);
         self.push_batch(batch, header);
     }

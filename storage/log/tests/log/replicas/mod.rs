@@ -10,7 +10,7 @@
 
 mod cluster;
 mod failover;
-mod refused;
+mod rejected;
 
 use mainstem_simulation::run;
 

@@ -1,4 +1,4 @@
-//! Appends that a replica must refuse, with nothing changed.
+//! Appends that a replica must reject, with nothing changed.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_log::{AppendError, PartitionError, Role};

@@ -7,7 +7,7 @@
 //!   second, and librdkafka takes the success of the second for that of both.
 //! - One that is known is told of a gap. librdkafka then begins a new epoch, in which its repeats are not recognised.
 //!
-//! So such a batch is refused for now. Clients send again from their oldest batch on: if the same one comes back with
+//! So such a batch is rejected for now. Clients send again from their oldest batch on: if the same one comes back with
 //! none before it, nothing is missing that the producer still has, and Kafka's rules decide.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -19,31 +19,31 @@ use crate::{
     producer_state::{Producers, Verdict},
 };
 
-/// How long a doubt lasts: more than clients wait for a leader that does not answer (Java 30 s, librdkafka 60 s).
-const DOUBTED: Duration = Duration::from_secs(70);
+/// How long the guard stays armed: more than clients wait for a leader that does not answer (Java 30 s, librdkafka 60 s).
+const GUARD_WINDOW: Duration = Duration::from_secs(70);
 
 /// Producers of a partition that are asked to send again; of further ones Kafka's rules decide at once.
 const ASKED_MAX: usize = 1024;
 
 /// Whether a batch may have been missed, and who was asked since.
 #[derive(Debug, Default)]
-pub(super) struct Doubt {
+pub(super) struct SequenceGapGuard {
     until: Duration,
-    asked: BTreeMap<(ProducerId, ProducerEpoch), Asked>,
+    asked: BTreeMap<(ProducerId, ProducerEpoch), RetryRange>,
 }
 
-/// The batches that a producer was asked to send again. Kept beyond the end of the doubt: later ones must not
+/// The batches that a producer was asked to send again. Kept beyond the guard window: later ones must not
 /// overtake them then.
 #[derive(Debug)]
-struct Asked {
+struct RetryRange {
     oldest: Sequence,
     newest: Sequence,
 }
 
-impl Doubt {
+impl SequenceGapGuard {
     /// An append has failed that may succeed later, or the lead was taken over.
-    pub(super) fn raise(&mut self, now: Duration) {
-        self.until = now + DOUBTED;
+    pub(super) fn arm(&mut self, now: Duration) {
+        self.until = now + GUARD_WINDOW;
         // What has failed may be the very batch that one of them was missing.
         self.asked.clear();
     }
@@ -81,12 +81,12 @@ impl Doubt {
         let Some(asked) = self.asked.get_mut(&who) else {
             let asks = now < self.until && self.asked.len() < ASKED_MAX;
             if asks {
-                self.asked.insert(who, Asked::only(sequence));
+                self.asked.insert(who, RetryRange::only(sequence));
             }
             return asks;
         };
         if asked.oldest.is_after(sequence) {
-            *asked = Asked::only(sequence);
+            *asked = RetryRange::only(sequence);
         } else if sequence.is_after(asked.newest) {
             asked.newest = sequence;
         } else {
@@ -97,7 +97,7 @@ impl Doubt {
     }
 }
 
-impl Asked {
+impl RetryRange {
     fn only(sequence: Sequence) -> Self {
         Self {
             oldest: sequence,

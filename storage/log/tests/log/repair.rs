@@ -105,7 +105,7 @@ fn damage_that_a_compaction_meets_is_mended_and_the_next_one_ends() {
             io_bytes_per_second: None,
         };
         let refused = partition.compact(options).await;
-        assert!(matches!(refused, Err(CompactError::Mended(_))));
+        assert!(matches!(refused, Err(CompactError::Repaired(_))));
         assert!(fs.read(&path(), 1 << 24).unwrap() == bytes);
         assert!(partition.compact(options).await.is_ok());
     });
