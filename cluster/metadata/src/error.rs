@@ -18,7 +18,7 @@ pub enum MetadataError {
         error: io::Error,
     },
     /// The identity file is damaged.
-    #[error("{}: identity file is damaged: {damage}", path.display())]
+    #[error("{}: identity file is corrupt: {damage}", path.display())]
     IdentityDamaged {
         /// The file.
         path: PathBuf,
@@ -26,7 +26,10 @@ pub enum MetadataError {
         damage: IdentityDamage,
     },
     /// The identity file has a format that this build does not know.
-    #[error("{}: identity file of format {found}; this build reads formats up to {known}", path.display())]
+    #[error(
+        "{}: unsupported identity file format {found}; this build reads formats up to {known}",
+        path.display()
+    )]
     IdentityFormat {
         /// The file.
         path: PathBuf,
@@ -37,7 +40,8 @@ pub enum MetadataError {
     },
     /// The data directory belongs to another node.
     #[error(
-        "{}: data directory of node {found}, but this node is configured as {configured}",
+        "{}: node id mismatch: data directory belongs to node {found}, but this node is \
+         configured as {configured}",
         path.display()
     )]
     IdentityOfOther {
@@ -50,7 +54,11 @@ pub enum MetadataError {
     },
     /// There is a metadata store, but no identity file: the file was lost, or the directory is put
     /// together from parts.
-    #[error("{}: identity file is missing, but {} is there", path.display(), store.display())]
+    #[error(
+        "{}: identity file is missing, but metadata store {} exists",
+        path.display(),
+        store.display()
+    )]
     IdentityMissing {
         /// Where the file should be.
         path: PathBuf,
@@ -59,7 +67,7 @@ pub enum MetadataError {
     },
     /// The identity file says that a metadata store was made, but it is not there or empty.
     #[error(
-        "{}: metadata store is missing or empty, though this data directory was in use",
+        "{}: metadata store is missing or empty, but this data directory has been used before",
         path.display()
     )]
     StoreLost {
@@ -67,7 +75,7 @@ pub enum MetadataError {
         path: PathBuf,
     },
     /// The metadata store cannot be opened, is damaged or has missing files. Nothing was changed.
-    #[error("{}: metadata store cannot be used: {damage}", path.display())]
+    #[error("{}: failed to open metadata store: {damage}", path.display())]
     StoreDamaged {
         /// The store's directory.
         path: PathBuf,
@@ -76,7 +84,8 @@ pub enum MetadataError {
     },
     /// The metadata store belongs to another cluster than the identity file.
     #[error(
-        "{}: metadata store of cluster {found}, but the data directory is of cluster {expected}",
+        "{}: cluster id mismatch: metadata store belongs to cluster {found}, but the data \
+         directory to cluster {expected}",
         path.display()
     )]
     StoreOfOtherCluster {
@@ -88,7 +97,7 @@ pub enum MetadataError {
         expected: String,
     },
     /// This build has no RocksDB (cargo feature `rocksdb`).
-    #[error("built without RocksDB; only the in-memory metadata store is there")]
+    #[error("built without RocksDB; only the in-memory metadata store is available")]
     StoreNotBuilt,
     /// The Raft library refused its options or stopped.
     #[error("raft: {0}")]
@@ -104,12 +113,12 @@ pub enum MetadataError {
     },
     /// The cluster, or the seeds that are to make one, cannot take this node: waiting does not help.
     #[error("cluster: {0}")]
-    Refused(String),
+    Rejected(String),
     /// No leader within the time limit.
     #[error("no metadata leader after {0:?}")]
     NoLeader(std::time::Duration),
     /// The first command failed.
-    #[error("first metadata command: {0}")]
+    #[error("initial metadata command failed: {0}")]
     Propose(#[from] ProposeError),
     /// The runtime is shutting down.
     #[error("runtime is shutting down")]
@@ -120,10 +129,10 @@ pub enum MetadataError {
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityDamage {
     /// Not the JSON that we write.
-    #[error("not our JSON: {0}")]
+    #[error("invalid JSON or unexpected fields: {0}")]
     Json(serde_json::Error),
     /// The checksum does not match.
-    #[error("checksum {stored:08x} stored, {computed:08x} computed")]
+    #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
     Checksum {
         /// What the file says.
         stored: u32,
@@ -131,7 +140,7 @@ pub enum IdentityDamage {
         computed: u32,
     },
     /// The cluster id is not 22 characters of base64url.
-    #[error("not a cluster id")]
+    #[error("invalid cluster id")]
     ClusterId,
 }
 
@@ -142,7 +151,7 @@ pub enum StoreError {
     #[error("{0}")]
     Engine(String),
     /// A stored value cannot be read.
-    #[error("{what}: {error}")]
+    #[error("invalid {what}: {error}")]
     Decode {
         /// Which value.
         what: &'static str,
@@ -162,7 +171,7 @@ pub enum StoreError {
         index: u64,
     },
     /// A snapshot of a format that this build does not know.
-    #[error("snapshot of format {found}; this build reads format {known}")]
+    #[error("unsupported snapshot format {found}; this build reads format {known}")]
     SnapshotFormat {
         /// Its format.
         found: u16,
@@ -198,17 +207,17 @@ pub enum ProposeError {
 pub enum Unavailability {
     /// Another node leads, or nobody does, or no majority answers. The command was not and will not
     /// be applied.
-    #[error("no leader took the command; leader is {leader:?}")]
+    #[error("no metadata leader accepted the command (known leader: {leader:?})")]
     NotLeader {
         /// The node that leads, if known.
         leader: Option<BrokerId>,
     },
     /// A leader took the command and nothing was heard of it in time: it was applied, or may yet be,
     /// or never will.
-    #[error("the outcome is not known")]
+    #[error("the outcome of the command is unknown")]
     OutcomeUnknown,
     /// The service is closing or closed.
-    #[error("closing")]
+    #[error("shutting down")]
     Closing,
 }
 

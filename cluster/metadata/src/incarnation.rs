@@ -1,5 +1,5 @@
-//! What a data directory proves of the last life of its broker: `<data.dir>/life.json` (seal
-//! protocol R2).
+//! What a data directory proves of the last incarnation of its broker: `<data.dir>/life.json`
+//! (seal protocol R2).
 //!
 //! ```text
 //!              prepare(request)        begin(incarnation)           end()
@@ -32,9 +32,9 @@ pub const INCARNATION_FILE: &str = "life.json";
 /// Where Linux tells which boot this is.
 pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// The format that this build writes; it reads no other.
-const LIFE_FORMAT: u64 = 1;
+const FILE_FORMAT: u64 = 1;
 /// A larger file cannot be ours.
-const LIFE_BYTES_MAX: usize = 64 * 1024;
+const FILE_BYTES_MAX: usize = 64 * 1024;
 /// Requests that are remembered: a process that often dies before it has registered.
 const REQUESTS_MAX: usize = 64;
 /// A boot id is a UUID as text.
@@ -106,7 +106,7 @@ impl IncarnationFile {
                 path,
             })
         };
-        let loaded = env.blocking("life", load).await;
+        let loaded = env.blocking("incarnation file", load).await;
         loaded.unwrap_or(Err(MetadataError::ShuttingDown))
     }
 
@@ -183,18 +183,18 @@ impl IncarnationFile {
         &self,
         change: impl FnOnce(&mut Note, &Option<String>) + Send + 'static,
     ) -> Result<(), MetadataError> {
-        let life = self.clone();
+        let file = self.clone();
         let store = move || {
-            let mut note = life.note.lock();
+            let mut note = file.note.lock();
             let before = note.clone();
-            change(&mut note, &life.boot_id);
-            let written = write(&life.env, &life.path, &note);
+            change(&mut note, &file.boot_id);
+            let written = write(&file.env, &file.path, &note);
             if written.is_err() && !note.doubtful {
                 *note = before;
             }
             written
         };
-        let stored = self.env.blocking("life", store).await;
+        let stored = self.env.blocking("incarnation file", store).await;
         stored.unwrap_or(Err(MetadataError::ShuttingDown))
     }
 }
@@ -213,7 +213,7 @@ impl std::fmt::Debug for IncarnationFile {
 impl Note {
     /// Nothing is known.
     const EMPTY: Self = Self {
-        format: LIFE_FORMAT,
+        format: FILE_FORMAT,
         incarnation: None,
         boot_id: None,
         clean: false,
@@ -230,15 +230,18 @@ fn read(env: &Env, path: &Path) -> Result<Option<Note>, MetadataError> {
     }
     let bytes = env
         .fs
-        .read(path, LIFE_BYTES_MAX)
+        .read(path, FILE_BYTES_MAX)
         .map_err(|error| failed(path, error))?;
     let document: Option<Document<Note>> = serde_json::from_slice(&bytes).ok();
     let believed = document.filter(|document| {
-        document.life.format == LIFE_FORMAT
+        document.life.format == FILE_FORMAT
             && checksum(&document.life).is_ok_and(|sum| sum == document.crc32c)
     });
     if believed.is_none() {
-        tracing::warn!(path = %path.display(), "note of the last life is damaged; it proves nothing");
+        tracing::warn!(
+            path = %path.display(),
+            "incarnation file is corrupt; assuming an unclean shutdown with possible data loss"
+        );
     }
     Ok(believed.map(|document| document.life))
 }

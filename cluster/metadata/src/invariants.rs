@@ -22,7 +22,10 @@ pub fn check_chain<'a>(
                 one.end == Some(next.base)
             };
             if !follows || one.epoch >= next.epoch {
-                return Err(format!("I-SEAL-4: {one:?} {next:?}"));
+                return Err(format!(
+                    "I-SEAL-4: segments are not contiguous or the leader epoch does not increase: \
+                     {one:?} is followed by {next:?}"
+                ));
             }
         }
         previous = Some(next);
@@ -53,7 +56,9 @@ pub fn check_change(was: &SegmentRecord, now: &SegmentRecord) -> Result<(), Stri
     };
     let is_counted = of(was) == of(now) || was.version < now.version;
     if !is_step || !is_counted || was.version > now.version {
-        return Err(format!("I-SEAL-10: {was:?} became {now:?}"));
+        return Err(format!(
+            "I-SEAL-10: invalid segment state or version change: {was:?} became {now:?}"
+        ));
     }
     Ok(())
 }

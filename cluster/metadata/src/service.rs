@@ -88,7 +88,7 @@ impl Metadata {
     ///
     /// # Errors
     /// As [`Self::start`]; or the seeds or the cluster cannot take this node as it is, which waiting
-    /// does not change ([`MetadataError::Refused`]).
+    /// does not change ([`MetadataError::Rejected`]).
     pub async fn start_in_cluster(
         env: Env,
         options: MetadataOptions,
@@ -257,8 +257,8 @@ impl Metadata {
             let Some(hub) = &self.hub else {
                 return Err(error.into());
             };
-            if let Some(why) = hub.refusal() {
-                return Err(MetadataError::Refused(why));
+            if let Some(why) = hub.rejection() {
+                return Err(MetadataError::Rejected(why));
             }
             if !error.is_retriable() {
                 return Err(error.into());
@@ -281,12 +281,12 @@ impl Metadata {
             let known = image.brokers.get(&me.broker);
             known.is_some_and(|it| it.incarnation > me.incarnation && !it.lost)
         });
-        MetadataError::Refused(tokio::select! {
+        MetadataError::Rejected(tokio::select! {
             biased;
             why = hub.expelled() => why,
             Ok(_) = superseded => format!(
-                "another process has registered as node {} since this one did; only one may run, \
-                 with the data directory that has what came last",
+                "another process has registered as node {} since this one did; run only one, with \
+                 the most recent data directory",
                 me.broker
             ),
         })
@@ -385,7 +385,7 @@ async fn begin(
             _ => Ok(Begin::Wait),
         };
     };
-    let promise = match hub.recall().await? {
+    let promise = match hub.load_promise().await? {
         _ if !is_blank => return Ok(Begin::Wait),
         Some(promise) => promise,
         None if !has_seeds => return Ok(Begin::Alone),

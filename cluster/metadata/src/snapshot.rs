@@ -106,12 +106,12 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
 /// What formats 1 and 2 meant: the replicas of a sealed segment hold all of it, synced, whatever
 /// became of the broker since; and one replica is always in sync with itself.
 fn add_copies(topic: &mut Topic, brokers: &[Broker]) {
-    let life = |id| brokers.iter().find(|broker| broker.id == id);
+    let broker_of = |id| brokers.iter().find(|broker| broker.id == id);
     let replication_factor = topic.replication_factor.max(1);
     for partition in topic.partitions.iter_mut() {
         for segment in Arc::make_mut(partition).segments.iter_mut() {
             segment.min_insync = segment.min_insync.clamp(1, replication_factor);
-            let replicas = segment.replicas.iter().filter_map(|id| life(*id));
+            let replicas = segment.replicas.iter().filter_map(|id| broker_of(*id));
             if segment.state.is_open() {
                 let isr = replicas.map(|broker| Member::new(broker.id, broker.incarnation));
                 segment.isr = isr.collect();

@@ -81,16 +81,16 @@ pub enum CallError {
     #[error("unreachable: {0}")]
     Unreachable(String),
     /// The request may have been served, or may yet be.
-    #[error("no answer in time, or the connection broke")]
+    #[error("request timed out or the connection was lost")]
     OutcomeUnknown,
     /// The other side said no; nothing was done.
-    #[error("refused: {0}")]
-    Refused(String),
+    #[error("rejected: {0}")]
+    Rejected(String),
     /// The two nodes do not go together: another cluster, secret or version, or the same node id
     /// twice. Nothing was done, and waiting does not help.
     #[error("{0}")]
     Never(String),
     /// The address is this very node's.
-    #[error("the address is this node's own")]
+    #[error("the address belongs to this node")]
     Myself,
 }

@@ -69,7 +69,7 @@ pub enum NotLed {
     #[error("unknown partition")]
     Unknown,
     /// Another broker leads it.
-    #[error("broker {leader} leads it")]
+    #[error("not the leader: the partition leader is broker {leader}")]
     OtherLeader {
         /// Which.
         leader: BrokerId,
@@ -77,13 +77,13 @@ pub enum NotLed {
         epoch: LeaderEpoch,
     },
     /// Its segment is being sealed: nobody leads it.
-    #[error("nobody leads it")]
+    #[error("partition has no leader")]
     NoLeader,
     /// This node leads it and has not opened it yet.
-    #[error("it is being opened")]
+    #[error("partition is still being opened")]
     Opening,
     /// It is damaged, or its files do not work.
-    #[error("failed: {0}")]
+    #[error("partition failed: {0}")]
     Failed(String),
 }
 
@@ -94,7 +94,7 @@ pub enum ReplicationError {
     #[error("metadata: {0}")]
     Metadata(#[from] ProposeError),
     /// What the data directory says of the last life cannot be read or written.
-    #[error("life: {0}")]
+    #[error("incarnation file: {0}")]
     IncarnationFile(#[from] MetadataError),
     /// The log could not be opened.
     #[error("log: {0}")]
@@ -131,7 +131,7 @@ impl Replication {
             listeners: deps.listeners,
             peer: deps.peer_address,
         };
-        let (me, life) = registration.register().await?;
+        let (me, incarnation_file) = registration.register().await?;
         let placer = Placer::new(deps.env.clone(), deps.metadata.clone());
         let parts = HostParts {
             env: deps.env.clone(),
@@ -139,14 +139,14 @@ impl Replication {
             log: deps.log.clone(),
             policies: deps.policies.clone(),
             me,
-            life,
+            incarnation_file,
             placer: placer.clone(),
         };
         let host = Host::new(parts, &deps.config);
         let options = RepairOptions {
             copy_rate: deps.config.cluster.copy_bytes_per_second,
             serve_rate: deps.config.cluster.catch_up_bytes_per_second,
-            away_max: Duration::from_millis(deps.config.cluster.replica_away_ms_max),
+            offline_max: Duration::from_millis(deps.config.cluster.replica_away_ms_max),
         };
         let repair = Repair::start(
             &deps.env,
@@ -418,8 +418,8 @@ impl Replication {
 
     /// Notes that this life ends with everything synced: after the log was closed cleanly.
     pub async fn note_clean_stop(&self) {
-        if let Err(error) = self.host.life().end().await {
-            tracing::warn!(%error, "the clean stop is not noted");
+        if let Err(error) = self.host.incarnation_file().end().await {
+            tracing::warn!(%error, "failed to record the clean shutdown in the incarnation file");
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::identity::{ADDRESS_BYTES_MAX, SECRET_BYTES_MAX, SECRET_BYTES_MIN};
 #[derive(Debug, thiserror::Error)]
 pub enum PeersError {
     /// The address cannot be bound: taken, not of this machine, or not permitted.
-    #[error("peers cannot be listened for on {address}: {source}")]
+    #[error("failed to listen for peers on {address}: {source}")]
     Listen {
         /// The address that was asked for.
         address: SocketAddr,
@@ -18,27 +18,27 @@ pub enum PeersError {
         source: io::Error,
     },
     /// Without a secret anybody could join.
-    #[error("{address} is no loopback address: peers there need cluster.secret")]
+    #[error("cluster.secret is required: {address} is not a loopback address")]
     SecretNeeded {
         /// The address that was asked for.
         address: SocketAddr,
     },
     /// The secret is too short or too long.
     #[error(
-        "a cluster secret has {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes, and this one has {bytes}"
+        "cluster secret must be {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes long, found {bytes}"
     )]
     SecretLength {
         /// Its length.
         bytes: usize,
     },
     /// The text is no address.
-    #[error("{text:?} is no host:port of at most {ADDRESS_BYTES_MAX} bytes")]
+    #[error("invalid address {text:?}: expected host:port of at most {ADDRESS_BYTES_MAX} bytes")]
     Address {
         /// The text, or its beginning.
         text: String,
     },
     /// The metrics are registered already.
-    #[error("the metrics of peers cannot be registered: {0}")]
+    #[error("failed to register peer metrics: {0}")]
     Metrics(#[from] prometheus::Error),
 }
 
@@ -46,36 +46,36 @@ pub enum PeersError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// It was not sent: there is no connection.
-    #[error("node cannot be reached: {0}")]
+    #[error("node is unreachable: {0}")]
     Unreachable(Unreachable),
     /// No answer came in time; it may have been executed.
-    #[error("no answer came in time")]
+    #[error("request timed out")]
     TimedOut,
     /// The connection ended before the answer came; it may have been executed.
-    #[error("the connection ended before the answer came")]
+    #[error("connection closed before the response was received")]
     Lost,
     /// The handler said no.
-    #[error("refused with code {code}: {text}")]
-    Refused {
+    #[error("request rejected with code {code}: {text}")]
+    Rejected {
         /// The service's code.
         code: u16,
         /// For people.
         text: String,
     },
     /// The other side has too much to do; it was not executed.
-    #[error("the node has too many calls to answer")]
+    #[error("node is busy: too many requests in flight")]
     Busy,
     /// The other side does not serve this.
-    #[error("the node has no such service")]
+    #[error("node does not provide this service")]
     NoService,
     /// The body is longer than [`crate::BODY_BYTES_MAX`]; it was not sent.
-    #[error("the body has {bytes} bytes, more than a frame may")]
+    #[error("request of {bytes} bytes exceeds the maximum frame size")]
     TooLarge {
         /// Its length.
         bytes: usize,
     },
     /// The peers of this node are closed; it was not sent.
-    #[error("the node is stopping")]
+    #[error("node is shutting down")]
     Closed,
 }
 
@@ -83,28 +83,28 @@ pub enum CallError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unreachable {
     /// No address of that node is known.
-    #[error("no address of it is known")]
+    #[error("no known address")]
     NoAddress,
     /// It is this node itself.
-    #[error("it is this node itself")]
+    #[error("the peer is this node itself")]
     Itself,
     /// Its machine answered that nobody listens there: the process is not there, or not yet.
-    #[error("the connection was refused")]
+    #[error("connection refused")]
     Refused,
     /// Nothing came back in time.
-    #[error("the connection was not made in time")]
+    #[error("connection timed out")]
     TimedOut,
     /// The name of its address has no address.
-    #[error("its name cannot be resolved: {0}")]
+    #[error("failed to resolve host name: {0}")]
     Unresolved(String),
     /// It has no loopback address, and this node has no secret to show there.
-    #[error("it has no loopback address, which needs cluster.secret")]
+    #[error("cluster.secret is required to connect to a non-loopback address")]
     SecretNeeded,
     /// The network said no.
-    #[error("the connection failed: {0}")]
+    #[error("connection failed: {0}")]
     Failed(String),
     /// One side did not want the other.
-    #[error("the handshake failed: {0}")]
+    #[error("handshake failed: {0}")]
     Handshake(HandshakeError),
 }
 
@@ -113,7 +113,8 @@ pub enum Unreachable {
 pub enum HandshakeError {
     /// No version is spoken by both.
     #[error(
-        "no common version: this side speaks {ours_min} to {ours_max}, the other {theirs_min} to {theirs_max}"
+        "no common protocol version: this node supports {ours_min} to {ours_max}, the peer \
+         {theirs_min} to {theirs_max}"
     )]
     Version {
         /// Our lowest.
@@ -126,10 +127,10 @@ pub enum HandshakeError {
         theirs_max: u16,
     },
     /// It does not know the cluster's secret.
-    #[error("the cluster secrets differ")]
+    #[error("authentication failed: cluster secrets differ")]
     Secret,
     /// It belongs to another cluster.
-    #[error("it belongs to cluster {theirs:?}, this node to {ours:?}")]
+    #[error("cluster id mismatch: the peer belongs to cluster {theirs:?}, this node to {ours:?}")]
     Cluster {
         /// Our cluster id.
         ours: String,
@@ -137,22 +138,24 @@ pub enum HandshakeError {
         theirs: String,
     },
     /// It is this very node: the same node id and data directory.
-    #[error("it is this node itself")]
+    #[error("the peer is this node itself")]
     Itself,
     /// It runs under this node's id with another data directory.
-    #[error("it runs under this node's own id {node} with another data directory")]
+    #[error(
+        "duplicate node id: the peer uses this node's id {node} with a different data directory"
+    )]
     OwnNodeId {
         /// The id.
         node: BrokerId,
     },
     /// Another node is connected under that id.
-    #[error("a node {node} with another data directory is connected already")]
+    #[error("duplicate node id: node {node} is already connected with a different data directory")]
     Duplicate {
         /// The id.
         node: BrokerId,
     },
     /// Somebody else answers at the node's address.
-    #[error("node {found} answers at the address of node {expected}")]
+    #[error("node id mismatch: expected node {expected} at this address, found node {found}")]
     WrongNode {
         /// Who was looked for.
         expected: BrokerId,
@@ -160,19 +163,19 @@ pub enum HandshakeError {
         found: BrokerId,
     },
     /// The other side takes no more connections.
-    #[error("the other side has too many connections")]
+    #[error("peer has too many connections")]
     TooMany,
     /// The other side said nothing for too long.
-    #[error("the other side said nothing for too long")]
+    #[error("timed out waiting for the peer")]
     TimedOut,
     /// The connection ended before the handshake did.
-    #[error("the connection ended before the handshake did")]
+    #[error("connection closed during the handshake")]
     Ended,
     /// The bytes are none of a handshake: another program, or a broken one.
-    #[error("what was received is no handshake: {0}")]
+    #[error("malformed handshake message: {0}")]
     Malformed(&'static str),
     /// The other side refused without a reason that this version knows.
-    #[error("refused by the other side with the unknown reason {0}")]
+    #[error("rejected by the peer with unknown reason code {0}")]
     Other(u16),
 }
 

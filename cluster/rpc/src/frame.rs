@@ -88,19 +88,19 @@ pub struct Header {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The header is damaged, or no header.
-    #[error("the checksum of a header is wrong")]
+    #[error("frame header checksum mismatch")]
     HeaderChecksum,
     /// The payload is damaged.
-    #[error("the checksum of a payload is wrong")]
+    #[error("frame payload checksum mismatch")]
     PayloadChecksum,
     /// Another version than was agreed upon.
-    #[error("a frame of version {0}")]
+    #[error("unexpected frame version {0}")]
     Version(u8),
     /// No kind of this version.
-    #[error("a frame of the unknown kind {0}")]
+    #[error("unknown frame type {0}")]
     Kind(u8),
     /// Longer or shorter than its kind may be.
-    #[error("a {kind:?} frame of {bytes} bytes")]
+    #[error("invalid payload length for a {kind:?} frame: {bytes} bytes")]
     Length {
         /// The kind.
         kind: Kind,
@@ -108,7 +108,7 @@ pub enum FrameError {
         bytes: usize,
     },
     /// Its checksum covers more or less than that of its kind may.
-    #[error("a {kind:?} frame with a checksum of {bytes} bytes")]
+    #[error("invalid checksum coverage for a {kind:?} frame: {bytes} bytes")]
     Covered {
         /// The kind.
         kind: Kind,
@@ -116,10 +116,10 @@ pub enum FrameError {
         bytes: usize,
     },
     /// A service where none belongs.
-    #[error("a {0:?} frame that names a service")]
+    #[error("unexpected service id in a {0:?} frame")]
     Service(Kind),
     /// The payload is none of its kind.
-    #[error("the payload of a {0:?} frame makes no sense")]
+    #[error("malformed payload in a {0:?} frame")]
     Payload(Kind),
 }
 
@@ -177,8 +177,11 @@ impl Header {
 
     /// Its bytes.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
-        let length =
-            |bytes| u32::to_le_bytes(u32::try_from(bytes).expect("payloads are bounded far below"));
+        let length = |bytes| {
+            u32::to_le_bytes(
+                u32::try_from(bytes).expect("payload sizes are bounded below u32::MAX"),
+            )
+        };
         let mut out = [0; HEADER_BYTES];
         out[0..4].copy_from_slice(&length(self.payload_bytes));
         out[4] = self.version;
@@ -294,14 +297,14 @@ impl Failure {
 }
 
 /// The payload of a [`Kind::Refuse`] or [`Kind::Close`]; the text is cut where it is too long.
-pub fn encode_rejection(refusal: &Rejection) -> Bytes {
-    let mut end = refusal.text.len().min(REJECTION_TEXT_BYTES_MAX);
-    while !refusal.text.is_char_boundary(end) {
+pub fn encode_rejection(rejection: &Rejection) -> Bytes {
+    let mut end = rejection.text.len().min(REJECTION_TEXT_BYTES_MAX);
+    while !rejection.text.is_char_boundary(end) {
         end -= 1;
     }
     let mut out = Vec::with_capacity(2 + end);
-    out.extend_from_slice(&refusal.code.to_le_bytes());
-    out.extend_from_slice(&refusal.text.as_bytes()[..end]);
+    out.extend_from_slice(&rejection.code.to_le_bytes());
+    out.extend_from_slice(&rejection.text.as_bytes()[..end]);
     out.into()
 }
 

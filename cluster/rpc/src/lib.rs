@@ -64,7 +64,7 @@ pub use identity::{
 pub use link::{BACKOFF_MAX, CONNECT_TIMEOUT};
 pub use listener::{HANDSHAKE_TIMEOUT, HANDSHAKES_MAX};
 pub use message::Message;
-pub use peers::{CLOSE_TIMEOUT, Peers, PeersOptions, Refused};
+pub use peers::{CLOSE_TIMEOUT, Peers, PeersOptions, RefusedConnections};
 pub use service::{Handler, Lane, Rejection, Service};
 pub use stream::{PeerStream, StreamEnd, StreamReceiver, StreamSender, WINDOW_BYTES};
 

@@ -118,7 +118,7 @@ impl Link {
                         self.set(State::Dialling);
                         continue;
                     }
-                    let why = "the last connection ended at once".to_owned();
+                    let why = "the previous connection closed immediately".to_owned();
                     self.set(State::Down(Unreachable::Failed(why)));
                 }
                 Err(why) => {
@@ -158,9 +158,9 @@ impl Link {
         shared.not_reached(self.node, &why);
         let (node, lane) = (self.node, self.lane.name());
         if last.as_ref() == Some(&why) {
-            tracing::debug!(%node, lane, %why, "a node cannot be reached still");
+            tracing::debug!(%node, lane, %why, "node is still unreachable");
         } else {
-            tracing::warn!(%node, lane, %why, "a node cannot be reached");
+            tracing::warn!(%node, lane, %why, "node is unreachable");
         }
         *last = Some(why);
     }
@@ -189,7 +189,7 @@ pub(crate) async fn dial(
             Ok((made, stream))
         }
         Err(error) => {
-            shared.metrics.handshake_refused("dialled", &error);
+            shared.metrics.handshake_rejected("dialled", &error);
             Err(Unreachable::Handshake(error))
         }
     }
@@ -201,7 +201,7 @@ async fn connect(
 ) -> Result<(Box<dyn Stream>, SocketAddr), Unreachable> {
     let resolved = shared.env.net.resolve(address.as_str()).await;
     let resolved = resolved.map_err(|error| Unreachable::Unresolved(error.to_string()))?;
-    let mut why = Unreachable::Unresolved("it has no address".to_owned());
+    let mut why = Unreachable::Unresolved("no addresses found".to_owned());
     for address in resolved.into_iter().take(ADDRESSES_MAX) {
         if shared.options.secret.is_none() && !address.ip().is_loopback() {
             why = Unreachable::SecretNeeded;

@@ -38,7 +38,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: Box<dyn Listener>) {
             Err(error) => {
                 shared.metrics.accepts_failed.inc();
                 if !concerns_one_connection(&error) {
-                    tracing::warn!(%error, "cannot accept peers");
+                    tracing::warn!(%error, "failed to accept peer connection");
                     let pause = shared.env.sleep(ACCEPT_PAUSE);
                     stop.run_until_cancelled(pause).await;
                 }
@@ -110,11 +110,11 @@ async fn greet(
             Some((made, stream))
         }
         Err(error) => {
-            shared.metrics.handshake_refused("accepted", &error);
+            shared.metrics.handshake_rejected("accepted", &error);
             if shared.may_warn(WARN_INTERVAL) {
-                tracing::warn!(%address, %error, "a peer was refused");
+                tracing::warn!(%address, %error, "rejected peer connection");
             } else {
-                tracing::debug!(%address, %error, "a peer was refused");
+                tracing::debug!(%address, %error, "rejected peer connection");
             }
             None
         }

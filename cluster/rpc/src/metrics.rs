@@ -53,7 +53,7 @@ impl Metrics {
         };
         let live = Opts::new(
             "mainstem_peers_connections",
-            "Connections with other nodes that are open, by lane and by who dialled.",
+            "Open peer connections, by lane and side (`dialled` is outbound, `accepted` inbound).",
         );
         let connections = IntGaugeVec::new(live, &["lane", "side"])?;
         registry.register(Box::new(connections.clone()))?;
@@ -61,51 +61,51 @@ impl Metrics {
             connections,
             closed: counters(
                 "mainstem_peers_connections_closed_total",
-                "Connections with other nodes that ended, by reason.",
+                "Closed peer connections, by reason.",
                 &["reason"],
             )?,
             received: counters(
                 "mainstem_peers_received_bytes_total",
-                "Bytes read from other nodes.",
+                "Bytes received from peers.",
                 &["lane"],
             )?,
             sent: counters(
                 "mainstem_peers_sent_bytes_total",
-                "Bytes written to other nodes.",
+                "Bytes sent to peers.",
                 &["lane"],
             )?,
             sent_from_files: counters(
                 "mainstem_peers_sent_from_files_bytes_total",
-                "Those of the bytes written to other nodes that went from the page cache without a copy.",
+                "Bytes sent to peers zero-copy from the page cache; a subset of all bytes sent.",
                 &["lane"],
             )?,
             calls: counters(
                 "mainstem_peers_calls_total",
-                "Calls to other nodes and streams opened there, by outcome.",
+                "Requests sent and streams opened to peers, by outcome.",
                 &["lane", "outcome"],
             )?,
             served: counters(
                 "mainstem_peers_served_total",
-                "Calls and streams of other nodes, by outcome.",
+                "Requests and streams received from peers, by outcome.",
                 &["lane", "outcome"],
             )?,
             handshakes_refused: counters(
                 "mainstem_peers_handshakes_refused_total",
-                "Connections that were not wanted, by who dialled and by reason.",
+                "Failed or rejected peer handshakes, by side and reason.",
                 &["side", "reason"],
             )?,
             dials_failed: counters(
                 "mainstem_peers_dials_failed_total",
-                "Tries to connect to another node that failed, by reason.",
+                "Failed attempts to connect to a peer, by reason.",
                 &["reason"],
             )?,
             accepts_failed: counter(
                 "mainstem_peers_accepts_failed_total",
-                "Connections that could not be accepted.",
+                "Inbound peer connections that could not be accepted.",
             )?,
             evicted: counter(
                 "mainstem_peers_handshakes_evicted_total",
-                "Handshakes that were given up for newer ones.",
+                "Pending handshakes evicted to make room for newer ones.",
             )?,
         })
     }
@@ -137,7 +137,7 @@ impl Metrics {
             Err(CallError::Unreachable(_)) => "unreachable",
             Err(CallError::TimedOut) => "timed_out",
             Err(CallError::Lost) => "lost",
-            Err(CallError::Refused { .. }) => "refused",
+            Err(CallError::Rejected { .. }) => "refused",
             Err(CallError::Busy) => "busy",
             Err(CallError::NoService) => "no_service",
             Err(CallError::TooLarge { .. }) => "too_large",
@@ -146,7 +146,7 @@ impl Metrics {
         self.calls.with_label_values(&[lane.name(), outcome]).inc();
     }
 
-    pub(crate) fn handshake_refused(&self, side: &str, error: &HandshakeError) {
+    pub(crate) fn handshake_rejected(&self, side: &str, error: &HandshakeError) {
         let reason = match error {
             HandshakeError::Version { .. } => "version",
             HandshakeError::Secret => "secret",

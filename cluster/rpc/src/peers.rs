@@ -41,7 +41,7 @@ pub struct PeersOptions {
 
 /// A node that refuses connections: its machine answers, but nobody listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refused {
+pub struct RefusedConnections {
     /// When the first refusal since the last connection came ([`Env::now`]).
     pub since: Duration,
     /// How many came since.
@@ -197,7 +197,7 @@ impl Peers {
     /// Whether `node` refuses connections since the last one with it ended: its process is likely
     /// gone, or is not listening any more. A hint, never a proof. Only a node that was called or
     /// streamed to is dialled, and so known.
-    pub fn refused(&self, node: BrokerId) -> Option<Refused> {
+    pub fn refused(&self, node: BrokerId) -> Option<RefusedConnections> {
         self.shared.refused.lock().get(&node).copied()
     }
 
@@ -220,7 +220,7 @@ impl Peers {
             shared.server.tasks.wait().await;
         };
         if shared.env.timeout(CLOSE_TIMEOUT, ended).await.is_err() {
-            tracing::warn!("handlers of peers did not end in time");
+            tracing::warn!("timed out waiting for peer request handlers to stop");
         }
         shared.server.abort.cancel();
         shared.server.forget();

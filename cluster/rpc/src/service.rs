@@ -41,7 +41,7 @@ pub trait Handler: Send + Sync + 'static {
         body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>>;
 
-    /// Serves a stream until it ends; dropping `stream` closes it, [`PeerStream::refuse`] also tells
+    /// Serves a stream until it ends; dropping `stream` closes it, [`PeerStream::reject`] also tells
     /// why. It should return when the stream ends from the other side.
     ///
     /// A service without streams keeps this default, which refuses.
@@ -52,9 +52,9 @@ pub trait Handler: Send + Sync + 'static {
         stream: PeerStream,
     ) -> BoxFuture<'a, ()> {
         let _ = (from, hello);
-        stream.refuse(Rejection {
+        stream.reject(Rejection {
             code: Rejection::NO_STREAMS,
-            text: "this service has no streams".to_owned(),
+            text: "this service does not support streams".to_owned(),
         });
         Box::pin(std::future::ready(()))
     }

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    CallError, Lane, PeerAddress, PeersOptions, Refused, Unreachable,
+    CallError, Lane, PeerAddress, PeersOptions, RefusedConnections, Unreachable,
     admission::{Admission, Admissions},
     connection::{Connection, Ended, Made, Server, Side},
     handshake::{Identity, Local, Remote},
@@ -40,7 +40,7 @@ pub(crate) struct Shared {
     pub(crate) tasks: TaskTracker,
     addresses: Mutex<BTreeMap<BrokerId, PeerAddress>>,
     links: Mutex<BTreeMap<(BrokerId, Lane), Arc<Link>>>,
-    pub(crate) refused: Mutex<BTreeMap<BrokerId, Refused>>,
+    pub(crate) refused: Mutex<BTreeMap<BrokerId, RefusedConnections>>,
     pub(crate) changes: watch::Sender<u64>,
     last_id: AtomicU64,
     warned_at: Mutex<Option<Duration>>,
@@ -138,7 +138,7 @@ impl Shared {
         let Admitted(connection, admission) = made;
         let (lane, side) = (connection.lane.name(), connection.side.name());
         let id = connection.id;
-        tracing::debug!(peer = %connection.identity, lane, side, id, "connected");
+        tracing::debug!(peer = %connection.identity, lane, side, id, "peer connected");
         if self.stop.is_cancelled() {
             connection.close();
         }
@@ -149,18 +149,23 @@ impl Shared {
         self.metrics.closed(ended.name());
         let peer = &connection.identity;
         match &ended {
-            Ended::Here | Ended::Eof => tracing::debug!(%peer, id, "disconnected"),
-            Ended::Io(error) => tracing::debug!(%peer, id, %error, "disconnected"),
-            Ended::Silent => tracing::warn!(%peer, lane, side, "a peer is silent: disconnected"),
-            Ended::There(refusal) if refusal.code == 0 => {
-                tracing::debug!(%peer, id, "disconnected by the other side");
+            Ended::Here | Ended::Eof => tracing::debug!(%peer, id, "peer disconnected"),
+            Ended::Io(error) => tracing::debug!(%peer, id, %error, "peer disconnected"),
+            Ended::Silent => {
+                tracing::warn!(%peer, lane, side, "closed connection to unresponsive peer")
             }
-            Ended::There(refusal) => {
-                let text = refusal.text.escape_debug();
-                tracing::warn!(%peer, lane, side, %text, "disconnected by the other side");
+            Ended::There(rejection) if rejection.code == 0 => {
+                tracing::debug!(%peer, id, "connection closed by peer");
+            }
+            Ended::There(rejection) => {
+                let text = rejection.text.escape_debug();
+                tracing::warn!(%peer, lane, side, %text, "connection closed by peer");
             }
             Ended::Violation(text) => {
-                tracing::warn!(%peer, lane, side, %text, "a peer broke the protocol: disconnected");
+                tracing::warn!(
+                    %peer, lane, side, %text,
+                    "closed peer connection after a protocol violation"
+                );
             }
         }
         self.changes.send_modify(|count| *count += 1);
@@ -241,7 +246,7 @@ impl Shared {
                 let since = self.env.now();
                 let entry = refused
                     .entry(node)
-                    .or_insert(Refused { since, attempts: 0 });
+                    .or_insert(RefusedConnections { since, attempts: 0 });
                 entry.attempts += 1;
             } else {
                 refused.remove(&node);

@@ -44,16 +44,16 @@ pub struct StreamReceiver {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StreamEnd {
     /// The other side has nothing more to say, or wants nothing more.
-    #[error("the stream has ended")]
+    #[error("stream closed")]
     Finished,
     /// The handler gave up.
-    #[error("the stream was refused with code {}: {}", .0.code, .0.text)]
-    Refused(Rejection),
+    #[error("stream rejected with code {}: {}", .0.code, .0.text)]
+    Rejected(Rejection),
     /// The connection ended.
-    #[error("the connection of the stream ended")]
+    #[error("stream connection lost")]
     Lost,
     /// The message is longer than [`BODY_BYTES_MAX`]; it was not sent, and the stream goes on.
-    #[error("the message has {0} bytes, more than a frame may")]
+    #[error("message of {0} bytes exceeds the maximum frame size")]
     TooLarge(usize),
 }
 
@@ -129,8 +129,8 @@ impl PeerStream {
     }
 
     /// A handler's no: closes the stream and tells why. Whoever opened a stream only closes it.
-    pub fn refuse(self, refusal: Rejection) {
-        self.sender.shared.refuse(&refusal);
+    pub fn reject(self, rejection: Rejection) {
+        self.sender.shared.reject(&rejection);
     }
 
     /// Both directions, for two tasks.
@@ -294,12 +294,12 @@ impl StreamShared {
         }
     }
 
-    fn refuse(&self, refusal: &Rejection) {
+    fn reject(&self, rejection: &Rejection) {
         let mut state = self.state.lock();
         if self.connection.side == Side::Accepted && !state.is_end_sent {
             state.is_end_sent = true;
             state.is_stopped = true;
-            self.say(Kind::Refuse, encode_rejection(refusal));
+            self.say(Kind::Refuse, encode_rejection(rejection));
         }
         self.forget_if_over(&state);
     }
@@ -314,10 +314,10 @@ impl StreamShared {
     pub(crate) fn received(&self, message: Bytes) -> Result<(), &'static str> {
         let mut state = self.state.lock();
         if state.in_end.is_some() {
-            return Err("a message after the end of its stream");
+            return Err("message received after end of stream");
         }
         if state.window <= 0 {
-            return Err("more messages of a stream than it may send");
+            return Err("stream flow control window exceeded");
         }
         state.window -= cost(message.len());
         if !state.is_stopped {
@@ -331,7 +331,7 @@ impl StreamShared {
         let mut state = self.state.lock();
         state.credit += i64::from(bytes);
         if state.credit > i64::from(WINDOW_BYTES) {
-            return Err("more credit for a stream than was spent");
+            return Err("stream flow control credit exceeds the window size");
         }
         self.writable.notify_waiters();
         Ok(())

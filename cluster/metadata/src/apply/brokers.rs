@@ -132,8 +132,8 @@ impl Proof {
             return Self::NONE;
         }
         // Builds before format 3 left no proofs, and went on as if all was there.
-        let proves = |life: Option<Incarnation>| {
-            before.request.is_nil() || life == Some(before.incarnation) || !Rule::R2.holds()
+        let proves = |claimed: Option<Incarnation>| {
+            before.request.is_nil() || claimed == Some(before.incarnation) || !Rule::R2.holds()
         };
         let intact = proves(intact);
         Self {
@@ -223,7 +223,7 @@ fn moved(members: &mut Vec<Member>, now: Member, keep: bool) -> Option<Member> {
 
 /// [`Command::FenceBroker`].
 pub(super) fn fence(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
-    check_life(image, member)?;
+    check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.fenced = true);
     for_each_segment(image, |segment| {
         if segment.state != SegmentState::Active {
@@ -242,14 +242,14 @@ pub(super) fn fence(image: &mut Image, member: Member) -> Result<Applied, ApplyE
 
 /// [`Command::UnfenceBroker`].
 pub(super) fn unfence(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
-    check_life(image, member)?;
+    check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.fenced = false);
     Ok(Applied::BrokerChanged)
 }
 
 /// [`Command::DrainBroker`].
 pub(super) fn drain(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
-    check_life(image, member)?;
+    check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.draining = true);
     Ok(Applied::BrokerChanged)
 }
@@ -271,7 +271,7 @@ pub(super) fn declare_lost(
         let incarnation = member.incarnation;
         return Ok(Applied::DeclaredLost { incarnation });
     }
-    let broker = check_life(image, member)?;
+    let broker = check_incarnation(image, member)?;
     if !broker.fenced && Rule::R38.holds() {
         return Err(ApplyError::Alive { broker: broker.id });
     }
@@ -311,7 +311,7 @@ fn given_up(segment: &SegmentRecord, broker: BrokerId) -> Option<SegmentRecord> 
 }
 
 /// The broker, if that is its present life.
-pub(super) fn check_life(image: &Image, member: Member) -> Result<&Broker, ApplyError> {
+pub(super) fn check_incarnation(image: &Image, member: Member) -> Result<&Broker, ApplyError> {
     let broker = image
         .brokers
         .get(&member.broker)

@@ -2,7 +2,7 @@
 
 use mainstem_record::{Member, PartitionId, SegmentId};
 
-use super::{find_partition, isr::present_life, partition_mut};
+use super::{find_partition, isr::current_incarnation, partition_mut};
 use crate::{
     command::{ApplyError, RemoveCopy, SegmentCopy},
     image::{Complete, Image, PartitionRecord, SegmentRecord},
@@ -12,7 +12,7 @@ use crate::{
 /// One copy of [`Command::AddComplete`](crate::Command::AddComplete).
 pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
     let segment = check(image, copy)?;
-    let member = present_life(image, copy.member, Rule::R34)?;
+    let member = current_incarnation(image, copy.member, Rule::R34)?;
     if find(segment, member).is_some() {
         return Ok(());
     }
@@ -34,7 +34,7 @@ pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyErro
 /// One copy of [`Command::MarkDurable`](crate::Command::MarkDurable).
 pub(super) fn mark_durable(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
     let segment = check(image, copy)?;
-    let member = present_life(image, copy.member, Rule::R34)?;
+    let member = current_incarnation(image, copy.member, Rule::R34)?;
     let index = find(segment, member).ok_or(ApplyError::NotComplete { member })?;
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
     if let Some(copy) = segment.complete.get_mut(index) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
-use super::{brokers::check_life, find_partition, partition_mut};
+use super::{brokers::check_incarnation, find_partition, partition_mut};
 use crate::{
     command::{AlterIsr, ApplyError, BeginSeal, EvictReplica},
     image::{Image, PartitionRecord, SegmentRecord, SegmentState},
@@ -25,7 +25,7 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
                 broker: member.broker,
             });
         }
-        isr.push(present_life(image, *member, Rule::R15Incarnation)?);
+        isr.push(current_incarnation(image, *member, Rule::R15Incarnation)?);
     }
     let leader = segment.leader_member();
     if !isr.contains(&leader) {
@@ -175,14 +175,14 @@ pub(super) fn check_distinct(members: &[Member]) -> Result<(), ApplyError> {
 }
 
 /// The member, if that is its broker's present life; without the rule that asks for it, that life.
-pub(super) fn present_life(
+pub(super) fn current_incarnation(
     image: &Image,
     member: Member,
     rule: Rule,
 ) -> Result<Member, ApplyError> {
-    match check_life(image, member) {
+    match check_incarnation(image, member) {
         Ok(_) => Ok(member),
-        Err(refused) if rule.holds() => Err(refused),
-        Err(refused) => image.member(member.broker).ok_or(refused),
+        Err(rejected) if rule.holds() => Err(rejected),
+        Err(rejected) => image.member(member.broker).ok_or(rejected),
     }
 }

@@ -9,9 +9,9 @@ use mainstem_record::{
 
 use super::{
     ANSWERS_MAX, REPLICAS_MAX,
-    brokers::check_life,
+    brokers::check_incarnation,
     find_partition,
-    isr::{bump, check_distinct, check_state, check_version, open_segment, present_life},
+    isr::{bump, check_distinct, check_state, check_version, current_incarnation, open_segment},
     partition_mut,
 };
 use crate::{
@@ -46,7 +46,7 @@ pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Ope
     }
     let mut complete = Vec::with_capacity(have);
     for member in &segment.isr {
-        complete.push(present_life(image, *member, Rule::R29)?);
+        complete.push(current_incarnation(image, *member, Rule::R29)?);
     }
     let ending = Ending {
         end: seal.end,
@@ -172,7 +172,7 @@ fn check_complete(
         if !has_answered && Rule::R26b.holds() {
             return Err(ApplyError::NotAnswered { member: *member });
         }
-        complete.push(present_life(image, *member, Rule::R26b)?);
+        complete.push(current_incarnation(image, *member, Rule::R26b)?);
     }
     let (have, need) = (complete.len(), segment.min_insync_count());
     if have < need && Rule::R26d.holds() {
@@ -203,16 +203,16 @@ fn check_nobody_decides(
     }
     // A number that nobody stands for in its present life is no answer.
     for answer in &recovery.answers {
-        check_life(image, answer.member)?;
+        check_incarnation(image, answer.member)?;
     }
     Ok(())
 }
 
 fn find_answer(commit: &CommitSeal, member: Member) -> Option<&Answer> {
-    let of_any_life = !Rule::R26b.holds();
+    let of_any_incarnation = !Rule::R26b.holds();
     let mut answers = commit.answers.iter();
     answers.find(|answer| {
-        answer.member == member || (of_any_life && answer.member.broker == member.broker)
+        answer.member == member || (of_any_incarnation && answer.member.broker == member.broker)
     })
 }
 
@@ -258,7 +258,7 @@ fn next_segment(
                 broker: member.broker,
             });
         }
-        match check_life(image, *member) {
+        match check_incarnation(image, *member) {
             Err(ApplyError::DeclaredLost { .. }) if !Rule::R26eLost.holds() => {}
             checked => checked.map(|_| ())?,
         }

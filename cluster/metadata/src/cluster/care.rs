@@ -19,12 +19,12 @@ pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
         if log.known_as().as_ref() != Some(hub.me()) || log.heard_leader().is_none() {
             let outcome = say_where(&hub, &log).await;
             // Told once: it does not heal by itself, and goes on failing until then.
-            if outcome != hub.refusal()
+            if outcome != hub.rejection()
                 && let Some(why) = &outcome
             {
-                tracing::error!(%why, "the cluster does not take this node's address");
+                tracing::error!(%why, "the cluster rejected this node's address");
             }
-            hub.set_refusal(outcome);
+            hub.set_rejection(outcome);
         }
         hub.env().sleep(PAUSE).await;
     }
@@ -47,8 +47,8 @@ async fn say_where(hub: &Hub, log: &RaftLog) -> Option<String> {
     if told.is_ok() {
         return None;
     }
-    let mut refused = match told {
-        Err(Silence::Refused(why)) => return Some(why),
+    let mut rejected = match told {
+        Err(Silence::Rejected(why)) => return Some(why),
         _ => None,
     };
     if log.heard_leader().is_some() {
@@ -58,10 +58,10 @@ async fn say_where(hub: &Hub, log: &RaftLog) -> Option<String> {
         if said.is_ok() {
             match hub.rejoin(&seed).await {
                 Ok(()) => return None,
-                Err(Silence::Refused(why)) => refused = Some(why),
+                Err(Silence::Rejected(why)) => rejected = Some(why),
                 Err(_) => {}
             }
         }
     }
-    refused
+    rejected
 }

@@ -16,7 +16,7 @@ pub(super) enum Silence {
     /// It may answer later.
     Unreachable(String),
     /// It will not.
-    Refused(String),
+    Rejected(String),
 }
 
 /// What to do next.
@@ -29,7 +29,7 @@ pub(super) enum Step {
     /// Make a cluster of these founders.
     Found(BTreeMap<NodeId, QuorumNode>),
     /// Nothing will come of it.
-    Refuse(String),
+    Reject(String),
 }
 
 /// The next step of the blank node `own`, whose seeds said `said`.
@@ -45,15 +45,15 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
             Ok(hello) if hello.me.directory_id == own.me.directory_id => own,
             Ok(hello) => hello,
             Err(Silence::Myself) => own,
-            Err(Silence::Refused(why)) => return Step::Refuse(format!("seed {seed}: {why}")),
+            Err(Silence::Rejected(why)) => return Step::Reject(format!("seed {seed}: {why}")),
             Err(Silence::Unreachable(why)) => {
-                waiting.get_or_insert_with(|| format!("seed {seed} cannot be reached: {why}"));
+                waiting.get_or_insert_with(|| format!("seed {seed} is unreachable: {why}"));
                 continue;
             }
         };
         is_seed |= hello == own;
         if let Some(why) = contradiction(own, seed, hello, &founders) {
-            return Step::Refuse(why);
+            return Step::Reject(why);
         }
         if hello.standing == Standing::Starting {
             waiting.get_or_insert_with(|| format!("seed {seed} is starting"));
@@ -64,15 +64,17 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
         return Step::Wait(why);
     }
     if !is_seed {
-        return Step::Wait("the seeds have not made their cluster yet".to_owned());
+        return Step::Wait("the seeds have not bootstrapped the cluster yet".to_owned());
     }
     match founders.first_key_value() {
         Some((first, _)) if *first == own.node => {
             let founders = founders.into_iter().map(|(id, (_, node))| (id, node));
             Step::Found(founders.collect())
         }
-        Some((first, _)) => Step::Wait(format!("node {first} is to make the cluster")),
-        None => Step::Refuse("there are no seeds".to_owned()),
+        Some((first, _)) => {
+            Step::Wait(format!("node {first} has not bootstrapped the cluster yet"))
+        }
+        None => Step::Reject("no seeds are configured".to_owned()),
     }
 }
 
@@ -90,7 +92,7 @@ fn standing_cluster(said: &BTreeMap<String, Said>) -> Option<Step> {
         .collect();
     let clusters: BTreeSet<&String> = members.iter().map(|(_, cluster_id)| *cluster_id).collect();
     match members.first() {
-        Some(_) if clusters.len() > 1 => Some(Step::Refuse(format!(
+        Some(_) if clusters.len() > 1 => Some(Step::Reject(format!(
             "the seeds belong to different clusters: {}",
             list(members.iter().map(|(seed, id)| format!("{seed} to {id}")))
         ))),
@@ -109,7 +111,7 @@ fn contradiction(
     let (id, theirs, ours) = (hello.node, &hello.seeds, &own.seeds);
     if theirs != ours && hello.standing == Standing::Blank {
         return Some(format!(
-            "node {id} at seed {seed} has other seeds ({}) than this node ({})",
+            "seed list mismatch: node {id} at seed {seed} has ({}), this node has ({})",
             list(theirs),
             list(ours)
         ));
@@ -117,16 +119,19 @@ fn contradiction(
     let same_id = founders.get(&id).filter(|(_, node)| *node != hello.me);
     if same_id.is_some() || (id == own.node && hello != own) {
         return Some(format!(
-            "node id {id} is used twice, by the node at seed {seed} too"
+            "duplicate node id {id}: also used by the node at seed {seed}"
         ));
     }
     let mut others = founders.values();
     if let Some((other, _)) = others.find(|(_, node)| node.directory_id == hello.me.directory_id) {
-        return Some(format!("seeds {other} and {seed} are the same node, {id}"));
+        return Some(format!(
+            "seeds {other} and {seed} are the same node (node id {id})"
+        ));
     }
     if !hello.me.controller {
         return Some(format!(
-            "node {id} at seed {seed} has not the role controller, and seeds are the first voters"
+            "node {id} at seed {seed} does not have the controller role, which seeds need as the \
+             initial voters"
         ));
     }
     None
@@ -170,9 +175,9 @@ mod tests {
         })
     }
 
-    fn refusal(step: Step) -> String {
+    fn rejection(step: Step) -> String {
         match step {
-            Step::Refuse(why) => why,
+            Step::Reject(why) => why,
             other => panic!("{other:?}"),
         }
     }
@@ -218,7 +223,7 @@ mod tests {
         );
         assert_eq!(step, Step::Join("c:1".to_owned()));
         let two = said([Err(Silence::Myself), Ok(member(2, "D")), Ok(member(3, "C"))]);
-        assert!(refusal(next(&node(1), &two)).contains("different clusters"));
+        assert!(rejection(next(&node(1), &two)).contains("different clusters"));
     }
 
     #[test]
@@ -226,19 +231,19 @@ mod tests {
         let with = |change: fn(&mut Hello)| {
             let mut nodes = all_blank(1);
             change(nodes[1].as_mut().expect("said"));
-            refusal(next(&node(1), &said(nodes)))
+            rejection(next(&node(1), &said(nodes)))
         };
-        assert!(with(|other| other.seeds = vec!["x:1".to_owned()]).contains("other seeds"));
-        assert!(with(|other| other.node = 1).contains("used twice"));
-        assert!(with(|other| other.node = 3).contains("used twice"));
-        assert!(with(|other| other.me.controller = false).contains("role controller"));
+        assert!(with(|other| other.seeds = vec!["x:1".to_owned()]).contains("seed list mismatch"));
+        assert!(with(|other| other.node = 1).contains("duplicate node id"));
+        assert!(with(|other| other.node = 3).contains("duplicate node id"));
+        assert!(with(|other| other.me.controller = false).contains("controller role"));
         let twice = said([Err(Silence::Myself), Ok(node(2)), Ok(node(2))]);
-        assert!(refusal(next(&node(1), &twice)).contains("the same node"));
-        let refused = Err(Silence::Refused("wrong secret".to_owned()));
+        assert!(rejection(next(&node(1), &twice)).contains("the same node"));
+        let refused = Err(Silence::Rejected("wrong secret".to_owned()));
         let step = next(
             &node(1),
             &said([Err(Silence::Myself), refused, Ok(node(3))]),
         );
-        assert!(refusal(step).contains("wrong secret"));
+        assert!(rejection(step).contains("wrong secret"));
     }
 }

@@ -54,7 +54,7 @@ pub(crate) struct Hub {
     promise: tokio::sync::Mutex<Option<Promise>>,
     log: Mutex<Option<Arc<RaftLog>>>,
     /// Why the cluster does not take this node.
-    refusal: Mutex<Option<String>>,
+    rejection: Mutex<Option<String>>,
     /// Why its own cluster's leader does not. A seed that refuses may be the one who is wrong.
     expulsion: SetOnce<String>,
 }
@@ -87,7 +87,7 @@ impl Hub {
             is_open: Mutex::new(false),
             promise: tokio::sync::Mutex::default(),
             log: Mutex::default(),
-            refusal: Mutex::default(),
+            rejection: Mutex::default(),
             expulsion: SetOnce::new(),
         });
         if let Some(transport) = hub.links.transport() {
@@ -122,7 +122,7 @@ impl Hub {
             let said = self.ask_seeds().await;
             let waits_for = match next(&self.hello(), &said) {
                 Step::Wait(why) => why,
-                Step::Refuse(why) => return Err(MetadataError::Refused(why)),
+                Step::Reject(why) => return Err(MetadataError::Rejected(why)),
                 Step::Join(seed) => match self.join(&seed).await? {
                     Ok(promise) => return Ok(promise),
                     Err(why) => why,
@@ -134,7 +134,7 @@ impl Hub {
                 }
             };
             if rounds.is_multiple_of(ROUNDS_PER_LINE) {
-                tracing::info!(reason = %waits_for, "waiting for the cluster");
+                tracing::info!(reason = %waits_for, "waiting to bootstrap or join the cluster");
             }
             rounds += 1;
             self.env.sleep(ROUND_PAUSE).await;
@@ -150,14 +150,14 @@ impl Hub {
                 let why = match self.ask(&founder.addr, Kind::Found, promise).await {
                     Ok(FoundAnswer::Promised) => break,
                     Ok(FoundAnswer::Refused(why)) => {
-                        let why = format!("node {id} does not take part: {why}");
-                        return Err(MetadataError::Refused(why));
+                        let why = format!("node {id} rejected the cluster bootstrap: {why}");
+                        return Err(MetadataError::Rejected(why));
                     }
                     Ok(FoundAnswer::Later(why)) => why,
                     Err(error) => error.to_string(),
                 };
                 if rounds.is_multiple_of(ROUNDS_PER_LINE) {
-                    tracing::info!(node = id, reason = %why, "waiting for a founder");
+                    tracing::info!(node = id, reason = %why, "waiting for an initial voter");
                 }
                 rounds += 1;
                 self.env.sleep(ROUND_PAUSE).await;
@@ -167,7 +167,7 @@ impl Hub {
     }
 
     /// A promise from an earlier start.
-    pub(crate) async fn recall(&self) -> Result<Option<Promise>, MetadataError> {
+    pub(crate) async fn load_promise(&self) -> Result<Option<Promise>, MetadataError> {
         let stored = on_store(&self.env, &self.store, Promise::load).await;
         let stored = stored.map_err(|error| MetadataError::Raft(error.to_string()))?;
         if let Some(promise) = &stored {
@@ -264,15 +264,15 @@ impl Hub {
                 let promise = Promise::new(cluster_id, BTreeMap::new());
                 let promise = self.keep(promise).await?;
                 self.set_addresses(&nodes);
-                tracing::info!(cluster_id = %promise.cluster_id, seed, "joined a cluster");
+                tracing::info!(cluster_id = %promise.cluster_id, seed, "joined the cluster");
                 Ok(Ok(promise))
             }
             Ok(JoinAnswer::Later(why)) => Ok(Err(why)),
             Ok(JoinAnswer::Refused(why) | JoinAnswer::WrongAddress(why)) => {
-                Err(MetadataError::Refused(why))
+                Err(MetadataError::Rejected(why))
             }
             Err(error) => match silence(error) {
-                Silence::Refused(why) => Err(MetadataError::Refused(why)),
+                Silence::Rejected(why) => Err(MetadataError::Rejected(why)),
                 Silence::Unreachable(why) => Ok(Err(why)),
                 Silence::Myself => Ok(Err("the seed is this node itself".to_owned())),
             },
@@ -294,11 +294,11 @@ impl Hub {
         match answer {
             JoinAnswer::Joined { .. } => Ok(()),
             JoinAnswer::Later(why) => Err(Silence::Unreachable(why)),
-            JoinAnswer::WrongAddress(why) => Err(Silence::Refused(why)),
+            JoinAnswer::WrongAddress(why) => Err(Silence::Rejected(why)),
             JoinAnswer::Refused(why) => {
                 // The first reason stands.
                 let _ = self.expulsion.set(why.clone());
-                Err(Silence::Refused(why))
+                Err(Silence::Rejected(why))
             }
         }
     }
@@ -313,26 +313,27 @@ impl Hub {
         let ours = self.links.cluster_id();
         for (seed, said) in self.ask_seeds().await {
             let why = match said {
-                Err(Silence::Refused(why)) => why,
+                Err(Silence::Rejected(why)) => why,
                 Ok(Hello {
                     standing: Standing::Member { cluster_id },
                     ..
                 }) if cluster_id != ours => format!("it belongs to cluster {cluster_id}"),
                 _ => continue,
             };
-            let why = format!("seed {seed}: {why}; the data directory here is of cluster {ours}");
-            return Err(MetadataError::Refused(why));
+            let why =
+                format!("seed {seed}: {why}; this node's data directory belongs to cluster {ours}");
+            return Err(MetadataError::Rejected(why));
         }
         Ok(())
     }
 
     /// Why the cluster does not take this node, if it does not.
-    pub(crate) fn refusal(&self) -> Option<String> {
-        self.refusal.lock().clone()
+    pub(crate) fn rejection(&self) -> Option<String> {
+        self.rejection.lock().clone()
     }
 
-    pub(super) fn set_refusal(&self, why: Option<String>) {
-        *self.refusal.lock() = why;
+    pub(super) fn set_rejection(&self, why: Option<String>) {
+        *self.rejection.lock() = why;
     }
 
     pub(super) fn me(&self) -> &QuorumNode {
@@ -354,8 +355,8 @@ impl Hub {
             }
             Some(standing) => {
                 return FoundAnswer::Refused(format!(
-                    "it has promised to found cluster {} with nodes {:?}; if those are gone for \
-                     good, remove its data directory",
+                    "it already agreed to bootstrap cluster {} with nodes {:?}; if those nodes \
+                     are permanently gone, remove its data directory",
                     standing.cluster_id,
                     standing.founders.keys().collect::<Vec<_>>()
                 ));
@@ -363,16 +364,21 @@ impl Hub {
             None => {}
         }
         if !*self.is_open.lock() {
-            return FoundAnswer::Later("it is starting".to_owned());
+            return FoundAnswer::Later("the node is starting".to_owned());
         }
         let own = promise.founders.get(&self.node);
         if own.is_none_or(|own| own.directory_id != self.me.directory_id) {
-            return FoundAnswer::Refused("another node was asked before".to_owned());
+            return FoundAnswer::Refused(
+                "the bootstrap request does not list this node with its data directory id"
+                    .to_owned(),
+            );
         }
         let cluster_id = promise.cluster_id.clone();
         match self.keep(promise).await {
             Ok(standing) if standing.cluster_id == cluster_id => FoundAnswer::Promised,
-            Ok(_) => FoundAnswer::Later("it has just promised something else".to_owned()),
+            Ok(_) => FoundAnswer::Later(
+                "the node has just agreed to bootstrap or join a different cluster".to_owned(),
+            ),
             Err(error) => FoundAnswer::Later(error.to_string()),
         }
     }
@@ -393,7 +399,8 @@ impl Hub {
         // Who asks for a name is told, so that it can say what is wrong.
         if !is_hello && !theirs.is_empty() && !ours.is_empty() && *theirs != ours {
             return Err(format!(
-                "node of cluster {ours}, asked by one of cluster {theirs}"
+                "cluster id mismatch: a node of cluster {ours} received a request from cluster \
+                 {theirs}"
             ));
         }
         let answer = match request.kind {
@@ -431,7 +438,7 @@ impl Handler for Hub {
 fn silence(error: LinkError) -> Silence {
     match error {
         LinkError::Call(CallError::Myself) => Silence::Myself,
-        LinkError::Call(CallError::Never(why)) => Silence::Refused(why),
+        LinkError::Call(CallError::Never(why)) => Silence::Rejected(why),
         error => Silence::Unreachable(error.to_string()),
     }
 }

@@ -112,7 +112,7 @@ impl Promise {
 
     /// The stored one.
     pub(crate) fn load(store: &dyn Store) -> Result<Option<Self>, StoreError> {
-        let what = "promise to a cluster";
+        let what = "cluster bootstrap record";
         let Some(bytes) = store.get(Key::Promise)? else {
             return Ok(None);
         };
@@ -125,7 +125,7 @@ impl Promise {
     }
 
     fn store(&self, store: &dyn Store) -> Result<(), StoreError> {
-        let what = "promise to a cluster";
+        let what = "cluster bootstrap record";
         let bytes = serde_json::to_vec(self).map_err(|error| StoreError::Decode { what, error })?;
         store.put(Key::Promise, &bytes, Durability::Synced)
     }
@@ -134,10 +134,12 @@ impl Promise {
     fn check(&self) -> Result<(), String> {
         if self.format != PROMISE_FORMAT {
             let found = self.format;
-            return Err(format!("format {found}; this build knows {PROMISE_FORMAT}"));
+            return Err(format!(
+                "unsupported format {found}; this build supports format {PROMISE_FORMAT}"
+            ));
         }
         if !is_cluster_id(&self.cluster_id) || self.founders.len() > FOUNDERS_MAX {
-            return Err("no cluster id, or too many founders".to_owned());
+            return Err("invalid cluster id, or too many initial voters".to_owned());
         }
         Ok(())
     }

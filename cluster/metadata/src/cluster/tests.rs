@@ -337,7 +337,7 @@ async fn who_takes_the_place_of_another_is_refused() {
         ..node(2, &THREE)
     };
     let error = net.start(&twin).await.expect_err("taken").to_string();
-    assert!(error.contains("node id 2 is taken"), "{error}");
+    assert!(error.contains("node id 2 is already in use"), "{error}");
     // A node of another cluster that is given our seeds.
     let alone = Net::default();
     let mut stranger = node(7, &[]);

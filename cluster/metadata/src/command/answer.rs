@@ -109,19 +109,19 @@ pub struct Opened {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ApplyError {
     /// A topic of that name is there.
-    #[error("topic exists already, with id {id}")]
+    #[error("topic already exists with id {id}")]
     TopicExists {
         /// Its id.
         id: TopicId,
     },
     /// A topic of that id is there.
-    #[error("topic id {id} is taken")]
+    #[error("topic id {id} is already in use")]
     TopicIdTaken {
         /// The id.
         id: TopicId,
     },
     /// Not a legal topic name: 1 to 249 of `[a-zA-Z0-9._-]`, not `.` or `..`.
-    #[error("not a legal topic name")]
+    #[error("invalid topic name")]
     InvalidName,
     /// There is no such topic.
     #[error("unknown topic")]
@@ -136,13 +136,13 @@ pub enum ApplyError {
         broker: BrokerId,
     },
     /// No replica, too many, one twice, or another number than the topic is said to have.
-    #[error("{asked} replicas cannot be placed so")]
+    #[error("invalid replication factor or replica assignment ({asked} replicas requested)")]
     InvalidReplicationFactor {
         /// What was asked for.
         asked: i16,
     },
     /// A list of members or answers names a broker twice, or has too many entries.
-    #[error("a list names a broker twice or is too long")]
+    #[error("broker list has a duplicate or too many entries")]
     InvalidMembers,
     /// The broker was declared lost and has not registered since.
     #[error("broker {broker} is declared lost")]
@@ -157,13 +157,13 @@ pub enum ApplyError {
         broker: BrokerId,
     },
     /// The broker's session lives: nobody may give up its data.
-    #[error("broker {broker} is alive")]
+    #[error("broker {broker} is alive (not fenced)")]
     Alive {
         /// Which.
         broker: BrokerId,
     },
     /// No partition, too many, or another number of them than the proposer saw.
-    #[error("partition count: now {current}, allowed up to {allowed}")]
+    #[error("invalid partition count: currently {current}, maximum {allowed}")]
     InvalidPartitionCount {
         /// How many the topic has; 0 for a topic that is to be made.
         current: i32,
@@ -171,10 +171,13 @@ pub enum ApplyError {
         allowed: i32,
     },
     /// A config's or listener's name or value is too long, empty, or there are too many.
-    #[error("a name or value is empty or too long, or there are too many")]
+    #[error(
+        "invalid config or listener entries: a name or value is empty or too long, or there are \
+         too many"
+    )]
     InvalidEntries,
     /// The broker has registered since.
-    #[error("stale incarnation; now {current:?}")]
+    #[error("stale broker incarnation: current is {current:?}")]
     StaleIncarnation {
         /// The current one.
         current: Option<Incarnation>,
@@ -186,37 +189,37 @@ pub enum ApplyError {
         owner: BrokerId,
     },
     /// The named segment is not the open end of the chain, or not where the command says.
-    #[error("stale segment; the open one is {current:?}")]
+    #[error("stale segment: the active segment is {current:?}")]
     StaleSegment {
         /// The open one.
         current: Option<SegmentId>,
     },
     /// The segment has changed since.
-    #[error("stale version; now {current}")]
+    #[error("stale segment version: current is {current}")]
     StaleVersion {
         /// The current one.
         current: u32,
     },
     /// The command is not for a segment in that state.
-    #[error("the segment is {state:?}")]
+    #[error("operation is not valid in segment state {state:?}")]
     WrongState {
         /// The state.
         state: SegmentState,
     },
     /// The leader is not in the in-sync set that the command names.
-    #[error("leader {leader} is not in the in-sync set")]
+    #[error("leader {leader} is not in the ISR")]
     LeaderNotInSync {
         /// Which.
         leader: Member,
     },
     /// The member is not in the in-sync set.
-    #[error("{member} is not in sync")]
+    #[error("replica {member} is not in the ISR")]
     NotInSync {
         /// Which.
         member: Member,
     },
     /// Fewer members than `min_insync` asks for.
-    #[error("{have} member(s), {need} needed")]
+    #[error("not enough replicas: have {have}, need {need}")]
     TooFewMembers {
         /// How many there are.
         have: usize,
@@ -225,49 +228,49 @@ pub enum ApplyError {
     },
     /// A broker that is said to be complete has not answered in its current incarnation with a log
     /// that reaches the end.
-    #[error("{member} has not answered with all up to the end")]
+    #[error("replica {member} has not reported a log that reaches the segment's end offset")]
     NotAnswered {
         /// Which.
         member: Member,
     },
     /// No member of ISR or ELR has certified that end.
-    #[error("no eligible member has certified that end")]
+    #[error("no ISR or ELR member has certified this end offset")]
     NotCertified,
     /// A member of ISR or ELR is left, so it is waited for.
-    #[error("eligible member {member} is waited for")]
+    #[error("waiting for eligible leader replica {member}")]
     StillEligible {
         /// Which.
         member: Member,
     },
     /// A broker that lost data has not answered.
-    #[error("broker {broker}, which lost data, has not answered")]
+    #[error("broker {broker} lost data and has not reported its log end offset")]
     LostNotAnswered {
         /// Which.
         broker: BrokerId,
     },
     /// The digest is not that of the sealed segment.
-    #[error("another digest than that of the sealed segment")]
+    #[error("digest does not match the sealed segment")]
     DigestMismatch,
     /// The member has no complete copy that metadata knows of.
-    #[error("{member} is not complete")]
+    #[error("{member} is not a complete replica of the segment")]
     NotComplete {
         /// Which.
         member: Member,
     },
     /// The segment id is in use in that chain or twice in the command.
-    #[error("segment id {id} is taken")]
+    #[error("segment id {id} is already in use")]
     SegmentIdTaken {
         /// Which.
         id: SegmentId,
     },
     /// The broker is no replica of the segment.
-    #[error("broker {broker} is no replica")]
+    #[error("broker {broker} is not a replica of the segment")]
     NotReplica {
         /// Which.
         broker: BrokerId,
     },
     /// An end, base or epoch contradicts the chain.
-    #[error("offset or epoch contradicts the chain")]
+    #[error("offset or leader epoch is inconsistent with the partition's segments")]
     InvalidRange,
     /// A segment that is not sealed was named.
     #[error("segment {id} is not sealed")]
@@ -276,19 +279,19 @@ pub enum ApplyError {
         id: SegmentId,
     },
     /// Nothing, or too much, is asked for.
-    #[error("invalid count")]
+    #[error("invalid count: zero or too large")]
     InvalidCount,
     /// No more producer ids.
-    #[error("producer ids are used up")]
+    #[error("producer ids are exhausted")]
     ProducerIdsExhausted,
     /// The first level is longer than an MQTT topic can be.
-    #[error("not a legal first level")]
+    #[error("invalid first level of an MQTT topic")]
     InvalidLevel,
     /// So many decisions stand that no more are kept; the level goes to the overflow topic.
-    #[error("too many route decisions")]
+    #[error("too many MQTT topic routes")]
     TooManyRoutes,
     /// Not 22 characters of base64url.
-    #[error("not a cluster id")]
+    #[error("invalid cluster id")]
     InvalidClusterId,
 }
 

@@ -30,9 +30,11 @@ struct EnvelopeForm {
 /// Why a stored command cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EnvelopeError {
-    #[error("metadata command of format {0}; this build reads formats up to {COMMAND_FORMAT}")]
+    #[error(
+        "unsupported metadata command format {0}; this build reads formats up to {COMMAND_FORMAT}"
+    )]
     Format(u16),
-    #[error("metadata command: {0}")]
+    #[error("failed to decode metadata command: {0}")]
     Command(serde_json::Error),
 }
 

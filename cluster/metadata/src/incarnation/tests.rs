@@ -42,15 +42,15 @@ impl Machine {
 
     /// A life that registers and runs.
     async fn live(&self, incarnation: u64) -> IncarnationFile {
-        let life = self.load().await;
-        life.prepare(request(incarnation)).await.expect("noted");
-        life.begin(Incarnation(incarnation)).await.expect("noted");
-        life
+        let file = self.load().await;
+        file.prepare(request(incarnation)).await.expect("noted");
+        file.begin(Incarnation(incarnation)).await.expect("noted");
+        file
     }
 
     async fn claim(&self, current: u64) -> (Option<u64>, Option<u64>) {
         let claim = self.load().await.claim(Some(&registered(current)));
-        let number = |life: Option<Incarnation>| life.map(|life| life.0);
+        let number = |claimed: Option<Incarnation>| claimed.map(|it| it.0);
         (number(claim.intact), number(claim.directory_life))
     }
 }
@@ -100,10 +100,10 @@ async fn clean_end_holds_over_a_boot_for_its_own_life_only() {
 #[tokio::test]
 async fn a_failing_disk_leaves_no_proof_but_the_directory() {
     let machine = Machine::new();
-    let life = machine.live(4).await;
-    life.doubt().await.expect("noted");
+    let file = machine.live(4).await;
+    file.doubt().await.expect("noted");
     assert_eq!(machine.claim(4).await, (None, Some(4)));
-    life.end().await.expect("noted");
+    file.end().await.expect("noted");
     assert_eq!(machine.claim(4).await, (None, Some(4)));
 }
 

@@ -22,7 +22,7 @@ pub(crate) fn check(store: &dyn Store) -> Result<bool, StoreError> {
     // Only what a snapshot covers is trimmed.
     if snapshot.applied < purged {
         return Err(StoreError::Missing {
-            what: "snapshot of the trimmed log",
+            what: "snapshot covering the purged log",
         });
     }
     let mut expected = purged.map_or(0, |id| id.index.saturating_add(1));

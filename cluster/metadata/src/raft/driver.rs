@@ -121,7 +121,7 @@ impl RaftLog {
         }
         tracing::info!(
             term = metrics.current_term,
-            "no metadata leader: seeking votes"
+            "no metadata leader; starting an election"
         );
         let random = self.env.random_u64();
         self.election.lock().elects(self.env.now(), random);

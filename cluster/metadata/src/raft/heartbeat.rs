@@ -108,7 +108,7 @@ impl RaftLog {
 async fn send(links: Links, to: NodeId, vote: Vote) {
     let sent = links.call::<_, ()>(to, Kind::Heartbeat, &vote, ANSWER_MAX);
     if let Err(error) = sent.await {
-        tracing::trace!(to, %error, "heartbeat not answered");
+        tracing::trace!(to, %error, "raft heartbeat failed");
     }
 }
 

@@ -65,36 +65,38 @@ pub(crate) enum JoinAnswer {
 enum Admission {
     Known,
     Change,
-    Refused(String),
+    Rejected(String),
 }
 
 fn admit(nodes: &BTreeMap<NodeId, QuorumNode>, request: &JoinRequest) -> Admission {
     let JoinRequest { node, me, .. } = request;
     if i32::try_from(*node).is_err() {
-        return Admission::Refused(format!("{node} is not a node id"));
+        return Admission::Rejected(format!("invalid node id {node}"));
     }
     if me.addr.is_empty() || me.addr.len() > ADDRESS_BYTES_MAX || me.directory_id.is_nil() {
-        return Admission::Refused("no address, or no identity of a data directory".to_owned());
+        return Admission::Rejected(
+            "address is missing or too long, or data directory id is missing".to_owned(),
+        );
     }
     let twin = nodes
         .iter()
         .find(|(id, known)| **id != *node && known.directory_id == me.directory_id);
     if let Some((id, _)) = twin {
-        return Admission::Refused(format!("the data directory is that of node {id}"));
+        return Admission::Rejected(format!("the data directory belongs to node {id}"));
     }
     match nodes.get(node) {
         Some(known) if known == me => Admission::Known,
         Some(known) if known.directory_id.is_nil() || known.directory_id == me.directory_id => {
             Admission::Change
         }
-        Some(known) => Admission::Refused(format!(
-            "node id {node} is taken by the node at {:?} with data directory {}; give this node \
-             another node.id, or its own data directory back",
+        Some(known) => Admission::Rejected(format!(
+            "node id {node} is already in use by the node at {:?} with data directory {}; set a \
+             different node.id or restore this node's original data directory",
             known.addr, known.directory_id
         )),
-        None if nodes.len() >= NODES_MAX => {
-            Admission::Refused(format!("the cluster has {NODES_MAX} nodes already"))
-        }
+        None if nodes.len() >= NODES_MAX => Admission::Rejected(format!(
+            "the cluster already has the maximum of {NODES_MAX} nodes"
+        )),
         None => Admission::Change,
     }
 }
@@ -130,7 +132,7 @@ impl RaftLog {
         }
         let mut nodes = nodes_of(&metrics);
         match admit(&nodes, &request) {
-            Admission::Refused(why) => return JoinAnswer::Refused(why),
+            Admission::Rejected(why) => return JoinAnswer::Refused(why),
             Admission::Known => {}
             Admission::Change => {
                 if let Some(answer) = self.objection(nodes.get(&request.node), &request).await {
@@ -163,7 +165,8 @@ impl RaftLog {
         });
         if let Some((other, _)) = at_new.filter(|(other, _)| other != node) {
             return Some(JoinAnswer::WrongAddress(format!(
-                "its address {:?} is that of node {other}; set cluster.advertise of node {node} to its own",
+                "advertised address {:?} belongs to node {other}; set cluster.advertise of node \
+                 {node} to its own address",
                 me.addr
             )));
         }
@@ -173,8 +176,8 @@ impl RaftLog {
         let twin = twin.or_else(|| (*node == self.node && *me != self.me).then(|| self.me.clone()));
         twin.map(|there| {
             JoinAnswer::Refused(format!(
-                "node {node} runs already, at {:?}, with another copy of the same data directory; stop the one that \
-                 lacks what came later, and remove its directory",
+                "node {node} is already running at {:?} with another copy of the same data \
+                 directory; stop the process with the outdated copy and remove its directory",
                 there.addr
             ))
         })
@@ -221,7 +224,7 @@ impl RaftLog {
             return Err("no metadata leader is known".to_owned());
         }
         if node == self.node {
-            return Err("it leads the metadata".to_owned());
+            return Err("the node is the metadata leader".to_owned());
         }
         let membership = &metrics.membership_config;
         let ids = BTreeSet::from([node]);
@@ -243,7 +246,7 @@ impl RaftLog {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
-            )))) => Err("another change of the membership is under way".to_owned()),
+            )))) => Err("another quorum membership change is in flight".to_owned()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(elapsed) => Err(elapsed.to_string()),
         }
@@ -261,7 +264,7 @@ impl RaftLog {
             // them: until the second is done, majorities of the voters before and after are needed.
             let second = ChangeMembers::AddVoterIds(BTreeSet::new());
             if let Err(why) = self.change(second).await {
-                tracing::warn!(%why, "a change of voters is not finished; tried again");
+                tracing::warn!(%why, "failed to complete a change of quorum voters; retrying");
             }
             return;
         }
@@ -273,9 +276,9 @@ impl RaftLog {
         if chosen.is_empty() {
             return;
         }
-        tracing::info!(?chosen, "nodes become voters of the metadata quorum");
+        tracing::info!(?chosen, "promoting nodes to metadata quorum voters");
         if let Err(why) = self.change(ChangeMembers::AddVoterIds(chosen)).await {
-            tracing::warn!(%why, "voters not added; tried again");
+            tracing::warn!(%why, "failed to add quorum voters; retrying");
         }
     }
 
@@ -410,7 +413,7 @@ mod tests {
         assert_eq!(asks(1, node("c:1", 1)), Admission::Change);
         assert_eq!(asks(4, node("d:1", 4)), Admission::Change);
         assert_eq!(asks(3, node("e:1", 3)), Admission::Change);
-        let refused = |answer| matches!(answer, Admission::Refused(_));
+        let refused = |answer| matches!(answer, Admission::Rejected(_));
         assert!(refused(asks(1, node("a:1", 9))), "another directory");
         assert!(refused(asks(4, node("d:1", 2))), "the directory of node 2");
         assert!(refused(asks(4, node("", 4))), "no address");

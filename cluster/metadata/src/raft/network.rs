@@ -55,7 +55,7 @@ pub(super) struct SnapshotHead {
 /// Why another node has not answered.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
-    #[error("this node has no connections to others")]
+    #[error("cluster networking is not enabled on this node")]
     Alone,
     #[error(transparent)]
     Call(#[from] CallError),

@@ -345,7 +345,10 @@ impl RaftLog {
             Ok(Proposed::Fatal) => Proposed::OutcomeUnknown,
             Ok(proposed) => proposed,
             Err(error) => {
-                tracing::debug!(leader, %error, "proposal not forwarded");
+                tracing::debug!(
+                    leader, %error,
+                    "failed to forward proposal to the metadata leader"
+                );
                 match error {
                     LinkError::Call(CallError::OutcomeUnknown) => Proposed::OutcomeUnknown,
                     LinkError::Wire(_) => Proposed::OutcomeUnknown,
@@ -450,7 +453,7 @@ impl MetadataLog for RaftLog {
                 return Ok(());
             };
             self.remove(id).await.map_err(|why| {
-                tracing::warn!(%node, %why, "not taken out of the metadata quorum");
+                tracing::warn!(%node, %why, "failed to remove node from the metadata quorum");
                 ProposeError::Unavailable(Unavailability::OutcomeUnknown)
             })
         })

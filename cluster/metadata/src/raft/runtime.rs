@@ -54,7 +54,7 @@ pub(crate) struct Started<T>(oneshot::Receiver<T>);
 
 /// A task ended without a result: it panicked, or its runtime has ended.
 #[derive(Debug, thiserror::Error)]
-#[error("the task ended without a result")]
+#[error("task panicked or was cancelled")]
 pub(crate) struct Lost;
 
 /// The environment's randomness.

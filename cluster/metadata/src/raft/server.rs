@@ -29,26 +29,30 @@ const INDEX_MAX: u64 = 1 << 62;
 pub(crate) enum ServeError {
     #[error(transparent)]
     Wire(#[from] WireError),
-    #[error("node of cluster {ours}, asked by a node of cluster {theirs:?}")]
+    #[error(
+        "cluster id mismatch: a node of cluster {ours} received a request from cluster {theirs:?}"
+    )]
     OtherCluster { ours: String, theirs: String },
-    #[error("snapshot of more than {SNAPSHOT_BYTES_MAX} bytes")]
+    #[error("snapshot exceeds the maximum of {SNAPSHOT_BYTES_MAX} bytes")]
     SnapshotTooLarge,
-    #[error("node {from} speaks for node {candidate} in term {term}, while ours is {ours}")]
+    #[error("invalid vote from node {from}: candidate {candidate}, term {term}, local term {ours}")]
     NoSuchVote {
         from: BrokerId,
         candidate: NodeId,
         term: u64,
         ours: u64,
     },
-    #[error("no leader can have entry {0} at that place")]
+    #[error(
+        "invalid raft log entry {0}: out of order or inconsistent with the log or the leader's term"
+    )]
     NoSuchEntry(LogId),
-    #[error("node {0} acts as a leader and does not say that it was elected")]
+    #[error("node {0} sent a leader request but was not elected: its vote is not committed")]
     NotElected(BrokerId),
-    #[error("snapshot cannot be read: {0}")]
+    #[error("failed to read snapshot: {0}")]
     Snapshot(StoreError),
     #[error("raft: {0}")]
     Raft(String),
-    #[error("not a request for raft")]
+    #[error("not a raft request")]
     NotRaft,
 }
 

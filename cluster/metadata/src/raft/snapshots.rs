@@ -45,7 +45,7 @@ impl StoredSnapshot {
     ) -> Result<(), StoreError> {
         let covers = self.covers.lock();
         if meta.last_log_id >= *covers.borrow() {
-            store.put_snapshot(&to_bytes("snapshot's description", meta)?, data)?;
+            store.put_snapshot(&to_bytes("snapshot metadata", meta)?, data)?;
             covers.send_replace(meta.last_log_id);
         }
         Ok(())

@@ -84,8 +84,7 @@ impl Default for Published {
 impl State {
     /// The state in the stored snapshot; the empty one if there is none.
     pub(super) fn load(store: &dyn Store) -> Result<Self, StoreError> {
-        let Some(meta) = get::<SnapshotMeta>(store, Key::SnapshotMeta, "snapshot's description")?
-        else {
+        let Some(meta) = get::<SnapshotMeta>(store, Key::SnapshotMeta, "snapshot metadata")? else {
             return Ok(Self::default());
         };
         let data = store
@@ -219,7 +218,7 @@ impl RaftStateMachine<Types> for StateMachine {
             let Some(meta) = store.get(Key::SnapshotMeta)? else {
                 return Ok(None);
             };
-            let meta = from_bytes("snapshot's description", &meta)?;
+            let meta = from_bytes("snapshot metadata", &meta)?;
             let data = store
                 .get(Key::SnapshotData)?
                 .ok_or(StoreError::Missing { what: "snapshot" })?;

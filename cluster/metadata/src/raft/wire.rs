@@ -56,17 +56,17 @@ pub(crate) struct Request {
 /// Why a body cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
-    #[error("body of version {0}; this build speaks version {WIRE_VERSION}")]
+    #[error("unsupported message version {0}; this build supports version {WIRE_VERSION}")]
     Version(u8),
-    #[error("unknown kind {0} of request")]
+    #[error("unknown request type {0}")]
     Kind(u8),
-    #[error("body ends early")]
+    #[error("message is truncated")]
     Short,
-    #[error("body of {0} bytes is too large")]
+    #[error("message of {0} bytes is too large")]
     Large(usize),
-    #[error("term {0}, which no election can have reached")]
+    #[error("raft term {0} is implausibly high")]
     Term(u64),
-    #[error("body: {0}")]
+    #[error("malformed message: {0}")]
     Json(#[from] serde_json::Error),
 }
 

@@ -173,9 +173,11 @@ mod on_disk {
     /// A data directory in which two lives have committed something.
     async fn used() -> tempfile::TempDir {
         let dir = tempfile::tempdir().expect("dir");
-        for life in 0..2 {
+        for incarnation in 0..2 {
             let metadata = start(dir.path()).await.expect("start");
-            let expected = Some(life).filter(|life| *life > 0).map(Incarnation);
+            let expected = Some(incarnation)
+                .filter(|incarnation| *incarnation > 0)
+                .map(Incarnation);
             metadata
                 .propose(registration(expected))
                 .await

@@ -85,7 +85,7 @@ impl Transport for PeersTransport {
             match PeerAddress::parse(&address) {
                 Ok(address) => Some((node, address)),
                 Err(error) => {
-                    tracing::warn!(%node, %error, "the address of a node is not usable");
+                    tracing::warn!(%node, %error, "ignoring invalid node address");
                     None
                 }
             }
@@ -127,7 +127,7 @@ fn service(purpose: Purpose) -> Service {
 fn failed(error: PeerError) -> CallError {
     match error {
         error if error.is_outcome_unknown() => CallError::OutcomeUnknown,
-        PeerError::Refused { text, .. } => CallError::Refused(text),
+        PeerError::Rejected { text, .. } => CallError::Rejected(text),
         PeerError::Unreachable(Unreachable::Itself) => CallError::Myself,
         PeerError::Unreachable(Unreachable::Handshake(handshake)) => match handshake {
             HandshakeError::Itself => CallError::Myself,

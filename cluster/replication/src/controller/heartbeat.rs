@@ -11,7 +11,7 @@ use mainstem_env::BoxFuture;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::BrokerId;
 
-use super::{Inner, party::refusal};
+use super::{Inner, party::rejection};
 use crate::wire::{Heartbeat, HeartbeatAnswer, Session, Suspect};
 
 /// A heartbeat that did not arrive is sent again after this.
@@ -30,7 +30,7 @@ impl Handler for LivenessService {
         from: &'a PeerIdentity,
         body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        let answer = Heartbeat::decode(body).map_err(|error| refusal(&error));
+        let answer = Heartbeat::decode(body).map_err(|error| rejection(&error));
         let answer = answer.map(|heartbeat| {
             // Nobody speaks for another broker.
             match heartbeat.member.broker == from.node {
@@ -106,7 +106,7 @@ impl Inner {
                 Some(leader) => inner.send_to(leader).await,
                 None => None,
             };
-            let is_heard = answer.is_some_and(|answer| inner.told(&answer));
+            let is_heard = answer.is_some_and(|answer| inner.take_answer(&answer));
             if is_heard {
                 *inner.answered.lock() = leader.map(|leader| (leader, asked));
             } else {
@@ -131,11 +131,11 @@ impl Inner {
         match called.await {
             Ok(body) => HeartbeatAnswer::decode(body)
                 .inspect_err(
-                    |error| tracing::warn!(%leader, %error, "not an answer to a heartbeat"),
+                    |error| tracing::warn!(%leader, %error, "malformed heartbeat response"),
                 )
                 .ok(),
             Err(error) => {
-                tracing::debug!(%leader, %error, "a heartbeat was not answered");
+                tracing::debug!(%leader, %error, "broker heartbeat failed");
                 None
             }
         }
@@ -160,7 +160,7 @@ impl Inner {
     }
 
     /// Takes the controller's answer; returns whether it was one.
-    fn told(&self, answer: &HeartbeatAnswer) -> bool {
+    fn take_answer(&self, answer: &HeartbeatAnswer) -> bool {
         for roll in &answer.rolls {
             self.parties.local.roll(*roll);
         }

@@ -41,35 +41,38 @@ impl Metrics {
         let waiting = IntGaugeVec::new(
             Opts::new(
                 "mainstem_controller_seals_waiting",
-                "Unplanned seals that are under way, by what they wait for",
+                "Unplanned segment seals (leader fail-overs) in flight, by what they are waiting \
+                 for",
             ),
             &["for"],
         )?;
         let seals = IntCounterVec::new(
             Opts::new(
                 "mainstem_controller_seals_total",
-                "Seals that are over, by why they began; `planned` are those of leaders",
+                "Completed segment seals, by cause; `planned` seals are started by the partition \
+                 leader",
             ),
             &["cause"],
         )?;
         let isr_changes = IntCounterVec::new(
             Opts::new(
                 "mainstem_cluster_isr_changes_total",
-                "Changes of in-sync replicas: `shrink` or `expand`",
+                "ISR changes: `shrink` or `expand`",
             ),
             &["change"],
         )?;
         let fail_over = Histogram::with_opts(
             HistogramOpts::new(
                 "mainstem_controller_fail_over_seconds",
-                "From the beginning of an unplanned seal to the next segment",
+                "Leader fail-over time, from the start of an unplanned seal until the next \
+                 segment opens",
             )
             .buckets(FAIL_OVER_BUCKETS.to_vec()),
         )?;
         registry.register(Box::new(waiting.clone()))?;
         let lossy = IntCounter::new(
             "mainstem_cluster_lossy_seals_total",
-            "Seals after which acknowledged records may be missing",
+            "Unclean segment seals, which may have lost acknowledged records",
         )?;
         registry.register(Box::new(lossy.clone()))?;
         registry.register(Box::new(isr_changes.clone()))?;
@@ -78,19 +81,20 @@ impl Metrics {
         Ok(Self {
             active: gauge(
                 "mainstem_controller_active",
-                "Whether this node is the controller",
+                "1 if this node is the active controller, otherwise 0",
             )?,
             fenced: gauge(
                 "mainstem_cluster_fenced_brokers",
-                "Brokers whose session is over",
+                "Fenced brokers: those whose session has ended",
             )?,
             leaderless: gauge(
                 "mainstem_cluster_leaderless_partitions",
-                "Partitions that nobody leads",
+                "Offline partitions: those without a leader",
             )?,
             under_replicated: gauge(
                 "mainstem_cluster_under_replicated_partitions",
-                "Partitions with fewer in-sync replicas than they should have",
+                "Under-replicated partitions: those with fewer in-sync replicas than the \
+                 replication factor",
             )?,
             under_min_isr: gauge(
                 "mainstem_cluster_under_min_isr_partitions",

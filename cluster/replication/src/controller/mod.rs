@@ -70,7 +70,7 @@ const QUESTIONS_MAX: usize = 16;
 /// How often metrics are brought up to date.
 const SHOWN_EVERY: Duration = Duration::from_millis(250);
 /// How often it is said what seals wait for.
-const TOLD_EVERY: Duration = Duration::from_secs(10);
+const WARN_EVERY: Duration = Duration::from_secs(10);
 /// Kafka's name of the topic and broker config that allows unclean recovery.
 const UNCLEAN_CONFIG: &str = "unclean.leader.election.enable";
 
@@ -222,7 +222,7 @@ impl Inner {
                 self.serve(now.term, &mut leadership).await;
                 *self.term.lock() = None;
                 self.metrics.resigned();
-                tracing::info!(term = now.term, "no longer the controller");
+                tracing::info!(term = now.term, "resigned as the active controller");
             } else if leadership.changed().await.is_err() {
                 return;
             }
@@ -246,7 +246,7 @@ impl Inner {
             term.lives(member, at.max(self.env.now().saturating_sub(spare)));
         }
         let seals = term.seals().len();
-        tracing::info!(term = number, seals, "this node is the controller");
+        tracing::info!(term = number, seals, "became the active controller");
         *self.term.lock() = Some((number, term));
         // The heartbeat of its own broker is the first that it hears.
         self.hurry.notify_one();
@@ -324,9 +324,9 @@ impl Inner {
             self.metrics.shown(term.counts(), term.seals());
         }
         if left == 0 {
-            shown.told = now;
-        } else if now >= shown.told + TOLD_EVERY {
-            shown.told = now;
+            shown.warned = now;
+        } else if now >= shown.warned + WARN_EVERY {
+            shown.warned = now;
             let waits = term.seals().waits();
             tracing::warn!(?waits, "partitions have no leader");
         }
@@ -372,8 +372,8 @@ impl Inner {
     async fn propose(&self, number: u64, command: Command) {
         let outcome = self.metadata.propose(command.clone()).await;
         match outcome {
-            Ok(applied) => tracing::debug!(?applied, "a command of the controller was applied"),
-            Err(error) => tracing::debug!(%error, "a command of the controller was not applied"),
+            Ok(applied) => tracing::debug!(?applied, "controller command applied"),
+            Err(error) => tracing::debug!(%error, "controller command failed"),
         }
         self.in_term(number, |term, _| term.settled(&command));
     }
@@ -383,5 +383,5 @@ impl Inner {
 #[derive(Default)]
 struct Shown {
     metrics: Duration,
-    told: Duration,
+    warned: Duration,
 }

@@ -34,7 +34,7 @@ pub(crate) struct Moves {
     /// Segments that their leaders are to roll.
     rolls: BTreeMap<BrokerId, BTreeMap<PartitionId, SegmentId>>,
     /// Those that were told, when.
-    told: BTreeMap<PartitionId, Duration>,
+    ordered: BTreeMap<PartitionId, Duration>,
 }
 
 // === impl Moves ===
@@ -46,7 +46,7 @@ impl Moves {
             settled: now,
             looked: now,
             rolls: BTreeMap::new(),
-            told: BTreeMap::new(),
+            ordered: BTreeMap::new(),
         }
     }
 
@@ -67,7 +67,7 @@ impl Moves {
         }
         self.looked = now;
         self.rolls.clear();
-        self.told
+        self.ordered
             .retain(|_, at| now < at.saturating_add(ROLL_AGAIN_AFTER));
         let is_settled = now >= self.settled.saturating_add(SETTLED_AFTER);
         let mut seals = Vec::new();
@@ -78,7 +78,7 @@ impl Moves {
                     segment: segment.id,
                     version: segment.version,
                 }),
-                Misplaced::TooFewReplicas if is_settled && !self.told.contains_key(&id) => {
+                Misplaced::TooFewReplicas if is_settled && !self.ordered.contains_key(&id) => {
                     let rolls = self.rolls.entry(segment.leader.broker).or_default();
                     rolls.insert(id, segment.id);
                 }
@@ -97,7 +97,7 @@ impl Moves {
         while orders.len() < ROLLS_PER_ANSWER
             && let Some((partition, segment)) = rolls.pop_first()
         {
-            self.told.insert(partition, now);
+            self.ordered.insert(partition, now);
             orders.push(RollOrder { partition, segment });
         }
         orders

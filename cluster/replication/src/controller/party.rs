@@ -47,22 +47,22 @@ impl Handler for SealService {
         body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         Box::pin(async move {
-            let question = SealQuestion::decode(body).map_err(|error| refusal(&error))?;
+            let question = SealQuestion::decode(body).map_err(|error| rejection(&error))?;
             Ok(self.0.answer(question).await.encode())
         })
     }
 }
 
 /// What a body that cannot be read is answered.
-pub(super) fn refusal(error: &WireError) -> Rejection {
+pub(super) fn rejection(error: &WireError) -> Rejection {
     Rejection {
-        code: REFUSED_BODY,
+        code: MALFORMED_BODY,
         text: error.to_string(),
     }
 }
 
 /// The code of a refusal of a body that cannot be read.
-const REFUSED_BODY: u16 = 1;
+const MALFORMED_BODY: u16 = 1;
 
 // === impl Parties ===
 
@@ -79,10 +79,10 @@ impl Parties {
                 let called = peers.call(to.broker, Service::SEAL, body, ANSWER_TIMEOUT);
                 match called.await {
                     Ok(body) => SealAnswer::decode(body)
-                        .inspect_err(|error| tracing::warn!(%to, %error, "not an answer to a seal"))
+                        .inspect_err(|error| tracing::warn!(%to, %error, "malformed seal response"))
                         .ok()?,
                     Err(error) => {
-                        tracing::debug!(%to, %error, "no answer to a seal");
+                        tracing::debug!(%to, %error, "seal request failed");
                         return None;
                     }
                 }

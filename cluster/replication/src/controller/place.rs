@@ -26,7 +26,7 @@ pub struct NewPartitions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlaceError {
     /// There are fewer brokers than replicas.
-    #[error("{asked} replicas, and {brokers} brokers")]
+    #[error("replication factor {asked} is larger than the number of brokers ({brokers})")]
     TooFewBrokers {
         /// What was asked for.
         asked: usize,
@@ -34,7 +34,7 @@ pub enum PlaceError {
         brokers: usize,
     },
     /// No broker lives that could lead.
-    #[error("no broker that could lead is alive")]
+    #[error("no live broker is available as leader")]
     NobodyAlive,
 }
 
@@ -77,7 +77,7 @@ impl Placer {
     }
 
     /// Places the partitions of a new topic, or new ones of an old topic: leaders spread over the
-    /// brokers that live, replicas by load. Brokers that are away are taken only where there are too
+    /// brokers that live, replicas by load. Unavailable brokers are taken only where there are too
     /// few others: they come into the ISR when they are back.
     ///
     /// # Errors
@@ -86,12 +86,12 @@ impl Placer {
         let census = self.census();
         let image = Arc::clone(census.image());
         let mut healthy = census.healthy(|_| true);
-        let mut away: Vec<(Member, Load)> = away(&image)
+        let mut unavailable: Vec<(Member, Load)> = unavailable(&image)
             .map(|member| (member, census.load(member.broker)))
             .collect();
         drop(census);
         let wanted = ask.replication_factor.max(1);
-        let brokers = healthy.len() + away.len();
+        let brokers = healthy.len() + unavailable.len();
         if wanted > brokers {
             return Err(PlaceError::TooFewBrokers {
                 asked: wanted,
@@ -115,8 +115,8 @@ impl Placer {
                     load.leads += u32::from(*member == leader);
                 }
             }
-            away.sort_by_key(|(member, load)| (load.replicas, *member));
-            for (member, load) in away.iter_mut().take(wanted - brokers.len()) {
+            unavailable.sort_by_key(|(member, load)| (load.replicas, *member));
+            for (member, load) in unavailable.iter_mut().take(wanted - brokers.len()) {
                 load.replicas += 1;
                 brokers.push(member.broker);
             }
@@ -143,10 +143,10 @@ fn place_new(healthy: &Healthy, replicas: usize, spread: u64) -> Option<Placed> 
 }
 
 /// Brokers that hold data and are not healthy, but not given up either.
-fn away(image: &Image) -> impl Iterator<Item = Member> {
-    let is_away = |broker: &&Broker| {
+fn unavailable(image: &Image) -> impl Iterator<Item = Member> {
+    let is_unavailable = |broker: &&Broker| {
         broker.roles.broker && !broker.lost && (broker.fenced || broker.draining)
     };
-    let away = image.brokers.values().filter(is_away);
-    away.map(|broker| Member::new(broker.id, broker.incarnation))
+    let unavailable = image.brokers.values().filter(is_unavailable);
+    unavailable.map(|broker| Member::new(broker.id, broker.incarnation))
 }

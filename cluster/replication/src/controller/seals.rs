@@ -310,7 +310,7 @@ impl Drive {
             }
         }
         self.note_stuck(outside.image, outside.live, now);
-        self.commit(id, (outside.flush)(topic), now, work);
+        self.commit(outside.image, id, (outside.flush)(topic), now, work);
     }
 
     /// Takes a decision; asks who holds it what they hold. One that comes again because nothing was
@@ -369,7 +369,14 @@ impl Drive {
     }
 
     /// Proposes what is decided, once enough of those who hold it agree on what it is.
-    fn commit(&mut self, id: PartitionId, flush: SegmentFlush, now: Duration, work: &mut Work) {
+    fn commit(
+        &mut self,
+        image: &Image,
+        id: PartitionId,
+        flush: SegmentFlush,
+        now: Duration,
+        work: &mut Work,
+    ) {
         let segment = self.sealing.segment();
         let Some(decided) = &self.decided else {
             return;
@@ -378,7 +385,7 @@ impl Drive {
             self.decided = None;
             return;
         }
-        let Some((complete, tail)) = decided.agreed(segment, now) else {
+        let Some((complete, tail)) = decided.agreed(image, id, segment, now) else {
             return;
         };
         let decision = &decided.decision;
@@ -448,7 +455,13 @@ impl Drive {
 impl Decided {
     /// R26 (b): who has one and the same below the end, and what; `None` while too few have said. An
     /// empty segment needs nobody to say it.
-    fn agreed(&self, segment: &Segment, now: Duration) -> Option<(Vec<Member>, Option<DigestOf>)> {
+    fn agreed(
+        &self,
+        image: &Image,
+        id: PartitionId,
+        segment: &Segment,
+        now: Duration,
+    ) -> Option<(Vec<Member>, Option<DigestOf>)> {
         let complete = &self.decision.complete;
         if self.decision.end == segment.base {
             return Some((complete.clone(), None));
@@ -462,8 +475,13 @@ impl Decided {
             groups.entry(digest.digest).or_default().push(*member);
         }
         if groups.len() > 1 {
-            tracing::error!(segment = %segment.id.0, end = %self.decision.end, ?groups,
-                "replicas of a segment differ; the larger part is kept");
+            tracing::error!(
+                partition = %image.partition_name(id),
+                segment = %segment.id.0,
+                end = %self.decision.end,
+                ?groups,
+                "segment replicas have diverged; keeping the largest group with matching digests"
+            );
         }
         let largest = groups.into_values().rev().max_by_key(Vec::len)?;
         if largest.len() < segment.min_insync {

@@ -30,14 +30,14 @@ const SEGMENTS_PER_MESSAGE: usize = 2_048;
 /// The same of one that asks for copies: the answer comes when all of them are made.
 const COPIES_PER_MESSAGE: usize = 64;
 /// What a broker says of another one counts for so long.
-const REPORT_LIFE: Duration = Duration::from_secs(2);
+const REPORT_TTL: Duration = Duration::from_secs(2);
 /// Brokers that must say so where the controller itself sees nothing.
 const REPORTERS_MIN: usize = 2;
 /// A broker that is still opening what it holds counts as one that leads so many segments: it leads
 /// a new one only where all others do, too.
 const UNREADY_LEADS: u32 = 1 << 30;
 /// How often it is said why a broker is not declared lost.
-const TOLD_AGAIN_AFTER: Duration = Duration::from_secs(30);
+const WARN_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
 /// What the controller is to do.
 #[derive(Debug, PartialEq)]
@@ -63,8 +63,8 @@ pub(crate) struct Known<'a> {
 struct Report {
     /// When the refused life did so last.
     refused: Duration,
-    /// When that was told.
-    told: Duration,
+    /// When that was reported.
+    reported: Duration,
 }
 
 /// What was proposed about a broker.
@@ -88,7 +88,7 @@ pub(crate) struct Term {
     /// Transitions that were proposed.
     proposed: BTreeMap<Member, Proposed>,
     /// Of whom it was said that they are not declared lost, and when.
-    told: BTreeMap<Member, Duration>,
+    warned: BTreeMap<Member, Duration>,
     seals: Seals,
     sealed: Vec<Sealed>,
     ticked: Duration,
@@ -113,7 +113,7 @@ impl Term {
             reports: BTreeMap::new(),
             ready: BTreeSet::new(),
             proposed: BTreeMap::new(),
-            told: BTreeMap::new(),
+            warned: BTreeMap::new(),
             seals: Seals::new(timers),
             sealed: Vec::new(),
             ticked: now,
@@ -182,7 +182,7 @@ impl Term {
             let ago = Duration::from_millis(u64::from(suspect.ago_ms));
             let report = Report {
                 refused: now.saturating_sub(ago),
-                told: now,
+                reported: now,
             };
             self.report(suspect.member, member.broker, report);
         }
@@ -216,7 +216,7 @@ impl Term {
             }
         }
         self.reports.retain(|_, reports| {
-            reports.retain(|_, it| now < it.told.saturating_add(REPORT_LIFE));
+            reports.retain(|_, it| now < it.reported.saturating_add(REPORT_TTL));
             !reports.is_empty()
         });
         for (member, reports) in &self.reports {
@@ -304,7 +304,7 @@ impl Term {
             flush: known.flush,
         };
         let work = self.seals.tick(&mut outside, now);
-        effects.extend(asked(image.version, work));
+        effects.extend(asked(&image, work));
         effects.extend(self.declare_lost(&image, &live, known, now));
         effects
     }
@@ -312,10 +312,13 @@ impl Term {
     /// A controller that was stopped, or had no time, could hear nobody meanwhile: it gives everybody
     /// a whole session again.
     fn notice_own_absence(&mut self, now: Duration) {
-        let away = now.saturating_sub(self.ticked);
+        let stalled = now.saturating_sub(self.ticked);
         self.ticked = now;
-        if away >= self.timers.session_timeout / 2 {
-            tracing::warn!(?away, "the controller was away; sessions begin anew");
+        if stalled >= self.timers.session_timeout / 2 {
+            tracing::warn!(
+                away = ?stalled,
+                "controller was stalled; resetting broker session timeouts"
+            );
             self.liveness = Liveness::new(self.timers.session_timeout, now);
             self.reports.clear();
         }
@@ -336,11 +339,11 @@ impl Term {
             let silent = self.liveness.silent_for(member, now);
             effects.push(Effect::Propose(match transition {
                 Transition::Fence(_) => {
-                    tracing::warn!(%member, ?silent, "a broker is fenced");
+                    tracing::warn!(%member, ?silent, "fencing broker");
                     Command::FenceBroker { member }
                 }
                 Transition::Unfence(_) => {
-                    tracing::info!(%member, "a broker is heard again");
+                    tracing::info!(%member, "unfencing broker: heartbeats resumed");
                     Command::UnfenceBroker { member }
                 }
             }));
@@ -365,22 +368,22 @@ impl Term {
         let mut effects = Vec::new();
         for member in missing {
             let broker = image.brokers.get(&member.broker);
-            let is_away = broker.is_some_and(|broker| broker.fenced && !broker.lost);
-            if !is_away || self.proposed.contains_key(&member) {
+            let is_offline = broker.is_some_and(|broker| broker.fenced && !broker.lost);
+            if !is_offline || self.proposed.contains_key(&member) {
                 continue;
             }
             if let Some(topic) = waits_for(image, member, known.unclean) {
-                let told = self.told.get(&member);
-                if told.is_none_or(|told| now >= told.saturating_add(TOLD_AGAIN_AFTER)) {
-                    self.told.insert(member, now);
+                let warned = self.warned.get(&member);
+                if warned.is_none_or(|warned| now >= warned.saturating_add(WARN_AGAIN_AFTER)) {
+                    self.warned.insert(member, now);
                     tracing::warn!(%member, topic,
-                        "a broker is not declared lost: a topic without \
-                         unclean.leader.election.enable waits for it");
+                        "not declaring offline broker lost: a topic without \
+                         unclean.leader.election.enable is waiting for it");
                 }
                 continue;
             }
             self.proposed.insert(member, Proposed::new(now));
-            tracing::error!(%member, "a broker that is away for too long is declared lost");
+            tracing::error!(%member, "declaring broker lost: offline for too long");
             effects.push(Effect::Propose(Command::DeclareLost { member }));
         }
         effects
@@ -425,12 +428,12 @@ fn waits_for<'a>(
 }
 
 /// Work as messages and commands.
-fn asked(image: u64, work: Work) -> Vec<Effect> {
+fn asked(image: &Image, work: Work) -> Vec<Effect> {
     let mut effects = Vec::new();
     for (to, orders) in work.fences {
         for orders in orders.chunks(SEGMENTS_PER_MESSAGE) {
             let question = SealQuestion::Fence {
-                image,
+                image: image.version,
                 orders: orders.to_vec(),
             };
             effects.push(Effect::Ask(to, question));
@@ -455,9 +458,13 @@ fn asked(image: u64, work: Work) -> Vec<Effect> {
     let recoveries = work.recoveries.chunks(SEALS_PER_COMMAND);
     effects.extend(recoveries.map(|recoveries| {
         for lossy in recoveries {
-            tracing::error!(partition = %lossy.partition, segment = %lossy.segment.0,
-                end = %lossy.end, answers = ?lossy.answers,
-                "unclean recovery: acknowledged records may be lost");
+            tracing::error!(
+                partition = %image.partition_name(lossy.partition),
+                segment = %lossy.segment.0,
+                end = %lossy.end,
+                answers = ?lossy.answers,
+                "unclean recovery: acknowledged records may be lost"
+            );
         }
         Effect::Propose(Command::UncleanRecover {
             recoveries: recoveries.to_vec(),

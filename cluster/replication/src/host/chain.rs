@@ -5,7 +5,7 @@ use mainstem_log::{Commit, PartitionError, Role, SegmentInfo, SegmentSpec};
 use mainstem_metadata::{Image, PartitionRecord, SegmentCopy, SegmentRecord};
 use mainstem_record::{Offset, SegmentId, UNCLEAN_GAP};
 
-use super::{Host, Hosted, reconcile::NotInLine, spec};
+use super::{Host, Hosted, reconcile::NotReconciled, spec};
 use crate::machine::{is_live, replica::AtSeal};
 
 /// How the segment that the log writes has ended.
@@ -30,7 +30,7 @@ impl Host {
         hosted: &Hosted,
         image: &Image,
         record: &PartitionRecord,
-    ) -> Result<(), NotInLine> {
+    ) -> Result<(), NotReconciled> {
         loop {
             let Some(last) = hosted.log().segments().pop() else {
                 return Ok(());
@@ -88,18 +88,24 @@ impl Host {
                 return;
             }
             let mut others = new.complete.iter().map(|copy| copy.member());
-            let is_elsewhere = others.any(|it| it.broker != me.broker && is_live(image, it));
-            let spec = spec::segment_spec(new, !is_elsewhere);
+            let has_remote_replica = others.any(|it| it.broker != me.broker && is_live(image, it));
+            let spec = spec::segment_spec(new, !has_remote_replica);
             match log.replace_segments(&old, spec).await {
                 Ok(held) => {
-                    tracing::debug!(partition = %id, segment = %new.id, held, "compacted");
+                    tracing::debug!(
+                        partition = %self.partition_name(id), segment = %new.id, held,
+                        "installed compacted segment"
+                    );
                     if held {
                         hosted.state.lock().synced.insert(new.id);
                     }
                 }
                 Err(error) => {
                     let segment = new.id;
-                    tracing::debug!(partition = %id, %segment, %error, "compacted segment not in place");
+                    tracing::debug!(
+                        partition = %self.partition_name(id), %segment, %error,
+                        "failed to install compacted segment; retrying"
+                    );
                     self.look_later(id);
                     return;
                 }
@@ -114,7 +120,7 @@ impl Host {
         image: &Image,
         (last, sealed): (&SegmentInfo, Option<&SegmentRecord>),
         next: &SegmentRecord,
-    ) -> Result<(), NotInLine> {
+    ) -> Result<(), NotReconciled> {
         let me = self.me();
         let recruited = self.is_recruited_to(hosted.id(), next.id);
         let holds_next = next.state.is_open() && (spec::is_held(image, next, me) || recruited);
@@ -184,8 +190,12 @@ impl Host {
             hosted.state.lock().synced.insert(last.id);
         }
         tracing::debug!(
-            partition = %hosted.id(), segment = %last.id, end = ended.end.0, held,
-            next = %next.id, "sealed"
+            partition = %self.partition_name(hosted.id()),
+            segment = %last.id,
+            end = ended.end.0,
+            held,
+            next = %next.id,
+            "segment sealed"
         );
         Ok(())
     }
@@ -197,7 +207,7 @@ impl Host {
         last: &SegmentInfo,
         ended: Ended,
         leads_on: bool,
-    ) -> Result<bool, NotInLine> {
+    ) -> Result<bool, NotReconciled> {
         let log = hosted.log();
         let what = {
             let mut state = hosted.state.lock();
@@ -227,8 +237,11 @@ impl Host {
                 Ok(()) => {}
                 Err(PartitionError::CannotCut { end }) => {
                     tracing::error!(
-                        partition = %hosted.id(), segment = %last.id, end = end.0,
-                        "the log cannot be cut where its segment was sealed; the copy is dropped"
+                        partition = %self.partition_name(hosted.id()),
+                        segment = %last.id,
+                        end = end.0,
+                        "failed to truncate the log to the sealed end offset; dropping the local \
+                         segment replica"
                     );
                     return Err(PartitionError::CannotCut { end }.into());
                 }
@@ -242,8 +255,9 @@ impl Host {
             .is_none_or(|digest| digest == info.digest.to_be_bytes());
         if is_whole && !is_same && info.end > last.base {
             tracing::error!(
-                partition = %hosted.id(), segment = %last.id,
-                "this copy differs from the sealed segment; it is not read, and repaired"
+                partition = %self.partition_name(hosted.id()), segment = %last.id,
+                "local replica does not match the sealed segment's digest; it will not be read \
+                 until it is repaired"
             );
         }
         Ok(is_whole && (is_same || info.end == last.base))

@@ -19,13 +19,15 @@ impl Host {
         let drain = async {
             let command = Command::DrainBroker { member: self.me() };
             if let Err(error) = self.inner.metadata.propose(command).await {
-                tracing::warn!(%error, "not marked as draining");
+                tracing::warn!(%error, "failed to mark broker as draining for controlled shutdown");
                 return;
             }
             self.hand_over().await;
         };
         if self.inner.env.timeout(limit, drain).await.is_err() {
-            tracing::warn!("not everything was handed over in time");
+            tracing::warn!(
+                "controlled shutdown timed out before all partition leadership was transferred"
+            );
         }
     }
 
@@ -46,11 +48,14 @@ impl Host {
         let host = self.clone();
         let rolls = led.into_iter().map(move |(id, segment)| {
             let host = host.clone();
-            async move { host.roll(id, segment).await }
+            async move { (id, host.roll(id, segment).await) }
         });
-        for rolled in self.all_at_once("hand over", rolls).await {
+        for (id, rolled) in self.all_at_once("hand over", rolls).await {
             if let Err(error) = rolled {
-                tracing::info!(%error, "a partition was not handed over");
+                tracing::info!(
+                    partition = %image.partition_name(id), %error,
+                    "failed to transfer partition leadership"
+                );
             }
         }
     }

@@ -75,13 +75,16 @@ impl Host {
             // R23: recruited by the controller. It starts with nothing and copies the whole segment.
             self.inner.recruited.lock().insert(id, segment);
         }
-        if !self.is_in_line() && self.hosted(id).is_none() {
+        if !self.is_reconciled() && self.hosted(id).is_none() {
             // It is being opened by the start.
             return Err(Unfenced::NotYet);
         }
         // The log may be behind the chain.
-        if let Err(error) = self.bring_in_line(id).await {
-            tracing::debug!(partition = %id, %error, "fenced before it is in line");
+        if let Err(error) = self.reconcile(id).await {
+            tracing::debug!(
+                partition = %self.partition_name(id), %error,
+                "failed to reconcile partition with metadata before fencing"
+            );
         }
         let hosted = self.hosted(id).ok_or(Unfenced::NotYet)?;
         let _turn = hosted.turn.lock().await;
@@ -107,7 +110,10 @@ impl Host {
         let id = hosted.id();
         hosted.set_led(None);
         if let Err(error) = self.set_role(hosted, Role::Fenced).await {
-            tracing::warn!(partition = %id, %error, "not fenced");
+            tracing::warn!(
+                partition = %self.partition_name(id), %error,
+                "failed to fence partition log"
+            );
             return Err(Unfenced::Failed);
         }
         if let Some(answer) = self.answer(id, segment) {
@@ -115,7 +121,10 @@ impl Host {
         }
         // With flush=always what was written last has to be synced before it counts.
         if let Err(error) = hosted.log().flush().await {
-            tracing::warn!(partition = %id, %error, "fenced, but not synced");
+            tracing::warn!(
+                partition = %self.partition_name(id), %error,
+                "failed to flush fenced partition log"
+            );
             return Err(Unfenced::Failed);
         }
         self.answer(id, segment).ok_or(Unfenced::NotYet)
@@ -199,7 +208,10 @@ impl Host {
         let info = match hosted.log().seal_begin().await {
             Ok(info) => info,
             Err(error) => {
-                tracing::warn!(partition = %id, %error, "the digest of a segment is not known");
+                tracing::warn!(
+                    partition = %self.partition_name(id), %error,
+                    "failed to compute segment digest"
+                );
                 return None;
             }
         };

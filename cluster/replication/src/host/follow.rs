@@ -22,16 +22,16 @@ pub(crate) struct Following {
     /// Where the log goes on: what comes next must begin here. Above `leo` while something is not
     /// synced.
     pub(crate) log_end: Offset,
-    /// What the partition remembers where the segment begins is not known here: it is to be fetched
+    /// The producer state at the base offset of the segment is missing here: it is to be fetched
     /// before anything is appended (see [`mainstem_log::Partition::install_memory`]).
-    pub(crate) needs_memory: bool,
+    pub(crate) needs_producer_state: bool,
 }
 
 /// Why what a leader sent was not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotAppended {
     /// This node does not follow that segment, not any more or not yet: fenced, sealed, or leading.
-    #[error("not following")]
+    #[error("not a follower of this segment")]
     NotFollowing,
     /// What the log says; [`AppendError::NotAtEnd`] is a repetition or a gap.
     #[error(transparent)]
@@ -45,7 +45,7 @@ impl Host {
     pub(crate) fn following(&self, id: PartitionId) -> Option<Following> {
         let hosted = self.hosted(id)?;
         let segment = hosted.open_segment()?;
-        let needs_memory = hosted.log().needs_memory();
+        let needs_producer_state = hosted.log().needs_memory();
         hosted.feed(self, segment, |replica, _| {
             let follow = replica.follow();
             let follow = follow.filter(|_| replica.segment().state == SegmentState::Active);
@@ -55,7 +55,7 @@ impl Host {
                 leader: replica.segment().leader,
                 leo,
                 log_end: replica.ends().log_end,
-                needs_memory,
+                needs_producer_state,
             });
             (following, Vec::new())
         })?
@@ -98,12 +98,14 @@ impl Host {
     }
 
     /// The leader of `segment` has told its high watermark: reads here go up to it (R14).
-    pub(crate) fn told(&self, id: PartitionId, segment: SegmentId, hw: Offset) {
+    pub(crate) fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset) {
         let Some(hosted) = self.hosted(id) else {
             return;
         };
-        let told = hosted.feed(self, segment, |replica, _| (replica.told(hw), Vec::new()));
-        if let Some(hw) = told.flatten() {
+        let leader_hw = hosted.feed(self, segment, |replica, _| {
+            (replica.learn_hw(hw), Vec::new())
+        });
+        if let Some(hw) = leader_hw.flatten() {
             hosted.log().set_high_watermark(hw);
         }
     }
@@ -130,7 +132,7 @@ impl Host {
             };
             match leader.follow(epoch, follower, leo, now) {
                 Ok(effects) => (Ok(leader.high_watermark()), effects),
-                Err(refused) => (Err(refused), Vec::new()),
+                Err(rejected) => (Err(rejected), Vec::new()),
             }
         });
         let hw = hw.unwrap_or(Err(FollowRejection::NotLeading))?;
@@ -155,7 +157,7 @@ impl Host {
             };
             match leader.ack(follower, leo, now) {
                 Ok(effects) => (Ok(leader.high_watermark()), effects),
-                Err(refused) => (Err(refused), Vec::new()),
+                Err(rejected) => (Err(rejected), Vec::new()),
             }
         });
         hw.unwrap_or(Err(FollowRejection::NotLeading))

@@ -27,8 +27,9 @@ impl Host {
             LeaderEffect::Unhealthy(member) => self.replace(hosted, member),
             LeaderEffect::ShorterThanAcked(member) => {
                 tracing::error!(
-                    partition = %id, %member,
-                    "a replica has lost what it had acknowledged as synced: declare it lost"
+                    partition = %self.partition_name(id), %member,
+                    "replica lost records that it had acknowledged as flushed; declare the broker \
+                     lost"
                 );
             }
             LeaderEffect::Stopped => {
@@ -55,7 +56,10 @@ impl Host {
             state.gave_up = seal.as_ref().map(|seal| seal.segment);
             seal
         };
-        tracing::warn!(partition = %id, asks = seal.is_some(), "a planned seal takes too long");
+        tracing::warn!(
+            partition = %self.partition_name(id), asks = seal.is_some(),
+            "planned segment seal timed out"
+        );
         if let Some(seal) = seal {
             self.inner.proposals.begin_seal(seal);
         }
@@ -66,7 +70,10 @@ impl Host {
     /// there are any. Else this one goes on without it until it has caught up.
     fn replace(&self, hosted: &Hosted, member: Member) {
         let id = hosted.id();
-        tracing::warn!(partition = %id, %member, "a replica acknowledges nothing");
+        tracing::warn!(
+            partition = %self.partition_name(id), %member,
+            "in-sync replica has stopped acknowledging records"
+        );
         let (segment, replicas) = {
             let state = hosted.state.lock();
             let Some(replica) = &state.replica else {
@@ -84,7 +91,10 @@ impl Host {
             host.inner.env.sleep(host.inner.seal_backoff).await;
             let avoid = [member.broker].into();
             if let Err(error) = host.roll_to(id, segment, &avoid).await {
-                tracing::debug!(partition = %id, %error, "not sealed because of a slow replica");
+                tracing::debug!(
+                    partition = %host.partition_name(id), %error,
+                    "failed to roll segment to replace a slow replica"
+                );
             }
         });
     }

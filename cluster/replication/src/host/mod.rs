@@ -54,7 +54,7 @@ use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_log::{Log, Moved};
 use mainstem_metadata::{Image, IncarnationFile, Metadata};
-use mainstem_record::{Member, PartitionId, SegmentId};
+use mainstem_record::{Member, PartitionId, PartitionName, SegmentId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -86,7 +86,7 @@ pub(crate) struct HostParts {
     pub(crate) log: Log,
     pub(crate) policies: Arc<dyn Policies>,
     pub(crate) me: Member,
-    pub(crate) life: IncarnationFile,
+    pub(crate) incarnation_file: IncarnationFile,
     pub(crate) placer: Placer,
 }
 
@@ -96,7 +96,7 @@ struct Inner {
     log: Log,
     policies: Arc<dyn Policies>,
     me: Member,
-    life: IncarnationFile,
+    incarnation_file: IncarnationFile,
     placer: Placer,
     timers: Timers,
     /// Held while a partition is rolled because its log asks for it.
@@ -140,7 +140,7 @@ impl Host {
             log: parts.log,
             policies: parts.policies,
             me: parts.me,
-            life: parts.life,
+            incarnation_file: parts.incarnation_file,
             placer: parts.placer,
             timers: timers(config),
             rolling: tokio::sync::Mutex::default(),
@@ -183,8 +183,8 @@ impl Host {
     }
 
     /// What this data directory says of this life.
-    pub(crate) fn life(&self) -> &IncarnationFile {
-        &self.inner.life
+    pub(crate) fn incarnation_file(&self) -> &IncarnationFile {
+        &self.inner.incarnation_file
     }
 
     /// When machines act.
@@ -195,6 +195,11 @@ impl Host {
     /// The newest image.
     pub(crate) fn image(&self) -> Arc<Image> {
         self.inner.metadata.image()
+    }
+
+    /// A partition's name for messages. It allocates.
+    pub(crate) fn partition_name(&self, id: PartitionId) -> PartitionName {
+        self.image().partition_name(id)
     }
 
     /// A partition that is open here.
@@ -228,7 +233,7 @@ impl Host {
         self.inner.changes.subscribe()
     }
 
-    fn tell(&self, id: PartitionId) {
+    fn notify_watchers(&self, id: PartitionId) {
         for watcher in self.inner.watchers.lock().iter() {
             watcher.add(id);
         }

@@ -38,7 +38,10 @@ impl Host {
             }
             Err(error) => {
                 let topic = &topic.name;
-                tracing::error!(%topic, partition = id.index.0, %error, "partition failed");
+                tracing::error!(
+                    %topic, partition = %image.partition_name(id), %error,
+                    "partition failed to open"
+                );
                 self.mark_failed(id, error.to_string());
                 None
             }
@@ -57,10 +60,15 @@ impl Host {
             match self.inner.log.remove_partition(id).await {
                 Ok(()) | Err(LogError::NotOpen(_)) => {}
                 // What is left is removed at the next start.
-                Err(error) => tracing::warn!(partition = %id, %error, "files left"),
+                Err(error) => {
+                    tracing::warn!(
+                        partition = %self.partition_name(id), %error,
+                        "failed to delete partition files; they will be removed at the next start"
+                    );
+                }
             }
         }
-        self.tell(id);
+        self.notify_watchers(id);
     }
 
     fn door(&self, id: PartitionId) -> &tokio::sync::Mutex<()> {
@@ -88,14 +96,14 @@ impl Host {
     /// Remembers that a partition does not work, and why.
     pub(crate) fn mark_failed(&self, id: PartitionId, reason: String) {
         self.inner.failed.write().insert(id, reason);
-        self.tell(id);
+        self.notify_watchers(id);
     }
 
     /// It works again, or is gone.
     pub(super) fn forget_failed(&self, id: PartitionId) {
         let is_empty = self.inner.failed.read().is_empty();
         if !is_empty && self.inner.failed.write().remove(&id).is_some() {
-            self.tell(id);
+            self.notify_watchers(id);
         }
     }
 

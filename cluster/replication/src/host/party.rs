@@ -53,12 +53,15 @@ impl Party for LocalParty {
         self.host.spawn("roll", async move {
             let RollOrder { partition, segment } = order;
             if let Err(error) = host.roll(partition, segment).await {
-                tracing::info!(%partition, %error, "not sealed as the controller asked");
+                tracing::info!(
+                    partition = %host.partition_name(partition), %error,
+                    "failed to roll segment as requested by the controller"
+                );
             }
         });
     }
 
     fn is_ready(&self) -> bool {
-        self.host.is_in_line()
+        self.host.is_reconciled()
     }
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mainstem_metadata::{
-    AlterIsr, Applied, ApplyError, BeginSeal, Command, ProposeError, RemoveCopy, SealReason,
+    AlterIsr, Applied, ApplyError, BeginSeal, Command, Image, ProposeError, RemoveCopy, SealReason,
     SegmentCopy,
 };
 use mainstem_record::{PartitionId, SegmentId};
@@ -128,9 +128,9 @@ impl Host {
                         self.isr_outcome(partition, &proposal, outcome_of(&result));
                     }
                 }
-                Ok(other) => panic!("metadata answered AlterIsr with {other:?}"),
+                Ok(other) => panic!("unexpected metadata response to AlterIsr: {other:?}"),
                 // R17: no answer; the machine proposes it again.
-                Err(error) => tracing::debug!(%error, "an ISR change has no answer"),
+                Err(error) => tracing::debug!(%error, "ISR change request failed; retrying"),
             }
         }
     }
@@ -153,12 +153,12 @@ impl Host {
             let batch: Batch<T> = queue.next(CHANGES_MAX).await;
             let changes = batch.iter().map(|(_, change)| change.clone()).collect();
             match self.inner.metadata.propose(command(changes)).await {
-                Ok(applied) => log_refusals(&batch, &applied),
+                Ok(applied) => log_rejections(&self.image(), &batch, &applied),
                 Err(ProposeError::Apply(error)) => {
-                    tracing::warn!(%error, "metadata refused a change of copies");
+                    tracing::warn!(%error, "metadata rejected a batch of segment updates");
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "a change of copies has no answer");
+                    tracing::debug!(%error, "segment update request failed; retrying");
                     queue.put_back(batch);
                     self.inner.env.sleep(RETRY).await;
                 }
@@ -170,7 +170,7 @@ impl Host {
 fn outcome_of(result: &Result<u32, ApplyError>) -> AlterIsrOutcome {
     match result {
         Ok(_) => AlterIsrOutcome::Applied,
-        Err(error) if error.is_final() => AlterIsrOutcome::RefusedForGood,
+        Err(error) if error.is_final() => AlterIsrOutcome::RejectedPermanently,
         Err(ApplyError::StaleVersion { .. } | ApplyError::StaleSegment { .. }) => {
             AlterIsrOutcome::VersionMoved
         }
@@ -178,7 +178,7 @@ fn outcome_of(result: &Result<u32, ApplyError>) -> AlterIsrOutcome {
     }
 }
 
-fn log_refusals<T>(batch: &Batch<T>, applied: &Applied) {
+fn log_rejections<T>(image: &Image, batch: &Batch<T>, applied: &Applied) {
     let errors: Vec<Option<&ApplyError>> = match applied {
         Applied::CopiesChanged { results } => {
             results.iter().map(|result| result.as_ref().err()).collect()
@@ -186,11 +186,14 @@ fn log_refusals<T>(batch: &Batch<T>, applied: &Applied) {
         Applied::SealsBegun { results } => {
             results.iter().map(|result| result.as_ref().err()).collect()
         }
-        other => panic!("metadata answered a change of segments with {other:?}"),
+        other => panic!("unexpected metadata response to a segment update: {other:?}"),
     };
     for (((partition, segment), _), error) in batch.iter().zip(errors) {
         if let Some(error) = error {
-            tracing::debug!(%partition, %segment, %error, "metadata refused a change");
+            tracing::debug!(
+                partition = %image.partition_name(*partition), %segment, %error,
+                "metadata rejected a segment update"
+            );
         }
     }
 }

@@ -27,17 +27,17 @@ pub(super) struct Work {
 
 /// Why a partition is not in line yet.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NotInLine {
+pub(super) enum NotReconciled {
     #[error(transparent)]
     Log(PartitionError),
-    #[error("what came before its segment is not known here yet")]
-    NoMemory,
+    #[error("producer state at the segment's base offset is not available yet")]
+    NoProducerState,
 }
 
-impl From<PartitionError> for NotInLine {
+impl From<PartitionError> for NotReconciled {
     fn from(error: PartitionError) -> Self {
         match error {
-            PartitionError::NoMemory => Self::NoMemory,
+            PartitionError::NoMemory => Self::NoProducerState,
             error => Self::Log(error),
         }
     }
@@ -62,17 +62,20 @@ impl Host {
         };
         for _ in 0..begun {
             let host = self.clone();
-            self.spawn("bring in line", async move { host.work().await });
+            self.spawn("reconcile", async move { host.work().await });
         }
     }
 
     /// Until nothing is left to do.
     async fn work(&self) {
         while let Some(id) = self.next_work() {
-            let done = self.bring_in_line(id).await;
+            let done = self.reconcile(id).await;
             self.inner.work.lock().busy.remove(&id);
             if let Err(error) = done {
-                tracing::debug!(partition = %id, %error, "not in line yet");
+                tracing::debug!(
+                    partition = %self.partition_name(id), %error,
+                    "partition is not reconciled with metadata yet; retrying"
+                );
                 self.look_later(id);
             }
         }
@@ -145,7 +148,7 @@ impl Host {
     }
 
     /// Does what the present image asks for in one partition.
-    pub(super) async fn bring_in_line(&self, id: PartitionId) -> Result<(), NotInLine> {
+    pub(super) async fn reconcile(&self, id: PartitionId) -> Result<(), NotReconciled> {
         let image = self.image();
         if !is_current(&image, self.me()) {
             // R6. A later life of this broker was made up for it: whatever it led is lost to it.
@@ -172,21 +175,24 @@ impl Host {
         let _turn = hosted.turn.lock().await;
         let done = self.take_record(&hosted, &image, record).await;
         match &done {
-            Ok(()) => self.forget_if_in_line(&hosted),
-            Err(NotInLine::Log(error)) => {
+            Ok(()) => self.forget_if_reconciled(&hosted),
+            Err(NotReconciled::Log(error)) => {
                 let reason = error.to_string();
                 if self.failure(id).as_ref() != Some(&reason) {
-                    tracing::warn!(partition = %id, %error, "partition not in line; tried again");
+                    tracing::warn!(
+                        partition = %self.partition_name(id), %error,
+                        "failed to reconcile partition with metadata; retrying"
+                    );
                 }
                 self.mark_failed(id, reason);
             }
-            Err(NotInLine::NoMemory) => {}
+            Err(NotReconciled::NoProducerState) => {}
         }
         done
     }
 
     /// A failure of the chain is over once the log has gone on; one of the files is not.
-    fn forget_if_in_line(&self, hosted: &Hosted) {
+    fn forget_if_reconciled(&self, hosted: &Hosted) {
         if !hosted.log().has_failed() {
             self.forget_failed(hosted.id());
         }
@@ -197,7 +203,7 @@ impl Host {
         hosted: &Arc<Hosted>,
         image: &Image,
         record: &Arc<PartitionRecord>,
-    ) -> Result<(), NotInLine> {
+    ) -> Result<(), NotReconciled> {
         if hosted.log().has_failed() {
             hosted.set_led(None);
             return Ok(());
@@ -212,7 +218,7 @@ impl Host {
         self.drop_what_is_gone(hosted, record).await;
         self.say_of_copies(hosted, record);
         hosted.state.lock().record = Some(record.clone());
-        self.tell(hosted.id());
+        self.notify_watchers(hosted.id());
         role
     }
 
@@ -222,7 +228,7 @@ impl Host {
         &self,
         hosted: &Hosted,
         record: &PartitionRecord,
-    ) -> Result<(), NotInLine> {
+    ) -> Result<(), NotReconciled> {
         if self.is_recruited(hosted.id(), record)
             && let Some(open) = record.active()
         {
@@ -265,7 +271,7 @@ impl Host {
         &self,
         hosted: &Arc<Hosted>,
         record: &PartitionRecord,
-    ) -> Result<(), NotInLine> {
+    ) -> Result<(), NotReconciled> {
         let Some(open) = record.active() else {
             return Ok(());
         };
@@ -368,7 +374,10 @@ impl Host {
         }
         let ids: Vec<_> = gone.iter().map(|segment| segment.id).collect();
         if let Err(error) = log.drop_segments(&ids, record.log_start).await {
-            tracing::debug!(partition = %hosted.id(), %error, "deleted segments stay for now");
+            tracing::debug!(
+                partition = %self.partition_name(hosted.id()), %error,
+                "failed to remove deleted segments; retrying"
+            );
             self.look_later(hosted.id());
         }
     }

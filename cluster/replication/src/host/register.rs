@@ -37,30 +37,30 @@ impl Registration<'_> {
     /// The directory cannot be used, or metadata refuses for good.
     pub(crate) async fn register(self) -> Result<(Member, IncarnationFile), ReplicationError> {
         let broker = BrokerId(self.config.node_id);
-        let life = IncarnationFile::load(self.env, &self.config.data_dir).await?;
+        let incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir).await?;
         // Repeated with the same id until it has an answer: it changes nothing twice (R1).
         let request = Uuid::from_bytes(self.env.random_uuid());
-        life.prepare(request).await?;
+        incarnation_file.prepare(request).await?;
         let incarnation = loop {
-            let command = self.command(broker, &life, request);
+            let command = self.command(broker, &incarnation_file, request);
             match self.metadata.propose(command).await {
                 Ok(Applied::Registered { incarnation }) => break incarnation,
-                Ok(other) => panic!("metadata answered a registration with {other:?}"),
+                Ok(other) => panic!("unexpected metadata response to RegisterBroker: {other:?}"),
                 // This node's image was behind.
                 Err(ProposeError::Apply(ApplyError::StaleIncarnation { .. })) => {
                     self.metadata.barrier().await?;
                 }
                 Err(error) if error.is_retriable() => {
-                    tracing::info!(reason = %error, "waiting to register");
+                    tracing::info!(reason = %error, "waiting to register broker");
                     self.env.sleep(RETRY).await;
                 }
                 Err(error) => return Err(error.into()),
             }
         };
-        life.begin(incarnation).await?;
-        tracing::info!(incarnation = incarnation.0, "registered");
+        incarnation_file.begin(incarnation).await?;
+        tracing::info!(incarnation = incarnation.0, "broker registered");
         self.share_min_insync().await?;
-        Ok((Member::new(broker, incarnation), life))
+        Ok((Member::new(broker, incarnation), incarnation_file))
     }
 
     /// Makes the `min.insync.replicas` of the configuration file the cluster's, if it has none yet:
@@ -83,7 +83,10 @@ impl Registration<'_> {
             match self.metadata.propose(command).await {
                 Ok(_) => {}
                 Err(error) if error.is_retriable() => {
-                    tracing::info!(reason = %error, "waiting to share {MIN_INSYNC_CONFIG}");
+                    tracing::info!(
+                        reason = %error,
+                        "waiting to set the cluster-wide default of {MIN_INSYNC_CONFIG}"
+                    );
                     self.env.sleep(RETRY).await;
                 }
                 Err(error) => return Err(error.into()),
@@ -95,17 +98,22 @@ impl Registration<'_> {
             tracing::warn!(
                 configured,
                 ?cluster,
-                "{MIN_INSYNC_CONFIG} of the cluster holds, not that of the configuration file; \
-                 kafka-configs --entity-type brokers --entity-default changes it"
+                "the cluster-wide {MIN_INSYNC_CONFIG} overrides the configuration file; change it \
+                 with kafka-configs --entity-type brokers --entity-default"
             );
         }
         Ok(())
     }
 
-    fn command(&self, broker: BrokerId, life: &IncarnationFile, request: Uuid) -> Command {
+    fn command(
+        &self,
+        broker: BrokerId,
+        incarnation_file: &IncarnationFile,
+        request: Uuid,
+    ) -> Command {
         let image = self.metadata.image();
         let known = image.brokers.get(&broker);
-        let claim = life.claim(known);
+        let claim = incarnation_file.claim(known);
         Command::RegisterBroker {
             broker,
             directory_id: self.directory_id,

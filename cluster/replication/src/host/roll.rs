@@ -38,22 +38,22 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RollError {
     /// This node does not lead the partition.
-    #[error("not the leader")]
+    #[error("not the partition leader")]
     NotLeader,
     /// Not now.
     #[error(transparent)]
     NotNow(#[from] FreezeRejection),
     /// Too few healthy brokers for the next segment.
-    #[error("no place for the next segment")]
+    #[error("not enough healthy brokers for the next segment")]
     NoPlace,
     /// Nobody decides on metadata now.
-    #[error("no controller")]
+    #[error("no active controller")]
     NoController,
     /// The log could not be frozen.
     #[error("log: {0}")]
     Log(#[from] PartitionError),
     /// It is not known in time.
-    #[error("not sealed in time")]
+    #[error("timed out waiting for the segment to be sealed")]
     TooLate,
 }
 
@@ -76,7 +76,7 @@ impl Host {
         let Err(error) = self.roll_gently(id, segment).await else {
             return;
         };
-        tracing::debug!(partition = %id, %error, "not rolled");
+        tracing::debug!(partition = %self.partition_name(id), %error, "failed to roll segment");
         self.inner.env.sleep(ASK_AGAIN_AFTER).await;
         let Some(hosted) = self.hosted(id) else {
             return;
@@ -177,7 +177,7 @@ impl Host {
             };
             match leader.freeze(now) {
                 Ok(effects) => (Ok(()), effects),
-                Err(refused) => (Err(refused.into()), Vec::new()),
+                Err(rejected) => (Err(rejected.into()), Vec::new()),
             }
         });
         match frozen.unwrap_or(Err(RollError::NotLeader)) {
@@ -185,10 +185,10 @@ impl Host {
                 self.set_ticking(hosted.id(), true);
                 Ok(true)
             }
-            Err(refused) => {
+            Err(rejected) => {
                 hosted.state.lock().frozen = None;
                 hosted.log().seal_abort().await;
-                Err(refused)
+                Err(rejected)
             }
         }
     }
@@ -270,7 +270,7 @@ impl Host {
                         self.seal_outcome(seal, result.err());
                     }
                 }
-                Ok(other) => panic!("metadata answered a seal with {other:?}"),
+                Ok(other) => panic!("unexpected metadata response to SealAndOpen: {other:?}"),
                 // R30: of unknown outcome; the machine stays frozen and proposes the same again.
                 Err(error) => self.seals_unanswered(&seals, &error),
             }
@@ -304,13 +304,16 @@ impl Host {
         })
     }
 
-    fn seal_outcome(&self, seal: &SealAndOpen, refused: Option<ApplyError>) {
+    fn seal_outcome(&self, seal: &SealAndOpen, rejected: Option<ApplyError>) {
         let id = seal.partition;
-        let Some(error) = refused else {
+        let Some(error) = rejected else {
             self.look_at(id);
             return;
         };
-        tracing::warn!(partition = %id, %error, "seal refused");
+        tracing::warn!(
+            partition = %self.partition_name(id), %error,
+            "metadata rejected segment seal"
+        );
         // The same end under the same version may go on in another segment: only one of the two
         // commands can be applied.
         let Some(hosted) = self.hosted(id) else {
@@ -333,7 +336,10 @@ impl Host {
 
     fn seals_unanswered(&self, seals: &[SealAndOpen], error: &ProposeError) {
         for seal in seals {
-            tracing::warn!(partition = %seal.partition, %error, "seal of unknown outcome");
+            tracing::warn!(
+                partition = %self.partition_name(seal.partition), %error,
+                "outcome of segment seal is unknown; retrying"
+            );
         }
     }
 }

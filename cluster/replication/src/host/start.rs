@@ -74,7 +74,7 @@ impl Host {
         if moved > 0 {
             tracing::warn!(
                 moved,
-                "moved aside partitions that metadata does not name here"
+                "moved aside stray partitions that metadata does not assign to this broker"
             );
         }
         let total = known.len();
@@ -115,8 +115,11 @@ impl Host {
             let Some(id) = next else {
                 return;
             };
-            if let Err(error) = self.bring_in_line(id).await {
-                tracing::debug!(partition = %id, %error, "opened, not in line yet");
+            if let Err(error) = self.reconcile(id).await {
+                tracing::debug!(
+                    partition = %self.partition_name(id), %error,
+                    "partition is open but not reconciled with metadata yet; retrying"
+                );
                 self.look_later(id);
             }
             work.opened.fetch_add(1, Ordering::Relaxed);
@@ -136,13 +139,13 @@ impl Host {
             match wait.await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
-                Err(_) => tracing::info!(left, "sealing what the last life led"),
+                Err(_) => tracing::info!(left, "sealing segments led by the previous incarnation"),
             }
         }
     }
 
     /// Whether everything that this node is to hold is open, or has failed.
-    pub(crate) fn is_in_line(&self) -> bool {
+    pub(crate) fn is_reconciled(&self) -> bool {
         self.inner.is_open.load(Ordering::Acquire)
     }
 
@@ -171,15 +174,15 @@ impl Host {
         let settle = async {
             let host = self.clone();
             let all = ids.to_vec();
-            let in_line = all.into_iter().map(move |id| {
+            let reconciled = all.into_iter().map(move |id| {
                 let host = host.clone();
                 async move {
-                    if host.bring_in_line(id).await.is_err() {
+                    if host.reconcile(id).await.is_err() {
                         host.look_later(id);
                     }
                 }
             });
-            self.all_at_once("settle", in_line).await;
+            self.all_at_once("settle", reconciled).await;
             while !ids.iter().all(|id| self.is_settled(*id)) {
                 if changes.changed().await.is_err() {
                     return;
@@ -237,14 +240,20 @@ impl Host {
                     segment,
                     reason,
                 } => {
-                    tracing::debug!(%partition, ?reason, "rolling");
+                    tracing::debug!(
+                        partition = %self.partition_name(partition), ?reason,
+                        "rolling segment"
+                    );
                     let host = self.clone();
                     self.spawn("roll", async move {
                         host.roll_as_asked(partition, segment).await;
                     });
                 }
                 LogEvent::PartitionFailed { partition, failure } => {
-                    tracing::error!(%partition, %failure, "partition failed");
+                    tracing::error!(
+                        partition = %self.partition_name(partition), %failure,
+                        "partition failed"
+                    );
                     self.mark_failed(partition, failure.to_string());
                     self.resign(partition);
                 }
@@ -252,7 +261,10 @@ impl Host {
                 // served.
                 LogEvent::SegmentDamaged { .. } => {}
                 LogEvent::ShardFailed { shard, failure } => {
-                    tracing::error!(shard, %failure, "I/O shard failed: it acknowledges no more");
+                    tracing::error!(
+                        shard, %failure,
+                        "I/O shard failed and no longer acknowledges writes"
+                    );
                     self.doubt_disk().await;
                 }
             }
@@ -283,8 +295,8 @@ impl Host {
     /// The disk has failed, so what is in the page cache may be less than was acknowledged: that the
     /// process dies proves nothing any more.
     async fn doubt_disk(&self) {
-        if let Err(error) = self.inner.life.doubt().await {
-            tracing::error!(%error, "the doubt about the disk is not noted");
+        if let Err(error) = self.inner.incarnation_file.doubt().await {
+            tracing::error!(%error, "failed to record the disk failure in the incarnation file");
         }
     }
 
@@ -295,7 +307,7 @@ impl Host {
         let ended = self.inner.env.timeout(limit, self.inner.tasks.wait());
         if ended.await.is_err() {
             let left = self.inner.tasks.len();
-            tracing::warn!(left, "tasks of replication did not end in time");
+            tracing::warn!(left, "timed out waiting for replication tasks to stop");
         }
     }
 }

@@ -33,19 +33,19 @@ pub struct Incoming {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendRejection {
     /// Fenced for a seal, or sealed.
-    #[error("fenced")]
+    #[error("segment is fenced or sealed")]
     Fenced,
     /// Not fenced: a tail is copied only between brokers that have answered.
-    #[error("not fenced")]
+    #[error("segment is not fenced")]
     NotFenced,
     /// This broker leads the segment.
-    #[error("leads the segment")]
+    #[error("this broker is the leader of the segment")]
     Leads,
     /// Batches of another epoch.
-    #[error("segment has epoch {0}")]
+    #[error("leader epoch mismatch: the segment has epoch {0}")]
     Epoch(LeaderEpoch),
     /// Not at the log end: a repetition or a gap. The stream resumes at the log end.
-    #[error("log end is {0}")]
+    #[error("append does not start at log end offset {0}")]
     NotAtEnd(Offset),
 }
 
@@ -68,7 +68,7 @@ pub struct Replica {
     image: Segment,
     ends: Ends,
     /// The high watermark that a leader told (R14: reads here end at it).
-    told: Offset,
+    leader_hw: Offset,
     leader: Option<Leader>,
     /// R22: the version of the `Sealing` image, and the certificate once it is fixed.
     fence: Option<(u32, Option<Offset>)>,
@@ -91,7 +91,7 @@ impl Replica {
         Some(Self {
             me,
             timers,
-            told: segment.base,
+            leader_hw: segment.base,
             image: segment,
             ends,
             leader: None,
@@ -129,7 +129,7 @@ impl Replica {
     pub fn readable_end(&self) -> Offset {
         let led = self.leader.as_ref().map(Leader::high_watermark);
         self.sealed
-            .unwrap_or_else(|| led.unwrap_or(self.told).max(self.told))
+            .unwrap_or_else(|| led.unwrap_or(self.leader_hw).max(self.leader_hw))
     }
 
     /// Takes a newer image: begins to lead, stops leading, or learns the seal.
@@ -221,7 +221,7 @@ impl Replica {
     pub fn wrote(&mut self, ends: Ends, now: Duration) -> Vec<LeaderEffect> {
         assert!(
             ends.log_end >= self.ends.log_end && ends.synced_end >= self.ends.synced_end,
-            "R9: {ends:?} after {:?}",
+            "R9: replica log offsets moved backwards: {ends:?} after {:?}",
             self.ends
         );
         self.ends = ends;
@@ -232,12 +232,12 @@ impl Replica {
     }
 
     /// A leader told its high watermark. Returns the end of reads if it moved.
-    pub fn told(&mut self, hw: Offset) -> Option<Offset> {
+    pub fn learn_hw(&mut self, hw: Offset) -> Option<Offset> {
         let hw = hw.min(self.ends.log_end);
-        if hw <= self.told || self.sealed.is_some() {
+        if hw <= self.leader_hw || self.sealed.is_some() {
             return None;
         }
-        self.told = hw;
+        self.leader_hw = hw;
         Some(hw)
     }
 
@@ -305,7 +305,7 @@ impl Replica {
         let exposed = self.readable_end();
         assert!(
             lossy || exposed <= end || self.sealed.is_some(),
-            "I-SEAL-1: sealed at {end}, exposed up to {exposed}"
+            "I-SEAL-1: segment sealed at offset {end}, below high watermark {exposed}"
         );
         self.sealed = Some(end);
         let leader = self.leader.take();
@@ -324,7 +324,11 @@ impl Replica {
     /// # Panics
     /// No seal is known, or it was cut elsewhere.
     pub fn was_cut(&mut self, ends: Ends) {
-        assert_eq!(Some(ends.log_end), self.sealed, "R33: cut to the end only");
+        assert_eq!(
+            Some(ends.log_end),
+            self.sealed,
+            "R33: log must be truncated exactly to the sealed end offset"
+        );
         self.ends = ends;
     }
 }

@@ -22,13 +22,13 @@ pub(super) struct Asker {
 /// Why there is no answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AskError {
-    #[error("there are no other nodes")]
+    #[error("cluster networking is not enabled on this node")]
     Alone,
     #[error(transparent)]
     Call(#[from] CallError),
-    #[error("an answer that cannot be read: {0}")]
+    #[error("malformed response: {0}")]
     Wire(#[from] WireError),
-    #[error("an answer to something else")]
+    #[error("response does not match the request")]
     Other,
 }
 

@@ -16,10 +16,10 @@ use crate::wire::{Asked, CopyAnswer, CopyQuestion};
 pub(super) enum NotCopied {
     #[error("the partition is not open")]
     NotOpen,
-    #[error("nobody has it")]
+    #[error("no other broker has a complete replica of the segment")]
     NoSource,
-    #[error("it is being copied already")]
-    UnderWay,
+    #[error("a copy of the segment is already in flight")]
+    InFlight,
     #[error("broker {from}: {error}")]
     Ask { from: BrokerId, error: AskError },
     #[error("broker {from}: {error}")]

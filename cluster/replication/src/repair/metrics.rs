@@ -16,7 +16,7 @@ pub(super) struct Metrics {
     /// Bytes of tails of fenced segments that were copied.
     pub(super) tail_bytes: IntCounter,
     /// Reads of segments that are not held here.
-    pub(super) elsewhere: IntCounter,
+    pub(super) remote_reads: IntCounter,
 }
 
 impl Metrics {
@@ -28,30 +28,30 @@ impl Metrics {
         };
         let missing = IntGauge::new(
             "mainstem_repair_segments_missing",
-            "Sealed segments that this node is to hold and does not have whole",
+            "Sealed segments assigned to this broker that are missing or incomplete locally",
         )?;
         registry.register(Box::new(missing.clone()))?;
         Ok(Self {
             missing,
             copied: counter(
                 "mainstem_repair_segments_copied_total",
-                "Sealed segments that were copied, or found to be whole",
+                "Sealed segments copied from other brokers, or verified as complete locally",
             )?,
             copied_bytes: counter(
                 "mainstem_repair_copied_bytes_total",
-                "Bytes of sealed segments that were copied from other brokers",
+                "Bytes of sealed segments copied from other brokers",
             )?,
             failed: counter(
                 "mainstem_repair_failures_total",
-                "Copies of sealed segments that failed, and are tried again",
+                "Failed attempts to copy a sealed segment; each is retried",
             )?,
             tail_bytes: counter(
                 "mainstem_repair_tail_bytes_total",
-                "Bytes of tails that were copied for seals",
+                "Bytes of log tails copied from other replicas during unplanned seals",
             )?,
-            elsewhere: counter(
+            remote_reads: counter(
                 "mainstem_repair_remote_reads_total",
-                "Reads of segments that are not on this broker",
+                "Remote reads of segments that are missing locally",
             )?,
         })
     }

@@ -1,10 +1,10 @@
 //! Copies between brokers: what this node should hold and does not is copied from those that do.
 //!
 //! ```text
-//!   Sealing: fenced broker that is short ── tail, memory ──> fenced broker that is not       (R24)
+//!   Sealing: fenced broker that is short ── tail, producer state ──> one that is not       (R24)
 //!   sealed:  replica without all of it  ── facts, chunks ──> complete replica           (R33, R34)
 //!            └─ every chunk, then every batch checked; fsync; in the chain; AddComplete
-//!   leader:  of a segment before which it has nothing ── memory ──> whoever has it
+//!   leader:  of a segment before which it has nothing ── producer state ──> whoever has it
 //!   readers: of a segment that is not held here ── batches, times ──> complete replica
 //!   compactor: has others copy the new segment ([`spread`]) ── stage ──> replica ([`stage`])
 //! ```
@@ -20,11 +20,11 @@
 
 mod ask;
 mod copier;
-mod elsewhere;
 mod hosted;
-mod memory;
 mod metrics;
 mod plan;
+mod producer_state;
+mod remote_read;
 mod serve;
 mod spread;
 mod stage;
@@ -91,7 +91,7 @@ pub(crate) struct RepairOptions {
     pub(crate) serve_rate: u64,
     /// How long a segment is not copied of which there are copies enough, one maybe with a broker that is
     /// away: most come back, and have it still.
-    pub(crate) away_max: Duration,
+    pub(crate) offline_max: Duration,
 }
 
 /// The copies of a node, both ways. Cheap to clone.
@@ -107,7 +107,7 @@ struct Inner<H> {
     asker: Asker,
     metrics: Metrics,
     copying: Throttle,
-    away_max: Duration,
+    offline_max: Duration,
     /// Segments that are being fetched, or something of them ([`tail::Turn`]).
     turns: Mutex<BTreeSet<SegmentId>>,
     /// Compacted segments that metadata has not named when they were asked for.
@@ -139,7 +139,7 @@ impl<H: Copies> Repair<H> {
             asker: Asker::new(peers.cloned()),
             metrics,
             copying: Throttle::new(env, options.copy_rate),
-            away_max: options.away_max,
+            offline_max: options.offline_max,
             turns: Mutex::default(),
             staged: Mutex::default(),
             stop: CancellationToken::new(),

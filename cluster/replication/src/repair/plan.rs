@@ -33,9 +33,9 @@ pub(super) enum Step {
     /// Copy it, or find that it is here.
     Copy(Wanted),
     /// R35: metadata lists this node, and its file is not the segment.
-    Disown(RemoveCopy),
+    RemoveComplete(RemoveCopy),
     /// It is spoilt, and metadata knows: it is not read here any more.
-    GiveUp(SegmentId),
+    Delete(SegmentId),
 }
 
 /// What is to be done. `segments` is what the log has, `damaged` what is spoilt of it.
@@ -87,7 +87,7 @@ fn step(
         .map(|member| member.broker)
         .filter(|broker| *broker != me.broker)
         .collect();
-    let disown = Step::Disown(RemoveCopy {
+    let remove_complete = Step::RemoveComplete(RemoveCopy {
         partition,
         segment: segment.id,
         member: me,
@@ -97,8 +97,8 @@ fn step(
         (true, _) if !damaged.contains(&segment.id) => None,
         // What is left of it is all that there is.
         (true, _) if others.is_empty() => None,
-        (true, true) | (false, true) => Some(disown),
-        (true, false) => Some(Step::GiveUp(segment.id)),
+        (true, true) | (false, true) => Some(remove_complete),
+        (true, false) => Some(Step::Delete(segment.id)),
         (false, false) => Some(Step::Copy(Wanted {
             partition,
             segment: segment.id,

@@ -18,7 +18,7 @@ use crate::{
 const PART_BYTES: usize = 8 << 20;
 
 /// The body cannot be read.
-pub(super) const REFUSED_BODY: u16 = 1;
+pub(super) const MALFORMED_BODY: u16 = 1;
 /// It is not to be had here (now).
 pub(super) const NOT_HERE: u16 = 2;
 /// It is damaged here, or the disk does not work.
@@ -46,7 +46,7 @@ impl<H: Copies> CopyService<H> {
 
     async fn answer(&self, from: BrokerId, body: Bytes) -> Result<Bytes, Rejection> {
         let question = CopyQuestion::decode(body).map_err(|error| Rejection {
-            code: REFUSED_BODY,
+            code: MALFORMED_BODY,
             text: error.to_string(),
         })?;
         let CopyQuestion {
@@ -172,7 +172,7 @@ fn part(whole: &Bytes, position: u64) -> Result<Bytes, Rejection> {
 fn not_here() -> Rejection {
     Rejection {
         code: NOT_HERE,
-        text: "not to be had here".to_owned(),
+        text: "requested data is not available on this broker".to_owned(),
     }
 }
 

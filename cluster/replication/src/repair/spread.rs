@@ -26,7 +26,7 @@ const SLOWER: Duration = Duration::from_secs(10);
 /// How long one that does not answer is asked.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// How often one may refuse.
-const REFUSALS_MAX: usize = 3;
+const REJECTIONS_MAX: usize = 3;
 /// How long one answer is waited for.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 /// The pause between two questions: the first, and the longest.
@@ -35,7 +35,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// A compacted segment is not to be held by so few.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{have} replicas have the compacted segment, {need} are needed")]
+#[error("not enough replicas of the compacted segment: have {have}, need {need}")]
 pub struct TooFewCopies {
     /// Who has it, the compactor included.
     pub have: usize,
@@ -157,7 +157,11 @@ impl<H: Copies> Repair<H> {
             self.spawn("take back", async move {
                 let told = inner.asker.ask_within(broker, question, ANSWER_WAIT).await;
                 if let Err(error) = told {
-                    tracing::debug!(%partition, %segment, %broker, %error, "not taken back");
+                    tracing::debug!(
+                        partition = %inner.host.image().partition_name(partition),
+                        %segment, %broker, %error,
+                        "failed to tell replica to discard compacted segment"
+                    );
                 }
             });
         }
@@ -171,7 +175,7 @@ async fn ask_until_there<H: Copies>(
     question: CopyQuestion,
 ) -> Option<Member> {
     let began = inner.env.now();
-    let (mut heard, mut refusals, mut pause) = (began, 0, PAUSE_MIN);
+    let (mut heard, mut rejections, mut pause) = (began, 0, PAUSE_MIN);
     loop {
         let answer = inner.asker.ask_within(member.broker, question, ANSWER_WAIT);
         let why = match answer.await {
@@ -183,15 +187,18 @@ async fn ask_until_there<H: Copies>(
             Ok(_) => Some(AskError::Other),
             Err(error) => Some(error),
         };
-        if let Some(AskError::Call(CallError::Refused { .. }) | AskError::Other) = why {
-            refusals += 1;
+        if let Some(AskError::Call(CallError::Rejected { .. }) | AskError::Other) = why {
+            rejections += 1;
         }
         let now = inner.env.now();
-        let is_over = now - began > LIMIT || now - heard > PATIENCE || refusals >= REFUSALS_MAX;
+        let is_over = now - began > LIMIT || now - heard > PATIENCE || rejections >= REJECTIONS_MAX;
         if is_over || !still_holds(&inner.host.image(), question.partition, (member, old)) {
             tracing::info!(
-                partition = %question.partition, segment = %question.segment, %member,
-                why = why.as_ref().map(ToString::to_string), "compacted segment not copied there"
+                partition = %inner.host.image().partition_name(question.partition),
+                segment = %question.segment,
+                %member,
+                why = why.as_ref().map(ToString::to_string),
+                "failed to replicate compacted segment"
             );
             return None;
         }

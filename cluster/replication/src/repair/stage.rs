@@ -36,7 +36,7 @@ pub(super) struct Staged {
     old: Vec<SegmentId>,
     state: State,
     /// Its compactor has said that it was refused.
-    is_refused: bool,
+    is_rejected: bool,
 }
 
 enum State {
@@ -87,7 +87,7 @@ impl<H: Copies> Repair<H> {
             order,
             old: old.iter().map(|sealed| sealed.id).collect(),
             state: State::Copying,
-            is_refused: false,
+            is_rejected: false,
         };
         staged.insert(segment, new);
         drop(staged);
@@ -97,7 +97,10 @@ impl<H: Copies> Repair<H> {
             let state = match inner.copy_compacted(place, &order).await {
                 Ok(()) => State::Whole,
                 Err(error) => {
-                    tracing::info!(%partition, %segment, %error, "compacted segment not copied");
+                    tracing::info!(
+                        partition = %inner.host.image().partition_name(partition), %segment, %error,
+                        "failed to copy compacted segment"
+                    );
                     inner.discard(place, &order).await;
                     State::Failed(error.to_string())
                 }
@@ -118,7 +121,7 @@ impl<H: Copies> Inner<H> {
     ) -> Result<(), NotCopied> {
         let (partition, segment) = place;
         // Once metadata names it, it is copied like any other.
-        let _turn = Turn::take(self, segment).ok_or(NotCopied::UnderWay)?;
+        let _turn = Turn::take(self, segment).ok_or(NotCopied::InFlight)?;
         let log = self.host.log(partition).ok_or(NotCopied::NotOpen)?;
         let from = order.by.broker;
         let facts = |position| Asked::Facts { position };
@@ -143,7 +146,7 @@ impl<H: Copies> Inner<H> {
     /// copied once that is over.
     pub(super) async fn forget_staged(&self, segment: SegmentId, by: BrokerId) {
         if let Some(staged) = self.staged.lock().get_mut(&segment) {
-            staged.is_refused |= staged.order.by.broker == by;
+            staged.is_rejected |= staged.order.by.broker == by;
         }
         self.sweep_staged().await;
     }
@@ -201,7 +204,7 @@ impl Staged {
         };
         let is_failed = matches!(self.state, State::Failed(_));
         is_failed
-            || self.is_refused
+            || self.is_rejected
             || has(record, segment)
             || !image.is_current(self.order.by)
             || !self.old.iter().all(|old| has(record, *old))

@@ -57,9 +57,18 @@ async fn copy_tail<H: Copies>(
         match copying.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::info!(%partition, %segment, from = %order.from, %error, "tail not copied");
+                tracing::info!(
+                    partition = %inner.host.image().partition_name(partition),
+                    %segment, from = %order.from, %error,
+                    "failed to copy log tail"
+                );
             }
-            Err(_) => tracing::debug!(%partition, %segment, "a tail takes longer to copy"),
+            Err(_) => {
+                tracing::debug!(
+                    partition = %inner.host.image().partition_name(partition), %segment,
+                    "log tail copy timed out; it resumes with the next request"
+                )
+            }
         }
     }
     answer().ok_or(Unfenced::NotYet)
@@ -90,9 +99,12 @@ async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCo
     let log = inner.host.log(partition).ok_or(NotCopied::NotOpen)?;
     if log.needs_memory() {
         let place = (partition, segment);
-        let memory = |position| Asked::Memory { position };
-        let memory = inner.asker.whole(from.broker, place, memory).await?;
-        log.install_memory(memory).await?;
+        let producer_state = |position| Asked::Memory { position };
+        let producer_state = inner
+            .asker
+            .whole(from.broker, place, producer_state)
+            .await?;
+        log.install_memory(producer_state).await?;
     }
     loop {
         let at = log.ends().log_end;

@@ -116,7 +116,7 @@ impl<H: Copies> Worker<H> {
     /// Finds out what is missing of a partition, and says what is not any more.
     async fn look_at(&mut self, id: PartitionId) {
         let before = self.wanted.remove(&id).unwrap_or_default();
-        let spare_at = self.repair.inner.env.now() + self.repair.inner.away_max;
+        let spare_at = self.repair.inner.env.now() + self.repair.inner.offline_max;
         let host = &self.repair.inner.host;
         let (image, me) = (host.image(), host.me());
         let (Some(record), Some(log)) = (image.partition(id), host.log(id)) else {
@@ -131,7 +131,7 @@ impl<H: Copies> Worker<H> {
                 log.tell_max_timestamp(sealed.id, sealed.max_timestamp);
             }
         }
-        let (mut wanted, mut given_up) = (Vec::new(), Vec::new());
+        let (mut wanted, mut deleted) = (Vec::new(), Vec::new());
         for step in plan::steps(&image, me, (id, record), &segments, damaged) {
             match step {
                 Step::Copy(mut new) => {
@@ -142,29 +142,38 @@ impl<H: Copies> Worker<H> {
                     }
                     wanted.push(new);
                 }
-                Step::Disown(copy) => {
+                Step::RemoveComplete(copy) => {
                     let (partition, segment) = (copy.partition, copy.segment);
-                    tracing::error!(%partition, %segment, "a copy is not its segment");
+                    tracing::error!(
+                        partition = %image.partition_name(partition), %segment,
+                        "local segment replica is corrupt or missing; removing it from the \
+                         complete replicas"
+                    );
                     host.remove_complete(copy);
                 }
-                Step::GiveUp(segment) => match log.remove_copy(segment).await {
+                Step::Delete(segment) => match log.remove_copy(segment).await {
                     // It is missing from now on, and what comes in its place is not spoilt.
-                    Ok(()) => given_up.push(segment),
-                    Err(error) => tracing::warn!(partition = %id, %segment, %error, "not given up"),
+                    Ok(()) => deleted.push(segment),
+                    Err(error) => {
+                        tracing::warn!(
+                            partition = %image.partition_name(id), %segment, %error,
+                            "failed to delete segment replica"
+                        )
+                    }
                 },
             }
         }
-        if !given_up.is_empty() {
+        if !deleted.is_empty() {
             self.changed.add(id);
             if let Some(damaged) = self.damaged.get_mut(&id) {
-                damaged.retain(|segment| !given_up.contains(segment));
+                damaged.retain(|segment| !deleted.contains(segment));
             }
         }
         if !wanted.is_empty() {
             self.wanted.insert(id, wanted);
         }
-        self.tell(id);
-        self.repair.remember(id);
+        self.report_synced(id);
+        self.repair.fetch_producer_state(id);
         let missing = self.wanted.values().map(Vec::len).sum::<usize>();
         let metrics = &self.repair.inner.metrics;
         metrics
@@ -173,7 +182,7 @@ impl<H: Copies> Worker<H> {
     }
 
     /// Says of what is whole here what metadata does not know yet (R32, R34).
-    fn tell(&mut self, id: PartitionId) {
+    fn report_synced(&mut self, id: PartitionId) {
         let host = &self.repair.inner.host;
         let (image, me) = (host.image(), host.me());
         let Some(synced) = self.synced.get_mut(&id) else {
@@ -243,7 +252,7 @@ impl<H: Copies> Worker<H> {
                 let turn = Turn::take(&inner, wanted.segment);
                 let mut result = match &turn {
                     Some(_) => inner.copy_segment(&wanted, times as usize).await,
-                    None => Err(NotCopied::UnderWay),
+                    None => Err(NotCopied::InFlight),
                 };
                 let mut looked = false;
                 if looks && let Err(NotCopied::NoSource | NotCopied::Ask { .. }) = &result {
@@ -279,16 +288,23 @@ impl<H: Copies> Worker<H> {
             self.looked_at.insert(segment);
         }
         let metrics = &self.repair.inner.metrics;
+        let image = self.repair.inner.host.image();
         match result {
             Ok(()) => {
-                tracing::info!(%partition, %segment, bytes = wanted.bytes, "segment copied");
+                tracing::info!(
+                    partition = %image.partition_name(partition), %segment, bytes = wanted.bytes,
+                    "repaired segment replica"
+                );
                 metrics.copied.inc();
                 self.failed.remove(&segment);
                 self.looked_at.remove(&segment);
                 self.synced.entry(partition).or_default().insert(segment);
             }
             Err(error) => {
-                tracing::info!(%partition, %segment, %error, "segment not copied");
+                tracing::info!(
+                    partition = %image.partition_name(partition), %segment, %error,
+                    "failed to repair segment replica; retrying"
+                );
                 metrics.failed.inc();
                 let failed = self.failed.entry(segment).or_insert(Failed {
                     times: 0,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_log::{AppendTicket, Moved, Partition};
-use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
+use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, PartitionName, SegmentId};
 
 use super::Replicas;
 use crate::{
@@ -25,6 +25,10 @@ impl Replicas for Host {
         self.hosted(id).map(|hosted| hosted.log().clone())
     }
 
+    fn partition_name(&self, id: PartitionId) -> PartitionName {
+        self.partition_name(id)
+    }
+
     fn following(&self, id: PartitionId) -> Option<Following> {
         self.following(id)
     }
@@ -43,8 +47,8 @@ impl Replicas for Host {
         self.written(id, segment)
     }
 
-    fn told(&self, id: PartitionId, segment: SegmentId, hw: Offset) {
-        self.told(id, segment, hw);
+    fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset) {
+        self.learn_hw(id, segment, hw);
     }
 
     fn follow(

@@ -16,7 +16,7 @@ pub(super) struct Metrics {
     /// Bytes of batches received.
     pub(super) received: IntCounter,
     /// Segments that a leader refused to send.
-    pub(super) refused: IntCounter,
+    pub(super) rejected: IntCounter,
     /// How often a segment was followed anew since what came did not go on at the log end.
     pub(super) resumed: IntCounter,
 }
@@ -26,7 +26,7 @@ impl Metrics {
         let gauge = |side: &str| {
             let opts = Opts::new(
                 "mainstem_replication_streams",
-                "Open replication streams, by the side that this node is on",
+                "Open replication streams, by this broker's role (leader or follower)",
             );
             let gauge = IntGauge::with_opts(opts.const_label("side", side))?;
             registry.register(Box::new(gauge.clone()))?;
@@ -40,7 +40,7 @@ impl Metrics {
         let sent = |source: &str| {
             let opts = Opts::new(
                 "mainstem_replication_sent_bytes_total",
-                "Bytes of batches sent to followers, by where they came from",
+                "Record batch bytes sent to followers, by source (memory or disk)",
             );
             counter(opts.const_label("source", source))
         };
@@ -51,15 +51,16 @@ impl Metrics {
             sent_catch_up: sent("disk")?,
             received: counter(Opts::new(
                 "mainstem_replication_received_bytes_total",
-                "Bytes of batches received from leaders",
+                "Record batch bytes received from leaders",
             ))?,
-            refused: counter(Opts::new(
+            rejected: counter(Opts::new(
                 "mainstem_replication_refused_total",
-                "Segments that a leader refused to send",
+                "Follower requests for a segment that this broker rejected",
             ))?,
             resumed: counter(Opts::new(
                 "mainstem_replication_resumed_total",
-                "Segments followed anew since batches did not go on at the log end",
+                "Times a follower restarted replication of a segment because batches did not \
+                 start at its log end offset",
             ))?,
         })
     }

@@ -39,7 +39,7 @@ use bytes::Bytes;
 use mainstem_env::Env;
 use mainstem_log::{AppendTicket, Moved, Partition};
 use mainstem_peers::{Peers, Service};
-use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
+use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, PartitionName, SegmentId};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{follower::Followers, leader::Leaders, metrics::Metrics};
@@ -54,14 +54,14 @@ const CREDIT_BYTES: u32 = 8 << 20;
 const EXPOSED_DELAY: Duration = Duration::from_millis(10);
 /// When a segment is followed again that was refused, or that the log did not take: an image may have
 /// changed nothing here.
-const REFUSED_RETRY: Duration = Duration::from_secs(1);
+const REJECTED_RETRY: Duration = Duration::from_secs(1);
 /// The same where the log is not in the role that the image names: it is about to be.
 const ROLE_RETRY: Duration = Duration::from_millis(50);
 /// The pause before a stream is opened again: the first, and the longest.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// What a partition remembers where a segment begins is at most so long.
-const MEMORY_BYTES_MAX: usize = 96 << 20;
+/// The largest producer state that is sent to a follower.
+const PRODUCER_STATE_BYTES_MAX: usize = 96 << 20;
 
 /// Whoever hosts the partitions of this node. All but `append` return at once.
 pub(crate) trait Replicas: Clone + Send + Sync + 'static {
@@ -71,6 +71,8 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
     fn watch(&self) -> Arc<Moved>;
     /// The log of a partition that is open here.
     fn log(&self, id: PartitionId) -> Option<Partition>;
+    /// A partition's name for messages. It allocates.
+    fn partition_name(&self, id: PartitionId) -> PartitionName;
 
     /// Whom this node follows in a partition.
     fn following(&self, id: PartitionId) -> Option<Following>;
@@ -85,7 +87,7 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
     /// What may be acked now (R11, R22).
     fn written(&self, id: PartitionId, segment: SegmentId) -> Option<Offset>;
     /// The leader has told its high watermark.
-    fn told(&self, id: PartitionId, segment: SegmentId, hw: Offset);
+    fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset);
 
     /// Follow, at the leader: the log to read from, and the high watermark.
     fn follow(

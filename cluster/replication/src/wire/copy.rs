@@ -12,7 +12,7 @@ use super::{
 };
 
 const TAIL: u8 = 1;
-const MEMORY: u8 = 2;
+const PRODUCER_STATE: u8 = 2;
 const FACTS: u8 = 3;
 const CHUNK: u8 = 4;
 const BATCHES: u8 = 5;
@@ -137,7 +137,7 @@ impl CopyQuestion {
     pub fn encode(&self) -> Bytes {
         let kind = match self.asked {
             Asked::Tail { .. } => TAIL,
-            Asked::Memory { .. } => MEMORY,
+            Asked::Memory { .. } => PRODUCER_STATE,
             Asked::Facts { .. } => FACTS,
             Asked::Chunk { .. } => CHUNK,
             Asked::Batches { .. } => BATCHES,
@@ -200,7 +200,7 @@ impl CopyQuestion {
                 at: fields.offset()?,
                 bytes_max: fields.u32()?,
             },
-            MEMORY => Asked::Memory {
+            PRODUCER_STATE => Asked::Memory {
                 position: fields.u64()?,
             },
             FACTS => Asked::Facts {

@@ -51,7 +51,7 @@ impl Fields {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(WireError::Value("a yes or no")),
+            _ => Err(WireError::Value("boolean")),
         }
     }
 
@@ -77,7 +77,7 @@ impl Fields {
 
     pub(super) fn offset(&mut self) -> Result<Offset, WireError> {
         match self.i64()? {
-            below if below < 0 => Err(WireError::Value("an offset below 0")),
+            below if below < 0 => Err(WireError::Value("offset (negative)")),
             offset => Ok(Offset(offset)),
         }
     }
@@ -210,7 +210,7 @@ impl Body {
     }
 
     pub(super) fn length(&mut self, length: usize) {
-        let length = u32::try_from(length).expect("bodies are bounded far below");
+        let length = u32::try_from(length).expect("message sizes are bounded below u32::MAX");
         self.0.put_u32_le(length);
     }
 
@@ -221,7 +221,7 @@ impl Body {
     pub(super) fn list<T>(&mut self, items: &[T], mut item: impl FnMut(&mut Self, &T)) {
         assert!(
             items.len() <= SEGMENTS_MAX,
-            "{} things in one message",
+            "too many entries in one message: {}",
             items.len()
         );
         self.length(items.len());

@@ -154,7 +154,7 @@ impl HeartbeatAnswer {
                 1 => Session::Fenced,
                 2 => Session::Unknown,
                 3 => Session::NotController,
-                _ => return Err(WireError::Value("a session")),
+                _ => return Err(WireError::Value("session state")),
             },
             interval_ms: fields.u32()?,
             rolls: fields.list(ROLL_BYTES, |fields| {

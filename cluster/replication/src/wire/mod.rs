@@ -46,21 +46,21 @@ const _: () = assert!(mainstem_config::BATCH_BYTES_MAX <= BATCHES_BYTES_MAX);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// Written by a version that is not known here.
-    #[error("version {0}, this node knows {VERSION}")]
+    #[error("unsupported message version {0}; this node supports version {VERSION}")]
     Version(u8),
     /// Nothing that is said here.
-    #[error("unknown kind {0}")]
+    #[error("unknown message type {0}")]
     Kind(u8),
     /// It ends too early.
-    #[error("it ends too early")]
+    #[error("message is truncated")]
     Truncated,
     /// Bytes follow where nothing may follow.
-    #[error("{0} bytes are left over")]
+    #[error("message has {0} trailing bytes")]
     LeftOver(usize),
     /// About more than one message may be.
-    #[error("about {0}, at most {SEGMENTS_MAX}")]
+    #[error("message has {0} entries, more than the maximum of {SEGMENTS_MAX}")]
     TooMany(usize),
     /// A field has a value that makes no sense.
-    #[error("{0} makes no sense")]
+    #[error("invalid {0}")]
     Value(&'static str),
 }

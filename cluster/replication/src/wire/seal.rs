@@ -102,16 +102,16 @@ pub struct Fenced {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unfenced {
     /// Not yet: an image is on the way, or a log is being opened, synced or copied. Ask again.
-    #[error("not yet")]
+    #[error("not ready yet")]
     NotYet,
     /// It is sealed already.
-    #[error("sealed")]
+    #[error("segment is already sealed")]
     Sealed,
     /// This broker holds no replica of it and is not to hold one.
-    #[error("not held here")]
+    #[error("broker is not a replica of the segment")]
     NotHeld,
     /// The log of the partition has failed here.
-    #[error("its log has failed")]
+    #[error("partition log has failed")]
     Failed,
 }
 
@@ -290,7 +290,7 @@ impl Fenced {
             2 => Err(Unfenced::Sealed),
             3 => Err(Unfenced::NotHeld),
             4 => Err(Unfenced::Failed),
-            _ => return Err(WireError::Value("the outcome of a fence")),
+            _ => return Err(WireError::Value("fence result")),
         };
         Ok(Self { segment, outcome })
     }

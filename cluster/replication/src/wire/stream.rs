@@ -19,7 +19,7 @@ const WANT: u8 = 5;
 const APPEND: u8 = 6;
 const EXPOSED: u8 = 7;
 const REFUSED: u8 = 8;
-const MEMORY: u8 = 9;
+const PRODUCER_STATE: u8 = 9;
 
 const SEGMENT_BYTES: usize = 16;
 const FOLLOW_BYTES: usize = 20 + SEGMENT_BYTES + 4 + 8;
@@ -292,19 +292,22 @@ impl LeaderSays {
                 });
                 body.done()
             }
-            Self::Refused(refused) => {
-                let mut body = Body::new(REFUSED, 4 + refused.len() * (SEGMENT_BYTES + 9));
-                body.list(refused, |body, refused| {
-                    body.segment(refused.segment);
-                    encode_rejection(body, refused.why);
+            Self::Refused(rejected) => {
+                let mut body = Body::new(REFUSED, 4 + rejected.len() * (SEGMENT_BYTES + 9));
+                body.list(rejected, |body, rejected| {
+                    body.segment(rejected.segment);
+                    encode_rejection(body, rejected.why);
                 });
                 body.done()
             }
-            Self::Memory(memory) => {
-                let mut body = Body::new(MEMORY, SEGMENT_BYTES + 1 + memory.bytes.len());
-                body.segment(memory.segment);
-                body.bool(memory.is_last);
-                body.slice(&memory.bytes);
+            Self::Memory(producer_state) => {
+                let mut body = Body::new(
+                    PRODUCER_STATE,
+                    SEGMENT_BYTES + 1 + producer_state.bytes.len(),
+                );
+                body.segment(producer_state.segment);
+                body.bool(producer_state.is_last);
+                body.slice(&producer_state.bytes);
                 body.done()
             }
         }
@@ -347,7 +350,7 @@ impl LeaderSays {
                     why: decode_rejection(fields)?,
                 })
             })?),
-            MEMORY => {
+            PRODUCER_STATE => {
                 let (segment, is_last) = (fields.segment()?, fields.bool()?);
                 let bytes = fields.rest();
                 return Ok(Self::Memory(ProducerStateOf {
@@ -376,7 +379,7 @@ fn encode_rejection(body: &mut Body, why: FollowRejection) {
 
 fn decode_rejection(fields: &mut Fields) -> Result<FollowRejection, WireError> {
     let (code, value) = (fields.u8()?, fields.u64()?);
-    let senseless = WireError::Value("a refusal");
+    let senseless = WireError::Value("rejection reason");
     match (code, value) {
         (1, 0) => Ok(FollowRejection::NotLeading),
         (2, epoch) => i32::try_from(epoch.cast_signed())
@@ -399,7 +402,10 @@ impl AppendFrame {
     /// # Panics
     /// More than [`SEGMENTS_MAX`].
     pub fn new(count: usize) -> Self {
-        assert!(count <= SEGMENTS_MAX, "{count} segments in one frame");
+        assert!(
+            count <= SEGMENTS_MAX,
+            "too many segments in one frame: {count}"
+        );
         let mut body = Body::new(APPEND, 4 + count * APPEND_BYTES);
         body.length(count);
         Self {
@@ -421,8 +427,14 @@ impl AppendFrame {
         mut stored: Option<FilePosition>,
     ) {
         let bytes: usize = runs.iter().map(Bytes::len).sum();
-        assert!(bytes <= BATCHES_BYTES_MAX, "{bytes} bytes for one frame");
-        self.left = self.left.checked_sub(1).expect("as many as were announced");
+        assert!(
+            bytes <= BATCHES_BYTES_MAX,
+            "batches of {bytes} bytes exceed the maximum frame size"
+        );
+        self.left = self
+            .left
+            .checked_sub(1)
+            .expect("a frame holds exactly its declared number of segments");
         let (segment, at, high_watermark) = to;
         self.body.segment(segment);
         self.body.offset(at);
@@ -441,7 +453,10 @@ impl AppendFrame {
     /// # Panics
     /// Fewer segments than were announced.
     pub fn done(self) -> Message {
-        assert_eq!(self.left, 0, "as many as were announced");
+        assert_eq!(
+            self.left, 0,
+            "a frame holds exactly its declared number of segments"
+        );
         let mut message = Message::from(self.body.done());
         for (run, stored) in self.runs {
             message.push_checked(run, stored);

@@ -14,7 +14,7 @@ const LIST_MAX: usize = 5;
 
 fn member() -> impl Strategy<Value = Member> {
     (any::<i32>(), any::<u64>())
-        .prop_map(|(broker, life)| Member::new(BrokerId(broker), Incarnation(life)))
+        .prop_map(|(broker, incarnation)| Member::new(BrokerId(broker), Incarnation(incarnation)))
 }
 
 fn segment() -> impl Strategy<Value = SegmentId> {
@@ -185,7 +185,8 @@ fn leader_says() -> impl Strategy<Value = LeaderSays> {
         Just(FollowRejection::NotLeading),
         epoch().prop_map(FollowRejection::Epoch),
         Just(FollowRejection::NotReplica),
-        any::<u64>().prop_map(|life| FollowRejection::StaleIncarnation(Incarnation(life))),
+        any::<u64>()
+            .prop_map(|incarnation| FollowRejection::StaleIncarnation(Incarnation(incarnation))),
         offset().prop_map(FollowRejection::AboveLogEnd),
     ];
     let refused = (segment(), why).prop_map(|(segment, why)| RejectedOf { segment, why });

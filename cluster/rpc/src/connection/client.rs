@@ -99,7 +99,7 @@ impl Connection {
 
 /// The connection ended before anything was sent.
 fn over() -> CallError {
-    CallError::Unreachable(Unreachable::Failed("the connection ended".to_owned()))
+    CallError::Unreachable(Unreachable::Failed("connection closed".to_owned()))
 }
 
 // === impl Waiting ===

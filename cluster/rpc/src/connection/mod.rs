@@ -173,7 +173,7 @@ impl std::fmt::Debug for Connection {
 
 impl Connection {
     pub(crate) fn new(made: Made) -> Arc<Self> {
-        let version = u8::try_from(made.remote.version).expect("versions are far below 256");
+        let version = u8::try_from(made.remote.version).expect("protocol versions are below 256");
         let identity = made.remote.identity;
         let this = Self {
             id: made.id,
@@ -241,10 +241,10 @@ impl Connection {
             }),
             _ => None,
         };
-        if let Some(refusal) = farewell
+        if let Some(rejection) = farewell
             && !written.is_terminated()
         {
-            let payload = encode_rejection(&refusal);
+            let payload = encode_rejection(&rejection);
             self.outbox
                 .push_small(self.outbox.frame(Kind::Close, 0, payload));
             self.outbox.close();

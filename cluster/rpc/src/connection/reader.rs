@@ -69,7 +69,7 @@ impl Input<'_> {
         let header = self.buffer.split_to(HEADER_BYTES);
         let header = header
             .first_chunk()
-            .expect("as many bytes as a header were split off");
+            .expect("HEADER_BYTES bytes were split off");
         let header = Header::decode(header, self.connection.version)?;
         self.fill(header.payload_bytes).await?;
         let payload = self.buffer.split_to(header.payload_bytes).freeze();
@@ -142,13 +142,13 @@ impl Connection {
         match header.kind {
             Kind::Answer | Kind::Opened => self.answer(id, Ok(payload)),
             Kind::Refuse => {
-                let refusal = decode_rejection(Kind::Refuse, &payload)?;
+                let rejection = decode_rejection(Kind::Refuse, &payload)?;
                 if let Some(stream) = self.stream(id) {
-                    stream.finish(&StreamEnd::Refused(refusal));
+                    stream.finish(&StreamEnd::Rejected(rejection));
                     return Ok(());
                 }
-                let (code, text) = (refusal.code, refusal.text);
-                self.answer(id, Err(CallError::Refused { code, text }))
+                let (code, text) = (rejection.code, rejection.text);
+                self.answer(id, Err(CallError::Rejected { code, text }))
             }
             Kind::Fail => {
                 let failure = Failure::decode(&payload)?;
@@ -171,7 +171,7 @@ impl Connection {
         let waiting = {
             let mut table = self.table.lock();
             if id >= table.next_id {
-                return Err(violation("an answer to a call that was not made"));
+                return Err(violation("response to a request that was never sent"));
             }
             table.waiting.remove(&id)
         };
@@ -195,7 +195,7 @@ impl Connection {
         {
             let mut table = self.table.lock();
             if header.id < table.next_id || header.id == u64::MAX {
-                return Err(violation("a call whose id is not a new one"));
+                return Err(violation("request id is not increasing or is out of range"));
             }
             table.next_id = header.id + 1;
         }
@@ -228,7 +228,11 @@ impl Connection {
             Kind::Pong => return Ok(()),
             Kind::Close => return Err(Ended::There(decode_rejection(Kind::Close, &payload)?)),
             Kind::Data | Kind::End | Kind::Stop | Kind::Credit => {}
-            kind => return Err(violation(&format!("a {kind:?} frame from the wrong side"))),
+            kind => {
+                return Err(violation(&format!(
+                    "unexpected {kind:?} frame from this side of the connection"
+                )));
+            }
         }
         let Some(stream) = self.stream(id) else {
             // The last words of a stream cross. Data never does: it ends before the stream is
@@ -237,7 +241,7 @@ impl Connection {
             return if is_known {
                 Ok(())
             } else {
-                Err(violation("a message of a stream that is not open"))
+                Err(violation("frame for a stream that is not open"))
             };
         };
         let result = match header.kind {

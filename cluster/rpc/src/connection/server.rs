@@ -149,7 +149,7 @@ impl Connection {
             let answer = answer.and_then(bounded);
             let (kind, payload) = match answer {
                 Ok(body) => (Kind::Answer, body),
-                Err(refusal) => (Kind::Refuse, encode_rejection(&refusal)),
+                Err(rejection) => (Kind::Refuse, encode_rejection(&rejection)),
             };
             match kind {
                 Kind::Answer => connection.metrics.answered.inc(),
@@ -200,6 +200,9 @@ fn bounded(answer: Bytes) -> Result<Bytes, Rejection> {
     }
     Err(Rejection {
         code: Rejection::ANSWER_TOO_LARGE,
-        text: format!("the answer has {} bytes", answer.len()),
+        text: format!(
+            "response of {} bytes exceeds the maximum frame size",
+            answer.len()
+        ),
     })
 }

@@ -160,7 +160,7 @@ impl Buf for Batch {
     }
 
     fn advance(&mut self, mut count: usize) {
-        assert!(count <= self.bytes, "more was written than there is");
+        assert!(count <= self.bytes, "wrote more bytes than are buffered");
         self.bytes -= count;
         while let Some(part) = self.parts.front_mut() {
             if count < part.len() {

@@ -161,20 +161,20 @@ impl Message {
     pub fn decode(bytes: &[u8]) -> Result<Self, HandshakeError> {
         let (prefix, _) = bytes
             .split_first_chunk::<PREFIX_BYTES>()
-            .ok_or(HandshakeError::Malformed("it is cut"))?;
+            .ok_or(HandshakeError::Malformed("truncated"))?;
         if rest_bytes(prefix)? != bytes.len() - PREFIX_BYTES {
-            return Err(HandshakeError::Malformed("its length is wrong"));
+            return Err(HandshakeError::Malformed("length mismatch"));
         }
         let (covered, crc) = bytes
             .split_last_chunk::<4>()
-            .ok_or(HandshakeError::Malformed("it is cut"))?;
+            .ok_or(HandshakeError::Malformed("truncated"))?;
         if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
-            return Err(HandshakeError::Malformed("its checksum is wrong"));
+            return Err(HandshakeError::Malformed("checksum mismatch"));
         }
         let mut fields = Fields(&covered[PREFIX_BYTES..]);
         Self::decode_body(&mut fields)
             .filter(|_| fields.0.is_empty())
-            .ok_or(HandshakeError::Malformed("its fields make no sense"))
+            .ok_or(HandshakeError::Malformed("invalid fields"))
     }
 
     fn decode_body(fields: &mut Fields<'_>) -> Option<Self> {
@@ -218,11 +218,13 @@ impl Message {
 pub fn rest_bytes(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, HandshakeError> {
     let [magic @ .., l0, l1] = *prefix;
     if magic != MAGIC {
-        return Err(HandshakeError::Malformed("it is no peer of a cluster"));
+        return Err(HandshakeError::Malformed(
+            "wrong magic bytes, not a Mainstem cluster peer",
+        ));
     }
     let rest = usize::from(u16::from_le_bytes([l0, l1]));
     if !(REST_BYTES_MIN..=MESSAGE_BYTES_MAX - PREFIX_BYTES).contains(&rest) {
-        return Err(HandshakeError::Malformed("its length is out of bounds"));
+        return Err(HandshakeError::Malformed("length out of range"));
     }
     Ok(rest)
 }

@@ -93,7 +93,7 @@ impl Local {
 
     fn mac(&self, side: &[u8], transcript: &[u8], own: &[u8]) -> Hmac<Sha256> {
         let key = self.secret.as_ref().map_or(&[][..], Secret::bytes);
-        let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of any length will do");
+        let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
         mac.update(side);
         mac.update(transcript);
         mac.update(own);
@@ -178,7 +178,7 @@ impl Dialler {
         let version = match Message::decode(bytes)? {
             Message::Challenge { version, .. } => version,
             Message::Refuse(refuse) => return Err(self.refused(&refuse)),
-            _ => return Err(HandshakeError::Malformed("it comes out of turn")),
+            _ => return Err(HandshakeError::Malformed("unexpected message type")),
         };
         let (min, max) = self.local.versions;
         if !(min..=max).contains(&version) {
@@ -207,7 +207,7 @@ impl Dialler {
         let (identity, mac) = match Message::decode(bytes)? {
             Message::Accept { identity, mac } => (identity, mac),
             Message::Refuse(refuse) => return Err(self.refused(&refuse)),
-            _ => return Err(HandshakeError::Malformed("it comes out of turn")),
+            _ => return Err(HandshakeError::Malformed("unexpected message type")),
         };
         let empty = Message::Accept {
             identity: identity.clone(),
@@ -247,7 +247,7 @@ impl Dialler {
                 found: node,
             },
             8 => HandshakeError::TooMany,
-            9 => HandshakeError::Malformed("the other side understood nothing"),
+            9 => HandshakeError::Malformed("the peer could not parse this node's message"),
             10 => HandshakeError::TimedOut,
             other => HandshakeError::Other(other),
         }
@@ -267,7 +267,7 @@ impl Listener {
         nonce: [u8; NONCE_BYTES],
     ) -> Result<(Self, Vec<u8>), HandshakeError> {
         let Message::Hello { min, max, lane, .. } = Message::decode(bytes)? else {
-            return Err(HandshakeError::Malformed("it comes out of turn"));
+            return Err(HandshakeError::Malformed("unexpected message type"));
         };
         let (ours_min, ours_max) = local.versions;
         let version = ours_max.min(max);
@@ -297,7 +297,7 @@ impl Listener {
             mac,
         } = Message::decode(bytes)?
         else {
-            return Err(HandshakeError::Malformed("it comes out of turn"));
+            return Err(HandshakeError::Malformed("unexpected message type"));
         };
         let empty = Message::Proof {
             identity: identity.clone(),

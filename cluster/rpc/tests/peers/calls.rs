@@ -51,7 +51,7 @@ fn body_of_any_length_passes_and_one_too_long_is_refused() {
         assert_eq!(answer, Err(CallError::TooLarge { bytes }));
         let answer = one.peers.call(two.id, DATA, "much".into(), LONG).await;
         let code = Rejection::ANSWER_TOO_LARGE;
-        assert!(matches!(answer, Err(CallError::Refused { code: c, .. }) if c == code));
+        assert!(matches!(answer, Err(CallError::Rejected { code: c, .. }) if c == code));
     });
 }
 
@@ -62,7 +62,7 @@ fn refusals_of_handlers_and_missing_services_are_told() {
         let none = one.peers.call(two.id, CONTROL, "x".into(), LONG).await;
         assert_eq!(none, Err(CallError::NoService));
         echo(&two);
-        let refused = CallError::Refused {
+        let refused = CallError::Rejected {
             code: 7,
             text: "no, thank you".to_owned(),
         };

@@ -162,7 +162,7 @@ impl Handler for Echo {
         Box::pin(async move {
             self.came.0.add_permits(1);
             match &hello[..] {
-                b"no" => stream.refuse(Rejection {
+                b"no" => stream.reject(Rejection {
                     code: 9,
                     text: "not here".to_owned(),
                 }),

@@ -116,7 +116,7 @@ fn refusal_of_a_handler_is_the_end_of_its_stream() {
         let stream = one.peers.open(two.id, DATA, "no".into()).await;
         let (sender, mut receiver) = stream.expect("it opens").split();
         assert_eq!(receiver.recv().await, None);
-        let end = StreamEnd::Refused(Rejection {
+        let end = StreamEnd::Rejected(Rejection {
             code: 9,
             text: "not here".to_owned(),
         });

@@ -29,7 +29,7 @@ fn in_sync_set_is_changed_at_its_version_by_current_replicas_with_the_leader() {
         assert!(error.is_final(), "R18: {error}");
         error
     };
-    let member = |broker, life| Member::new(id(broker), Incarnation(life));
+    let member = |broker, incarnation| Member::new(id(broker), Incarnation(incarnation));
     let stranger = refused(vec![member(1, 1), member(4, 1)]);
     assert_eq!(stranger, ApplyError::NotReplica { broker: id(4) });
     let leader = member(1, 1);

@@ -151,7 +151,7 @@ impl Wire {
         if wires.cut.contains(address) || wires.cut.contains(&self.address) {
             return Err(CallError::OutcomeUnknown);
         }
-        answer.map_err(CallError::Refused)
+        answer.map_err(CallError::Rejected)
     }
 }
 

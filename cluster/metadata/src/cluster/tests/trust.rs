@@ -68,7 +68,7 @@ async fn nobody_votes_for_the_last_term_there_is_or_in_the_name_of_another() {
             let answer: Result<VoteResponse<u64>, _> =
                 say(&net, (from, address), Kind::Vote, &asked).await;
             let refused = answer.expect_err("refused");
-            assert!(refused.contains("speaks for node"), "{refused}");
+            assert!(refused.contains("invalid vote from node"), "{refused}");
             let heartbeat: Result<(), _> = say(&net, (from, address), Kind::Heartbeat, &vote).await;
             heartbeat.expect_err("refused");
         }
@@ -108,7 +108,7 @@ async fn who_runs_twice_or_says_the_address_of_another_is_refused() {
     let why = join("x:1")
         .await
         .expect("its twin answers where it is known");
-    assert!(why.contains("runs already"), "{why}");
+    assert!(why.contains("is already running"), "{why}");
     let copied = JoinRequest {
         node: specs[leads].id,
         me: QuorumNode {
@@ -120,7 +120,8 @@ async fn who_runs_twice_or_says_the_address_of_another_is_refused() {
     };
     let from = i32::try_from(id).expect("small");
     let answer = say(&net, (from, &at), Kind::Join, &copied).await;
-    let is_refused = matches!(answer, Ok(JoinAnswer::Refused(why)) if why.contains("runs already"));
+    let is_refused =
+        matches!(answer, Ok(JoinAnswer::Refused(why)) if why.contains("is already running"));
     assert!(is_refused, "a copy of the leader");
     let why = join(&at).await.expect("that is the leader's");
     assert!(why.contains("cluster.advertise"), "{why}");
@@ -153,14 +154,17 @@ async fn entries_and_snapshots_that_no_leader_can_have_are_refused() {
     };
     let unelected = json!({ "vote": Vote::<u64>::new(50, 99), "entries": [] });
     let cases = [
-        (append(Value::Null, id(50, 9999)), "no leader can"),
-        (append(Value::Null, id(50, 0)), "no leader can"),
-        (append(id(50, 900), id(49, 901)), "no leader can"),
-        (append(id(50, 900), id(51, 901)), "no leader can"),
-        (append(id(50, u64::MAX), id(50, 0)), "no leader can"),
+        (append(Value::Null, id(50, 9999)), "invalid raft log entry"),
+        (append(Value::Null, id(50, 0)), "invalid raft log entry"),
+        (append(id(50, 900), id(49, 901)), "invalid raft log entry"),
+        (append(id(50, 900), id(51, 901)), "invalid raft log entry"),
+        (
+            append(id(50, u64::MAX), id(50, 0)),
+            "invalid raft log entry",
+        ),
         ((Kind::Append, unelected), "elected"),
-        (snapshot(id(51, 9999)), "no leader can"),
-        (snapshot(id(50, 9999)), "cannot be read"),
+        (snapshot(id(51, 9999)), "invalid raft log entry"),
+        (snapshot(id(50, 9999)), "failed to read snapshot"),
     ];
     for ((kind, question), why) in cases {
         for address in THREE {

@@ -51,7 +51,7 @@ struct Broker {
 
 struct Node {
     id: i32,
-    lives: u64,
+    starts: u64,
     process: Process,
     metadata: Metadata,
     disk: MemoryDisk,
@@ -113,8 +113,8 @@ async fn lead(env: Env, metadata: Metadata, me: Member) {
             else {
                 continue;
             };
-            let lives = |broker: &&BrokerId| !image.brokers[*broker].fenced;
-            let live = open.replicas.iter().filter(lives);
+            let is_live = |broker: &&BrokerId| !image.brokers[*broker].fenced;
+            let live = open.replicas.iter().filter(is_live);
             let isr: Vec<Member> = live.filter_map(|broker| image.member(*broker)).collect();
             if isr.len() > open.isr.len() {
                 changes.push(AlterIsr {
@@ -248,11 +248,16 @@ impl Cluster {
         cluster
     }
 
-    fn begin(&self, id: i32, lives: u64, disk: MemoryDisk) -> tokio::sync::oneshot::Receiver<Node> {
+    fn begin(
+        &self,
+        id: i32,
+        starts: u64,
+        disk: MemoryDisk,
+    ) -> tokio::sync::oneshot::Receiver<Node> {
         let number = u64::try_from(id).expect("positive");
         let process = self
             .world
-            .process_on(host(id), &self.world.disk(), number * 100 + lives);
+            .process_on(host(id), &self.world.disk(), number * 100 + starts);
         let (inside, logs) = (process.clone(), Arc::clone(&self.logs));
         process.env.start("node", async move {
             let env = inside.env.clone();
@@ -302,7 +307,7 @@ impl Cluster {
             });
             Node {
                 id,
-                lives,
+                starts,
                 process: inside,
                 metadata,
                 disk,
@@ -395,7 +400,7 @@ impl Cluster {
 
     async fn restart(&mut self, id: i32) {
         let old = self.nodes.remove(&id).expect("known");
-        let node = self.begin(id, old.lives + 1, old.disk.copy());
+        let node = self.begin(id, old.starts + 1, old.disk.copy());
         let started = self.env.timeout(PATIENCE, node).await;
         let node = started.expect("in time").expect("it runs");
         assert!(node.me.incarnation > old.me.incarnation);
@@ -506,7 +511,7 @@ fn below_min_insync_partitions_wait_and_a_restart_of_all_heals() {
             }
             let mut starting = Vec::new();
             for (_, old) in std::mem::take(&mut cluster.nodes) {
-                starting.push(cluster.begin(old.id, old.lives + 1, old.disk.copy()));
+                starting.push(cluster.begin(old.id, old.starts + 1, old.disk.copy()));
             }
             for node in starting {
                 let node = cluster.env.timeout(PATIENCE, node).await;

@@ -23,7 +23,7 @@ pub struct SealProposal {
 #[derive(Clone, Debug)]
 pub(super) struct Freeze {
     since: Duration,
-    told: bool,
+    reported: bool,
     /// Once hw = leo = E: what was proposed, and when last.
     sent: Option<(SealProposal, Duration)>,
 }
@@ -32,13 +32,13 @@ pub(super) struct Freeze {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FreezeRejection {
     /// It leads no more, or is frozen already.
-    #[error("not appending")]
+    #[error("no longer the leader, or the segment is already being sealed")]
     NotAppending,
     /// An ISR change is in flight.
     #[error("an ISR change is in flight")]
     ProposalPending,
     /// Fewer in-sync replicas than min_insync: the sealed segment would have too few copies.
-    #[error("too few in-sync replicas")]
+    #[error("not enough in-sync replicas")]
     TooFewInSync,
 }
 
@@ -59,7 +59,7 @@ impl Leader {
         }
         self.freeze = Some(Freeze {
             since: now,
-            told: false,
+            reported: false,
             sent: None,
         });
         Ok(self.seal_when_exposed(now).into_iter().collect())
@@ -116,8 +116,8 @@ impl Leader {
             *sent = now;
             effects.push(LeaderEffect::Seal(*proposal));
         }
-        if too_long && !freeze.told {
-            freeze.told = true;
+        if too_long && !freeze.reported {
+            freeze.reported = true;
             effects.push(LeaderEffect::FrozenTooLong);
         }
         effects

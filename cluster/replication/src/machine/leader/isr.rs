@@ -24,10 +24,10 @@ pub struct IsrProposal {
 pub enum AlterIsrOutcome {
     /// Applied: its image is on the way, and ends the proposal.
     Applied,
-    /// Refused for good: a listed incarnation is not current, or a member is not a replica. Metadata
-    /// says so only where the version was still the proposal's; no copy of it can be applied later,
-    /// since incarnations only grow and replicas are fixed.
-    RefusedForGood,
+    /// Rejected permanently: a listed incarnation is not current, or a member is not a replica.
+    /// Metadata says so only where the version was still the proposal's; no copy of it can be
+    /// applied later, since incarnations only grow and replicas are fixed.
+    RejectedPermanently,
     /// Refused since the version has moved: perhaps by an earlier copy of the same proposal. As good
     /// as no answer.
     VersionMoved,
@@ -109,7 +109,7 @@ impl Leader {
         let is_pending = self.pending() == Some(proposal);
         let ends = match outcome {
             // R18, R17 (b): while the version is still the proposal's own.
-            AlterIsrOutcome::RefusedForGood => {
+            AlterIsrOutcome::RejectedPermanently => {
                 self.image.version == proposal.version && Rule::R18.holds()
             }
             AlterIsrOutcome::VersionMoved => !Rule::R17Passing.holds(),
@@ -120,19 +120,19 @@ impl Leader {
             return Vec::new();
         }
         self.pending = None;
-        if let Some(refused) = self.refused_life(proposal) {
+        if let Some(rejected) = self.rejected_member(proposal) {
             // Until a later life of it follows there is nothing to add; one that does already stays: of a
             // segment to which nobody writes it would not be heard again.
-            let known = self.followers.get(&refused.broker);
-            if known.is_some_and(|known| known.incarnation == refused.incarnation) {
-                self.followers.remove(&refused.broker);
+            let known = self.followers.get(&rejected.broker);
+            if known.is_some_and(|known| known.incarnation == rejected.incarnation) {
+                self.followers.remove(&rejected.broker);
             }
         }
         self.advance(now)
     }
 
     /// Whom a refused proposal would have added.
-    fn refused_life(&self, proposal: &IsrProposal) -> Option<Member> {
+    fn rejected_member(&self, proposal: &IsrProposal) -> Option<Member> {
         proposal.isr.difference(&self.image.isr).next().copied()
     }
 

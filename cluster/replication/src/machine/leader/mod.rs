@@ -57,19 +57,19 @@ pub enum LeaderEffect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FollowRejection {
     /// This broker does not lead the segment, or no more.
-    #[error("not the leader")]
+    #[error("not the partition leader")]
     NotLeading,
     /// Another epoch than the segment's.
-    #[error("segment has epoch {0}")]
+    #[error("leader epoch mismatch: the segment has epoch {0}")]
     Epoch(LeaderEpoch),
     /// Not a replica of the segment.
-    #[error("not a replica")]
+    #[error("not a replica of the segment")]
     NotReplica,
     /// A later life of that broker has followed.
-    #[error("stale incarnation; {0} has followed")]
+    #[error("stale follower incarnation: current is {0}")]
     StaleIncarnation(Incarnation),
     /// The follower holds more than the leader ever wrote.
-    #[error("log end is {0}")]
+    #[error("follower is ahead of the leader's log end offset {0}")]
     AboveLogEnd(Offset),
 }
 
@@ -121,7 +121,7 @@ impl Leader {
         }
         assert!(
             image.base <= ends.synced_end && ends.synced_end <= ends.log_end,
-            "I-SEAL-6: base {} <= synced {} <= end {}",
+            "I-SEAL-6: expected base offset {} <= flushed offset {} <= log end offset {}",
             image.base,
             ends.synced_end,
             ends.log_end
@@ -185,7 +185,7 @@ impl Leader {
     pub fn wrote(&mut self, ends: Ends, now: Duration) -> Vec<LeaderEffect> {
         assert!(
             ends.log_end >= self.ends.log_end && ends.synced_end >= self.ends.synced_end,
-            "R8: {ends:?} after {:?}",
+            "R8: leader log offsets moved backwards: {ends:?} after {:?}",
             self.ends
         );
         if ends.log_end > self.ends.log_end {
@@ -305,7 +305,10 @@ impl Leader {
     /// R7, R17 (a): an image of the segment. A newer version is taken; one in which it does not lead
     /// the `Active` segment any more stops it for good.
     pub fn image(&mut self, image: &Segment, now: Duration) -> Vec<LeaderEffect> {
-        assert_eq!(image.id, self.image.id, "an image of this segment");
+        assert_eq!(
+            image.id, self.image.id,
+            "metadata update is for a different segment"
+        );
         if self.stopped || image.version <= self.image.version {
             return Vec::new();
         }
@@ -358,7 +361,7 @@ impl Leader {
             // I-SEAL-6: the leader is a member itself, so the floor is never above its end.
             assert!(
                 floor <= self.leo(),
-                "I-SEAL-6: hw {floor} <= leo {}",
+                "I-SEAL-6: high watermark {floor} exceeds log end offset {}",
                 self.leo()
             );
             self.hw = floor;

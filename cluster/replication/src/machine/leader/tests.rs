@@ -188,7 +188,7 @@ fn a_refusal_of_a_former_life_forgets_nothing_of_the_present_one() {
     // It restarts, and follows an idle segment: it says so once.
     let later = Member::new(BrokerId(3), Incarnation(2));
     assert!(leader.ack(later, Offset(0), ms(2)).is_ok());
-    leader.isr_outcome(&refused, AlterIsrOutcome::RefusedForGood, ms(3));
+    leader.isr_outcome(&refused, AlterIsrOutcome::RejectedPermanently, ms(3));
     leader.tick(ms(4), everybody);
     let with_later = Some(BTreeSet::from([member(1), member(2), later]));
     assert_eq!(leader.pending().map(|it| it.isr.clone()), with_later);

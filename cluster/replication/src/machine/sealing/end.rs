@@ -24,7 +24,7 @@ impl Sealing {
             .answers
             .values()
             .filter(|answer| answer.leo >= end)
-            .filter_map(|answer| present_life(view.image, answer.member))
+            .filter_map(|answer| current_incarnation(view.image, answer.member))
             .collect();
         let decision = SealDecision {
             segment: self.segment.id,
@@ -35,7 +35,10 @@ impl Sealing {
             next: self.place_next(view).ok_or(Wait::Placement)?,
         };
         // I-SEAL-4, and what apply asks for once more (R26 b, d).
-        assert!(end >= self.segment.base, "I-SEAL-4: end >= base");
+        assert!(
+            end >= self.segment.base,
+            "I-SEAL-4: end offset is below base offset"
+        );
         Ok((decision, lossy))
     }
 
@@ -73,9 +76,9 @@ impl Sealing {
         }
         let eligible = self.segment.eligible();
         let is_eligible = |member: Member| {
-            let of_any_life = !Rule::R26b.holds();
+            let of_any_incarnation = !Rule::R26b.holds();
             let mut eligible = eligible.iter();
-            eligible.any(|it| *it == member || (of_any_life && it.broker == member.broker))
+            eligible.any(|it| *it == member || (of_any_incarnation && it.broker == member.broker))
         };
         let mut answers = self.answers.values();
         answers.any(|answer| is_eligible(answer.member) && answer.certificate <= end)
@@ -121,7 +124,7 @@ impl Sealing {
 }
 
 /// R26 (b): who answered, in the life that answered.
-fn present_life(image: &Image, member: Member) -> Option<Member> {
+fn current_incarnation(image: &Image, member: Member) -> Option<Member> {
     if Rule::R26b.holds() {
         Some(member)
     } else {

@@ -248,7 +248,7 @@ impl Node {
         let options = RepairOptions {
             copy_rate: u64::MAX,
             serve_rate: u64::MAX,
-            away_max: Duration::ZERO,
+            offline_max: Duration::ZERO,
         };
         let env = &process.env;
         let repair = Repair::start(env, Some(&peers), (&host, &log), options, &registry);

@@ -1,6 +1,6 @@
 //! One stream from a leader, as long as it is open.
 
-mod memory;
+mod producer_state;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,7 +17,7 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionId, SegmentId};
 use super::{batches::end_of, session::Session};
 use crate::{
     host::NotAppended,
-    stream::{CREDIT_BYTES, REFUSED_RETRY, ROLE_RETRY, Replicas, until, when},
+    stream::{CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, until, when},
     wire::{AckOf, AppendOf, FollowOf, FollowerSays, LeaderSays, RejectedOf, SEGMENTS_MAX, WantOf},
 };
 
@@ -39,9 +39,9 @@ pub(super) struct Link<'a, R> {
     /// Refused by the leader, or not taken by the log: looked at again at an image, or then.
     stalled: BTreeSet<PartitionId>,
     retry_at: Option<Duration>,
-    /// Without what is remembered where their segment begins.
-    forgetful: VecDeque<PartitionId>,
-    recalling: Option<Recalling>,
+    /// Without the producer state at the base offset of their segment.
+    without_producer_state: VecDeque<PartitionId>,
+    incoming: Option<IncomingProducerState>,
     installing: Option<BoxFuture<'static, Installed>>,
     // What is to be said.
     follows: Vec<FollowOf>,
@@ -61,9 +61,9 @@ struct Followed {
     acked: Offset,
     /// What the leader has told, and what of it was told here.
     high_watermark: Offset,
-    told: Offset,
+    reported_hw: Offset,
     /// Appends that the log was given and has not answered.
-    under_way: usize,
+    in_flight: usize,
     /// To be followed anew once nothing is under way.
     is_broken: bool,
     /// Followed anew: what was sent before is passed over.
@@ -80,8 +80,8 @@ enum Given {
     Frame(u32),
 }
 
-/// What is remembered where a segment begins, on its way here.
-struct Recalling {
+/// The producer state at the base offset of a segment, while it is being received.
+struct IncomingProducerState {
     id: PartitionId,
     segment: SegmentId,
     bytes: BytesMut,
@@ -106,8 +106,8 @@ impl<'a, R: Replicas> Link<'a, R> {
             outstanding: 0,
             stalled: BTreeSet::new(),
             retry_at: None,
-            forgetful: VecDeque::new(),
-            recalling: None,
+            without_producer_state: VecDeque::new(),
+            incoming: None,
             installing: None,
             follows: Vec::new(),
             unfollows: Vec::new(),
@@ -126,7 +126,7 @@ impl<'a, R: Replicas> Link<'a, R> {
     ) -> Option<String> {
         self.look_again(ids);
         loop {
-            self.ask_for_memory();
+            self.request_producer_state();
             if let Err(end) = self.say().await {
                 return (end != StreamEnd::Finished).then(|| end.to_string());
             }
@@ -184,12 +184,12 @@ impl<'a, R: Replicas> Link<'a, R> {
     fn begin(&mut self, id: PartitionId) {
         let replicas = &self.session.replicas;
         let Some(log) = replicas.log(id) else {
-            return self.stall(id, REFUSED_RETRY);
+            return self.stall(id, REJECTED_RETRY);
         };
         // Subscribed first, so that nothing is missed.
         let subscription = log.subscribe_moved(&self.moved);
         let Some(now) = replicas.following(id) else {
-            return self.stall(id, REFUSED_RETRY);
+            return self.stall(id, REJECTED_RETRY);
         };
         let followed = Followed {
             segment: now.segment,
@@ -197,16 +197,16 @@ impl<'a, R: Replicas> Link<'a, R> {
             next: now.log_end,
             acked: now.leo,
             high_watermark: Offset(-1),
-            told: Offset(-1),
-            under_way: 0,
+            reported_hw: Offset(-1),
+            in_flight: 0,
             is_broken: false,
             is_resuming: false,
             _subscription: subscription,
         };
         self.by_segment.insert(now.segment, id);
         self.followed.insert(id, followed);
-        if now.needs_memory {
-            self.forgetful.push_back(id);
+        if now.needs_producer_state {
+            self.without_producer_state.push_back(id);
             return;
         }
         self.follows.push(FollowOf {
@@ -223,9 +223,9 @@ impl<'a, R: Replicas> Link<'a, R> {
             self.by_segment.remove(&followed.segment);
             self.follows.retain(|follow| follow.partition != id);
             self.acks.retain(|ack| ack.segment != followed.segment);
-            let recalling = self.recalling.as_ref();
-            if recalling.is_some_and(|recalling| recalling.id == id) {
-                self.recalling = None;
+            let incoming = self.incoming.as_ref();
+            if incoming.is_some_and(|incoming| incoming.id == id) {
+                self.incoming = None;
                 self.want = None;
             }
         }
@@ -249,14 +249,14 @@ impl<'a, R: Replicas> Link<'a, R> {
             return;
         };
         followed.is_broken = true;
-        if followed.under_way > 0 {
+        if followed.in_flight > 0 {
             return;
         }
         self.session.metrics.resumed.inc();
         let segment = followed.segment;
         let now = self.session.replicas.following(id);
         let Some(now) = now.filter(|now| now.segment == segment) else {
-            return self.stall(id, REFUSED_RETRY);
+            return self.stall(id, REJECTED_RETRY);
         };
         followed.is_broken = false;
         followed.is_resuming = true;
@@ -285,19 +285,19 @@ impl<'a, R: Replicas> Link<'a, R> {
                 }
                 Ok(())
             }
-            LeaderSays::Refused(refused) => {
-                for refused in refused {
-                    self.refused(refused);
+            LeaderSays::Refused(rejected) => {
+                for rejected in rejected {
+                    self.rejected(rejected);
                 }
                 Ok(())
             }
-            LeaderSays::Memory(memory) => self.recalled(&memory),
+            LeaderSays::Memory(producer_state) => self.receive_producer_state(&producer_state),
         }
     }
 
     async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), String> {
         if self.outstanding >= u64::from(CREDIT_BYTES) {
-            return Err("more batches than there was credit for".to_owned());
+            return Err("leader exceeded its flow control credit".to_owned());
         }
         self.outstanding += bytes as u64;
         for append in appends {
@@ -316,7 +316,10 @@ impl<'a, R: Replicas> Link<'a, R> {
             return Ok(());
         };
         let Some(end) = end_of(&append.batches) else {
-            return Err(format!("no batches of segment {segment}"));
+            let name = self.session.replicas.partition_name(id);
+            return Err(format!(
+                "append for partition {name}, segment {segment} has no valid record batches"
+            ));
         };
         self.exposed(segment, append.high_watermark);
         let Some(followed) = self.followed.get_mut(&id) else {
@@ -343,7 +346,7 @@ impl<'a, R: Replicas> Link<'a, R> {
             Ok(ticket) => {
                 followed.is_resuming = false;
                 followed.next = end;
-                followed.under_way += 1;
+                followed.in_flight += 1;
                 self.given.push_back(Given::Append {
                     ticket,
                     id,
@@ -368,9 +371,13 @@ impl<'a, R: Replicas> Link<'a, R> {
                 | AppendError::Removed,
             ) => self.stall(id, ROLE_RETRY),
             NotAppended::Log(error) => {
-                tracing::warn!(partition = %id, leader = %self.session.leader, %error,
-                    "the log does not take what the leader sends");
-                self.stall(id, REFUSED_RETRY);
+                tracing::warn!(
+                    partition = %self.session.replicas.partition_name(id),
+                    leader = %self.session.leader,
+                    %error,
+                    "failed to append records from the leader"
+                );
+                self.stall(id, REJECTED_RETRY);
             }
         }
     }
@@ -381,21 +388,25 @@ impl<'a, R: Replicas> Link<'a, R> {
         };
         if let Some(followed) = self.followed.get_mut(&id) {
             followed.high_watermark = followed.high_watermark.max(high_watermark);
-            followed.tell(&self.session.replicas, id);
+            followed.report_hw(&self.session.replicas, id);
         }
     }
 
-    fn refused(&mut self, refused: RejectedOf) {
-        let Some(id) = self.by_segment.get(&refused.segment).copied() else {
+    fn rejected(&mut self, rejected: RejectedOf) {
+        let Some(id) = self.by_segment.get(&rejected.segment).copied() else {
             return;
         };
-        tracing::debug!(partition = %id, leader = %self.session.leader, why = %refused.why,
-            "the leader does not send a segment");
-        // Who is asked for what it remembers does not wait until it leads.
-        let recalling = self.recalling.as_ref();
-        let pause = match recalling.is_some_and(|recalling| recalling.id == id) {
+        tracing::debug!(
+            partition = %self.session.replicas.partition_name(id),
+            leader = %self.session.leader,
+            why = %rejected.why,
+            "leader rejected replication request"
+        );
+        // Who is asked for its producer state does not wait until it leads.
+        let incoming = self.incoming.as_ref();
+        let pause = match incoming.is_some_and(|incoming| incoming.id == id) {
             true => ROLE_RETRY,
-            false => REFUSED_RETRY,
+            false => REJECTED_RETRY,
         };
         self.forget(id);
         self.stall(id, pause);
@@ -419,7 +430,7 @@ impl<'a, R: Replicas> Link<'a, R> {
                 let segment = followed.segment;
                 self.acks.push(AckOf { segment, leo });
             }
-            followed.tell(replicas, *id);
+            followed.report_hw(replicas, *id);
         }
     }
 
@@ -431,7 +442,7 @@ impl<'a, R: Replicas> Link<'a, R> {
         let Some(followed) = followed.filter(|followed| followed.segment == segment) else {
             return;
         };
-        followed.under_way = followed.under_way.saturating_sub(1);
+        followed.in_flight = followed.in_flight.saturating_sub(1);
         let is_broken = followed.is_broken;
         match answer {
             Err(error) => self.not_appended(id, &error.into()),
@@ -489,11 +500,11 @@ async fn front(given: &mut VecDeque<Given>) -> Result<Appended, AppendError> {
 
 impl Followed {
     /// R14: readers here go up to what the leader has told, as far as this log holds it.
-    fn tell<R: Replicas>(&mut self, replicas: &R, id: PartitionId) {
+    fn report_hw<R: Replicas>(&mut self, replicas: &R, id: PartitionId) {
         let high_watermark = self.high_watermark.min(self.acked);
-        if high_watermark > self.told {
-            self.told = high_watermark;
-            replicas.told(id, self.segment, high_watermark);
+        if high_watermark > self.reported_hw {
+            self.reported_hw = high_watermark;
+            replicas.learn_hw(id, self.segment, high_watermark);
         }
     }
 }

@@ -43,9 +43,14 @@ impl<R: Replicas> Session<R> {
                     if self.env.now() >= began + BACKOFF_MAX {
                         backoff = BACKOFF_MIN;
                     }
-                    self.tell(&end);
+                    self.log_closed(&end);
                 }
-                Err(error) => tracing::debug!(leader = %self.leader, %error, "no stream"),
+                Err(error) => {
+                    tracing::debug!(
+                        leader = %self.leader, %error,
+                        "failed to open replication stream"
+                    )
+                }
             }
             self.env.sleep(jittered(backoff, &self.env)).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -66,22 +71,24 @@ impl<R: Replicas> Session<R> {
     async fn follow(&self, stream: PeerStream, ids: &mut BTreeSet<PartitionId>) -> String {
         self.metrics.following.inc();
         let _counted = Counted(&self.metrics);
-        tracing::debug!(leader = %self.leader, "a replication stream is open");
+        tracing::debug!(leader = %self.leader, "opened replication stream to leader");
         let (sender, mut receiver) = stream.split();
         let mut link = Link::new(self, &sender);
         let failed = link.run(&mut receiver, ids).await;
         match (failed, receiver.end()) {
             (Some(why), _) => why,
-            (None, Some(StreamEnd::Refused(refusal))) if refusal.code == leader::NOT_THIS_LIFE => {
+            (None, Some(StreamEnd::Rejected(rejection)))
+                if rejection.code == leader::WRONG_INCARNATION =>
+            {
                 // Its next life is in an image soon.
-                "the leader has another life".to_owned()
+                "the leader has a different incarnation".to_owned()
             }
-            (None, end) => end.map_or_else(|| "it has ended".to_owned(), |end| end.to_string()),
+            (None, end) => end.map_or_else(|| "stream closed".to_owned(), |end| end.to_string()),
         }
     }
 
-    fn tell(&self, why: &str) {
-        tracing::info!(leader = %self.leader, why, "a replication stream has ended");
+    fn log_closed(&self, why: &str) {
+        tracing::info!(leader = %self.leader, why, "replication stream to leader closed");
     }
 }
 

@@ -22,7 +22,7 @@ pub(super) enum Ask {
     Unfollow(SegmentId),
     Want(WantOf),
     /// An ack did not count: the segment is sent no more.
-    Refuse(SegmentId, FollowRejection),
+    Reject(SegmentId, FollowRejection),
 }
 
 /// Between what comes from a follower and what goes to it.
@@ -84,7 +84,7 @@ impl Inbox {
         let mut state = self.state.lock();
         state.asks.extend(asks);
         if state.asks.len() > ASKS_MAX {
-            return Err("more questions than segments".to_owned());
+            return Err("too many pending follower requests".to_owned());
         }
         self.notify.notify_one();
         Ok(())
@@ -98,19 +98,19 @@ impl Inbox {
             let mut state = self.state.lock();
             state.credit += i64::from(credit);
             if state.credit > self.credit_max {
-                return Err("more credit than was spent".to_owned());
+                return Err("follower returned more flow control credit than was used".to_owned());
             }
             sent.extend(acks.iter().filter_map(|ack| {
                 let id = state.sent.get(&ack.segment)?;
                 Some((*id, *ack))
             }));
         }
-        let refused = sent.into_iter().filter_map(|(id, ack)| {
+        let rejected = sent.into_iter().filter_map(|(id, ack)| {
             let counted = replicas.acked(id, ack.segment, self.follower, ack.leo);
             let why = counted.err()?;
-            Some(Ask::Refuse(ack.segment, why))
+            Some(Ask::Reject(ack.segment, why))
         });
-        self.ask(refused)
+        self.ask(rejected)
     }
 
     /// Takes what waits.

@@ -21,7 +21,7 @@ use super::{Replicas, StreamOptions, metrics::Metrics};
 use crate::{throttle::Throttle, wire::FollowerHello};
 
 /// The hello names another life of this node.
-pub(super) const NOT_THIS_LIFE: u16 = 1;
+pub(super) const WRONG_INCARNATION: u16 = 1;
 /// The hello names another node than that of the connection.
 const NOT_YOU: u16 = 2;
 /// What was said makes no sense.
@@ -81,12 +81,12 @@ impl<R: Replicas> Leaders<R> {
     async fn serve(&self, from: &PeerIdentity, hello: Bytes, stream: PeerStream) {
         let hello = match self.admit(from, hello) {
             Ok(hello) => hello,
-            Err(refusal) => return stream.refuse(refusal),
+            Err(rejection) => return stream.reject(rejection),
         };
         let follower = hello.follower;
         let (changed, replaced) = (Arc::new(Moved::default()), CancellationToken::new());
         let _registered = self.register(follower, changed.clone(), replaced.clone());
-        tracing::debug!(%follower, "a follower has opened its stream");
+        tracing::debug!(%follower, "follower opened replication stream");
         let inbox = Inbox::new(&hello);
         let (sender, mut receiver) = stream.split();
         let mut sending = Sender::new(self, follower, &inbox, changed);
@@ -97,26 +97,35 @@ impl<R: Replicas> Leaders<R> {
             ended = sending.run(&sender) => Err(ended.to_string()),
         };
         match ended {
-            Ok(()) => tracing::debug!(%follower, "the stream of a follower has ended"),
-            Err(why) => tracing::warn!(%follower, why, "the stream of a follower has ended"),
+            Ok(()) => tracing::debug!(%follower, "replication stream from follower closed"),
+            Err(why) => tracing::warn!(%follower, why, "replication stream from follower closed"),
         }
     }
 
     fn admit(&self, from: &PeerIdentity, hello: Bytes) -> Result<FollowerHello, Rejection> {
-        let refusal = |code, text: String| Rejection { code, text };
-        let hello =
-            FollowerHello::decode(hello).map_err(|error| refusal(MALFORMED, error.to_string()))?;
+        let rejection = |code, text: String| Rejection { code, text };
+        let hello = FollowerHello::decode(hello)
+            .map_err(|error| rejection(MALFORMED, error.to_string()))?;
         if hello.follower.broker != from.node {
-            return Err(refusal(NOT_YOU, format!("node {} is not it", from.node)));
+            return Err(rejection(
+                NOT_YOU,
+                format!("follower id does not match connected node {}", from.node),
+            ));
         }
         if hello.leader != self.replicas.me() {
-            return Err(refusal(
-                NOT_THIS_LIFE,
-                format!("this is {}", self.replicas.me()),
+            return Err(rejection(
+                WRONG_INCARNATION,
+                format!(
+                    "leader id or incarnation mismatch: this broker is {}",
+                    self.replicas.me()
+                ),
             ));
         }
         if hello.credit == 0 {
-            return Err(refusal(MALFORMED, "no credit".to_owned()));
+            return Err(rejection(
+                MALFORMED,
+                "initial flow control credit is zero".to_owned(),
+            ));
         }
         Ok(hello)
     }
@@ -154,7 +163,7 @@ impl<R: Replicas> Handler for Leaders<R> {
         _: &'a PeerIdentity,
         _: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        let text = "this service has streams only".to_owned();
+        let text = "this service supports only streams".to_owned();
         Box::pin(std::future::ready(Err(Rejection {
             code: MALFORMED,
             text,

@@ -68,10 +68,10 @@ pub(super) struct Sender<'a, R> {
     /// With a high watermark that was not told, and when it is to be told.
     unexposed: BTreeSet<PartitionId>,
     expose_at: Option<Duration>,
-    refused: Vec<RejectedOf>,
+    rejected: Vec<RejectedOf>,
     wanted: VecDeque<WantOf>,
-    recalling: Option<BoxFuture<'static, Recalled>>,
-    memory: VecDeque<ProducerStateOf>,
+    loading: Option<BoxFuture<'static, LoadedProducerState>>,
+    producer_state: VecDeque<ProducerStateOf>,
     next_turn: u64,
 }
 
@@ -83,7 +83,7 @@ struct Sent {
     /// What is sent next.
     next: Offset,
     /// The high watermark that was told.
-    told: Offset,
+    reported_hw: Offset,
     place: Place,
     /// Tells reads for an earlier Follow apart.
     turn: u64,
@@ -104,10 +104,11 @@ struct Fetched {
     chunk: Result<Chunk, ReadError>,
 }
 
-/// What is remembered where a segment begins.
-struct Recalled {
+/// The producer state at the base offset of a segment, as the log returned it.
+struct LoadedProducerState {
+    id: PartitionId,
     segment: SegmentId,
-    memory: Result<Bytes, PartitionError>,
+    producer_state: Result<Bytes, PartitionError>,
 }
 
 /// The batches of one segment in a frame.
@@ -153,10 +154,10 @@ impl<'a, R: Replicas> Sender<'a, R> {
             tail_frames: 0,
             unexposed: BTreeSet::new(),
             expose_at: None,
-            refused: Vec::new(),
+            rejected: Vec::new(),
             wanted: VecDeque::new(),
-            recalling: None,
-            memory: VecDeque::new(),
+            loading: None,
+            producer_state: VecDeque::new(),
             next_turn: 0,
         }
     }
@@ -194,7 +195,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
     /// Waits until there may be something to send.
     async fn wait(&mut self, stream: &StreamSender) -> Option<StreamEnd> {
         self.begin_reading();
-        self.begin_recalling();
+        self.begin_loading_producer_state();
         let env = &self.leaders.env;
         tokio::select! {
             biased;
@@ -205,9 +206,9 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 self.reading = None;
                 self.fetched = Some(fetched);
             }
-            recalled = when(&mut self.recalling) => {
-                self.recalling = None;
-                self.remember(recalled);
+            loaded = when(&mut self.loading) => {
+                self.loading = None;
+                self.enqueue_producer_state(loaded);
             }
             () = until(env, self.expose_at) => {}
             end = stream.closed() => return Some(end),
@@ -227,11 +228,11 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 self.parked.retain(|_, follow| follow.segment != segment);
             }
             Ask::Want(want) if self.wanted.len() < FOLLOWED_MAX => self.wanted.push_back(want),
-            Ask::Want(want) => self.refuse(want.segment, FollowRejection::NotLeading),
-            Ask::Refuse(segment, why) => {
+            Ask::Want(want) => self.reject(want.segment, FollowRejection::NotLeading),
+            Ask::Reject(segment, why) => {
                 if let Some(id) = self.inbox.end(segment) {
                     self.sent.remove(&id);
-                    self.refuse(segment, why);
+                    self.reject(segment, why);
                 }
             }
         }
@@ -248,8 +249,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
             Ok(_) | Err(FollowRejection::NotLeading) if self.parked.len() < FOLLOWED_MAX => {
                 self.parked.insert(id, follow);
             }
-            Ok(_) => self.refuse(follow.segment, FollowRejection::NotLeading),
-            Err(why) => self.refuse(follow.segment, why),
+            Ok(_) => self.reject(follow.segment, FollowRejection::NotLeading),
+            Err(why) => self.reject(follow.segment, why),
         }
     }
 
@@ -259,7 +260,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         let subscription = log.subscribe_moved(&self.moved);
         let log_end = log.ends().log_end;
         if follow.log_end > log_end {
-            return self.refuse(follow.segment, FollowRejection::AboveLogEnd(log_end));
+            return self.reject(follow.segment, FollowRejection::AboveLogEnd(log_end));
         }
         self.inbox.begin(follow.segment, id);
         self.next_turn += 1;
@@ -268,7 +269,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             epoch: follow.epoch,
             log,
             next: follow.log_end,
-            told: Offset(-1),
+            reported_hw: Offset(-1),
             place: Place::Idle,
             turn: self.next_turn,
             _subscription: subscription,
@@ -303,13 +304,13 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if let Some(sent) = self.sent.get(&id) {
             let segment = sent.segment;
             self.forget(id);
-            self.refuse(segment, why);
+            self.reject(segment, why);
         }
     }
 
-    fn refuse(&mut self, segment: SegmentId, why: FollowRejection) {
-        self.leaders.metrics.refused.inc();
-        self.refused.push(RejectedOf { segment, why });
+    fn reject(&mut self, segment: SegmentId, why: FollowRejection) {
+        self.leaders.metrics.rejected.inc();
+        self.rejected.push(RejectedOf { segment, why });
     }
 
     // === what has moved ===
@@ -332,7 +333,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             sent.place = Place::Ready;
             self.ready.push_back(id);
         }
-        if ends.committed_end > sent.told && self.unexposed.insert(id) {
+        if ends.committed_end > sent.reported_hw && self.unexposed.insert(id) {
             let at = self.leaders.env.now() + EXPOSED_DELAY;
             self.expose_at.get_or_insert(at);
         }
@@ -341,12 +342,14 @@ impl<'a, R: Replicas> Sender<'a, R> {
     // === what is sent ===
 
     fn next_message(&mut self) -> Option<Message> {
-        if !self.refused.is_empty() {
-            let rest = self.refused.split_off(self.refused.len().min(SEGMENTS_MAX));
-            let refused = std::mem::replace(&mut self.refused, rest);
-            return Some(LeaderSays::Refused(refused).encode().into());
+        if !self.rejected.is_empty() {
+            let rest = self
+                .rejected
+                .split_off(self.rejected.len().min(SEGMENTS_MAX));
+            let rejected = std::mem::replace(&mut self.rejected, rest);
+            return Some(LeaderSays::Refused(rejected).encode().into());
         }
-        if let Some(part) = self.memory.pop_front() {
+        if let Some(part) = self.producer_state.pop_front() {
             return Some(LeaderSays::Memory(part).encode().into());
         }
         if self.inbox.has_credit()
@@ -431,8 +434,12 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 frame(vec![self.advance(id, chunk)?])
             }
             Err(error) => {
-                tracing::warn!(partition = %id, follower = %self.follower, %error,
-                    "cannot be read for a follower");
+                tracing::warn!(
+                    partition = %self.leaders.replicas.partition_name(id),
+                    follower = %self.follower,
+                    %error,
+                    "failed to read log for follower"
+                );
                 self.end(id, FollowRejection::NotLeading);
                 None
             }
@@ -451,8 +458,13 @@ impl<'a, R: Replicas> Sender<'a, R> {
             return None;
         }
         if chunk.bytes > BATCHES_BYTES_MAX || first_offset(&chunk) != Some(sent.next) {
-            tracing::error!(partition = %id, at = %sent.next, bytes = chunk.bytes,
-                "cannot be sent to a follower: no batch begins there, or it is too long");
+            tracing::error!(
+                partition = %self.leaders.replicas.partition_name(id),
+                at = %sent.next,
+                bytes = chunk.bytes,
+                "cannot replicate to follower: offset is not at a batch boundary, or the batch is \
+                 too large"
+            );
             self.end(id, FollowRejection::NotLeading);
             return None;
         }
@@ -462,7 +474,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             stored,
         };
         sent.next = chunk.next;
-        sent.told = ends.committed_end;
+        sent.reported_hw = ends.committed_end;
         if ends.log_end > sent.next {
             sent.place = Place::Ready;
             self.ready.push_back(id);
@@ -490,7 +502,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 self.end(id, FollowRejection::NotLeading);
                 continue;
             }
-            sent.told = committed;
+            sent.reported_hw = committed;
             exposed.push(ExposedOf {
                 segment: sent.segment,
                 high_watermark: committed,

@@ -20,7 +20,7 @@ struct Cluster {
     flush: Flush,
     leader: Node,
     followers: Vec<Node>,
-    lives: [u64; 2],
+    incarnations: [u64; 2],
     version: u32,
     cuts: Vec<(HostId, HostId)>,
 }
@@ -49,7 +49,7 @@ impl Cluster {
             flush,
             leader,
             followers,
-            lives: [1, 1],
+            incarnations: [1, 1],
             version: 1,
             cuts: Vec::new(),
         };
@@ -67,7 +67,7 @@ impl Cluster {
     }
 
     fn members(&self) -> [Member; 3] {
-        let [two, three] = self.lives;
+        let [two, three] = self.incarnations;
         [member(1, 1), member(2, two), member(3, three)]
     }
 
@@ -127,10 +127,10 @@ impl Cluster {
             _ => node.fs.process_death(),
         };
         drop(node);
-        self.lives[at] += 1;
+        self.incarnations[at] += 1;
         self.version += 1;
-        let life = (2 + at as i32, self.lives[at]);
-        let node = Node::start_on(&self.world, fs, life, Start::default()).await;
+        let restarted = (2 + at as i32, self.incarnations[at]);
+        let node = Node::start_on(&self.world, fs, restarted, Start::default()).await;
         for index in 0..PARTITIONS {
             let open = self.segment(index);
             node.open(index, std::slice::from_ref(&open), self.flush)

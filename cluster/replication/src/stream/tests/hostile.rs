@@ -76,10 +76,10 @@ async fn says(stream: &mut PeerStream) -> LeaderSays {
     LeaderSays::decode(message).expect("it speaks its own protocol")
 }
 
-async fn refusal(stream: &mut PeerStream) -> Rejection {
+async fn rejection(stream: &mut PeerStream) -> Rejection {
     assert_eq!(stream.recv().await, None);
     match stream.end() {
-        Some(StreamEnd::Refused(refusal)) => refusal,
+        Some(StreamEnd::Rejected(rejection)) => rejection,
         end => panic!("{end:?}"),
     }
 }
@@ -97,12 +97,12 @@ fn a_hello_must_name_both_lives() {
             (hello(me, it, 0), 3),
         ] {
             let mut stream = raw.open(&hello).await;
-            assert_eq!(refusal(&mut stream).await.code, code);
+            assert_eq!(rejection(&mut stream).await.code, code);
         }
         let garbage = Bytes::from_static(&[1, 1, 9]);
         let opening = raw.peers.open(BrokerId(1), Service::REPLICATION, garbage);
         let mut stream = opening.await.expect("it opens");
-        assert_eq!(refusal(&mut stream).await.code, 3);
+        assert_eq!(rejection(&mut stream).await.code, 3);
     });
 }
 

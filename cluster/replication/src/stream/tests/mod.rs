@@ -12,7 +12,7 @@ use mainstem_record::{LeaderEpoch, Offset};
 use mainstem_simulation::{HostId, LinkOptions, World, run, seeds};
 
 use self::node::{Node, Start, bytes_of, equal, member, produce, produce_as, segment, until};
-use super::{EXPOSED_DELAY, REFUSED_RETRY};
+use super::{EXPOSED_DELAY, REJECTED_RETRY};
 
 const DELAY: Duration = Duration::from_millis(5);
 
@@ -229,7 +229,7 @@ fn a_follower_whose_image_is_newer_waits_for_its_leader() {
         let began = leader.process.env.now();
         produce(&log, 100, Ack::Durable).await.await.unwrap();
         assert!(
-            leader.process.env.now() - began < REFUSED_RETRY,
+            leader.process.env.now() - began < REJECTED_RETRY,
             "it was parked"
         );
         equal(&world, &log, &follower.part(0)).await;

@@ -16,8 +16,8 @@ use mainstem_metadata::SegmentState;
 use mainstem_peers::{PeerAddress, Peers, PeersOptions};
 use mainstem_record::{
     Attributes, BatchBuilder, BatchOptions, BrokerId, Codec, EncodedRecord, Incarnation,
-    LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, SegmentId,
-    Sequence, TimestampMs, TimestampType, TopicId,
+    LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, PartitionName, ProducerEpoch,
+    ProducerId, SegmentId, Sequence, TimestampMs, TimestampType, TopicId,
 };
 use mainstem_simulation::{HostId, Process, SimFs, World};
 use parking_lot::Mutex;
@@ -105,8 +105,8 @@ pub(super) fn partition(index: i32) -> PartitionId {
     }
 }
 
-pub(super) fn member(id: i32, life: u64) -> Member {
-    Member::new(BrokerId(id), Incarnation(life))
+pub(super) fn member(id: i32, incarnation: u64) -> Member {
+    Member::new(BrokerId(id), Incarnation(incarnation))
 }
 
 /// The segment with that epoch of a partition, led by the first of `isr`, which are the replicas.
@@ -163,17 +163,17 @@ pub(super) async fn start_peers(process: &Process, id: i32, registry: &Registry)
 // === impl Node ===
 
 impl Node {
-    pub(super) async fn start(world: &World, id: i32, life: u64, start: Start) -> Self {
-        Self::start_on(world, world.disk(), (id, life), start).await
+    pub(super) async fn start(world: &World, id: i32, incarnation: u64, start: Start) -> Self {
+        Self::start_on(world, world.disk(), (id, incarnation), start).await
     }
 
     pub(super) async fn start_on(
         world: &World,
         fs: SimFs,
-        (id, life): (i32, u64),
+        (id, incarnation): (i32, u64),
         start: Start,
     ) -> Self {
-        let mut process = world.process_on(HostId(id as u16), &fs, id as u64 * 1000 + life);
+        let mut process = world.process_on(HostId(id as u16), &fs, id as u64 * 1000 + incarnation);
         let held = Arc::new(Held {
             tasks: process.env.tasks.clone(),
             jobs: Mutex::new(start.hold_syncs.then(Vec::new)),
@@ -193,7 +193,7 @@ impl Node {
         let double = Double {
             inner: Arc::new(Inner {
                 process: process.clone(),
-                me: member(id, life),
+                me: member(id, incarnation),
                 log: log.clone(),
                 state: Mutex::default(),
                 led_moved: Arc::default(),
@@ -512,6 +512,10 @@ impl Replicas for Double {
         self.inner.log.partition(id)
     }
 
+    fn partition_name(&self, id: PartitionId) -> PartitionName {
+        id.into()
+    }
+
     fn following(&self, id: PartitionId) -> Option<Following> {
         let log = self.log(id)?;
         let state = self.inner.state.lock();
@@ -522,7 +526,7 @@ impl Replicas for Double {
             leader: segment.leader,
             leo: ends_of(&log).leo(segment.flush_always),
             log_end: log.ends().log_end,
-            needs_memory: log.needs_memory(),
+            needs_producer_state: log.needs_memory(),
         })
     }
 
@@ -548,7 +552,7 @@ impl Replicas for Double {
         (following.segment == segment).then_some(following.leo)
     }
 
-    fn told(&self, id: PartitionId, _: SegmentId, hw: Offset) {
+    fn learn_hw(&self, id: PartitionId, _: SegmentId, hw: Offset) {
         if let Some(log) = self.log(id) {
             log.set_high_watermark(hw);
         }

@@ -293,7 +293,7 @@ fn describe(node: &Node) -> String {
 
 /// Waits until all nodes have all of what metadata knows, and nothing else; then it is the same bytes.
 async fn until_same(cluster: &Cluster) -> Vec<SegmentInfo> {
-    let is_in_line = |node: &Node| {
+    let is_reconciled = |node: &Node| {
         let Some(log) = node.replication.held(id()) else {
             return false;
         };
@@ -312,7 +312,7 @@ async fn until_same(cluster: &Cluster) -> Vec<SegmentInfo> {
                 files == ids
             }
     };
-    let everywhere = || cluster.nodes.values().all(is_in_line);
+    let everywhere = || cluster.nodes.values().all(is_reconciled);
     let began = cluster.env.now();
     while !everywhere() {
         let seed = cluster.world.seed();
@@ -597,7 +597,7 @@ const SEEDS: u64 = 6;
 const STEPS: usize = 25;
 
 /// A node that does not take part.
-enum Away {
+enum Outage {
     Dead(i32, (u64, MemoryDisk, SimFs)),
     CutOff(i32),
 }
@@ -606,7 +606,7 @@ enum Away {
 struct Walk {
     cluster: Cluster,
     written: Written,
-    away: Option<Away>,
+    away: Option<Outage>,
     dice: Dice,
     compactions: u128,
 }
@@ -631,7 +631,7 @@ impl Walk {
                     self.kill(node);
                 } else {
                     self.cluster.world.net().isolate(host(node));
-                    self.away = Some(Away::CutOff(node));
+                    self.away = Some(Outage::CutOff(node));
                 }
             }
             _ => self.come_back().await,
@@ -641,13 +641,13 @@ impl Walk {
 
     fn kill(&mut self, node: i32) {
         let kept = self.cluster.kill(node);
-        self.away = Some(Away::Dead(node, kept));
+        self.away = Some(Outage::Dead(node, kept));
     }
 
     async fn come_back(&mut self) {
         match self.away.take() {
-            Some(Away::Dead(node, kept)) => self.cluster.restart(node, kept).await,
-            Some(Away::CutOff(node)) => self.cluster.world.net().rejoin(host(node)),
+            Some(Outage::Dead(node, kept)) => self.cluster.restart(node, kept).await,
+            Some(Outage::CutOff(node)) => self.cluster.world.net().rejoin(host(node)),
             None => {}
         }
     }

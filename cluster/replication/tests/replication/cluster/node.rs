@@ -36,7 +36,7 @@ pub(crate) struct Node {
     pub(crate) process: Process,
     /// Of the disk that its log is on.
     pub(crate) stall: Stall,
-    lives: u64,
+    starts: u64,
     kept: MemoryDisk,
     disk: SimFs,
 }
@@ -133,17 +133,19 @@ impl Cluster {
     fn begin(
         &self,
         id: i32,
-        lives: u64,
+        starts: u64,
         kept: MemoryDisk,
         disk: SimFs,
     ) -> tokio::sync::oneshot::Receiver<Node> {
         let number = u64::try_from(id).expect("positive");
-        let process = self.world.process_on(host(id), &disk, number * 100 + lives);
+        let process = self
+            .world
+            .process_on(host(id), &disk, number * 100 + starts);
         let inside = process.clone();
         let (tasks, stall) = SlowTasks::new(
             process.env.tasks.clone(),
             self.world.clock().clone(),
-            self.world.dice(number * 100 + lives),
+            self.world.dice(number * 100 + starts),
             "",
         );
         let seeds = (1..=self.count).map(address).collect();
@@ -215,7 +217,7 @@ impl Cluster {
                 id,
                 replication: replication.await.expect("replication"),
                 metadata,
-                lives,
+                starts,
                 process: inside,
                 stall,
                 kept,
@@ -326,11 +328,15 @@ impl Cluster {
         let node = self.nodes.remove(&id).expect("known");
         node.process.end();
         drop(node.replication);
-        (node.lives, node.kept, node.disk.process_death())
+        (node.starts, node.kept, node.disk.process_death())
     }
 
-    pub(crate) async fn restart(&mut self, id: i32, (lives, kept, disk): (u64, MemoryDisk, SimFs)) {
-        let node = self.begin(id, lives + 1, kept.copy(), disk);
+    pub(crate) async fn restart(
+        &mut self,
+        id: i32,
+        (starts, kept, disk): (u64, MemoryDisk, SimFs),
+    ) {
+        let node = self.begin(id, starts + 1, kept.copy(), disk);
         let started = self.env.timeout(PATIENCE, node).await;
         let node = started.expect("in time").expect("it runs");
         self.nodes.insert(id, node);

@@ -27,7 +27,7 @@ const FOUND_MIN: usize = 30;
 fn search(case: &Case, seeds: u64) -> Option<(u64, String)> {
     (0..seeds).find_map(|seed| {
         let outcome: Outcome = switched::without(case.rules, || {
-            walk_of(seed, Some(case.options.keeps_life)).violation
+            walk_of(seed, Some(case.options.keeps_incarnation)).violation
         });
         // A case that shares its rule with another is told apart by what breaks.
         let counts = |what: &String| {

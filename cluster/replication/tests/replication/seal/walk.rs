@@ -95,9 +95,9 @@ pub(crate) fn walk(seed: u64) -> Seen {
     walk_of(seed, None)
 }
 
-/// The same, with what [`Options::keeps_life`] is to be.
-pub(crate) fn walk_of(seed: u64, keeps_life: Option<bool>) -> Seen {
-    let mut walk = Walk::new(seed, keeps_life);
+/// The same, with what [`Options::keeps_incarnation`] is to be.
+pub(crate) fn walk_of(seed: u64, keeps_incarnation: Option<bool>) -> Seen {
+    let mut walk = Walk::new(seed, keeps_incarnation);
     for _ in 0..STEPS {
         walk.step();
         walk.world.check();
@@ -120,7 +120,7 @@ pub(crate) fn walk_of(seed: u64, keeps_life: Option<bool>) -> Seen {
 }
 
 impl Walk {
-    fn new(seed: u64, keeps_life: Option<bool>) -> Self {
+    fn new(seed: u64, keeps_incarnation: Option<bool>) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let flush = if rng.random_ratio(1, 5) {
             SegmentFlush::Always
@@ -132,7 +132,7 @@ impl Walk {
             replicas: 3,
             min_insync: if rng.random_ratio(1, 4) { 1 } else { 2 },
             flush,
-            keeps_life: keeps_life.unwrap_or(false),
+            keeps_incarnation: keeps_incarnation.unwrap_or(false),
         };
         let weights = STEPS_OF.iter().map(|(step, weights)| {
             let weight = weights[rng.random_range(0..weights.len())];
@@ -310,7 +310,7 @@ impl Walk {
             .world
             .brokers
             .values()
-            .filter(|it| it.life.is_none())
+            .filter(|it| it.process.is_none())
             .count();
         if gone >= 2 || (gone == 1 && self.rng.random_ratio(1, 2)) {
             return;

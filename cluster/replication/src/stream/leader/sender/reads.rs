@@ -1,9 +1,9 @@
-//! What is read from disk for a follower: batches, and what is remembered where a segment begins.
+//! What is read from disk for a follower: batches, and the producer state of a segment.
 
-use super::{AROUND_BYTES, Fetched, Place, Recalled, Sender};
+use super::{AROUND_BYTES, Fetched, LoadedProducerState, Place, Sender};
 use crate::{
     machine::leader::FollowRejection,
-    stream::{MEMORY_BYTES_MAX, Replicas},
+    stream::{PRODUCER_STATE_BYTES_MAX, Replicas},
     wire::{FRAME_BYTES, ProducerStateOf},
 };
 
@@ -33,46 +33,63 @@ impl<R: Replicas> Sender<'_, R> {
         }
     }
 
-    /// Asks the log what it remembers where a segment begins; one at a time.
-    pub(super) fn begin_recalling(&mut self) {
-        while self.recalling.is_none()
-            && self.memory.is_empty()
+    /// Asks the log for the producer state of a segment; one at a time.
+    pub(super) fn begin_loading_producer_state(&mut self) {
+        while self.loading.is_none()
+            && self.producer_state.is_empty()
             && let Some(want) = self.wanted.pop_front()
         {
             let (id, segment) = (want.partition, want.segment);
             let log = self.leaders.replicas.log(id);
             let Some(log) = log.filter(|_| self.leaders.replicas.leads(id, segment)) else {
-                self.refuse(segment, FollowRejection::NotLeading);
+                self.reject(segment, FollowRejection::NotLeading);
                 continue;
             };
-            self.recalling = Some(Box::pin(async move {
-                let memory = log.memory(segment).await;
-                Recalled { segment, memory }
+            self.loading = Some(Box::pin(async move {
+                let producer_state = log.memory(segment).await;
+                LoadedProducerState {
+                    id,
+                    segment,
+                    producer_state,
+                }
             }));
         }
     }
 
-    pub(super) fn remember(&mut self, recalled: Recalled) {
-        let Recalled { segment, memory } = recalled;
-        let memory = match memory {
-            Ok(memory) if memory.len() <= MEMORY_BYTES_MAX => memory,
-            Ok(memory) => {
-                tracing::error!(%segment, bytes = memory.len(), "too much is remembered to be sent");
-                return self.refuse(segment, FollowRejection::NotLeading);
+    pub(super) fn enqueue_producer_state(&mut self, loaded: LoadedProducerState) {
+        let LoadedProducerState {
+            id,
+            segment,
+            producer_state,
+        } = loaded;
+        let producer_state = match producer_state {
+            Ok(producer_state) if producer_state.len() <= PRODUCER_STATE_BYTES_MAX => {
+                producer_state
+            }
+            Ok(producer_state) => {
+                tracing::error!(
+                    partition = %self.leaders.replicas.partition_name(id),
+                    %segment, bytes = producer_state.len(),
+                    "producer state is too large to send to follower"
+                );
+                return self.reject(segment, FollowRejection::NotLeading);
             }
             Err(error) => {
-                tracing::warn!(%segment, %error, "what a follower needs is not remembered here");
-                return self.refuse(segment, FollowRejection::NotLeading);
+                tracing::warn!(
+                    partition = %self.leaders.replicas.partition_name(id), %segment, %error,
+                    "failed to read producer state for follower"
+                );
+                return self.reject(segment, FollowRejection::NotLeading);
             }
         };
         let mut at = 0;
         loop {
-            let end = memory.len().min(at + FRAME_BYTES);
-            let is_last = end == memory.len();
-            self.memory.push_back(ProducerStateOf {
+            let end = producer_state.len().min(at + FRAME_BYTES);
+            let is_last = end == producer_state.len();
+            self.producer_state.push_back(ProducerStateOf {
                 segment,
                 is_last,
-                bytes: memory.slice(at..end),
+                bytes: producer_state.slice(at..end),
             });
             if is_last {
                 return;

@@ -59,8 +59,8 @@ impl Case {
         self
     }
 
-    pub(crate) fn keeps_life(mut self) -> Self {
-        self.options.keeps_life = true;
+    pub(crate) fn keeps_incarnation(mut self) -> Self {
+        self.options.keeps_incarnation = true;
         self
     }
 

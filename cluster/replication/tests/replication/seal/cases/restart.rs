@@ -9,7 +9,7 @@ pub(super) fn cases() -> Vec<Case> {
     vec![
         Case::new("F23", &[Rule::R4Elr], &[1, 5], f23),
         Case::new("F24", &[Rule::R4Isr], &[1, 5], f24),
-        Case::new("F25", &[Rule::R1], &[1, 5], f25).keeps_life(),
+        Case::new("F25", &[Rule::R1], &[1, 5], f25).keeps_incarnation(),
         Case::new("F26", &[Rule::R1], &[9], f26).min(1),
         Case::new("F27", &[Rule::R3], &[9], f27),
         Case::new("F28", &[Rule::R10], &[1, 5], f28),

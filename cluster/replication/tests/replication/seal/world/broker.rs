@@ -14,7 +14,7 @@ use super::{log::Log, message::Proof};
 pub(crate) struct Broker {
     pub(crate) id: BrokerId,
     pub(crate) disk: Disk,
-    pub(crate) life: Option<Life>,
+    pub(crate) process: Option<Process>,
 }
 
 /// What outlives the process.
@@ -30,7 +30,7 @@ pub(crate) struct Disk {
 
 /// A running process.
 #[derive(Clone, Debug)]
-pub(crate) struct Life {
+pub(crate) struct Process {
     /// Which process of all that ever ran.
     pub(crate) number: u64,
     pub(crate) request: Uuid,
@@ -70,16 +70,16 @@ impl Broker {
                 marker: None,
                 registered: None,
             },
-            life: None,
+            process: None,
         }
     }
 
     pub(crate) fn member(&self) -> Option<Member> {
-        self.life.as_ref()?.member
+        self.process.as_ref()?.member
     }
 
     pub(crate) fn replica(&mut self, segment: SegmentId) -> Option<&mut Replica> {
-        self.life.as_mut()?.replicas.get_mut(&segment)
+        self.process.as_mut()?.replicas.get_mut(&segment)
     }
 
     /// R33: what the machine says of a log when its seal is learned.

@@ -18,7 +18,7 @@ const LOSSY_GAP: i64 = 1 << 32;
 #[derive(Clone, Copy, Debug)]
 struct Loss {
     broker: BrokerId,
-    life: u64,
+    process: u64,
     had: Offset,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Ghost {
     /// All that was ever read, also what was lost since.
     read: BTreeMap<Offset, Rec>,
     /// Which process registered as whom.
-    lives: BTreeMap<Member, u64>,
+    processes: BTreeMap<Member, u64>,
     /// Lives that were declared lost: what they do from then on is given up with them.
     given_up: BTreeSet<Member>,
     /// Brokers whose next life is known to have lost data, with the life that had it.
@@ -97,17 +97,17 @@ impl Ghost {
         &mut self,
         (segment, base): (SegmentId, Offset),
         at: Offset,
-        (broker, life): (BrokerId, u64),
+        (broker, process): (BrokerId, u64),
         record: Rec,
     ) {
         let known = self.of(segment, base);
-        let first = *known.appender.get_or_insert((broker, life));
+        let first = *known.appender.get_or_insert((broker, process));
         let written = known.written.len();
         let fits = base.plus(i64::try_from(written).expect("few")) == at;
         known.written.push(record);
         self.require(2, fits, || format!("two records at offset {at}"));
-        self.require(7, first == (broker, life), || {
-            format!("segment {segment} is appended to by {first:?} and by {broker}, life {life}")
+        self.require(7, first == (broker, process), || {
+            format!("segment {segment} is appended to by {first:?} and by {broker}, life {process}")
         });
     }
 
@@ -157,13 +157,13 @@ impl Ghost {
     }
 
     /// A process is registered; what it could not prove to have counts as lost.
-    pub(crate) fn registered(&mut self, member: Member, life: u64, proven: bool) {
-        self.lives.insert(member, life);
+    pub(crate) fn registered(&mut self, member: Member, process: u64, proven: bool) {
+        self.processes.insert(member, process);
         let known = self.known_losses.get(&member.broker).copied();
         if !proven {
             // Also in segments that were opened while nobody knew that it was gone.
             let had = known.map_or(Offset(i64::MAX), |_| Offset::ZERO);
-            self.loses((member.broker, known.unwrap_or(life)), |_| Some(had));
+            self.loses((member.broker, known.unwrap_or(process)), |_| Some(had));
         }
         self.known_losses.remove(&member.broker);
     }
@@ -171,21 +171,26 @@ impl Ghost {
     /// What this life of a broker had of each segment is not to be counted on any more.
     pub(crate) fn loses(
         &mut self,
-        (broker, life): (BrokerId, u64),
+        (broker, process): (BrokerId, u64),
         had: impl Fn(SegmentId) -> Option<Offset>,
     ) {
-        self.known_losses.insert(broker, life);
+        self.known_losses.insert(broker, process);
         for (id, known) in &mut self.segments {
             let counted = known.losses.iter();
-            let mut counted = counted.filter(|loss| (loss.broker, loss.life) == (broker, life));
+            let mut counted =
+                counted.filter(|loss| (loss.broker, loss.process) == (broker, process));
             if let (Some(had), None) = (had(*id), counted.next()) {
-                known.losses.push(Loss { broker, life, had });
+                known.losses.push(Loss {
+                    broker,
+                    process,
+                    had,
+                });
             }
         }
     }
 
     pub(crate) fn is_known(&self, member: Member) -> bool {
-        self.lives.contains_key(&member)
+        self.processes.contains_key(&member)
     }
 
     pub(crate) fn gives_up(&mut self, member: Member) {
@@ -334,7 +339,7 @@ impl World {
         }
         // I-SEAL-8, on followers: what they serve has been exposed, and is the same.
         for broker in self.brokers.values() {
-            let replicas = broker.life.iter().flat_map(|life| &life.replicas);
+            let replicas = broker.process.iter().flat_map(|process| &process.replicas);
             for (id, replica) in replicas {
                 let end = replica.readable_end().min(replica.ends().log_end);
                 let leader = replica.segment().leader;
@@ -354,18 +359,19 @@ impl World {
 
     /// Whether the process that registered as `member` is the one that runs; a name that nobody
     /// registered is nobody.
-    fn lives(&self, member: Member) -> bool {
-        let life = self
+    fn processes(&self, member: Member) -> bool {
+        let process = self
             .brokers
             .get(&member.broker)
-            .and_then(|it| it.life.as_ref());
-        let number = self.ghost.lives.get(&member);
-        number.is_some() && life.map(|life| life.number) == number.copied()
+            .and_then(|it| it.process.as_ref());
+        let number = self.ghost.processes.get(&member);
+        number.is_some() && process.map(|process| process.number) == number.copied()
     }
 
     fn count_real(&self, image: &Image, members: impl Iterator<Item = Member>) -> usize {
-        let real = members
-            .filter(|member| image.is_current(*member) && self.ghost.lives.contains_key(member));
+        let real = members.filter(|member| {
+            image.is_current(*member) && self.ghost.processes.contains_key(member)
+        });
         real.map(|member| member.broker)
             .collect::<BTreeSet<_>>()
             .len()
@@ -390,7 +396,7 @@ impl World {
         self.check_count(image, record, &eligible);
         let exposed = self.ghost.exposed_end(record.id).unwrap_or(record.base);
         for member in eligible {
-            if !image.is_current(member) || !self.lives(member) {
+            if !image.is_current(member) || !self.processes(member) {
                 continue;
             }
             let log = &self.brokers[&member.broker].disk.logs;
@@ -410,7 +416,7 @@ impl World {
         self.check_count(image, record, &complete);
         let end = record.end.unwrap_or(record.base);
         for member in complete {
-            if !image.is_current(member) || !self.lives(member) {
+            if !image.is_current(member) || !self.processes(member) {
                 continue;
             }
             let log = self.brokers[&member.broker].disk.logs.get(&record.id);

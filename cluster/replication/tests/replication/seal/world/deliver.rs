@@ -123,7 +123,7 @@ impl World {
         else {
             return;
         };
-        let Asks::Registration { life, .. } = from else {
+        let Asks::Registration { process, .. } = from else {
             return;
         };
         let member = Member::new(*broker, incarnation);
@@ -135,22 +135,24 @@ impl World {
         let always = self.options.flush == SegmentFlush::Always;
         let proven =
             expected.is_none() || intact == expected || (always && directory_life == expected);
-        self.ghost.registered(member, *life, proven);
+        self.ghost.registered(member, *process, proven);
     }
 
     fn deliver_outcome(&mut self, result: &Result<Applied, ApplyError>, to: Asks) {
         match to {
             Asks::Nobody => {}
-            Asks::Registration { broker, life } => {
+            Asks::Registration { broker, process } => {
                 if let Ok(Applied::Registered { incarnation }) = result {
-                    self.is_registered(broker, life, *incarnation);
+                    self.is_registered(broker, process, *incarnation);
                 }
             }
             Asks::Isr { leader, proposal } => {
                 let outcome = match result {
                     Ok(Applied::IsrAltered { results }) => match results.first() {
                         Some(Ok(_)) => AlterIsrOutcome::Applied,
-                        Some(Err(refusal)) if refusal.is_final() => AlterIsrOutcome::RefusedForGood,
+                        Some(Err(refusal)) if refusal.is_final() => {
+                            AlterIsrOutcome::RejectedPermanently
+                        }
                         Some(Err(_)) => AlterIsrOutcome::VersionMoved,
                         None => AlterIsrOutcome::NotNow,
                     },
@@ -187,8 +189,8 @@ impl World {
         let Ok(effects) = leader.follow(epoch, member, leo, now) else {
             return;
         };
-        let life = self.brokers.get_mut(&to).and_then(|it| it.life.as_mut());
-        let streams = life.map(|life| &mut life.streams);
+        let process = self.brokers.get_mut(&to).and_then(|it| it.process.as_mut());
+        let streams = process.map(|process| &mut process.streams);
         if let Some(streams) = streams {
             streams.insert((segment, member.broker), (member, leo));
         }
@@ -213,7 +215,7 @@ impl World {
             self.extend(to.broker, segment, records);
         }
         if let Some(replica) = self.replica(to.broker, segment) {
-            replica.told(hw);
+            replica.learn_hw(hw);
         }
         self.ack(to.broker, segment);
     }
@@ -243,8 +245,8 @@ impl World {
         let more = !effects.is_empty();
         self.lead(to, segment, effects);
         let end = self.brokers[&to].disk.logs[&segment].end();
-        let life = self.brokers[&to].life.as_ref();
-        let stream = life.and_then(|life| life.streams.get(&(segment, member.broker)));
+        let process = self.brokers[&to].process.as_ref();
+        let stream = process.and_then(|process| process.streams.get(&(segment, member.broker)));
         if more || stream.is_some_and(|(_, next)| *next < end) {
             self.push(to, segment);
         }
@@ -261,9 +263,11 @@ impl World {
         };
         // It takes the Sealing image first (R22): who does not stop does not.
         let takes = Rule::R22Isr.holds();
-        let life = self.brokers.get_mut(&id).and_then(|it| it.life.as_mut());
-        if let Some(life) = life.filter(|life| takes && life.image.version < image.version) {
-            life.image = Arc::clone(image);
+        let process = self.brokers.get_mut(&id).and_then(|it| it.process.as_mut());
+        if let Some(process) =
+            process.filter(|process| takes && process.image.version < image.version)
+        {
+            process.image = Arc::clone(image);
             self.refresh(id);
         }
         if !is_current(image, to) && Rule::R6.holds() {

@@ -19,8 +19,8 @@ const APPEND_MAX: usize = 3;
 impl World {
     /// The segment that this broker appends to.
     pub(crate) fn leads(&self, id: BrokerId) -> Option<SegmentId> {
-        let life = self.brokers.get(&id)?.life.as_ref()?;
-        let mut led = life
+        let process = self.brokers.get(&id)?.process.as_ref()?;
+        let mut led = process
             .replicas
             .iter()
             .rev()
@@ -36,8 +36,8 @@ impl World {
         let content = self.number();
         let now = self.now;
         let broker = self.brokers.get_mut(&id).expect("a broker");
-        let life = broker.life.as_mut().expect("it leads");
-        let replica = life.replicas.get_mut(&segment).expect("it leads");
+        let process = broker.process.as_mut().expect("it leads");
+        let replica = process.replicas.get_mut(&segment).expect("it leads");
         if !replica.leader().is_some_and(|leader| leader.may_append()) {
             return false;
         }
@@ -50,7 +50,7 @@ impl World {
         let at = log.end();
         log.records.push(record);
         self.ghost
-            .append((segment, base), at, (id, life.number), record);
+            .append((segment, base), at, (id, process.number), record);
         let effects = replica.wrote(log.ends(), now);
         self.lead(id, segment, effects);
         self.push(id, segment);
@@ -96,10 +96,11 @@ impl World {
     /// Sends each follower what it has not been sent.
     pub(crate) fn push(&mut self, id: BrokerId, segment: SegmentId) {
         let broker = self.brokers.get_mut(&id).expect("a broker");
-        let (Some(log), Some(life)) = (broker.disk.logs.get(&segment), broker.life.as_mut()) else {
+        let (Some(log), Some(process)) = (broker.disk.logs.get(&segment), broker.process.as_mut())
+        else {
             return;
         };
-        let Some(replica) = life.replicas.get(&segment) else {
+        let Some(replica) = process.replicas.get(&segment) else {
             return;
         };
         let Some(leader) = replica.leader().filter(|leader| !leader.is_stopped()) else {
@@ -107,7 +108,7 @@ impl World {
         };
         let (hw, epoch) = (leader.high_watermark(), replica.segment().epoch);
         let mut sent = Vec::new();
-        for ((of, _), (to, next)) in &mut life.streams {
+        for ((of, _), (to, next)) in &mut process.streams {
             if *of != segment {
                 continue;
             }
@@ -136,7 +137,7 @@ impl World {
                 LeaderEffect::Exposed(hw) => {
                     let broker = &self.brokers[&id];
                     let log = &broker.disk.logs[&segment];
-                    let replica = &broker.life.as_ref().expect("it leads").replicas[&segment];
+                    let replica = &broker.process.as_ref().expect("it leads").replicas[&segment];
                     let (base, min) = (replica.segment().base, replica.segment().min_insync);
                     self.ghost
                         .expose((segment, base), me, hw, (min, &|at| log.get(at)));
@@ -191,9 +192,9 @@ impl World {
     fn seal_and_open(&mut self, id: BrokerId, me: Member, seal: SealProposal) {
         let key = (seal.segment, seal.version);
         let known = self.brokers[&id]
-            .life
+            .process
             .as_ref()
-            .and_then(|life| life.seals.get(&key).cloned());
+            .and_then(|process| process.seals.get(&key).cloned());
         let command = match known {
             Some(command) => command,
             None => {
@@ -201,8 +202,8 @@ impl World {
                     return;
                 };
                 let broker = self.brokers.get_mut(&id).expect("a broker");
-                let life = broker.life.as_mut().expect("it leads");
-                life.seals.insert(key, command.clone());
+                let process = broker.process.as_mut().expect("it leads");
+                process.seals.insert(key, command.clone());
                 command
             }
         };
@@ -215,12 +216,12 @@ impl World {
         me: Member,
         seal: SealProposal,
     ) -> Option<Command> {
-        let life = self.brokers[&id].life.as_ref()?;
+        let process = self.brokers[&id].process.as_ref()?;
         let (image, base) = (
-            life.image.clone(),
-            life.replicas[&seal.segment].segment().base,
+            process.image.clone(),
+            process.replicas[&seal.segment].segment().base,
         );
-        let min_insync = life.replicas[&seal.segment].segment().min_insync;
+        let min_insync = process.replicas[&seal.segment].segment().min_insync;
         let healthy = Self::healthy(&image, |_| true);
         let ask = Ask {
             replicas: usize::try_from(self.options.replicas).expect("few"),

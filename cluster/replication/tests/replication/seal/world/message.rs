@@ -80,7 +80,7 @@ pub(crate) enum Asks {
     /// Nobody: the image tells.
     Nobody,
     /// The life of a broker that registers.
-    Registration { broker: BrokerId, life: u64 },
+    Registration { broker: BrokerId, process: u64 },
     /// A leader.
     Isr {
         leader: Member,

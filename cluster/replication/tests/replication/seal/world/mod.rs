@@ -29,7 +29,7 @@ use mainstem_replication::machine::{Segment, Timers, replica::Replica};
 use uuid::Uuid;
 
 use self::{
-    broker::{Broker, Life, Stop},
+    broker::{Broker, Process, Stop},
     check::Ghost,
     controller::Controller,
     log::Log,
@@ -47,7 +47,7 @@ pub(crate) struct Options {
     pub(crate) min_insync: i16,
     pub(crate) flush: SegmentFlush,
     /// Without R1, a broker that starts goes on under the life that it had.
-    pub(crate) keeps_life: bool,
+    pub(crate) keeps_incarnation: bool,
 }
 
 impl Default for Options {
@@ -57,7 +57,7 @@ impl Default for Options {
             replicas: 3,
             min_insync: 2,
             flush: SegmentFlush::Os,
-            keeps_life: false,
+            keeps_incarnation: false,
         }
     }
 }
@@ -211,9 +211,9 @@ impl World {
         };
         self.ghost.gives_up(*member);
         let broker = &self.brokers[&member.broker];
-        let life = broker.life.as_ref().map_or(0, |life| life.number);
+        let process = broker.process.as_ref().map_or(0, |process| process.number);
         let logs = &broker.disk.logs;
-        self.ghost.loses((member.broker, life), |segment| {
+        self.ghost.loses((member.broker, process), |segment| {
             Some(logs.get(&segment).map_or(Offset::ZERO, |log| log.end()))
         });
     }
@@ -226,16 +226,16 @@ impl World {
         let request = self.draw();
         let seen = self.images.len().saturating_sub(1 + behind);
         let image = Arc::clone(&self.images[seen]);
-        let keeps_life = self.options.keeps_life && !Rule::R1.holds();
+        let keeps_incarnation = self.options.keeps_incarnation && !Rule::R1.holds();
         let broker = self.brokers.get_mut(&id).expect("a broker");
-        if broker.life.is_some() {
+        if broker.process.is_some() {
             return;
         }
         let proof = Proof {
             intact: broker.disk.marker,
             directory: broker.disk.registered,
         };
-        broker.life = Some(Life {
+        broker.process = Some(Process {
             number,
             request,
             proof,
@@ -246,7 +246,7 @@ impl World {
             seals: BTreeMap::new(),
         });
         match broker.disk.registered {
-            Some(incarnation) if keeps_life => {
+            Some(incarnation) if keeps_incarnation => {
                 let member = Member::new(id, incarnation);
                 self.ghost.registered(member, number, true);
                 self.is_registered(id, number, incarnation);
@@ -258,11 +258,11 @@ impl World {
     /// R1: asks which life is expected, and registers the next.
     pub(crate) fn register(&mut self, id: BrokerId) {
         let head = self.head();
-        let Some(life) = self.brokers[&id].life.as_ref() else {
+        let Some(process) = self.brokers[&id].process.as_ref() else {
             return;
         };
         let known = head.brokers.get(&id);
-        if life.member.is_some() {
+        if process.member.is_some() {
             return;
         }
         let command = Command::RegisterBroker {
@@ -272,13 +272,13 @@ impl World {
             listeners: BTreeMap::new(),
             peer: None,
             roles: Default::default(),
-            intact: life.proof.intact,
-            directory_life: life.proof.directory,
-            request: life.request,
+            intact: process.proof.intact,
+            directory_life: process.proof.directory,
+            request: process.request,
         };
         let from = Asks::Registration {
             broker: id,
-            life: life.number,
+            process: process.number,
         };
         self.send(Message::Command { command, from });
     }
@@ -287,13 +287,17 @@ impl World {
     fn is_registered(&mut self, id: BrokerId, number: u64, incarnation: Incarnation) {
         let member = Member::new(id, incarnation);
         let broker = self.brokers.get_mut(&id).expect("a broker");
-        let Some(life) = broker.life.as_mut().filter(|life| life.number == number) else {
+        let Some(process) = broker
+            .process
+            .as_mut()
+            .filter(|process| process.number == number)
+        else {
             return;
         };
-        if life.member.is_some() {
+        if process.member.is_some() {
             return;
         }
-        life.member = Some(member);
+        process.member = Some(member);
         // R2: before anything is acked.
         broker.disk.marker = None;
         broker.disk.registered = Some(incarnation);
@@ -306,7 +310,7 @@ impl World {
         let always = self.options.flush == SegmentFlush::Always;
         let backup = self.backups.get(&id).cloned();
         let broker = self.brokers.get_mut(&id).expect("a broker");
-        let Some(life) = broker.life.take() else {
+        let Some(process) = broker.process.take() else {
             return;
         };
         let before: BTreeMap<SegmentId, Offset> = broker
@@ -317,7 +321,7 @@ impl World {
             .collect();
         let disk = &mut broker.disk;
         // Who stops before it is registered has the marker that it found.
-        let marker = life
+        let marker = process
             .member
             .map_or(disk.marker, |member| Some(member.incarnation));
         let loses = match how {
@@ -353,7 +357,7 @@ impl World {
             }
         };
         if loses {
-            self.ghost.loses((id, life.number), |segment| {
+            self.ghost.loses((id, process.number), |segment| {
                 Some(before.get(&segment).copied().unwrap_or(Offset::ZERO))
             });
         }
@@ -370,10 +374,10 @@ impl World {
     pub(crate) fn catch_up(&mut self, id: BrokerId, behind: usize) {
         let seen = self.images.len().saturating_sub(1 + behind);
         let image = Arc::clone(&self.images[seen]);
-        if let Some(life) = self.brokers.get_mut(&id).and_then(|it| it.life.as_mut())
-            && image.version > life.image.version
+        if let Some(process) = self.brokers.get_mut(&id).and_then(|it| it.process.as_mut())
+            && image.version > process.image.version
         {
-            life.image = image;
+            process.image = image;
             self.refresh(id);
         }
     }
@@ -388,11 +392,15 @@ impl World {
     /// Takes what the broker's image says of each segment that concerns it.
     pub(crate) fn refresh(&mut self, id: BrokerId) {
         let broker = &self.brokers[&id];
-        let Some((life, me)) = broker.life.as_ref().and_then(|it| Some((it, it.member?))) else {
+        let Some((process, me)) = broker
+            .process
+            .as_ref()
+            .and_then(|it| Some((it, it.member?)))
+        else {
             return;
         };
-        let image = Arc::clone(&life.image);
-        let mut segments: BTreeSet<SegmentId> = life.replicas.keys().copied().collect();
+        let image = Arc::clone(&process.image);
+        let mut segments: BTreeSet<SegmentId> = process.replicas.keys().copied().collect();
         segments.extend(broker.concerned(&image, self.partition));
         for segment in segments {
             self.take_segment(id, me, segment, &image);
@@ -409,11 +417,11 @@ impl World {
     ) {
         let (partition, now, timers) = (self.partition, self.now, self.timers);
         let broker = self.brokers.get_mut(&id).expect("a broker");
-        let Some(life) = broker.life.as_mut() else {
+        let Some(process) = broker.process.as_mut() else {
             return;
         };
         let view = Segment::of(image, partition, segment);
-        let replica = match life.replicas.entry(segment) {
+        let replica = match process.replicas.entry(segment) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(place) => {
                 let Some(view) = view.clone() else {

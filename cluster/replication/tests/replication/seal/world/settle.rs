@@ -16,11 +16,11 @@ const ROUND: Duration = Duration::from_millis(300);
 impl World {
     /// A broker does what time asks for.
     pub(crate) fn broker_ticks(&mut self, id: BrokerId) {
-        let Some(life) = self.brokers[&id].life.as_ref() else {
+        let Some(process) = self.brokers[&id].process.as_ref() else {
             return;
         };
-        let image = life.image.clone();
-        let Some(me) = life.member else {
+        let image = process.image.clone();
+        let Some(me) = process.member else {
             self.register(id);
             return;
         };
@@ -34,7 +34,7 @@ impl World {
         for controller in &mut self.controllers {
             controller.liveness.heartbeat(me, self.now);
         }
-        let segments: Vec<SegmentId> = life_segments(self, id);
+        let segments: Vec<SegmentId> = process_segments(self, id);
         for segment in segments {
             self.replica_ticks((id, me), segment, &image);
         }
@@ -157,7 +157,7 @@ impl World {
             self.start(id, 0);
             self.catch_up(id, 0);
             self.broker_ticks(id);
-            for segment in life_segments(self, id) {
+            for segment in process_segments(self, id) {
                 self.sync(id, segment);
             }
             self.deliver_all(|_| true);
@@ -220,8 +220,9 @@ impl World {
 }
 
 /// The segments that a running broker has.
-pub(crate) fn life_segments(world: &World, id: BrokerId) -> Vec<SegmentId> {
-    let life = world.brokers[&id].life.as_ref();
-    life.map(|life| life.replicas.keys().copied().collect())
+pub(crate) fn process_segments(world: &World, id: BrokerId) -> Vec<SegmentId> {
+    let process = world.brokers[&id].process.as_ref();
+    process
+        .map(|process| process.replicas.keys().copied().collect())
         .unwrap_or_default()
 }

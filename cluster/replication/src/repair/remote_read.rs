@@ -127,7 +127,7 @@ impl<H: Copies> Repair<H> {
                 end: segment.end,
             });
         };
-        inner.metrics.elsewhere.inc();
+        inner.metrics.remote_reads.inc();
         for source in sources {
             let question = CopyQuestion {
                 partition,
@@ -139,11 +139,20 @@ impl<H: Copies> Repair<H> {
                 Ok(answer) => match take(answer) {
                     Some(taken) => return Ok(taken),
                     None => tracing::warn!(
-                        %partition, segment = %segment.id, %source, ?asked,
-                        "an answer that is not of the segment"
+                        partition = %image.partition_name(partition),
+                        segment = %segment.id,
+                        %source,
+                        ?asked,
+                        "invalid remote read response for the segment"
                     ),
                 },
-                Err(error) => tracing::debug!(%source, %error, "not read from another broker"),
+                Err(error) => {
+                    tracing::debug!(
+                        partition = %image.partition_name(partition),
+                        segment = %segment.id, %source, %error,
+                        "remote read failed"
+                    )
+                }
             }
         }
         Err(ReadError::Io(std::io::ErrorKind::NotConnected))

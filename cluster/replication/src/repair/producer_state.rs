@@ -1,5 +1,5 @@
-//! What a leader must remember of producers and sessions before it leads, where it has not what came
-//! before its segment: told by a broker that has.
+//! Fetches the producer state (of producers and sessions) that a new leader needs when the segments
+//! before its own are missing locally.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::wire::Asked;
 /// The pause before all are asked again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Why nothing was learned from a broker.
+/// Why producer state was not fetched from a broker.
 #[derive(Debug, thiserror::Error)]
-enum NotTold {
+enum FetchError {
     #[error(transparent)]
     Ask(#[from] AskError),
     #[error(transparent)]
@@ -22,30 +22,31 @@ enum NotTold {
 }
 
 impl<H: Copies> Repair<H> {
-    /// If a partition is to be led here and its log does not know what it must remember, asks until it
-    /// does, or another segment is the open one. The host tries to lead by itself.
-    pub(super) fn remember(&self, id: PartitionId) {
+    /// If a partition is to be led here and its log has no producer state, asks other brokers until
+    /// it has, or another segment is the open one. The host tries to lead by itself.
+    pub(super) fn fetch_producer_state(&self, id: PartitionId) {
         let inner = &self.inner;
-        let Some(segment) = forgotten(&**inner, id) else {
+        let Some(segment) = missing_producer_state(&**inner, id) else {
             return;
         };
         let repair = self.clone();
-        self.spawn("remember", async move {
+        self.spawn("fetch producer state", async move {
             let inner = &*repair.inner;
             let Some(_turn) = Turn::take(inner, segment) else {
                 return;
             };
-            let mut is_told = false;
-            while forgotten(inner, id) == Some(segment) {
+            let mut has_warned = false;
+            while missing_producer_state(inner, id) == Some(segment) {
                 if ask_all(inner, (id, segment)).await {
                     return;
                 }
-                if !is_told {
+                if !has_warned {
                     tracing::warn!(
-                        partition = %id, %segment,
-                        "to be led here, and nobody tells yet what is remembered of its producers"
+                        partition = %inner.host.image().partition_name(id), %segment,
+                        "cannot become leader yet: no replica has provided the producer state; \
+                         retrying"
                     );
-                    is_told = true;
+                    has_warned = true;
                 }
                 inner.env.sleep(PAUSE).await;
             }
@@ -53,8 +54,8 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-/// The open segment of a partition, if it is to be led here by a log that lacks its memory.
-fn forgotten<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Option<SegmentId> {
+/// The open segment of a partition, if it is to be led here by a log without producer state.
+fn missing_producer_state<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Option<SegmentId> {
     let image = inner.host.image();
     let open = image.partition(id)?.active()?;
     let log = inner.host.log(id)?;
@@ -63,21 +64,27 @@ fn forgotten<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Option<SegmentId> 
     (is_mine && log.needs_memory() && writes == Some(open.id)).then_some(open.id)
 }
 
-/// Whether anybody has told.
+/// Whether a broker provided the producer state.
 async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -> bool {
     let (partition, segment) = place;
     let image = inner.host.image();
     let Some(record) = image.partition(partition) else {
         return false;
     };
-    for broker in who_know(&image, record, inner.host.me()) {
+    for broker in producer_state_sources(&image, record, inner.host.me()) {
         match ask_one(inner, broker, place).await {
             Ok(()) => {
-                tracing::info!(%partition, %segment, from = %broker, "producers are known again");
+                tracing::info!(
+                    partition = %image.partition_name(partition), %segment, from = %broker,
+                    "restored producer state"
+                );
                 return true;
             }
             Err(error) => {
-                tracing::debug!(%partition, %segment, from = %broker, %error, "producers not told");
+                tracing::debug!(
+                    partition = %image.partition_name(partition), %segment, from = %broker, %error,
+                    "failed to fetch producer state"
+                );
             }
         }
     }
@@ -88,17 +95,17 @@ async fn ask_one<H: Copies>(
     inner: &Inner<H>,
     broker: BrokerId,
     place: (PartitionId, SegmentId),
-) -> Result<(), NotTold> {
-    let memory = |position| Asked::Memory { position };
-    let memory = inner.asker.whole(broker, place, memory).await?;
+) -> Result<(), FetchError> {
+    let producer_state = |position| Asked::Memory { position };
+    let producer_state = inner.asker.whole(broker, place, producer_state).await?;
     if let Some(log) = inner.host.log(place.0) {
-        log.install_memory(memory).await?;
+        log.install_memory(producer_state).await?;
     }
     Ok(())
 }
 
 /// Other brokers that may know: those that have all of the last records, then those that follow.
-fn who_know(image: &Image, record: &PartitionRecord, me: Member) -> Vec<BrokerId> {
+fn producer_state_sources(image: &Image, record: &PartitionRecord, me: Member) -> Vec<BrokerId> {
     let has_records = |sealed: &&SegmentRecord| sealed.end.is_some_and(|end| end > sealed.base);
     let last = record.segments.iter().rev().find(has_records);
     let holders = last.into_iter().flat_map(|sealed| {
