@@ -128,7 +128,7 @@ impl Broker {
         let metadata = &self.core.metadata;
         let image = self.core.image();
         let broker = image.brokers.get(&id).ok_or_else(|| {
-            let message = format!("there is no broker {id}");
+            let message = format!("broker {id} is not registered");
             TopicError::new(ErrorCode::BrokerIdNotRegistered, message)
         })?;
         if !broker.fenced {
@@ -146,7 +146,7 @@ impl Broker {
             let member = Member::new(id, broker.incarnation);
             let command = Command::UnregisterBroker { member };
             metadata.propose(command).await.map_err(later)?;
-            tracing::warn!(broker = %id, "unregistered: what only it held is given up");
+            tracing::warn!(broker = %id, "broker unregistered; data with no other replica is lost");
         }
         metadata.remove_node(id).await.map_err(later)
     }

@@ -64,33 +64,30 @@ impl Gauges {
             };
         let lag_seconds = Opts::new(
             "mainstem_replication_lag_seconds",
-            "For how long a follower has not held all of an open segment led here, where that is longest.",
+            "Longest time since a follower was last caught up, over the active segments that this node leads.",
         );
         let lag_seconds = GaugeVec::new(lag_seconds, &["follower"])?;
         registry.register(Box::new(lag_seconds.clone()))?;
         Ok(Self {
-            partitions: gauge(
-                "mainstem_partitions",
-                "Partitions that are open on this node.",
-            )?,
+            partitions: gauge("mainstem_partitions", "Partitions open on this node.")?,
             partitions_failed: gauge(
                 "mainstem_partitions_failed",
-                "Partitions that do not work because of damage or I/O errors.",
+                "Partitions that have failed because of corruption or I/O errors.",
             )?,
-            topics: gauge("mainstem_topics", "Topics of the cluster.")?,
+            topics: gauge("mainstem_topics", "Topics in the cluster.")?,
             log_bytes: gauge(
                 "mainstem_log_size_bytes",
-                "Bytes of all segments on this node.",
+                "Size of all segments on this node, in bytes.",
             )?,
             segments: gauge("mainstem_log_segments", "Segments on this node.")?,
             topic_bytes: vector(
                 "mainstem_topic_size_bytes",
-                "Bytes of a topic's segments on this node (the first 200 topics by name).",
+                "Size of a topic's segments on this node, in bytes (the first 200 topics by name).",
                 "topic",
             )?,
             group_lag: vector(
                 "mainstem_consumer_group_lag_records",
-                "Records that a consumer group has not committed yet, over all its partitions.",
+                "Consumer lag: records after a group's committed offsets, summed over its partitions.",
                 "group",
             )?,
             groups: gauge(
@@ -99,23 +96,23 @@ impl Gauges {
             )?,
             lag_bytes: vector(
                 "mainstem_replication_lag_bytes",
-                "About how many bytes a follower lacks of open segments led here.",
+                "Estimated bytes by which a follower lags, summed over the active segments that this node leads.",
                 "follower",
             )?,
             lag_seconds,
             metadata_leader: gauge(
                 "mainstem_metadata_has_leader",
-                "Whether this node knows who leads the metadata quorum.",
+                "1 if this node knows the leader of the metadata quorum, otherwise 0.",
             )?,
             metadata_unapplied: gauge(
                 "mainstem_metadata_unapplied_entries",
-                "Committed changes of the metadata that this node has not applied yet.",
+                "Committed metadata log entries that this node has not applied yet.",
             )?,
             metadata_term: gauge(
                 "mainstem_metadata_term",
-                "Term of the metadata quorum: grows with each election.",
+                "Raft term of the metadata quorum; increases with each election.",
             )?,
-            metadata_voters: gauge("mainstem_metadata_voters", "Nodes that vote on metadata.")?,
+            metadata_voters: gauge("mainstem_metadata_voters", "Voters in the metadata quorum.")?,
         })
     }
 

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use mainstem_log::{Ack, Append, AppendError, AppendTicket, Partition, Read, ReadError};
 use mainstem_metadata::{Topic, TopicOrigin};
 use mainstem_record::{
-    Batches, EncodedRecord, LeaderEpoch, Offset, PartitionId, PartitionIndex, TimestampMs, TopicId,
-    partition_for_key, records,
+    Batches, EncodedRecord, LeaderEpoch, Offset, PartitionId, PartitionIndex, PartitionName,
+    TimestampMs, TopicId, partition_for_key, records,
 };
 use parking_lot::RwLock;
 use tokio::sync::Notify;
@@ -148,6 +148,11 @@ impl InternalTopic {
         }
     }
 
+    /// A partition's name for messages.
+    pub(crate) fn partition_name(&self, index: PartitionIndex) -> PartitionName {
+        PartitionName::new(self.name, index)
+    }
+
     fn partition(&self, index: PartitionIndex) -> Result<Partition, ErrorCode> {
         self.core.partition(self.partition_id(index))
     }
@@ -165,7 +170,7 @@ impl InternalTopic {
         led.collect()
     }
 
-    /// Takes a place in the partition's order; the ticket completes when the records are durable.
+    /// Enqueues the records on the partition; the ticket completes when they are durable.
     /// All records are in one batch: all or none survives.
     pub(crate) async fn append(
         &self,
@@ -215,7 +220,11 @@ impl InternalTopic {
             let Err(error) = self.replay_partition(index, each).await else {
                 continue;
             };
-            tracing::error!(%error, "the coordinator of a partition does not serve");
+            tracing::error!(
+                partition = %self.partition_name(index),
+                %error,
+                "failed to load coordinator state; the coordinator is unavailable for this partition"
+            );
             self.broken.write().insert(index);
             self.core
                 .mark_failed(self.partition_id(index), error.to_string());
@@ -264,10 +273,7 @@ impl InternalTopic {
     ) -> Result<(), BrokerError> {
         let partition = self
             .partition(index)
-            .map_err(|code| BrokerError::Internal {
-                topic: self.name.to_owned(),
-                code,
-            })?;
+            .map_err(|code| self.broken(index, &code))?;
         let end = partition.ends().committed_end;
         self.replay_to(index, (&partition, end), each).await
     }
@@ -327,7 +333,8 @@ impl InternalTopic {
                     .follow_by(&reader, (index, &mut from), each, reached)
                     .await
             {
-                tracing::warn!(%error, "an internal topic is not followed; tried again");
+                let name = self.partition_name(index);
+                tracing::warn!(partition = %name, %error, "failed to read internal topic; retrying");
             }
             tokio::select! {
                 biased;
@@ -438,7 +445,7 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
         if is_there || is_complete || waited >= BROKERS_WAIT {
             match core.ensure_topic(new()).await {
                 Err(error) if error.code == ErrorCode::NotController && waited < METADATA_WAIT => {
-                    tracing::info!(topic = %name, reason = %error, "internal topic not made yet");
+                    tracing::info!(topic = %name, reason = %error, "failed to create internal topic; retrying");
                 }
                 made => return made,
             }

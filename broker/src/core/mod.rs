@@ -19,7 +19,7 @@ use mainstem_env::Env;
 use mainstem_log::{Log, LogEvent};
 use mainstem_metadata::{Endpoint, Image, Metadata, SegmentFlush, Topic};
 use mainstem_peers::Peers;
-use mainstem_record::{BrokerId, PartitionId, PartitionIndex, SegmentId};
+use mainstem_record::{BrokerId, PartitionId, PartitionIndex, PartitionName, SegmentId};
 use mainstem_replication::{Policies, Replication, ReplicationDeps, ReplicationError, RollError};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -78,7 +78,7 @@ pub enum BrokerError {
     #[error(transparent)]
     Replication(#[from] ReplicationError),
     /// An internal topic could not be read back.
-    #[error("internal topic {topic}, partition {partition}: {reason}")]
+    #[error("failed to replay internal topic partition {topic}-{partition}: {reason}")]
     Replay {
         /// The topic's name.
         topic: String,
@@ -89,7 +89,8 @@ pub enum BrokerError {
     },
     /// Segments of an internal topic are on other nodes, and none of these answers.
     #[error(
-        "internal topic {topic}, partition {partition}: those who have all of it do not answer"
+        "failed to replay internal topic partition {topic}-{partition}: \
+         no complete replica is reachable"
     )]
     NotHeld {
         /// The topic's name.
@@ -98,7 +99,7 @@ pub enum BrokerError {
         partition: PartitionIndex,
     },
     /// A partition that the coordinators need refuses to work.
-    #[error("internal topic {topic}: {code}")]
+    #[error("internal topic {topic} is unavailable: {code}")]
     Internal {
         /// The topic's name.
         topic: String,
@@ -106,7 +107,7 @@ pub enum BrokerError {
         code: ErrorCode,
     },
     /// A metric could not be registered.
-    #[error("metrics: {0}")]
+    #[error("failed to register metrics: {0}")]
     Metrics(#[from] prometheus::Error),
 }
 
@@ -238,6 +239,11 @@ impl Core {
         self.metadata.image()
     }
 
+    /// A partition's name for messages. It allocates: call it only when a message is written.
+    pub(crate) fn partition_name(&self, id: PartitionId) -> PartitionName {
+        self.image().partition_name(id)
+    }
+
     /// Waits until the cluster has no place for this process, see [`Metadata::expelled`].
     pub async fn expelled(&self) -> mainstem_metadata::MetadataError {
         self.metadata.expelled(self.replication.me()).await
@@ -273,7 +279,8 @@ impl Core {
     /// no longer the active one.
     pub(crate) async fn roll(&self, id: PartitionId, segment: SegmentId) -> Result<(), ErrorCode> {
         self.replication.roll(id, segment).await.map_err(|error| {
-            tracing::warn!(%error, partition = ?id, "segment not rolled; tried again later");
+            let name = self.partition_name(id);
+            tracing::warn!(%error, partition = %name, "failed to roll segment; will retry");
             match error {
                 RollError::NotLeader => ErrorCode::NotLeaderOrFollower,
                 _ => ErrorCode::UnknownServerError,
@@ -340,22 +347,14 @@ impl Core {
         let failed = self.failures();
         let mut all: Vec<String> = failed
             .iter()
-            .map(|(id, reason)| match image.topic_by_id(id.topic) {
-                Some(topic) => format!("partition {}-{}: {reason}", topic.name, id.index.0),
-                None => format!("partition {id}: {reason}"),
-            })
+            .map(|(id, reason)| format!("partition {}: {reason}", image.partition_name(*id)))
             .collect();
         all.sort();
         let damages = self.log.damages().into_iter();
-        all.extend(
-            damages.map(|damage| match image.topic_by_id(damage.partition.topic) {
-                Some(topic) => format!(
-                    "partition {}-{}: {damage}",
-                    topic.name, damage.partition.index.0
-                ),
-                None => format!("partition {}: {damage}", damage.partition),
-            }),
-        );
+        all.extend(damages.map(|damage| {
+            let name = image.partition_name(damage.partition);
+            format!("partition {name}: {damage}")
+        }));
         all.truncate(DEGRADED_MAX);
         all
     }
@@ -369,7 +368,7 @@ impl Core {
         if ended.await.is_err() {
             tracing::warn!(
                 tasks = self.tasks.len(),
-                "background tasks did not end in time"
+                "timed out waiting for background tasks to stop"
             );
         }
         self.replication.drain(HAND_OVER_LIMIT).await;

@@ -250,11 +250,11 @@ impl Coordinator {
         if out.rebalances > 0 {
             self.metrics.rebalances.inc_by(out.rebalances);
             let generation = inside.machine.generation();
-            tracing::debug!(group = %group.name, generation, "rebalance begun");
+            tracing::debug!(group = %group.name, generation, "rebalance started");
         }
         if out.expired > 0 {
             self.metrics.members_expired.inc_by(out.expired);
-            tracing::info!(group = %group.name, members = out.expired, "silent members removed");
+            tracing::info!(group = %group.name, members = out.expired, "removed group members that timed out");
         }
         for effect in out.effects {
             match effect {
@@ -297,7 +297,7 @@ impl Coordinator {
 
     async fn append_group(&self, group: &Group, snapshot: &Snapshot) -> Result<(), ErrorCode> {
         let record = group_record(&group.name, snapshot).map_err(|error| {
-            tracing::error!(group = %group.name, %error, "group cannot be encoded");
+            tracing::error!(group = %group.name, %error, "failed to encode group metadata");
             ErrorCode::UnknownServerError
         })?;
         match self.append(group, vec![record]).await {
@@ -324,7 +324,7 @@ impl Coordinator {
         if let Err(error) = result {
             self.metrics.store_failures.inc();
             let (group, error) = (&group.name, error.name());
-            tracing::warn!(%group, error, "group record not stored");
+            tracing::warn!(%group, error, "failed to write group record");
         }
         if let Err(ErrorCode::NotLeaderOrFollower | ErrorCode::RequestTimedOut) = result {
             self.terms.doubt(&group.term);
@@ -351,7 +351,7 @@ impl Coordinator {
         and_group: bool,
     ) -> Result<(), ErrorCode> {
         let unreadable = |error: FormatError| {
-            tracing::error!(group = %group.name, %error, "tombstone cannot be encoded");
+            tracing::error!(group = %group.name, %error, "failed to encode tombstone");
             ErrorCode::UnknownServerError
         };
         for chunk in places.chunks(BATCH_RECORDS_MAX) {

@@ -5,7 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{coordinator::Coordinator, replay::Replayed, terms::Term};
+use mainstem_record::PartitionName;
+
+use super::{OFFSETS_TOPIC, coordinator::Coordinator, replay::Replayed, terms::Term};
 use crate::{ErrorCode, coordinator::NotReplayed};
 
 /// How many partitions are loaded at once.
@@ -31,6 +33,11 @@ pub(crate) fn start(coordinator: &Arc<Coordinator>) {
         }
     };
     coordinator.world.spawn("group leadership", Box::pin(run));
+}
+
+/// The name of a term's partition, for messages.
+fn partition_name(term: &Term) -> PartitionName {
+    PartitionName::new(OFFSETS_TOPIC, term.index)
 }
 
 // === impl Coordinator ===
@@ -76,9 +83,9 @@ impl Coordinator {
             }
         }
         tracing::info!(
-            partition = term.index.0,
+            partition = %partition_name(term),
             groups = count,
-            "consumer groups let go"
+            "consumer groups unloaded"
         );
     }
 
@@ -98,12 +105,20 @@ impl Coordinator {
                     return;
                 }
                 Err(NotReplayed::NotYet(code)) => {
-                    let (partition, reason) = (term.index.0, code.name());
-                    tracing::debug!(partition, reason, "consumer groups not loaded yet");
+                    tracing::debug!(
+                        partition = %partition_name(&term),
+                        reason = code.name(),
+                        "failed to load consumer groups; retrying"
+                    );
                     self.world.env().sleep(RETRY_PAUSE).await;
                 }
                 Err(NotReplayed::Broken(error)) => {
-                    tracing::error!(%error, "the coordinator of a partition does not serve");
+                    tracing::error!(
+                        partition = %partition_name(&term),
+                        %error,
+                        "failed to load coordinator state; the coordinator is unavailable \
+                         for this partition"
+                    );
                     self.terms.broken(&term);
                     return;
                 }
@@ -123,7 +138,7 @@ impl Coordinator {
             self.unload(term);
         } else if count > 0 {
             tracing::info!(
-                partition = term.index.0,
+                partition = %partition_name(term),
                 groups = count,
                 "consumer groups loaded"
             );

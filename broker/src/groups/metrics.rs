@@ -22,23 +22,23 @@ impl Metrics {
         Self {
             rebalances: counter(
                 "mainstem_consumer_group_rebalances_total",
-                "Rebalances that consumer groups have begun.",
+                "Consumer group rebalances started.",
             ),
             members_expired: counter(
                 "mainstem_consumer_group_members_expired_total",
-                "Group members that were removed because they were silent for too long.",
+                "Group members removed because they timed out.",
             ),
             commits: counter(
                 "mainstem_consumer_group_offsets_committed_total",
-                "Offsets that were committed, counted by partition.",
+                "Offsets committed, one for each partition in a commit.",
             ),
             store_failures: counter(
                 "mainstem_consumer_group_store_failures_total",
-                "Records of groups and offsets that could not be made durable.",
+                "Failed writes of group metadata and offsets to __consumer_offsets.",
             ),
             offsets_expired: counter(
                 "mainstem_consumer_group_offsets_expired_total",
-                "Committed offsets that were removed because their retention was over.",
+                "Committed offsets deleted because their retention expired.",
             ),
         }
     }

@@ -35,8 +35,8 @@ pub(crate) async fn replay(
         tracing::error!(
             records = replayed.unreadable,
             topic = super::OFFSETS_TOPIC,
-            partition = index.0,
-            "records of an unknown format were left out"
+            partition = %log.partition_name(index),
+            "skipped records with an unknown format"
         );
     }
     Ok(replayed)
@@ -50,7 +50,7 @@ impl Replayed {
         match store::decode(key, value) {
             Err(error) => {
                 self.unreadable += 1;
-                tracing::debug!(offset = at.0, %error, "record of a group is not understood");
+                tracing::debug!(offset = at.0, %error, "failed to decode group record");
             }
             Ok(Entry::Group { group, value }) => {
                 self.groups.entry(group).or_default().0 = value;

@@ -7,16 +7,16 @@ use bytes::{BufMut, Bytes, BytesMut};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FormatError {
     /// The bytes end too early.
-    #[error("the record ends too early")]
+    #[error("record is truncated")]
     Truncated,
     /// A length is negative where null is not allowed, or below -1.
-    #[error("a length of {0} is not allowed")]
+    #[error("invalid length {0}")]
     Length(i32),
     /// A string is not UTF-8.
-    #[error("a string is not UTF-8")]
+    #[error("string is not valid UTF-8")]
     Utf8,
     /// A newer program, or damage.
-    #[error("version {version} of {what} is not known")]
+    #[error("unknown {what} schema version {version}")]
     Version {
         /// Which part of the record.
         what: &'static str,
@@ -24,10 +24,10 @@ pub(crate) enum FormatError {
         version: i16,
     },
     /// Bytes follow where nothing may follow.
-    #[error("{0} bytes are left over")]
+    #[error("{0} unexpected trailing bytes")]
     LeftOver(usize),
     /// A value does not fit into its length field.
-    #[error("{bytes} bytes are too long for their length field")]
+    #[error("value of {bytes} bytes is too long for its length field")]
     TooLong {
         /// How many there are.
         bytes: usize,

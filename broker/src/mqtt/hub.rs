@@ -207,7 +207,7 @@ impl Hub {
         self.checkpoint().await;
         let flushed = self.store_flushed().await;
         if !flushed {
-            tracing::warn!("session checkpoints are not known to be durable");
+            tracing::warn!("failed to confirm that session checkpoints are durable");
         }
     }
 

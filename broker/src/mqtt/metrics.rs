@@ -42,7 +42,7 @@ impl MqttMetrics {
         let sessions = IntGaugeVec::new(
             Opts::new(
                 "mainstem_mqtt_sessions",
-                "MQTT sessions, with and without a connection",
+                "MQTT sessions, by state (online or offline).",
             ),
             &["state"],
         )?;
@@ -59,22 +59,22 @@ impl MqttMetrics {
         };
         let received = counters(
             "mainstem_mqtt_messages_received_total",
-            "PUBLISHes of MQTT clients",
+            "PUBLISH messages received from MQTT clients, by QoS.",
             "qos",
         )?;
         let sent = counters(
             "mainstem_mqtt_messages_sent_total",
-            "PUBLISHes given out to MQTT clients",
+            "PUBLISH messages dispatched to MQTT clients, by QoS.",
             "qos",
         )?;
         let dropped = counters(
             "mainstem_mqtt_dropped_total",
-            "What was not delivered to MQTT clients, and why",
+            "Messages dropped instead of delivered to MQTT clients, by reason.",
             "reason",
         )?;
         let overflow = IntCounter::new(
             "mainstem_mqtt_overflow_total",
-            "MQTT messages whose first level has no Kafka topic of its own",
+            "MQTT messages routed to the overflow topic because their first topic level has no Kafka topic.",
         )?;
         registry.register(Box::new(overflow.clone()))?;
         let by_qos = |counters: &IntCounterVec| {
@@ -86,13 +86,13 @@ impl MqttMetrics {
             sessions_offline: sessions.with_label_values(&["offline"]),
             subscriptions: gauge(
                 "mainstem_mqtt_subscriptions",
-                "Subscriptions of MQTT sessions that have a connection",
+                "Subscriptions of connected MQTT sessions.",
             )?,
             inflight: gauge(
                 "mainstem_mqtt_inflight",
-                "QoS 1 and 2 messages sent to MQTT clients and not acknowledged",
+                "QoS 1 and 2 messages in flight: sent to MQTT clients and not yet acknowledged.",
             )?,
-            retained: gauge("mainstem_mqtt_retained_messages", "Retained MQTT messages")?,
+            retained: gauge("mainstem_mqtt_retained_messages", "Retained MQTT messages.")?,
             received: by_qos(&received),
             sent: by_qos(&sent),
             overflow,

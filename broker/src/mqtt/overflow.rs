@@ -60,7 +60,8 @@ impl OverflowNotices {
             level = ?shown,
             topic = OVERFLOW_TOPIC,
             left_out,
-            "first level is no legal name of a Kafka topic, its messages go to the overflow topic"
+            "first topic level is not a valid Kafka topic name; routing its messages to the \
+             overflow topic"
         );
         true
     }

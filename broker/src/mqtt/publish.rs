@@ -3,7 +3,7 @@
 //! Which Kafka topic a first level has is decided once and recorded in the metadata before its
 //! first record is appended; nothing moves it afterwards.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
@@ -24,7 +24,6 @@ use super::{
 };
 use crate::{
     caller::Caller,
-    error_code::ErrorCode,
     routing::{AccessTicket, Leader, PartitionAccess},
     topics::{NewTopic, Replicas, TopicError},
 };
@@ -156,7 +155,7 @@ impl Hub {
             }
             Settled::Refused => Err(Rejection::NotAuthorized.into()),
             Settled::Open => Err(PublishError::Transient(
-                "the route is not decided".to_owned(),
+                "no Kafka topic is assigned to the first topic level yet".to_owned(),
             )),
         }
     }
@@ -233,7 +232,7 @@ impl Hub {
         if target == RouteTarget::Overflow {
             tracing::warn!(
                 level,
-                "first level has no Kafka topic, it goes to mqtt.messages"
+                "first topic level has no Kafka topic; routing its messages to mqtt.messages"
             );
         }
         let command = Command::DecideRoute {
@@ -282,8 +281,15 @@ impl Hub {
             topic: destination.topic.id,
             index,
         };
-        let transient = |code: ErrorCode| PublishError::Transient(code.to_string());
-        self.core.line(id).map_err(transient)
+        self.core
+            .line(id)
+            .map_err(|code| self.unavailable(id, &code))
+    }
+
+    /// A transient failure whose reason names the partition.
+    pub(crate) fn unavailable(&self, id: PartitionId, reason: &dyn Display) -> PublishError {
+        let name = self.core.partition_name(id);
+        PublishError::Transient(format!("partition {name}: {reason}"))
     }
 
     /// The append of a record, if the topic takes one of its size.

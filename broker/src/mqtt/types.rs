@@ -92,19 +92,19 @@ pub enum OutboundPhase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// The client identifier is not acceptable (v5 0x85).
-    #[error("the client identifier is not acceptable")]
+    #[error("client identifier not valid")]
     ClientIdentifier,
     /// The will's topic is not one that may be published to (v5 0x90).
-    #[error("the topic of the will is not acceptable")]
+    #[error("will topic is invalid or not allowed")]
     WillTopic,
     /// The will is larger than `mqtt.will.max.bytes` (v5 0x95).
-    #[error("the will is too large")]
+    #[error("will message is too large")]
     WillTooLarge,
     /// The node has as many sessions as it takes (v5 0x97).
     #[error("too many sessions")]
     TooManySessions,
     /// The session's state cannot be stored now (v5 0x88).
-    #[error("the session cannot be stored now")]
+    #[error("session storage is temporarily unavailable")]
     Unavailable,
     /// The node is ending (v5 0x8B).
     #[error("the server is shutting down")]
@@ -133,10 +133,10 @@ pub struct Publish {
 #[repr(u8)]
 pub enum Rejection {
     /// The client may not publish to this topic.
-    #[error("not authorised")]
+    #[error("not authorized")]
     NotAuthorized = 0x87,
     /// The topic name is legal but not accepted.
-    #[error("topic name not accepted")]
+    #[error("topic name invalid")]
     TopicNameInvalid = 0x90,
     /// The message is larger than its topic takes.
     #[error("message too large")]
@@ -153,14 +153,14 @@ pub enum Rejection {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// For good: a negative acknowledgement may be sent.
-    #[error("refused: {0}")]
+    #[error("publish rejected: {0}")]
     Refused(#[from] Rejection),
     /// It may pass: hold the acknowledgement back, then close the connection. Never a negative
     /// acknowledgement.
-    #[error("not now: {0}")]
+    #[error("temporarily unavailable: {0}")]
     Transient(String),
     /// A newer connection owns the session.
-    #[error("another connection has taken over the session")]
+    #[error("session taken over by another connection")]
     Fenced,
 }
 

@@ -39,7 +39,7 @@ impl Hub {
                 Ok(()) => return,
                 Err(PublishError::Transient(_)) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "will refused");
+                    tracing::debug!(%error, "will message rejected");
                     break;
                 }
             }
@@ -80,9 +80,11 @@ impl Hub {
                 .await
                 .map(|_| ())
                 .map_err(|error| super::session::append_error(&error)),
-            Placed::Task(done) => done
-                .await
-                .unwrap_or_else(|_| Err(PublishError::Transient("the node is ending".to_owned()))),
+            Placed::Task(done) => done.await.unwrap_or_else(|_| {
+                Err(PublishError::Transient(
+                    "the node is shutting down".to_owned(),
+                ))
+            }),
         }
     }
 }

@@ -65,9 +65,11 @@ impl Core {
                         end: first + i64::from(count),
                     };
                 }
-                Ok(other) => panic!("metadata answered an allocation with {other:?}"),
+                Ok(other) => {
+                    panic!("unexpected metadata response to a producer id allocation: {other:?}")
+                }
                 Err(error) => {
-                    tracing::warn!(%error, "no producer ids");
+                    tracing::warn!(%error, "failed to allocate producer ids");
                     return Err(ErrorCode::CoordinatorLoadInProgress);
                 }
             }
@@ -183,11 +185,16 @@ impl Broker {
         if log_start <= ends.log_start {
             return Ok(ends.log_start);
         }
+        let name = || self.core.partition_name(partition.id());
         if log_start > ends.synced_end {
             // After a power cut the log must not end below its start: offsets that are given out
             // again there would count as deleted.
             partition.flush().await.map_err(|error| {
-                tracing::warn!(%error, "log start not moved");
+                tracing::warn!(
+                    %error,
+                    partition = %name(),
+                    "failed to flush before advancing log start offset"
+                );
                 ErrorCode::KafkaStorageError
             })?;
         }
@@ -196,7 +203,7 @@ impl Broker {
             log_start,
         };
         self.core.metadata.propose(command).await.map_err(|error| {
-            tracing::warn!(%error, "log start not moved");
+            tracing::warn!(%error, partition = %name(), "failed to commit log start offset");
             match error {
                 // Whoever asks tries again.
                 ProposeError::Unavailable(_) => ErrorCode::RequestTimedOut,
@@ -204,7 +211,7 @@ impl Broker {
             }
         })?;
         partition.set_log_start(log_start).await.map_err(|error| {
-            tracing::error!(%error, partition = ?partition.id(), "log start not moved");
+            tracing::error!(%error, partition = %name(), "failed to advance log start offset");
             ErrorCode::KafkaStorageError
         })?;
         Ok(partition.ends().log_start)

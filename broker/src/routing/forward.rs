@@ -380,7 +380,11 @@ impl Worker {
             Ok(body) => match decode_outcomes(&body) {
                 Some(outcomes) if outcomes.len() == group.items.len() => self.settle(outcomes),
                 _ => {
-                    tracing::error!(%leader, partition = %self.id, "unreadable answer to appends");
+                    tracing::error!(
+                        %leader,
+                        partition = %self.core.partition_name(self.id),
+                        "malformed response to forwarded appends; retrying"
+                    );
                     Next::Pause
                 }
             },
@@ -389,7 +393,12 @@ impl Worker {
                 if error.is_outcome_unknown() {
                     self.give_up_unacknowledged();
                 }
-                tracing::debug!(%leader, partition = %self.id, %error, "appends are tried again");
+                tracing::debug!(
+                    %leader,
+                    partition = %self.core.partition_name(self.id),
+                    %error,
+                    "failed to forward appends; retrying"
+                );
                 Next::Pause
             }
         }

@@ -105,7 +105,7 @@ pub(crate) enum PartitionAccess {
 
 /// Completes as an [`AppendTicket`] does, whoever leads the partition.
 #[derive(Debug)]
-#[must_use = "an append may fail, and only its ticket tells"]
+#[must_use = "an append may fail, and only its ticket reports the failure"]
 pub(crate) enum AccessTicket {
     Local(AppendTicket),
     Remote(oneshot::Receiver<Outcome>),

@@ -215,7 +215,12 @@ impl Core {
         match call.await {
             Ok(body) => Answer::decode(&body),
             Err(error) => {
-                tracing::debug!(%node, %error, "a read was not answered");
+                tracing::debug!(
+                    %node,
+                    partition = %self.partition_name(question.partition()),
+                    %error,
+                    "remote read failed"
+                );
                 None
             }
         }

@@ -56,9 +56,10 @@ impl Appends {
             let appender = core.appender().filter(|appender| !appender.is_closing())?;
             Some((core, appender))
         });
-        let (core, appender) = serving.ok_or_else(|| refused(STOPPING, "the node is stopping"))?;
+        let (core, appender) =
+            serving.ok_or_else(|| refused(STOPPING, "the node is shutting down"))?;
         let group = ForwardedBatch::decode(&body);
-        let group = group.ok_or_else(|| refused(MALFORMED, "the body is malformed"))?;
+        let group = group.ok_or_else(|| refused(MALFORMED, "malformed request body"))?;
         let id = group.partition;
         if !core.leads(id) {
             let outcomes = vec![Err(AppendError::NotLeader); group.items.len()];
@@ -70,7 +71,10 @@ impl Appends {
             let this = (group.incarnation.0, group.number);
             // Its sender has given it up, and has sent others since, or again what was in it.
             if this <= *newest {
-                return Err(refused(LATE, "a later group has been appended"));
+                return Err(refused(
+                    LATE,
+                    "stale forwarded batch: a later one was already appended",
+                ));
             }
             *newest = this;
             appender.place(id, group.items).await

@@ -221,9 +221,9 @@ async fn read(partition: &Partition, from: Offset, bytes_max: u32) -> Result<Ans
 
 fn refused(code: u16) -> Rejection {
     let text = match code {
-        MALFORMED => "the body is malformed",
-        NOT_HERE => "the partition is not here",
-        _ => "the read failed",
+        MALFORMED => "malformed request body",
+        NOT_HERE => "this node does not lead the partition or has no replica of it",
+        _ => "read failed",
     };
     Rejection {
         code,

@@ -130,7 +130,7 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut wishes: mpsc::Receiver<Wis
     let mut stream: PeerStream = match opening.await {
         Ok(stream) => stream,
         Err(error) => {
-            tracing::debug!(%leader, %error, "the tails of a leader are not followed");
+            tracing::debug!(%leader, %error, "failed to open fetch stream to leader");
             return;
         }
     };

@@ -365,6 +365,13 @@ fn error_of(code: u8) -> AppendError {
 // === impl Question ===
 
 impl Question {
+    /// The partition that it is about.
+    pub(crate) fn partition(self) -> PartitionId {
+        match self {
+            Self::Ends(partition) | Self::Read { partition, .. } => partition,
+        }
+    }
+
     pub(crate) fn encode(self) -> Bytes {
         let mut writer = Writer::new(VERSION);
         match self {

@@ -179,7 +179,7 @@ impl Core {
             return Ok(());
         }
         let message = format!(
-            "'{name}' is not the id of this broker, {}",
+            "unexpected broker id '{name}': expected {} or an empty string",
             self.config.node_id
         );
         Err(TopicError::new(ErrorCode::InvalidRequest, message))
@@ -230,7 +230,7 @@ impl Broker {
     ) -> Result<(), TopicError> {
         let mut seen = BTreeSet::new();
         if let Some((twice, ..)) = ops.iter().find(|(name, ..)| !seen.insert(name.clone())) {
-            let message = format!("config {twice} is named twice");
+            let message = format!("duplicate config key {twice}");
             return Err(TopicError::new(ErrorCode::InvalidRequest, message));
         }
         match resource {
@@ -302,7 +302,7 @@ impl Broker {
                 .iter()
                 .find(|known| known.broker_synonym == Some(&key));
             let Some(topic_key) = topic_key else {
-                let message = format!("{key} can't be changed at run time");
+                let message = format!("cannot update config {key} dynamically");
                 return Err(TopicError::new(ErrorCode::InvalidRequest, message));
             };
             let present = self.core.topic_defaults().value_of(topic_key.name);
@@ -360,7 +360,7 @@ fn changed_value(
         (AlterOp::Delete, _) => return Ok(None),
         (_, Some(value)) => value,
         (_, None) => {
-            let message = format!("config {key} has no value");
+            let message = format!("null value is not supported for config {key}");
             return Err(TopicError::new(ErrorCode::InvalidRequest, message));
         }
     };

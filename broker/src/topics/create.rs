@@ -111,8 +111,9 @@ impl Core {
         if usize::try_from(factor).is_ok_and(|factor| (1..=brokers.max(1)).contains(&factor)) {
             return Ok(());
         }
-        let message =
-            format!("replication factor {factor} is not between 1 and the {brokers} broker(s)");
+        let message = format!(
+            "replication factor {factor} must be between 1 and the number of brokers ({brokers})"
+        );
         Err(TopicError::new(
             ErrorCode::InvalidReplicationFactor,
             message,
@@ -167,7 +168,7 @@ impl Core {
         change: impl Future<Output = Result<T, TopicError>> + Send + 'static,
     ) -> Result<T, TopicError> {
         self.env.start(name, change).await.unwrap_or_else(|_| {
-            let message = "the node is stopping";
+            let message = "the node is shutting down";
             Err(TopicError::new(ErrorCode::UnknownServerError, message))
         })
     }
@@ -223,7 +224,7 @@ impl Core {
         let topic = image.topic_by_id(id).cloned().ok_or_else(|| {
             TopicError::new(
                 ErrorCode::LeaderNotAvailable,
-                "the topic was deleted at once",
+                "the topic was deleted while it was being created",
             )
         })?;
         self.settled(&partition_ids(id, 0..new.partitions)).await;

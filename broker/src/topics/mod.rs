@@ -192,7 +192,8 @@ impl Broker {
     ) -> Result<(i32, Replicas), TopicError> {
         if !request.assignments.is_empty() {
             if request.partitions != -1 || request.replication_factor != -1 {
-                let message = "give either assignments or a number of partitions and replicas";
+                let message = "specify either replica assignments or a partition count and \
+                               replication factor, not both";
                 return Err(TopicError::new(ErrorCode::InvalidRequest, message));
             }
             return check_numbered(image, &request.assignments);
@@ -222,7 +223,7 @@ impl Broker {
         check_new_name(&self.core.image(), name)?;
         if !self.core.config.kafka.auto_create_topics {
             let message =
-                format!("topic '{name}' does not exist and auto.create.topics.enable is off");
+                format!("topic '{name}' does not exist and auto.create.topics.enable is false");
             return Err(TopicError::new(ErrorCode::UnknownTopicOrPartition, message));
         }
         let new = NewTopic {
@@ -242,7 +243,7 @@ impl Broker {
         topic: &TopicRef<'_>,
     ) -> Result<Arc<Topic>, TopicError> {
         if !self.core.config.kafka.delete_topic_enable {
-            let message = "delete.topic.enable is false";
+            let message = "topic deletion is disabled: delete.topic.enable is false";
             return Err(TopicError::new(ErrorCode::TopicDeletionDisabled, message));
         }
         let topic = self
@@ -250,7 +251,7 @@ impl Broker {
             .find_topic(&self.core.image(), topic)
             .map_err(|code| TopicError::new(code, code.text()))?;
         if topic.internal {
-            let message = format!("'{}' is internal and can't be deleted", topic.name);
+            let message = format!("cannot delete internal topic '{}'", topic.name);
             return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
         }
         let (core, id) = (self.core.clone(), topic.id);
@@ -274,11 +275,13 @@ impl Broker {
             .map_err(|code| TopicError::new(code, code.text()))?;
         let present = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
         if topic.internal {
-            let message = "the partitions of internal topics are fixed at creation";
+            let message = "cannot change the partition count of an internal topic";
             return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
         }
         if total <= present {
-            let message = format!("topic has {present} partitions; {total} is not more");
+            let message = format!(
+                "topic already has {present} partitions; the requested count {total} must be higher"
+            );
             return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
         }
         check_partition_count(total)?;
@@ -288,7 +291,7 @@ impl Broker {
                 check_assigned(&image, &assigned, Some(factor))?;
                 if assigned.len() as i64 != i64::from(total - present) {
                     let message = format!(
-                        "{} assignments for {} new partitions",
+                        "got {} replica assignments for {} new partitions",
                         assigned.len(),
                         total - present
                     );
@@ -315,8 +318,8 @@ impl Broker {
 
 fn check_new_name(image: &Image, name: &str) -> Result<(), TopicError> {
     if !is_legal_topic_name(name) {
-        let message = "a topic name has 1 to 249 of the characters a-z A-Z 0-9 . _ - \
-                       and is not '.' or '..'";
+        let message = "invalid topic name: it must consist of 1 to 249 of the characters \
+                       a-z A-Z 0-9 . _ - and must not be '.' or '..'";
         return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
     }
     // As in Kafka: such names would be one in the metrics of most tools.
@@ -326,8 +329,9 @@ fn check_new_name(image: &Image, name: &str) -> Result<(), TopicError> {
         .keys()
         .find(|other| *other != name && other.replace('.', "_") == folded);
     if let Some(other) = other.filter(|_| name.contains(['.', '_'])) {
-        let message =
-            format!("topic '{name}' collides with topic '{other}': '.' and '_' count as one");
+        let message = format!(
+            "topic '{name}' collides with existing topic '{other}': '.' and '_' are equivalent"
+        );
         return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
     }
     Ok(())
@@ -345,7 +349,7 @@ fn check_numbered(
         .zip(0..)
         .all(|((have, _), want)| have.0 == want);
     if !contiguous {
-        let message = "partitions must be 0, 1, 2, …";
+        let message = "assigned partitions must be a consecutive sequence starting at 0";
         return Err(TopicError::new(
             ErrorCode::InvalidReplicaAssignment,
             message,
@@ -383,8 +387,10 @@ fn check_assigned(
     if assigned.iter().all(is_legal) {
         return Ok(());
     }
-    let message =
-        format!("each partition needs {wanted} different registered broker(s), one of them alive");
+    let message = format!(
+        "each partition must be assigned to {wanted} distinct registered broker(s), \
+         at least one of them alive"
+    );
     Err(TopicError::new(
         ErrorCode::InvalidReplicaAssignment,
         message,
@@ -395,7 +401,8 @@ fn check_partition_count(count: i32) -> Result<(), TopicError> {
     if (1..=PARTITIONS_PER_TOPIC_MAX).contains(&count) {
         return Ok(());
     }
-    let message = format!("{count} partitions; allowed are 1 to {PARTITIONS_PER_TOPIC_MAX}");
+    let message =
+        format!("partition count {count} must be between 1 and {PARTITIONS_PER_TOPIC_MAX}");
     Err(TopicError::new(ErrorCode::InvalidPartitions, message))
 }
 
@@ -406,7 +413,7 @@ fn checked_configs(
     let mut checked = BTreeMap::new();
     for (name, value) in configs {
         let Some(value) = value else {
-            let message = format!("config {name} has no value");
+            let message = format!("null value is not supported for config {name}");
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         };
         checked.insert(name, value);

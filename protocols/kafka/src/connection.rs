@@ -85,7 +85,7 @@ pub(crate) enum End {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     /// A response could not be encoded: our fault.
-    #[error("a response could not be encoded: {0}")]
+    #[error("failed to encode response: {0}")]
     Encode(String),
 }
 

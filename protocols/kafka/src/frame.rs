@@ -62,16 +62,16 @@ pub(crate) enum FrameError {
     #[error("the client closed the connection")]
     Closed,
     /// The client closed within a frame.
-    #[error("the connection ended within a request")]
+    #[error("connection closed in the middle of a request")]
     Truncated,
     /// Not a length of a request.
-    #[error("a request of {0} bytes")]
+    #[error("invalid request size: {0} bytes")]
     Length(i32),
     /// No request for as long as a connection may be idle.
-    #[error("the connection was idle")]
+    #[error("connection idle timeout")]
     Idle,
     /// A request that did not go on.
-    #[error("a request stopped halfway")]
+    #[error("timed out reading the rest of a request")]
     Stalled,
     /// The socket failed.
     #[error("{0}")]

@@ -56,7 +56,7 @@ pub struct KafkaDeps {
 #[derive(Debug, thiserror::Error)]
 pub enum KafkaError {
     /// A metric could not be registered.
-    #[error("metrics: {0}")]
+    #[error("failed to register metrics: {0}")]
     Metrics(#[from] prometheus::Error),
 }
 

@@ -83,8 +83,8 @@ impl Metrics {
         let seconds = HistogramVec::new(
             HistogramOpts::new(
                 "mainstem_kafka_request_seconds",
-                "From a Kafka request being read to its response being ready, in seconds, by API. \
-                 Long polls wait on purpose.",
+                "Latency from reading a Kafka request until its response is ready, in seconds, \
+                 by API. Includes the wait of long polls.",
             )
             .buckets(LATENCY_BUCKETS_S.to_vec()),
             &["api"],
@@ -93,15 +93,15 @@ impl Metrics {
         let produce_durable = Histogram::with_opts(
             HistogramOpts::new(
                 "mainstem_produce_durable_seconds",
-                "From a produce request with acks=all being read to its batches being as durable \
-                 as their topics say, in seconds.",
+                "Latency from reading a produce request with acks=all until its batches are as \
+                 durable as their topics require, in seconds.",
             )
             .buckets(LATENCY_BUCKETS_S.to_vec()),
         )?;
         registry.register(Box::new(produce_durable.clone()))?;
         let fetch_sessions = IntGauge::new(
             "mainstem_kafka_fetch_sessions",
-            "Incremental fetch sessions that are kept.",
+            "Cached incremental fetch sessions.",
         )?;
         registry.register(Box::new(fetch_sessions.clone()))?;
         Ok(Self {
@@ -122,28 +122,28 @@ impl Metrics {
             closed: labelled(
                 registry,
                 "mainstem_kafka_closed_total",
-                "Kafka connections that the broker closed, by reason.",
+                "Kafka connections closed by the broker, by reason.",
                 &["reason"],
             )?,
             produced_bytes: flow(
                 registry,
                 "mainstem_produced_bytes_total",
-                "Bytes of record batches that were acknowledged to producers, by protocol.",
+                "Bytes of record batches acknowledged to producers, by protocol.",
             )?,
             produced_records: flow(
                 registry,
                 "mainstem_produced_records_total",
-                "Records that were acknowledged to producers, by protocol.",
+                "Records acknowledged to producers, by protocol.",
             )?,
             fetched_bytes: flow(
                 registry,
                 "mainstem_fetched_bytes_total",
-                "Bytes of record batches that were sent to consumers, by protocol.",
+                "Bytes of record batches sent to consumers, by protocol.",
             )?,
             fetched_records: flow(
                 registry,
                 "mainstem_fetched_records_total",
-                "Records that were sent to consumers, by protocol.",
+                "Records sent to consumers, by protocol.",
             )?,
             produce_durable,
             fetch_sessions,

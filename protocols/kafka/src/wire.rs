@@ -13,16 +13,16 @@ const VARINT_BYTES_MAX: usize = 5;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A field reaches past the end.
-    #[error("a field reaches past the end of the request")]
+    #[error("request is truncated: a field extends past its end")]
     Truncated,
     /// A varint is longer than five bytes or than 32 bits.
-    #[error("a varint is too long")]
+    #[error("varint is too long")]
     Varint,
     /// A length or count below -1, or a string that is longer than an INT16 can say.
-    #[error("a length is {0}")]
+    #[error("invalid length {0}")]
     Length(i32),
     /// More elements than bytes are left.
-    #[error("{count} elements in {remaining} bytes")]
+    #[error("array of {count} elements does not fit in the remaining {remaining} bytes")]
     Count {
         /// What the request claims.
         count: usize,
@@ -30,7 +30,7 @@ pub enum DecodeError {
         remaining: usize,
     },
     /// What the request would take once decoded is out of proportion.
-    #[error("decoded, the request would take {cost} bytes of at most {cost_max}")]
+    #[error("decoded request would use {cost} bytes of memory, exceeding the limit of {cost_max}")]
     Cost {
         /// The estimate, in bytes.
         cost: usize,
@@ -41,16 +41,16 @@ pub enum DecodeError {
     #[error("tagged field {0} is malformed")]
     Tag(u32),
     /// A string is not UTF-8.
-    #[error("a string is not UTF-8")]
+    #[error("string is not valid UTF-8")]
     Utf8,
     /// A null where the protocol has none.
-    #[error("a field is null that may not be")]
+    #[error("non-nullable field is null")]
     Null,
     /// The message codec refused what passed the gate.
     #[error("malformed request: {0}")]
     Codec(String),
     /// Nobody here serves this API in this version.
-    #[error("API {key} version {version} is not served")]
+    #[error("unsupported API key {key} version {version}")]
     Unsupported {
         /// The API key of the request.
         key: i16,

@@ -20,7 +20,7 @@ struct Shared {
 }
 
 /// Bytes taken from a [`ByteBudget`]; given back when dropped.
-#[must_use = "the bytes are given back when the lease is dropped"]
+#[must_use = "the bytes are released when the lease is dropped"]
 pub struct ByteLease {
     permit: OwnedSemaphorePermit,
     permit_bytes: usize,

@@ -32,7 +32,7 @@ use std::{io, net::SocketAddr};
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The address cannot be bound: taken, not of this machine, or not permitted.
-    #[error("the {name} listener cannot listen on {address}: {source}")]
+    #[error("failed to bind the {name} listener to {address}: {source}")]
     Listen {
         /// The name of the listener.
         name: &'static str,
@@ -42,6 +42,6 @@ pub enum NetError {
         source: io::Error,
     },
     /// The metrics are registered already.
-    #[error("the network metrics cannot be registered: {0}")]
+    #[error("failed to register network metrics: {0}")]
     Metrics(#[from] prometheus::Error),
 }

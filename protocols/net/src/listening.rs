@@ -187,7 +187,11 @@ impl Listening {
         if env.timeout(ABORT_GRACE, self.all_closed()).await.is_err() {
             let left = self.connections();
             let listener = self.shared.options.name;
-            tracing::warn!(listener, left, "connections did not end when dropped");
+            tracing::warn!(
+                listener,
+                left,
+                "timed out waiting for aborted connections to close"
+            );
         }
         aborted
     }
@@ -249,7 +253,10 @@ impl Acceptor {
                 }
             }
         }
-        tracing::info!(listener = shared.options.name, "no longer accepting");
+        tracing::info!(
+            listener = shared.options.name,
+            "stopped accepting connections"
+        );
     }
 
     fn accepted(&mut self, stream: Box<dyn Stream>, peer: SocketAddr) {
@@ -258,7 +265,7 @@ impl Acceptor {
         if shared.connections.len() >= limit {
             shared.metrics.refused_limit.inc();
             if !self.is_full {
-                tracing::warn!(listener, limit, %peer, "connections refused: the limit is reached");
+                tracing::warn!(listener, limit, %peer, "connection limit reached; rejecting new connections");
             }
             self.is_full = true;
             return;
@@ -291,7 +298,7 @@ impl Acceptor {
     async fn pause(&mut self, error: &io::Error) {
         let listener = self.shared.options.name;
         let wait_ms = self.backoff.as_millis() as u64;
-        tracing::warn!(listener, %error, wait_ms, "cannot accept");
+        tracing::warn!(listener, %error, wait_ms, "failed to accept connection; retrying");
         let sleep = self.env.sleep(self.backoff);
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         self.shared.stop.run_until_cancelled(sleep).await;

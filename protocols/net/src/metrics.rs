@@ -48,19 +48,19 @@ impl NetMetrics {
             registry.register(Box::new(counter.clone()))?;
             Ok(counter)
         };
-        let live = Opts::new("mainstem_connections", "Connections that are open.");
+        let live = Opts::new("mainstem_connections", "Open connections.");
         let connections = IntGaugeVec::new(live, &["listener"])?;
         registry.register(Box::new(connections.clone()))?;
         Ok(Self {
             connections,
             accepted: counter(
                 "mainstem_connections_accepted_total",
-                "Connections that were accepted and served.",
+                "Connections accepted and served.",
                 &["listener"],
             )?,
             refused: counter(
                 "mainstem_connections_refused_total",
-                "Connections that were closed at once or could not be accepted.",
+                "Connections rejected at the connection limit or because accept failed.",
                 &["listener", "reason"],
             )?,
             received: counter(

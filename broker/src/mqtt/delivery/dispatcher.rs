@@ -93,7 +93,11 @@ async fn follow(hub: &Hub, dispatcher: &Dispatcher, reader: &Reader, memory: &mu
             }
             Err(ReadError::Removed) => return End::Over,
             Err(error @ (ReadError::NotHeld { .. } | ReadError::Io(_))) => {
-                tracing::warn!(partition = %dispatcher.id, %error, "tail not read; tried again");
+                tracing::warn!(
+                    partition = %hub.core.partition_name(dispatcher.id),
+                    %error,
+                    "failed to read partition for mqtt delivery; retrying"
+                );
                 hub.core.env.sleep(RETRY_PAUSE).await;
                 if !reader.is_current() {
                     return End::Moved;

@@ -117,7 +117,8 @@ impl Hub {
                 .store
                 .append_anywhere(partition, records_of(&entry))
                 .await;
-            ticket.map_err(|code| PublishError::Transient(code.to_string()))?
+            ticket
+                .map_err(|code| self.unavailable(retained.store.partition_id(partition), &code))?
         };
         ticket
             .await
@@ -143,7 +144,7 @@ impl Hub {
                     continue;
                 }
                 Reading::Retry => {
-                    return Err(PublishError::Transient("the log cannot be read".to_owned()));
+                    return Err(self.unavailable(partition, &"failed to read the log"));
                 }
                 _ => break,
             };
@@ -175,7 +176,7 @@ impl Hub {
         offset: Offset,
     ) -> Result<(), PublishError> {
         if self.core.partition(id).is_err() {
-            return Err(PublishError::Transient("not led here any more".to_owned()));
+            return Err(self.unavailable(id, &"this node is no longer the leader"));
         }
         if offset < Offset::ZERO {
             // A repeat of QoS 2 whose place is no longer known: its entry was derived with it.
@@ -184,7 +185,7 @@ impl Hub {
         let chunk = match self.read_log(id, offset, 1).await {
             Reading::Chunk(chunk) => chunk,
             Reading::Retry => {
-                return Err(PublishError::Transient("the log cannot be read".to_owned()));
+                return Err(self.unavailable(id, &"failed to read the log"));
             }
             Reading::Gap(..) | Reading::Gone => return Ok(()),
         };

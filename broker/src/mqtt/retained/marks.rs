@@ -175,8 +175,8 @@ impl Hub {
                 let known = self.reach_retained(index);
                 if self.core.env.timeout(APPLY_WAIT, known).await.is_err() {
                     pending.finish();
-                    let reason = "what is retained is not known yet".to_owned();
-                    return Err(PublishError::Transient(reason));
+                    let reason = "timed out waiting for retained messages to load";
+                    return Err(self.unavailable(self.retained.store.partition_id(index), &reason));
                 }
                 if mark.is_written.load(Ordering::SeqCst) {
                     return Ok(pending);
@@ -187,7 +187,8 @@ impl Hub {
             let at = partition.ends().committed_end;
             if let Err(code) = self.retained.write_mark(id, Some(at)).await {
                 pending.finish();
-                return Err(PublishError::Transient(code.to_string()));
+                let index = self.retained.place_of_mark(id);
+                return Err(self.unavailable(self.retained.store.partition_id(index), &code));
             }
             mark.at.fetch_min(at.0, Ordering::SeqCst);
             mark.is_written.store(true, Ordering::SeqCst);
@@ -208,7 +209,11 @@ impl Hub {
             let epoch = partition.epoch();
             if let Err(error) = self.repair_partition(&partition, mark.at()).await {
                 // The mark stays, so it is tried again.
-                tracing::warn!(%error, partition = %mark.partition, "retained messages not repaired");
+                tracing::warn!(
+                    %error,
+                    partition = %self.core.partition_name(mark.partition),
+                    "failed to recover retained messages; will retry"
+                );
                 continue;
             }
             *mark.looked_since.lock() = Some(epoch);

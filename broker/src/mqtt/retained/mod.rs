@@ -199,7 +199,10 @@ impl Retained {
         };
         self.store.replay(&mut apply).await;
         if damaged > 0 {
-            tracing::error!(records = damaged, "retained records that cannot be read");
+            tracing::error!(
+                records = damaged,
+                "skipped retained message records that failed to decode"
+            );
         }
     }
 }
@@ -224,7 +227,11 @@ impl Hub {
             let leads = |id| self.core.leads(id);
             if retained.apply_record(&record, leads).is_none() {
                 let offset = record.offset;
-                tracing::error!(partition = index.0, %offset, "a retained record cannot be read");
+                tracing::error!(
+                    partition = %retained.store.partition_name(index),
+                    %offset,
+                    "skipped a retained message record that failed to decode"
+                );
             }
         };
         let reached = |at| {
@@ -262,7 +269,10 @@ impl Hub {
         };
         let reached = self.core.env.timeout(APPLY_WAIT, all).await;
         if let (Err(_), Some(index)) = (reached, waiting.first()) {
-            tracing::warn!("a subscription gets retained messages before all of them are known");
+            tracing::warn!(
+                partition = %retained.store.partition_name(*index),
+                "timed out waiting for retained messages to load; a new subscription may miss some"
+            );
             retained.silent.lock().insert(*index);
         }
     }

@@ -194,12 +194,14 @@ impl Hub {
                 }
                 match ticket.await {
                     Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
-                    Err(error) => tracing::warn!(%error, "the claim of a session is not known"),
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to confirm session ownership claim")
+                    }
                     Ok(_) => {}
                 }
             }
             Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
-            Err(error) => tracing::debug!(%error, "a session is not claimed yet"),
+            Err(error) => tracing::debug!(%error, "failed to claim session ownership"),
         }
     }
 
@@ -358,7 +360,7 @@ impl Hub {
         }
         let adopted = self.claim_and_restore(client, None, Purpose::Adopt).await;
         if let Err(code) = &adopted {
-            tracing::debug!(%code, "a session without an owner is not adopted yet");
+            tracing::debug!(%code, "failed to adopt orphaned session; will retry");
         }
         adopted.is_ok()
     }

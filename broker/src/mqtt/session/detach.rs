@@ -84,7 +84,7 @@ impl Hub {
         };
         // Not waited for. Without it a crash leaves an older checkpoint, which repeats QoS 1 only.
         if let Err(error) = self.write(entry, epoch, build).await {
-            tracing::warn!(%error, "state of an offline session not stored");
+            tracing::warn!(%error, "failed to persist offline session state");
         }
         self.start_timers(entry, epoch, (expiry_s, delay_s), 0);
     }

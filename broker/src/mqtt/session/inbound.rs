@@ -45,7 +45,7 @@ pub(crate) struct Inbound {
 
 /// Completes when the PUBLISH may be acknowledged. Dropping it does not take the publish back.
 #[derive(Debug)]
-#[must_use = "a publish may fail, and only its ticket tells"]
+#[must_use = "a publish may fail, and only its ticket reports the failure"]
 pub struct PublishTicket(Ticket);
 
 #[derive(Debug)]
@@ -296,7 +296,7 @@ impl Session {
             retained,
             reply,
         };
-        let gone = |_| PublishError::Transient("the connection is ending".to_owned());
+        let gone = |_| PublishError::Transient("the connection is closing".to_owned());
         self.lane().send(item).await.map_err(gone)?;
         Ok(PublishTicket(Ticket::Lane(receiver, Some(stored))))
     }
@@ -357,7 +357,7 @@ async fn run_lane(hub: Arc<Hub>, mut items: mpsc::Receiver<LaneItem>) {
         newest = newest.max(Some(sequence));
         let placed = match durable_intent(item.intent, &item.stored).await {
             Ok(()) if !is_again && failed.is_some_and(|failed| failed < sequence) => {
-                let reason = "one that was sent before it is not stored".to_owned();
+                let reason = "an earlier QoS 2 message of this client was not stored".to_owned();
                 Err(PublishError::Transient(reason))
             }
             Ok(()) => hub.place(&item.partition, item.append, item.retained).await,
@@ -419,7 +419,7 @@ impl Future for PublishTicket {
     type Output = Result<(), PublishError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let closing = || PublishError::Transient("the node is ending".to_owned());
+        let closing = || PublishError::Transient("the node is shutting down".to_owned());
         loop {
             match &mut self.0 {
                 Ticket::Done | Ticket::Nothing => return Poll::Ready(Ok(())),

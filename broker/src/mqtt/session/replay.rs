@@ -138,7 +138,7 @@ impl Hub {
         if replayed.damaged > 0 {
             tracing::error!(
                 records = replayed.damaged,
-                "session records that cannot be read"
+                "skipped session records that failed to decode"
             );
         }
         let groups = std::mem::take(&mut replayed.groups);

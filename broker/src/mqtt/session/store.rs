@@ -84,7 +84,7 @@ impl Hub {
             .write(entry, epoch, move |state| vec![outbound(&client, state)])
             .await;
         if let Err(error @ PublishError::Transient(_)) = write {
-            tracing::debug!(%error, "positions of a session not written");
+            tracing::debug!(%error, "failed to checkpoint session offsets");
         }
     }
 
@@ -117,7 +117,7 @@ impl Hub {
                 let append = self.append_owned(guard, &batch);
                 // Not waited for: what survives a crash now is deleted at the next start.
                 if let Err(error) = append.await {
-                    tracing::warn!(%error, "records of a session not deleted");
+                    tracing::warn!(%error, "failed to delete session records");
                     return;
                 }
             }

@@ -195,7 +195,7 @@ impl Hub {
                     // A partition whose end is not known would be taken for one that is made later,
                     // and be given from its beginning.
                     Err(code @ ErrorCode::LeaderNotAvailable) => {
-                        return Err(PublishError::Transient(code.to_string()));
+                        return Err(self.unavailable(id, &code));
                     }
                     Err(_) => {}
                 }

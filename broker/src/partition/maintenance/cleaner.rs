@@ -130,13 +130,21 @@ impl Cleaner {
             CompactError::Damaged { .. } | CompactError::Batch(_) | CompactError::TooLarge
                 if is_alone =>
             {
-                tracing::error!(partition = ?id, %error, "partition not compacted any more");
+                tracing::error!(
+                    partition = %self.core.partition_name(id),
+                    %error,
+                    "compaction failed; partition is uncleanable until restart"
+                );
                 self.uncleanable.insert(id, error.to_string());
                 self.metrics.uncleanable.set(self.uncleanable.len() as i64);
             }
             CompactError::Removed | CompactError::Closed => {}
             _ => {
-                tracing::warn!(partition = ?id, %error, "partition not compacted; tried again later");
+                tracing::warn!(
+                    partition = %self.core.partition_name(id),
+                    %error,
+                    "compaction failed; will retry"
+                );
             }
         }
     }
@@ -224,8 +232,12 @@ impl Cleaner {
             return Ok(false);
         }
         tracing::info!(
-            partition = ?partition.id(), clean_end = compaction.clean_end().0,
-            keys = compaction.keys(), bytes_in, bytes_out, "partition compacted"
+            partition = %self.core.partition_name(partition.id()),
+            clean_end = compaction.clean_end().0,
+            keys = compaction.keys(),
+            bytes_in,
+            bytes_out,
+            "partition compacted"
         );
         Ok(true)
     }
@@ -303,12 +315,12 @@ impl Core {
     /// here. If not, the chain has changed, or too few have it: this compaction must end.
     async fn commit_replacement(&self, partition: &Partition, done: &Replacement) -> bool {
         let (id, new) = (partition.id(), done.new);
-        let refused = match self.replication.spread(id, done).await {
+        let committed = match self.replication.spread(id, done).await {
             Ok(complete) => self.propose_replacement(id, done, complete).await,
             Err(too_few) => Err(too_few.to_string()),
         };
-        if let Err(reason) = refused {
-            tracing::info!(partition = ?id, reason, "compaction given up");
+        if let Err(reason) = committed {
+            tracing::info!(partition = %self.partition_name(id), reason, "compaction aborted");
             partition.discard_replacement(new).await;
             self.replication.take_back(id, new.id);
             return false;
@@ -316,7 +328,11 @@ impl Core {
         match partition.replace_segments(&done.old, new).await {
             Ok(_) => true,
             Err(error) => {
-                tracing::warn!(partition = ?id, %error, "compacted segment not in place yet");
+                tracing::warn!(
+                    partition = %self.partition_name(id),
+                    %error,
+                    "failed to swap in compacted segment"
+                );
                 false
             }
         }
@@ -360,7 +376,11 @@ impl Core {
                     return is_there.then_some(()).ok_or_else(|| error.to_string());
                 }
                 Err(error) => {
-                    tracing::debug!(?partition, %error, "compacted segment not decided on yet");
+                    tracing::debug!(
+                        partition = %self.partition_name(partition),
+                        %error,
+                        "failed to commit compacted segment to metadata; retrying"
+                    );
                     self.env.sleep(PAUSE).await;
                 }
             }

@@ -44,9 +44,11 @@ pub(super) async fn keep_growing(core: Arc<Core>) {
         let fixed = core.config.kafka.default_replication_factor > 0;
         for topic in outgrown(&image, wanted, fixed) {
             match grow(&core, &image, &topic, wanted).await {
-                Ok(()) => tracing::info!(topic = %topic.name, replicas = wanted, "topic grows"),
+                Ok(()) => {
+                    tracing::info!(topic = %topic.name, replicas = wanted, "replication factor increased")
+                }
                 Err(error) => {
-                    tracing::warn!(topic = %topic.name, %error, "topic does not grow yet")
+                    tracing::warn!(topic = %topic.name, %error, "failed to increase replication factor; will retry")
                 }
             }
         }

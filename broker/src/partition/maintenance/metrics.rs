@@ -25,40 +25,40 @@ impl CleanerMetrics {
         };
         let seconds = Counter::new(
             "mainstem_compaction_seconds_total",
-            "Time spent on compactions, waits of the throttle included.",
+            "Time spent on compaction, including throttling, in seconds.",
         )?;
         registry.register(Box::new(seconds.clone()))?;
         let dirty_ratio_max = Gauge::new(
             "mainstem_compaction_dirty_ratio_max",
-            "The greatest share of bytes that are not compacted of any compacted partition.",
+            "Highest dirty ratio (share of bytes not yet compacted) of any compacted partition.",
         )?;
         registry.register(Box::new(dirty_ratio_max.clone()))?;
         let uncleanable = IntGauge::new(
             "mainstem_compaction_uncleanable_partitions",
-            "Partitions that are not compacted any more because of damage.",
+            "Partitions excluded from compaction because of corruption.",
         )?;
         registry.register(Box::new(uncleanable.clone()))?;
         Ok(Self {
             runs: counter(
                 "mainstem_compaction_runs_total",
-                "Compactions of a partition.",
+                "Partition compactions completed.",
             )?,
             failures: counter(
                 "mainstem_compaction_failures_total",
-                "Compactions that failed.",
+                "Partition compactions that failed.",
             )?,
             given_up: counter(
                 "mainstem_compaction_given_up_total",
-                "Compactions that were in vain: too few replicas had the new segment, or others were faster.",
+                "Compactions aborted because too few replicas had the new segment or the segments changed concurrently.",
             )?,
             seconds,
             bytes_in: counter(
                 "mainstem_compaction_bytes_in_total",
-                "Bytes of the segments that compacted ones have replaced.",
+                "Bytes of the segments that compaction replaced.",
             )?,
             bytes_out: counter(
                 "mainstem_compaction_bytes_out_total",
-                "Bytes of the compacted segments.",
+                "Bytes of the segments that compaction produced.",
             )?,
             dirty_ratio_max,
             uncleanable,

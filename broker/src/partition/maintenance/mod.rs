@@ -80,7 +80,7 @@ async fn keep_retention(core: Arc<Core>) {
     while wait(&core, interval).await {
         core.apply_retention().await;
         if let Err(error) = core.log.empty_trash().await {
-            tracing::warn!(%error, "what was moved aside is not removed");
+            tracing::warn!(%error, "failed to empty the trash directory");
         }
     }
 }
@@ -164,7 +164,11 @@ impl Core {
         let log_start = end.max(partition.ends().log_start);
         let segments: Vec<SegmentId> = prefix.iter().map(|segment| segment.id).collect();
         if let Err(reason) = self.drop_segments(partition, segments, log_start).await {
-            tracing::warn!(partition = ?partition.id(), %reason, "retention not applied");
+            tracing::warn!(
+                partition = %self.partition_name(partition.id()),
+                %reason,
+                "failed to delete segments for retention"
+            );
         }
     }
 
@@ -185,7 +189,11 @@ impl Core {
             .map_err(|error| error.to_string())?;
         let dropped = partition.drop_segments(&segments, log_start).await;
         dropped.map_err(|error| error.to_string())?;
-        tracing::info!(partition = ?partition.id(), segments = segments.len(), "segments deleted");
+        tracing::info!(
+            partition = %self.partition_name(partition.id()),
+            segments = segments.len(),
+            "segments deleted"
+        );
         Ok(())
     }
 

@@ -159,7 +159,9 @@ impl Future for ProduceTicket {
         let appended = match ready!(Pin::new(&mut self.ticket).poll(context)) {
             Ok(appended) => appended,
             Err(error) => {
-                let error = ProduceError::with_message(code_of(&error), error.to_string());
+                let name = self.core.partition_name(self.partition);
+                let message = format!("partition {name}: {error}");
+                let error = ProduceError::with_message(code_of(&error), message);
                 if error.code == ErrorCode::OutOfOrderSequenceNumber
                     && let Some(code) = self.earlier
                 {
@@ -209,7 +211,7 @@ impl Broker {
         let image = self.core.image();
         let topic = self.core.find_topic(&image, topic)?;
         if topic.internal {
-            let message = format!("'{}' is internal: only the broker writes it", topic.name);
+            let message = format!("cannot produce to internal topic '{}'", topic.name);
             return Err(ProduceError::with_message(
                 ErrorCode::InvalidTopicException,
                 message,
@@ -326,7 +328,7 @@ impl Core {
     ) -> Result<Bytes, ProduceError> {
         if batch.len() as i64 > i64::from(config.max_message_bytes) {
             let message = format!(
-                "a batch of {} bytes; max.message.bytes is {}",
+                "record batch of {} bytes exceeds max.message.bytes ({})",
                 batch.len(),
                 config.max_message_bytes
             );
@@ -337,7 +339,7 @@ impl Core {
         check_marks(&header)?;
         let summary = self.read_records(&batch).await?;
         if config.cleanup.compact && summary.any_null_key {
-            let message = "a compacted topic takes no record without a key".to_owned();
+            let message = "compacted topic cannot accept a record without a key".to_owned();
             return Err(ProduceError {
                 code: ErrorCode::InvalidRecord,
                 message: Some("one or more records have been rejected".to_owned()),
@@ -383,8 +385,8 @@ impl Core {
             return Ok(());
         }
         let message = format!(
-            "timestamp {} is outside message.timestamp.before.max.ms and \
-             message.timestamp.after.max.ms of this topic",
+            "timestamp {} is out of the range allowed by the topic's \
+             message.timestamp.before.max.ms and message.timestamp.after.max.ms",
             if is_ahead { max } else { min }
         );
         let code = ErrorCode::InvalidTimestamp;
@@ -395,25 +397,22 @@ impl Core {
 /// Marks that only the broker may set.
 fn check_marks(header: &BatchHeader) -> Result<(), ProduceError> {
     let attributes = header.attributes;
-    let refused = if attributes.is_mqtt() {
-        "batch attribute 14 is set by the broker alone"
+    let reason = if attributes.is_mqtt() {
+        "batch attribute bit 14 is reserved for the broker"
     } else if attributes.is_control() {
-        "clients do not write control batches"
+        "clients are not allowed to write control batches"
     } else if attributes.is_transactional() {
         "transactions are not supported yet"
     } else if attributes.has_delete_horizon() {
-        "the delete horizon is set by the broker alone"
+        "clients are not allowed to set the delete horizon"
     } else if attributes.timestamp_type() == TimestampType::LogAppendTime {
-        "the timestamp type is set by the broker alone"
+        "clients are not allowed to set the timestamp type to LogAppendTime"
     } else if header.has_producer() && header.base_sequence.0 < 0 {
-        "an idempotent batch needs a sequence number"
+        "a batch with a producer id must have a non-negative sequence number"
     } else {
         return Ok(());
     };
-    Err(ProduceError::with_message(
-        ErrorCode::InvalidRecord,
-        refused,
-    ))
+    Err(ProduceError::with_message(ErrorCode::InvalidRecord, reason))
 }
 
 #[cfg(test)]

@@ -82,10 +82,7 @@ fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
         );
     }
     if key_type != KEY_TYPE_GROUP {
-        return refused(
-            ErrorCode::InvalidRequest,
-            "there is no such type of coordinator",
-        );
+        return refused(ErrorCode::InvalidRequest, "unknown coordinator key type");
     }
     let coordinator = call.broker().groups().coordinator_of(key);
     let reached = coordinator.and_then(|id| {

@@ -142,7 +142,7 @@ fn operation(number: i8) -> Result<AlterOp, TopicError> {
         1 => Ok(AlterOp::Delete),
         2 => Ok(AlterOp::Append),
         3 => Ok(AlterOp::Subtract),
-        other => Err(refusal(format!("{other} is no config operation"))),
+        other => Err(refusal(format!("unknown config operation {other}"))),
     }
 }
 
@@ -206,8 +206,8 @@ fn resource(kind: i8, name: &str) -> Result<ConfigResource, TopicError> {
         RESOURCE_TOPIC => Ok(ConfigResource::Topic(name.to_owned())),
         RESOURCE_BROKER => Ok(ConfigResource::Broker(name.to_owned())),
         other => Err(refusal(format!(
-            "configs of resource type {other} are not supported: topics ({RESOURCE_TOPIC}) and \
-             brokers ({RESOURCE_BROKER}) have some"
+            "unsupported config resource type {other}: expected topic ({RESOURCE_TOPIC}) or \
+             broker ({RESOURCE_BROKER})"
         ))),
     }
 }

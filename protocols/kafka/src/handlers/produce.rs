@@ -272,7 +272,7 @@ impl Pending {
         match super::encode(self.version, self.correlation, &response) {
             Ok(chain) => Outcome::Send(chain),
             Err(error) => {
-                tracing::error!(%error, "produce response not sent");
+                tracing::error!(%error, "failed to encode produce response");
                 Outcome::Close
             }
         }

@@ -32,7 +32,7 @@ pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> Cre
                 .iter()
                 .any(|done: &CreatableTopicResult| done.name == topic.name)
             {
-                let error = refusal(ErrorCode::InvalidRequest, "the topic is named twice");
+                let error = refusal(ErrorCode::InvalidRequest, "duplicate topic name in request");
                 topics.push(created(call, topic.name, Err(error)));
             }
             continue;
@@ -132,7 +132,7 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
             }
             _ => Err(refusal(
                 ErrorCode::InvalidRequest,
-                "give either the name or the id of a topic",
+                "specify exactly one of topic name and topic id",
             )),
         };
         responses.push(match result {
@@ -164,7 +164,7 @@ pub(crate) async fn create_partitions(
             }
             Err(refusal(
                 ErrorCode::InvalidRequest,
-                "the topic is named twice",
+                "duplicate topic name in request",
             ))
         } else {
             let assignments = topic.assignments.map(|assignments| {

@@ -96,7 +96,7 @@ impl Ack {
             ack.reason = ReasonCode(reader.u8()?);
             if !kind.allows(ack.reason) {
                 return Err(DecodeError::protocol(
-                    "reason code is not one of this packet",
+                    "invalid reason code for this packet type",
                 ));
             }
             if !reader.is_empty() {

@@ -37,7 +37,7 @@ impl Auth {
             ReasonCode::CONTINUE_AUTHENTICATION | ReasonCode::RE_AUTHENTICATE
         ) {
             return Err(DecodeError::protocol(
-                "reason code is not one of a client's AUTH",
+                "invalid reason code for AUTH from a client",
             ));
         }
         let properties = Properties::decode(&mut reader, Allowed::AUTH, &mut Budget::new(limits))?;

@@ -45,7 +45,7 @@ impl ServerPacket {
         }
         if frame.first != kind.first_byte() {
             return Err(DecodeError::malformed(
-                "reserved flags of the fixed header are wrong",
+                "invalid reserved flags in the fixed header",
             ));
         }
         let body = frame.body;
@@ -86,7 +86,9 @@ impl ServerPacket {
                 Disconnect::decode_with(body, version, limits, Allowed::DISCONNECT_FROM_SERVER)
                     .map(Self::Disconnect)
             }
-            _ => Err(DecodeError::protocol("packet is for clients only to send")),
+            _ => Err(DecodeError::protocol(
+                "packet type may only be sent by a client",
+            )),
         }
     }
 }

@@ -113,7 +113,7 @@ impl Connect {
             && !properties.has(PropertyId::AuthenticationMethod)
         {
             return Err(DecodeError::protocol(
-                "authentication data without a method",
+                "authentication data without an authentication method",
             ));
         }
         let client_id = reader.text()?;
@@ -237,10 +237,10 @@ fn check_flags(flags: u8, version: Version) -> Result<QoS, DecodeError> {
         return Err(DecodeError::malformed("reserved connect flag is set"));
     }
     let will_qos = QoS::from_bits((flags >> WILL_QOS_SHIFT) & 0b11)
-        .ok_or(DecodeError::malformed("will QoS is 3"))?;
+        .ok_or(DecodeError::malformed("invalid will QoS 3"))?;
     if flags & WILL == 0 && (will_qos != QoS::AtMostOnce || flags & WILL_RETAIN != 0) {
         return Err(DecodeError::malformed(
-            "will QoS or will retain without a will",
+            "will QoS or will retain is set without the will flag",
         ));
     }
     if !version.is_v5() && flags & (USER_NAME | PASSWORD) == PASSWORD {

@@ -42,7 +42,7 @@ impl Disconnect {
         let disconnect = Self::decode_with(body, version, limits, Allowed::DISCONNECT)?;
         if !is_reason_of_client(disconnect.reason) {
             return Err(DecodeError::protocol(
-                "reason code is not one of a client's DISCONNECT",
+                "invalid reason code for DISCONNECT from a client",
             ));
         }
         Ok(disconnect)

@@ -36,7 +36,7 @@ impl DecodeError {
 pub enum EncodeError {
     /// Larger than the client's Maximum Packet Size, even without its reason string and user
     /// properties. A PUBLISH is then dropped as if it had been delivered (3.1.2.11.4).
-    #[error("packet of {bytes} bytes, the client takes {max}")]
+    #[error("packet of {bytes} bytes exceeds the client's maximum packet size of {max}")]
     TooLarge {
         /// Size of the packet in bytes, saturated at `usize::MAX`.
         bytes: usize,
@@ -44,6 +44,6 @@ pub enum EncodeError {
         max: usize,
     },
     /// The client's protocol version has no way to say this; the sender just closes or goes on.
-    #[error("no such packet in the client's protocol version")]
+    #[error("packet is not supported by the client's protocol version")]
     NotInVersion,
 }

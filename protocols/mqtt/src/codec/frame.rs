@@ -63,7 +63,7 @@ pub fn check(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError>
     if frame_bytes > packet_bytes_max as usize {
         return Err(DecodeError::new(
             ReasonCode::PACKET_TOO_LARGE,
-            "packet is larger than the server takes",
+            "packet exceeds the server's maximum packet size",
         ));
     }
     if buffer.len() < frame_bytes {
@@ -89,7 +89,7 @@ pub fn check_first(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, Decode
             Some(PacketType::Connect) if first & 0x0F == 0 => {}
             Some(PacketType::Connect) => {
                 return Err(DecodeError::malformed(
-                    "reserved flags of the fixed header are set",
+                    "reserved flags are set in the fixed header",
                 ));
             }
             Some(_) => return Err(DecodeError::protocol("first packet is not CONNECT")),

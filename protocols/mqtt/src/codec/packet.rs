@@ -157,9 +157,9 @@ impl Packet {
             | PacketType::ConnAck
             | PacketType::SubAck
             | PacketType::UnsubAck
-            | PacketType::PingResp => {
-                Err(DecodeError::protocol("packet is for servers only to send"))
-            }
+            | PacketType::PingResp => Err(DecodeError::protocol(
+                "packet type may only be sent by a server",
+            )),
         }
     }
 }
@@ -177,7 +177,7 @@ fn check_flags(frame: &Frame, kind: PacketType, version: Version) -> Result<(), 
         Ok(())
     } else {
         Err(DecodeError::malformed(
-            "reserved flags of the fixed header are wrong",
+            "invalid reserved flags in the fixed header",
         ))
     }
 }

@@ -55,9 +55,9 @@ impl Publish {
         let flags = frame.flags();
         let dup = flags & DUP != 0;
         let qos = QoS::from_bits((flags >> 1) & 0b11)
-            .ok_or(DecodeError::malformed("QoS of PUBLISH is 3"))?;
+            .ok_or(DecodeError::malformed("invalid QoS 3 in PUBLISH"))?;
         if dup && qos == QoS::AtMostOnce {
-            return Err(DecodeError::malformed("DUP is set with QoS 0"));
+            return Err(DecodeError::malformed("DUP flag is set with QoS 0"));
         }
         let mut reader = Reader::new(frame.body);
         let topic = reader.text()?;
@@ -73,7 +73,9 @@ impl Publish {
         };
         let topic = if topic.is_empty() && version.is_v5() {
             if !properties.has(PropertyId::TopicAlias) {
-                return Err(DecodeError::protocol("no topic and no topic alias"));
+                return Err(DecodeError::protocol(
+                    "PUBLISH has neither a topic name nor a topic alias",
+                ));
             }
             None
         } else {

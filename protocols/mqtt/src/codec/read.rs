@@ -30,7 +30,7 @@ impl Reader {
     /// The frame's next `bytes` bytes.
     pub(crate) fn take(&mut self, bytes: usize) -> Result<Bytes, DecodeError> {
         if bytes > self.remaining() {
-            return Err(DecodeError::malformed("packet ends inside a field"));
+            return Err(DecodeError::malformed("truncated field in packet"));
         }
         let start = self.at;
         self.at += bytes;
@@ -50,7 +50,7 @@ impl Reader {
         let array = *self
             .rest()
             .first_chunk::<N>()
-            .ok_or(DecodeError::malformed("packet ends inside a field"))?;
+            .ok_or(DecodeError::malformed("truncated field in packet"))?;
         self.at += N;
         Ok(array)
     }
@@ -64,9 +64,8 @@ impl Reader {
     }
 
     pub(crate) fn varint(&mut self) -> Result<u32, DecodeError> {
-        let (value, bytes) = varint::read(self.rest())?.ok_or(DecodeError::malformed(
-            "packet ends inside a variable byte integer",
-        ))?;
+        let (value, bytes) = varint::read(self.rest())?
+            .ok_or(DecodeError::malformed("truncated variable byte integer"))?;
         self.at += bytes;
         Ok(value)
     }
@@ -83,7 +82,7 @@ impl Reader {
     }
 
     pub(crate) fn packet_id(&mut self) -> Result<PacketId, DecodeError> {
-        PacketId::new(self.u16()?).ok_or(DecodeError::malformed("packet identifier is 0"))
+        PacketId::new(self.u16()?).ok_or(DecodeError::malformed("packet identifier must not be 0"))
     }
 
     /// A frame must be used up.
@@ -91,7 +90,9 @@ impl Reader {
         if self.is_empty() {
             Ok(())
         } else {
-            Err(DecodeError::malformed("bytes after the end of the packet"))
+            Err(DecodeError::malformed(
+                "unexpected trailing bytes in packet",
+            ))
         }
     }
 }
@@ -99,7 +100,7 @@ impl Reader {
 impl From<TextError> for DecodeError {
     fn from(error: TextError) -> Self {
         DecodeError::malformed(match error {
-            TextError::NotUtf8 => "string is not UTF-8",
+            TextError::NotUtf8 => "string is not valid UTF-8",
             TextError::Nul => "string contains NUL",
             TextError::TooLong(_) => "string is longer than 65,535 bytes",
         })

@@ -81,16 +81,21 @@ impl SubscribeOptions {
         }
         if bits & 0b1100_0000 != 0 {
             return Err(DecodeError::malformed(
-                "reserved subscription options are set",
+                "reserved subscription option bits are set",
             ));
         }
-        let qos = QoS::from_bits(bits & 0b11)
-            .ok_or(DecodeError::protocol("maximum QoS of a subscription is 3"))?;
+        let qos = QoS::from_bits(bits & 0b11).ok_or(DecodeError::protocol(
+            "invalid maximum QoS 3 in subscription options",
+        ))?;
         let retain_handling = match bits >> 4 {
             0 => RetainHandling::Send,
             1 => RetainHandling::SendIfNew,
             2 => RetainHandling::DoNotSend,
-            _ => return Err(DecodeError::protocol("retain handling is 3")),
+            _ => {
+                return Err(DecodeError::protocol(
+                    "invalid retain handling 3 in subscription options",
+                ));
+            }
         };
         Ok(Self {
             qos,
@@ -126,7 +131,9 @@ impl Subscribe {
             let filter = limits.topic_filter(reader.text()?)?;
             let options = SubscribeOptions::decode(reader.u8()?, version)?;
             if options.no_local && filter.is_shared() {
-                return Err(DecodeError::protocol("No Local on a shared subscription"));
+                return Err(DecodeError::protocol(
+                    "No Local is not allowed on a shared subscription",
+                ));
             }
             subscriptions.push(Subscription { filter, options });
         }

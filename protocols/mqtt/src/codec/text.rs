@@ -15,13 +15,13 @@ pub(crate) const TEXT_BYTES_MAX: usize = 65_535;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// Not UTF-8; surrogates and overlong forms included.
-    #[error("not UTF-8")]
+    #[error("not valid UTF-8")]
     NotUtf8,
     /// Contains U+0000.
     #[error("contains NUL")]
     Nul,
     /// Longer than 65,535 bytes; the length in bytes.
-    #[error("{0} bytes, more than 65,535")]
+    #[error("length of {0} bytes exceeds 65,535")]
     TooLong(usize),
 }
 
@@ -58,7 +58,7 @@ impl Utf8Str {
     /// The string. Walks over the bytes once (there is no unsafe code here to skip that); where
     /// bytes are good enough, [`Utf8Str::as_bytes`] is free.
     pub fn as_str(&self) -> &str {
-        str::from_utf8(&self.0).expect("was checked to be UTF-8 when it was made")
+        str::from_utf8(&self.0).expect("validated as UTF-8 on construction")
     }
 
     /// The string's bytes.

@@ -17,10 +17,10 @@ pub enum TopicError {
     #[error("topic name contains a wildcard")]
     WildcardInName,
     /// `+` beside other characters of its level, or `#` not alone in the last level.
-    #[error("wildcard does not stand alone in its level, or # is not last")]
+    #[error("a wildcard must occupy an entire topic level, and # must be the last level")]
     WildcardPlace,
     /// `$share` without a group, with an illegal group, or without a filter.
-    #[error("shared subscription is not $share/group/filter")]
+    #[error("shared subscription must have the form $share/group/filter")]
     Share,
 }
 
@@ -30,7 +30,7 @@ impl From<TopicError> for DecodeError {
             TopicError::Empty => "topic is empty",
             TopicError::WildcardInName => "topic name contains a wildcard",
             TopicError::WildcardPlace => "misplaced wildcard in topic filter",
-            TopicError::Share => "shared subscription is not $share/group/filter",
+            TopicError::Share => "shared subscription must have the form $share/group/filter",
         })
     }
 }

@@ -22,7 +22,7 @@ pub fn read(bytes: &[u8]) -> Result<Option<(u32, usize)>, DecodeError> {
         if byte & 0x80 == 0 {
             if byte == 0 && at > 0 {
                 return Err(DecodeError::malformed(
-                    "variable byte integer is not minimal",
+                    "variable byte integer is not minimally encoded",
                 ));
             }
             return Ok(Some((value, at + 1)));
@@ -30,7 +30,7 @@ pub fn read(bytes: &[u8]) -> Result<Option<(u32, usize)>, DecodeError> {
     }
     if bytes.len() >= BYTES_MAX {
         return Err(DecodeError::malformed(
-            "variable byte integer of more than 4 bytes",
+            "variable byte integer is longer than 4 bytes",
         ));
     }
     Ok(None)

@@ -113,7 +113,10 @@ impl Inbound {
         let Some(id) = publish.packet_id else {
             if options.payload_format_checked && !publish.is_payload_format_kept() {
                 let reason = ReasonCode::PAYLOAD_FORMAT_INVALID;
-                return Err(DecodeError::new(reason, "payload is not UTF-8 as it says"));
+                return Err(DecodeError::new(
+                    reason,
+                    "payload format invalid: not valid UTF-8",
+                ));
             }
             effects.push(Effect::Publish(upward(topic, publish, None)));
             return Ok(());
@@ -131,7 +134,7 @@ impl Inbound {
                 let reason = ReasonCode::QUOTA_EXCEEDED;
                 return Err(DecodeError::new(
                     reason,
-                    "too many messages wait for PUBREL",
+                    "too many QoS 2 messages awaiting PUBREL",
                 ));
             }
             let exchange = Exchange {
@@ -166,10 +169,7 @@ impl Inbound {
         };
         if full {
             let reason = ReasonCode::RECEIVE_MAXIMUM_EXCEEDED;
-            return Err(DecodeError::new(
-                reason,
-                "more PUBLISHes than the Receive Maximum",
-            ));
+            return Err(DecodeError::new(reason, "Receive Maximum exceeded"));
         }
         self.quota_used += 1;
         Ok(())
@@ -207,7 +207,9 @@ impl Inbound {
                 });
                 self.answer_in_order(V3Rejection::Close, effects)
             }
-            Phase::Releasing => Err(DecodeError::protocol("PUBLISH between PUBREL and PUBCOMP")),
+            Phase::Releasing => Err(DecodeError::protocol(
+                "PUBLISH reuses a packet identifier between PUBREL and PUBCOMP",
+            )),
         }
     }
 
@@ -217,14 +219,16 @@ impl Inbound {
         publish: &Publish,
     ) -> Result<TopicName, DecodeError> {
         let Some(alias) = publish.topic_alias() else {
-            return publish
-                .topic
-                .clone()
-                .ok_or(DecodeError::protocol("no topic and no topic alias"));
+            return publish.topic.clone().ok_or(DecodeError::protocol(
+                "PUBLISH has neither a topic name nor a topic alias",
+            ));
         };
         if alias.get() > options.topic_alias_maximum {
             let reason = ReasonCode::TOPIC_ALIAS_INVALID;
-            return Err(DecodeError::new(reason, "topic alias is above the maximum"));
+            return Err(DecodeError::new(
+                reason,
+                "topic alias exceeds the Topic Alias Maximum",
+            ));
         }
         let at = usize::from(alias.get() - 1);
         if let Some(topic) = &publish.topic {
@@ -243,7 +247,7 @@ impl Inbound {
             .get(at)
             .cloned()
             .flatten()
-            .ok_or(DecodeError::protocol("topic alias stands for no topic"))
+            .ok_or(DecodeError::protocol("unknown topic alias"))
     }
 
     pub(super) fn published<D>(
@@ -285,7 +289,7 @@ impl Inbound {
             {
                 match v3_refusal {
                     V3Rejection::Close => {
-                        return Err(DecodeError::new(reason, "PUBLISH was refused"));
+                        return Err(DecodeError::new(reason, "PUBLISH rejected"));
                     }
                     V3Rejection::AckAndDrop => outcome = Ok(()),
                 }

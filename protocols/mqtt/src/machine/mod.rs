@@ -155,7 +155,7 @@ impl<D> Machine<D> {
         if self.options.session_expiry_secs == 0 && session_expiry_secs.is_some_and(|secs| secs > 0)
         {
             return Err(DecodeError::protocol(
-                "DISCONNECT raises session expiry from 0",
+                "DISCONNECT sets a session expiry interval, but it was 0 in CONNECT",
             ));
         }
         self.closed = true;

@@ -183,7 +183,9 @@ impl<D> OutboundHalf<D> {
                 Ok(())
             }
             // An answer to what an earlier connection sent cannot come on this one.
-            Some(_) => Err(DecodeError::protocol("PUBACK does not fit its exchange")),
+            Some(_) => Err(DecodeError::protocol(
+                "unexpected PUBACK for this packet identifier",
+            )),
             None => Ok(()),
         }
     }
@@ -210,9 +212,9 @@ impl<D> OutboundHalf<D> {
                 effects.push(ack(AckKind::PubRel, id, ReasonCode::SUCCESS));
                 Ok(())
             }
-            Some(State::AtLeastOnce | State::Queued) => {
-                Err(DecodeError::protocol("PUBREC does not fit its exchange"))
-            }
+            Some(State::AtLeastOnce | State::Queued) => Err(DecodeError::protocol(
+                "unexpected PUBREC for this packet identifier",
+            )),
             // A refusal of what we do not know needs no answer; else the client waits for one.
             None if answer.reason.is_error() => Ok(()),
             None => {
@@ -239,7 +241,9 @@ impl<D> OutboundHalf<D> {
                 self.complete(id, effects);
                 Ok(())
             }
-            Some(_) => Err(DecodeError::protocol("PUBCOMP does not fit its exchange")),
+            Some(_) => Err(DecodeError::protocol(
+                "unexpected PUBCOMP for this packet identifier",
+            )),
             None => Ok(()),
         }
     }

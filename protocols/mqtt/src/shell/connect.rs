@@ -110,7 +110,7 @@ pub(crate) async fn open(
             (connected, granted),
         )),
         Err(error) => {
-            tracing::debug!(connection = id, peer = %address, %error, "CONNECT refused");
+            tracing::debug!(connection = id, peer = %address, %error, "CONNECT rejected");
             refuse(context, Some(stream), Refused::With(connect.peer(), error)).await
         }
     }
@@ -150,7 +150,10 @@ async fn enter(
 ) -> Result<(Connected, Granted), DecodeError> {
     if connect.authentication_method().is_some() {
         let reason = ReasonCode::BAD_AUTHENTICATION_METHOD;
-        return Err(DecodeError::new(reason, "no such authentication method"));
+        return Err(DecodeError::new(
+            reason,
+            "unsupported authentication method",
+        ));
     }
     if let Some(will) = &connect.will
         && !will.is_payload_format_kept()
@@ -158,7 +161,7 @@ async fn enter(
         let reason = ReasonCode::PAYLOAD_FORMAT_INVALID;
         return Err(DecodeError::new(
             reason,
-            "will payload is not UTF-8 as it says",
+            "will payload format invalid: not valid UTF-8",
         ));
     }
     let granted = grant(context, connect);
@@ -180,17 +183,17 @@ fn refusal(error: ConnectError) -> DecodeError {
     let (reason, what) = match error {
         ConnectError::ClientIdentifier => (
             ReasonCode::CLIENT_IDENTIFIER_NOT_VALID,
-            "client identifier is not accepted",
+            "client identifier not valid",
         ),
         ConnectError::WillTopic => (
             ReasonCode::TOPIC_NAME_INVALID,
-            "topic of the will is not accepted",
+            "will topic is invalid or not allowed",
         ),
-        ConnectError::WillTooLarge => (ReasonCode::PACKET_TOO_LARGE, "will is too large"),
+        ConnectError::WillTooLarge => (ReasonCode::PACKET_TOO_LARGE, "will message is too large"),
         ConnectError::TooManySessions => (ReasonCode::QUOTA_EXCEEDED, "too many sessions"),
         ConnectError::Unavailable => (
             ReasonCode::SERVER_UNAVAILABLE,
-            "session cannot be stored now",
+            "session storage is temporarily unavailable",
         ),
         ConnectError::ShuttingDown => (ReasonCode::SERVER_UNAVAILABLE, "server is shutting down"),
     };

@@ -126,7 +126,7 @@ impl<'s> Shell<'s> {
     /// Has the broker hear what the client had said before the connection ended.
     pub(crate) async fn settle(&mut self) {
         if let Err(error) = self.outbound.settle(self.session).await {
-            tracing::debug!(%error, "not told at the end of a connection");
+            tracing::debug!(%error, "failed to apply client acknowledgements at disconnect");
         }
     }
 
@@ -355,7 +355,9 @@ impl<'s> Shell<'s> {
                         delivery,
                     };
                     if self.machine.deliver(message, &mut self.effects).is_err() {
-                        tracing::error!("more messages were handed out than were asked for");
+                        tracing::error!(
+                            "broker dispatched more messages than the connection requested"
+                        );
                         self.end(End::Internal);
                         return;
                     }
@@ -438,7 +440,7 @@ impl<'s> Shell<'s> {
             PublishError::Fenced => End::TakenOver,
             PublishError::Transient(_) | PublishError::Refused(_) => End::Unavailable,
         };
-        tracing::debug!(%error, "the broker could not go on with a connection");
+        tracing::debug!(%error, "closing connection after a broker error");
         self.end(end);
     }
 }

@@ -98,9 +98,9 @@ impl End {
     fn what(&self) -> Option<&'static str> {
         match self {
             Self::Protocol(error) => Some(error.what),
-            Self::WriteStall => Some("nothing was taken of what was sent"),
-            Self::SlowConsumer => Some("too far behind"),
-            Self::Unavailable => Some("messages cannot be stored now"),
+            Self::WriteStall => Some("write timeout: client is not reading"),
+            Self::SlowConsumer => Some("slow consumer: client is too far behind"),
+            Self::Unavailable => Some("message storage is temporarily unavailable"),
             _ => None,
         }
     }

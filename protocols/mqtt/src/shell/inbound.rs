@@ -223,7 +223,7 @@ async fn take_place(session: &Session, env: Env, publish: Box<InboundPublish>) -
         match session.publish(upward(&publish)).await {
             Err(PublishError::Transient(why)) if attempts < ATTEMPTS_MAX => {
                 if attempts == 1 {
-                    tracing::debug!(why, "a PUBLISH is held back");
+                    tracing::debug!(why, "failed to store PUBLISH; retrying");
                 }
                 attempts += 1;
                 env.sleep(ATTEMPT_PAUSE).await;

@@ -55,33 +55,30 @@ pub(crate) struct Live(IntGauge);
 impl Metrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let connections = IntGaugeVec::new(
-            Opts::new(
-                "mainstem_mqtt_connections",
-                "MQTT clients that are connected",
-            ),
+            Opts::new("mainstem_mqtt_connections", "Connected MQTT clients."),
             &["version"],
         )?;
         let received = by_type(
             registry,
             "mainstem_mqtt_packets_received_total",
-            "Packets received from MQTT clients",
+            "Packets received from MQTT clients.",
         )?;
         let sent = by_type(
             registry,
             "mainstem_mqtt_packets_sent_total",
-            "Packets handed to the sockets of MQTT clients",
+            "Packets queued for sending to MQTT clients.",
         )?;
         let disconnects = IntCounterVec::new(
             Opts::new(
                 "mainstem_mqtt_disconnects_total",
-                "Connections of MQTT clients that ended or were refused, by reason",
+                "MQTT connections closed or rejected, by reason.",
             ),
             &["reason"],
         )?;
         let publish_seconds = HistogramVec::new(
             HistogramOpts::new(
                 "mainstem_mqtt_publish_seconds",
-                "Seconds from a decoded PUBLISH until it may be acknowledged",
+                "Latency from decoding a PUBLISH until it can be acknowledged, in seconds.",
             )
             .buckets(PUBLISH_SECONDS.to_vec()),
             &["qos"],
@@ -89,7 +86,7 @@ impl Metrics {
         let unsent = IntCounterVec::new(
             Opts::new(
                 "mainstem_mqtt_unsent_total",
-                "Messages that were due to a client and not sent, by reason",
+                "Messages dispatched to an MQTT connection but not sent to the client, by reason.",
             ),
             &["reason"],
         )?;
@@ -107,22 +104,22 @@ impl Metrics {
             produced_bytes: flow(
                 registry,
                 "mainstem_produced_bytes_total",
-                "Bytes of record batches that were acknowledged to producers, by protocol.",
+                "Bytes of record batches acknowledged to producers, by protocol.",
             )?,
             produced_records: flow(
                 registry,
                 "mainstem_produced_records_total",
-                "Records that were acknowledged to producers, by protocol.",
+                "Records acknowledged to producers, by protocol.",
             )?,
             fetched_bytes: flow(
                 registry,
                 "mainstem_fetched_bytes_total",
-                "Bytes of record batches that were sent to consumers, by protocol.",
+                "Bytes of record batches sent to consumers, by protocol.",
             )?,
             fetched_records: flow(
                 registry,
                 "mainstem_fetched_records_total",
-                "Records that were sent to consumers, by protocol.",
+                "Records sent to consumers, by protocol.",
             )?,
         })
     }
@@ -217,19 +214,19 @@ mod tests {
     const SHARED: [(&str, &str); 4] = [
         (
             "mainstem_produced_bytes_total",
-            "Bytes of record batches that were acknowledged to producers, by protocol.",
+            "Bytes of record batches acknowledged to producers, by protocol.",
         ),
         (
             "mainstem_produced_records_total",
-            "Records that were acknowledged to producers, by protocol.",
+            "Records acknowledged to producers, by protocol.",
         ),
         (
             "mainstem_fetched_bytes_total",
-            "Bytes of record batches that were sent to consumers, by protocol.",
+            "Bytes of record batches sent to consumers, by protocol.",
         ),
         (
             "mainstem_fetched_records_total",
-            "Records that were sent to consumers, by protocol.",
+            "Records sent to consumers, by protocol.",
         ),
     ];
 

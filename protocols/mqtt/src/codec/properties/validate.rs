@@ -35,7 +35,7 @@ impl Properties {
         let bytes = reader.varint()? as usize;
         if bytes > reader.remaining() {
             return Err(DecodeError::malformed(
-                "properties are longer than the packet",
+                "property length exceeds the remaining length",
             ));
         }
         if bytes == 0 {
@@ -43,7 +43,7 @@ impl Properties {
         }
         budget.bytes = budget.bytes.checked_sub(bytes).ok_or(DecodeError::new(
             ReasonCode::QUOTA_EXCEEDED,
-            "too many bytes of properties in a packet",
+            "properties exceed the size limit for a packet",
         ))?;
         let raw = reader.take(bytes)?;
         let present = walk(&raw, allowed, budget)?;
@@ -58,7 +58,7 @@ fn walk(raw: &Bytes, allowed: Allowed, budget: &mut Budget) -> Result<u64, Decod
         let id = identifier(&mut iter, allowed)?;
         let repeats = allowed.repeat & id.bit() != 0;
         if present & id.bit() != 0 && !repeats {
-            return Err(DecodeError::protocol("property is included more than once"));
+            return Err(DecodeError::protocol("duplicate property"));
         }
         present |= id.bit();
         if id.kind() == Kind::Varint {
@@ -68,7 +68,7 @@ fn walk(raw: &Bytes, allowed: Allowed, budget: &mut Budget) -> Result<u64, Decod
         }
         let value = iter
             .value(id.kind())
-            .ok_or(DecodeError::malformed("properties end inside a property"))?;
+            .ok_or(DecodeError::malformed("truncated property value"))?;
         if id == PropertyId::UserProperty {
             budget.user = budget.user.checked_sub(1).ok_or(DecodeError::new(
                 ReasonCode::QUOTA_EXCEEDED,
@@ -81,9 +81,8 @@ fn walk(raw: &Bytes, allowed: Allowed, budget: &mut Budget) -> Result<u64, Decod
 }
 
 fn identifier(iter: &mut PropertyIter<'_>, allowed: Allowed) -> Result<PropertyId, DecodeError> {
-    let (byte, bytes) = varint::read(iter.rest)?.ok_or(DecodeError::malformed(
-        "properties end inside an identifier",
-    ))?;
+    let (byte, bytes) =
+        varint::read(iter.rest)?.ok_or(DecodeError::malformed("truncated property identifier"))?;
     iter.take(bytes);
     let id = u8::try_from(byte)
         .ok()
@@ -91,7 +90,7 @@ fn identifier(iter: &mut PropertyIter<'_>, allowed: Allowed) -> Result<PropertyI
         .ok_or(DecodeError::malformed("unknown property identifier"))?;
     if allowed.other_role & id.bit() != 0 {
         return Err(DecodeError::protocol(
-            "property is for the other side to send",
+            "property is not allowed in this direction",
         ));
     }
     if allowed.mask & id.bit() == 0 {
@@ -111,25 +110,25 @@ fn check_value(property: Property<'_>) -> Result<(), DecodeError> {
         }
     };
     match property.value {
-        Value::Byte(value) => protocol(value <= 1, "property is neither 0 nor 1"),
+        Value::Byte(value) => protocol(value <= 1, "property value must be 0 or 1"),
         Value::U16(value) => match property.id {
-            PropertyId::ReceiveMaximum => protocol(value != 0, "Receive Maximum is 0"),
+            PropertyId::ReceiveMaximum => protocol(value != 0, "Receive Maximum must not be 0"),
             PropertyId::TopicAlias if value == 0 => Err(DecodeError::new(
                 ReasonCode::TOPIC_ALIAS_INVALID,
-                "topic alias is 0",
+                "topic alias must not be 0",
             )),
             _ => Ok(()),
         },
         Value::U32(value) => protocol(
             value != 0 || property.id != PropertyId::MaximumPacketSize,
-            "Maximum Packet Size is 0",
+            "Maximum Packet Size must not be 0",
         ),
-        Value::Varint(value) => protocol(value != 0, "subscription identifier is 0"),
+        Value::Varint(value) => protocol(value != 0, "subscription identifier must not be 0"),
         Value::Text(value) => {
             text::check(value)?;
             protocol(
                 property.id != PropertyId::ResponseTopic || topic::check_name(value).is_ok(),
-                "response topic is not a topic name",
+                "response topic is not a valid topic name",
             )
         }
         Value::Binary(_) => Ok(()),

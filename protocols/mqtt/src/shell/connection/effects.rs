@@ -95,7 +95,7 @@ impl Shell<'_> {
             Err(EncodeError::NotInVersion) => {}
             Err(EncodeError::TooLarge { .. }) => {
                 let reason = ReasonCode::PACKET_TOO_LARGE;
-                let what = "an answer is larger than the client takes";
+                let what = "response exceeds the client's maximum packet size";
                 self.end(End::Protocol(DecodeError::new(reason, what)));
             }
         }

@@ -85,7 +85,10 @@ impl<'s> Inbound<'s> {
                 Standing::Flowing => {
                     let result = oldest.word.poll(task)?;
                     if let Err(PublishError::Transient(why)) = &result {
-                        tracing::debug!(why, "PUBLISHes are held back");
+                        tracing::debug!(
+                            why,
+                            "failed to store PUBLISH; pausing reads from the client"
+                        );
                         oldest.word = Word::Given(result);
                         self.standing = Standing::Failing;
                         continue;

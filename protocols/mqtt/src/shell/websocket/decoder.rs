@@ -31,25 +31,25 @@ pub(super) enum Reply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     /// MQTT is binary (MQTT 5.0, 6.0-1).
-    #[error("text frame")]
+    #[error("WebSocket text frames are not allowed")]
     Text,
     /// No such opcode.
-    #[error("unknown opcode")]
+    #[error("unknown WebSocket opcode")]
     Opcode,
     /// Extension bits without an extension.
-    #[error("reserved bits are set")]
+    #[error("reserved bits are set in WebSocket frame")]
     Reserved,
     /// Clients must mask.
-    #[error("frame without a mask")]
+    #[error("unmasked WebSocket frame")]
     Unmasked,
     /// Control frames are short and whole.
-    #[error("control frame that is long or in parts")]
+    #[error("WebSocket control frame is too long or fragmented")]
     Control,
     /// A continuation of nothing, or a new message within one.
-    #[error("frame out of order")]
+    #[error("WebSocket fragment is out of order")]
     Order,
     /// Larger than the configured size.
-    #[error("frame is too large")]
+    #[error("WebSocket frame is too large")]
     TooLarge,
 }
 
