@@ -64,7 +64,8 @@ impl Gauges {
             };
         let lag_seconds = Opts::new(
             "mainstem_replication_lag_seconds",
-            "Longest time since a follower was last caught up, over the active segments that this node leads.",
+            "Longest time since a follower was last caught up, over the active segments that \
+             this node leads.",
         );
         let lag_seconds = GaugeVec::new(lag_seconds, &["follower"])?;
         registry.register(Box::new(lag_seconds.clone()))?;
@@ -87,7 +88,8 @@ impl Gauges {
             )?,
             group_lag: vector(
                 "mainstem_consumer_group_lag_records",
-                "Consumer lag: records after a group's committed offsets, summed over its partitions.",
+                "Consumer lag: records after a group's committed offsets, summed over its \
+                 partitions.",
                 "group",
             )?,
             groups: gauge(
@@ -96,7 +98,8 @@ impl Gauges {
             )?,
             lag_bytes: vector(
                 "mainstem_replication_lag_bytes",
-                "Estimated bytes by which a follower lags, summed over the active segments that this node leads.",
+                "Estimated bytes by which a follower lags, summed over the active segments that \
+                 this node leads.",
                 "follower",
             )?,
             lag_seconds,

@@ -223,7 +223,8 @@ impl InternalTopic {
             tracing::error!(
                 partition = %self.partition_name(index),
                 %error,
-                "failed to load coordinator state; the coordinator is unavailable for this partition"
+                "failed to load coordinator state; the coordinator is unavailable for this \
+                 partition"
             );
             self.broken.write().insert(index);
             self.core
@@ -334,7 +335,11 @@ impl InternalTopic {
                     .await
             {
                 let name = self.partition_name(index);
-                tracing::warn!(partition = %name, %error, "failed to read internal topic; retrying");
+                tracing::warn!(
+                    partition = %name,
+                    %error,
+                    "failed to read internal topic; retrying"
+                );
             }
             tokio::select! {
                 biased;
@@ -445,7 +450,11 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
         if is_there || is_complete || waited >= BROKERS_WAIT {
             match core.ensure_topic(new()).await {
                 Err(error) if error.code == ErrorCode::NotController && waited < METADATA_WAIT => {
-                    tracing::info!(topic = %name, reason = %error, "failed to create internal topic; retrying");
+                    tracing::info!(
+                        topic = %name,
+                        reason = %error,
+                        "failed to create internal topic; retrying"
+                    );
                 }
                 made => return made,
             }

@@ -135,7 +135,7 @@ pub struct Core {
     /// Producer ids that this node may give out.
     pub(crate) producer_ids: Mutex<ProducerIds>,
     /// What idempotent producers are to send again.
-    pub(crate) refusals: Rejections,
+    pub(crate) rejections: Rejections,
     /// Held while the set of topics and partitions changes, so that metadata and open partitions
     /// change together.
     pub(crate) topics_change: Mutex<()>,
@@ -196,7 +196,7 @@ impl Core {
             failed: RwLock::default(),
             topic_configs,
             producer_ids: Mutex::default(),
-            refusals: Rejections::default(),
+            rejections: Rejections::default(),
             topics_change: Mutex::new(()),
             access: OnceLock::new(),
             appender: OnceLock::new(),

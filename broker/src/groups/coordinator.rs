@@ -23,7 +23,7 @@ use super::{
     terms::{Term, Terms},
     timers::Timers,
     wire::FormatError,
-    world::{Placed, World},
+    world::{Enqueued, World},
 };
 use crate::{ErrorCode, coordinator::KeyValue};
 
@@ -254,7 +254,11 @@ impl Coordinator {
         }
         if out.expired > 0 {
             self.metrics.members_expired.inc_by(out.expired);
-            tracing::info!(group = %group.name, members = out.expired, "removed group members that timed out");
+            tracing::info!(
+                group = %group.name,
+                members = out.expired,
+                "removed group members that timed out"
+            );
         }
         for effect in out.effects {
             match effect {
@@ -316,8 +320,8 @@ impl Coordinator {
         group: &Group,
         records: Vec<KeyValue>,
     ) -> Result<Offset, ErrorCode> {
-        let placed = self.place(group, records).await;
-        let result = match placed {
+        let enqueued = self.enqueue(group, records).await;
+        let result = match enqueued {
             Ok(done) => done.await,
             Err(error) => Err(error),
         };
@@ -332,14 +336,14 @@ impl Coordinator {
         result
     }
 
-    async fn place(&self, group: &Group, records: Vec<KeyValue>) -> Result<Placed, ErrorCode> {
+    async fn enqueue(&self, group: &Group, records: Vec<KeyValue>) -> Result<Enqueued, ErrorCode> {
         let term = &group.term;
-        let _placing = term.placing.read().await;
+        let _enqueuing = term.enqueuing.read().await;
         // What an earlier term knew may be outdated, also if this node leads again.
         if term.is_over() || !self.world.leads_since(term.index, term.since) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        self.world.place(term.index, records).await
+        self.world.enqueue(term.index, records).await
     }
 
     /// Makes the end of these commits durable and forgets them, and with `and_group` the group's own

@@ -96,7 +96,7 @@ impl Coordinator {
             return;
         };
         if let Some(before) = before {
-            drop(before.placing.write().await);
+            drop(before.enqueuing.write().await);
         }
         while !term.is_over() && !self.world.stop().is_cancelled() {
             match self.world.replay(term.index).await {

@@ -22,12 +22,12 @@ impl Groups {
     /// Joins a group, or joins again. Waits until the rebalance is over.
     pub async fn join(&self, caller: &Caller, request: JoinRequest) -> JoinAnswer {
         let coordinator = &self.coordinator;
-        let refused = |error| JoinAnswer::refused(error, request.member_id.clone());
+        let rejected = |error| JoinAnswer::rejected(error, request.member_id.clone());
         let checked = coordinator
             .check_request(&request.group)
             .and_then(|()| check_texts(&request));
         if let Err(error) = checked {
-            return refused(error);
+            return rejected(error);
         }
         // Only a first join makes a group: a member id is worth nothing where nobody gave it.
         let found = if request.member_id.is_empty() {
@@ -39,7 +39,7 @@ impl Groups {
         };
         let group = match found {
             Ok(group) => group,
-            Err(error) => return refused(error),
+            Err(error) => return rejected(error),
         };
         tracing::debug!(
             group = %request.group,
@@ -62,7 +62,7 @@ impl Groups {
         // Only a coordinator that ends drops a waiting request.
         answer
             .await
-            .unwrap_or_else(|_| JoinAnswer::refused(ErrorCode::NotCoordinator, request.member_id))
+            .unwrap_or_else(|_| JoinAnswer::rejected(ErrorCode::NotCoordinator, request.member_id))
     }
 
     /// Asks for the assignment, or brings it. Waits until the leader has brought it and it is
@@ -70,12 +70,12 @@ impl Groups {
     pub async fn sync(&self, _caller: &Caller, mut request: SyncRequest) -> SyncAnswer {
         let coordinator = &self.coordinator;
         if let Err(error) = coordinator.check_request(&request.group) {
-            return SyncAnswer::refused(error);
+            return SyncAnswer::rejected(error);
         }
         let group = match coordinator.group(&request.group) {
             Ok(Some(group)) => group,
-            Ok(None) => return SyncAnswer::refused(ErrorCode::UnknownMemberId),
-            Err(error) => return SyncAnswer::refused(error),
+            Ok(None) => return SyncAnswer::rejected(ErrorCode::UnknownMemberId),
+            Err(error) => return SyncAnswer::rejected(error),
         };
         for (_, assignment) in &mut request.assignments {
             *assignment = Bytes::copy_from_slice(assignment);
@@ -88,7 +88,7 @@ impl Groups {
         self.abandon_if_closed(&group);
         answer
             .await
-            .unwrap_or_else(|_| SyncAnswer::refused(ErrorCode::NotCoordinator))
+            .unwrap_or_else(|_| SyncAnswer::rejected(ErrorCode::NotCoordinator))
     }
 
     /// A request that came in while the coordinator closed, or stopped to be the group's, must not

@@ -241,7 +241,7 @@ pub struct DescribedMember {
 
 impl JoinAnswer {
     /// A join that failed, or that must be repeated as `member_id`.
-    pub(crate) fn refused(error: ErrorCode, member_id: impl Into<String>) -> Self {
+    pub(crate) fn rejected(error: ErrorCode, member_id: impl Into<String>) -> Self {
         Self {
             error,
             generation: -1,
@@ -259,7 +259,7 @@ impl JoinAnswer {
 
 impl SyncAnswer {
     /// A sync that failed.
-    pub(crate) fn refused(error: ErrorCode) -> Self {
+    pub(crate) fn rejected(error: ErrorCode) -> Self {
         Self {
             error,
             protocol_type: None,

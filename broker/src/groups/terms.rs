@@ -32,7 +32,7 @@ pub(crate) struct Term {
     over: AtomicBool,
     /// Held shared while an append takes its place: whoever holds it alone after the end knows that
     /// no more come.
-    pub(crate) placing: tokio::sync::RwLock<()>,
+    pub(crate) enqueuing: tokio::sync::RwLock<()>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Terms {
             index,
             since,
             over: AtomicBool::new(false),
-            placing: tokio::sync::RwLock::new(()),
+            enqueuing: tokio::sync::RwLock::new(()),
         });
         present.insert(index, (term.clone(), Standing::Loading));
         Some(term)

@@ -92,7 +92,11 @@ impl Coordinator {
             // A commit or join may still get in first: then there is nothing to delete.
             let result = self.delete_if_unused(group).await;
             if let Err(error) = result {
-                tracing::debug!(group = %group.name, error = error.name(), "failed to delete expired group");
+                tracing::debug!(
+                    group = %group.name,
+                    error = error.name(),
+                    "failed to delete expired group"
+                );
             }
         } else {
             self.drop_if_vacant(group);

@@ -20,7 +20,7 @@ use crate::{
 const STORE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Completes when what was placed is durable, with the offset of the first record.
-pub(crate) type Placed = BoxFuture<'static, Result<Offset, ErrorCode>>;
+pub(crate) type Enqueued = BoxFuture<'static, Result<Offset, ErrorCode>>;
 
 /// A topic as commits need to know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,11 +51,11 @@ pub(crate) trait World: Send + Sync + 'static {
     fn replay(&self, index: PartitionIndex) -> BoxFuture<'_, Result<Replayed, NotReplayed>>;
     /// Has these records take their place in the partition, as one batch; then waits until all are
     /// durable, for the offset of the first. [`ErrorCode::RequestTimedOut`]: they may be one day.
-    fn place(
+    fn enqueue(
         &self,
         index: PartitionIndex,
         records: Vec<KeyValue>,
-    ) -> BoxFuture<'_, Result<Placed, ErrorCode>>;
+    ) -> BoxFuture<'_, Result<Enqueued, ErrorCode>>;
     /// The topic that has this name now.
     fn topic(&self, name: &str) -> Option<TopicView>;
     /// Moves when topics may have come or gone.
@@ -113,11 +113,11 @@ impl World for CoreWorld {
         Box::pin(replay::replay(&self.log, index))
     }
 
-    fn place(
+    fn enqueue(
         &self,
         index: PartitionIndex,
         records: Vec<KeyValue>,
-    ) -> BoxFuture<'_, Result<Placed, ErrorCode>> {
+    ) -> BoxFuture<'_, Result<Enqueued, ErrorCode>> {
         Box::pin(async move {
             let id = self.log.partition_id(index);
             let (in_sync, needed) = self.core.in_sync(id);
@@ -128,7 +128,7 @@ impl World for CoreWorld {
             // A disk needs its time; other replicas may be away for good.
             let limit = (self.core.replica_count(id) > 1).then_some(STORE_LIMIT);
             let env = self.core.env.clone();
-            let done: Placed = Box::pin(async move {
+            let done: Enqueued = Box::pin(async move {
                 let appended = match limit {
                     None => ticket.await,
                     Some(limit) => match env.timeout(limit, ticket).await {

@@ -9,12 +9,12 @@ use mainstem_record::PartitionId;
 
 use super::{PublishError, hub::Hub, mapping::is_retained, retained::Pending, session::Admission};
 use crate::routing::{
-    AccessTicket, Appender, Leader, Outcome, Placed, Then, is_undecided,
+    AccessTicket, Appender, Enqueued, Leader, Outcome, Then, is_undecided,
     wire::{Item, What},
 };
 
-/// An append that has its place, and the retained message that comes of it.
-pub(super) struct Place {
+/// An enqueued append, and the retained message that comes of it.
+pub(super) struct LocalAppend {
     pub(super) ticket: Result<AccessTicket, AppendError>,
     retained: Option<Pending>,
 }
@@ -22,9 +22,13 @@ pub(super) struct Place {
 // === impl Hub ===
 
 impl Hub {
-    /// Takes places for `items`, in order.
-    pub(super) async fn place_items(&self, id: PartitionId, items: Vec<Item>) -> Vec<Place> {
-        let mut places = Vec::with_capacity(items.len());
+    /// Enqueues `items`, in order.
+    pub(super) async fn enqueue_items(
+        &self,
+        id: PartitionId,
+        items: Vec<Item>,
+    ) -> Vec<LocalAppend> {
+        let mut appends = Vec::with_capacity(items.len());
         let mut admission = None;
         let mut is_led = true;
         if id == self.store.partition_id(id.index)
@@ -35,29 +39,30 @@ impl Hub {
             is_led = admission.is_some();
         }
         for item in items {
-            let place = match (self.core.leader(id), is_led) {
+            let append = match (self.core.leader(id), is_led) {
                 (Leader::Here(partition), true) => {
-                    self.place_item(&partition, item, admission.as_mut()).await
+                    self.enqueue_item(&partition, item, admission.as_mut())
+                        .await
                 }
-                _ => Place::failed(AppendError::NotLeader),
+                _ => LocalAppend::failed(AppendError::NotLeader),
             };
             // What comes behind one that may be tried again must not overtake it.
-            is_led &= !matches!(place.ticket, Err(AppendError::NotLeader));
-            places.push(place);
+            is_led &= !matches!(append.ticket, Err(AppendError::NotLeader));
+            appends.push(append);
         }
-        places
+        appends
     }
 
-    async fn place_item(
+    async fn enqueue_item(
         &self,
         partition: &Partition,
         item: Item,
         admission: Option<&mut Admission<'_>>,
-    ) -> Place {
+    ) -> LocalAppend {
         if let (Some(admission), Some(guard)) = (admission, &item.guard)
             && !admission.admit(guard)
         {
-            return Place::failed(AppendError::InvalidProducerEpoch);
+            return LocalAppend::failed(AppendError::InvalidProducerEpoch);
         }
         let is_retained = match &item.what {
             What::Record { attributes, .. } => is_retained(*attributes),
@@ -66,7 +71,7 @@ impl Hub {
         let retained = match is_retained {
             true => match self.begin_retained(partition).await {
                 Ok(pending) => Some(pending),
-                Err(_) => return Place::failed(AppendError::NotLeader),
+                Err(_) => return LocalAppend::failed(AppendError::NotLeader),
             },
             false => None,
         };
@@ -74,26 +79,26 @@ impl Hub {
         let ticket = ticket
             .map(AccessTicket::Local)
             .map_err(|error| match error {
-                // Nothing has its place yet, so it can be tried again, before what is behind it.
+                // Nothing is enqueued yet, so it can be tried again, before what is behind it.
                 AppendError::WouldBlock | AppendError::SegmentFull | AppendError::Io(_) => {
                     AppendError::NotLeader
                 }
                 error if is_undecided(&error) => AppendError::NotLeader,
                 error => error,
             });
-        Place { ticket, retained }
+        LocalAppend { ticket, retained }
     }
 
     /// What is retained has its entry before its append is answered.
-    fn placed(self: &Arc<Self>, id: PartitionId, place: Place) -> Placed {
-        let then = place.retained.map(|pending| {
+    fn then_retain(self: &Arc<Self>, id: PartitionId, append: LocalAppend) -> Enqueued {
+        let then = append.retained.map(|pending| {
             let hub = self.clone();
             let then: Then =
                 Box::new(move |appended| Box::pin(hub.retain_stored(id, appended, pending)));
             then
         });
-        let ticket = place.ticket;
-        Placed { ticket, then }
+        let ticket = append.ticket;
+        Enqueued { ticket, then }
     }
 
     async fn retain_stored(
@@ -117,21 +122,23 @@ impl Appender for Hub {
         Hub::is_closing(self)
     }
 
-    fn place(
+    fn enqueue(
         self: Arc<Self>,
         partition: PartitionId,
         items: Vec<Item>,
-    ) -> BoxFuture<'static, Vec<Placed>> {
+    ) -> BoxFuture<'static, Vec<Enqueued>> {
         Box::pin(async move {
-            let places = self.place_items(partition, items).await.into_iter();
-            places.map(|place| self.placed(partition, place)).collect()
+            let appends = self.enqueue_items(partition, items).await.into_iter();
+            appends
+                .map(|append| self.then_retain(partition, append))
+                .collect()
         })
     }
 }
 
-// === impl Place ===
+// === impl LocalAppend ===
 
-impl Place {
+impl LocalAppend {
     fn failed(error: AppendError) -> Self {
         Self {
             ticket: Err(error),

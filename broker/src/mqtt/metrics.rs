@@ -74,7 +74,8 @@ impl MqttMetrics {
         )?;
         let overflow = IntCounter::new(
             "mainstem_mqtt_overflow_total",
-            "MQTT messages routed to the overflow topic because their first topic level has no Kafka topic.",
+            "MQTT messages routed to the overflow topic because their first topic level has no \
+             Kafka topic.",
         )?;
         registry.register(Box::new(overflow.clone()))?;
         let by_qos = |counters: &IntCounterVec| {

@@ -7,6 +7,7 @@
 //! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
 //!   partition, so nothing is copied for those who are away.
 //! - [`publish`]: where a publish goes, and its append.
+//! - [`append`]: what the leader of a partition does around an append, local or forwarded.
 //! - [`overflow`]: says in the log what a Kafka consumer will not find under its own name.
 //! - [`retained`], [`wills`], [`share`], [`timers`].
 //!
@@ -14,7 +15,7 @@
 //! messages: the protocol crate's affair. It calls [`Mqtt::connect`] and then the [`Session`].
 //!
 //! Invariants:
-//! - I-MQTT-1: nothing of QoS 1 or 2 is missed by a persistent session (`session/inbox.rs`).
+//! - I-MQTT-1: nothing of QoS 1 or 2 is missed by a persistent session (`session/inbox/mod.rs`).
 //! - I-MQTT-2: an inbound QoS 2 publish is stored once (`session/inbound.rs`).
 //! - I-MQTT-3: an outbound QoS 2 message goes out under one packet id only: the session's outbound
 //!   record, written before it goes out, is past its offset and has it in flight.

@@ -47,9 +47,9 @@ pub(crate) struct RouteMemo {
     destination: Destination,
 }
 
-/// An append that has its place in the order.
+/// An append that is enqueued on its partition.
 #[derive(Debug)]
-pub(crate) enum Placed {
+pub(crate) enum Enqueued {
     /// To be acknowledged when it completes.
     Append(AccessTicket),
     /// A task waits for it, and for what depends on it.
@@ -59,7 +59,7 @@ pub(crate) enum Placed {
 /// What the metadata says of a first level.
 enum Settled {
     To(Arc<Topic>, bool),
-    Refused,
+    Rejected,
     /// It is to be decided, or its topic to be made.
     Open,
 }
@@ -153,7 +153,7 @@ impl Hub {
                     record_bytes_max,
                 })
             }
-            Settled::Refused => Err(Rejection::NotAuthorized.into()),
+            Settled::Rejected => Err(Rejection::NotAuthorized.into()),
             Settled::Open => Err(PublishError::Transient(
                 "no Kafka topic is assigned to the first topic level yet".to_owned(),
             )),
@@ -177,12 +177,12 @@ impl Hub {
             (Some(RouteTarget::Overflow), _) => overflow(),
             (Some(RouteTarget::OwnTopic(_)), Some(own)) => match self.access(own) {
                 MqttAccess::Both | MqttAccess::Write => Settled::To(own.clone(), false),
-                MqttAccess::Read => Settled::Refused,
+                MqttAccess::Read => Settled::Rejected,
                 MqttAccess::None => overflow(),
             },
             (None, _) if image.routes.len() >= ROUTES_MAX => match own {
                 Some(own) if self.access(own) != MqttAccess::None => match self.access(own) {
-                    MqttAccess::Read => Settled::Refused,
+                    MqttAccess::Read => Settled::Rejected,
                     _ => Settled::To(own.clone(), false),
                 },
                 _ => overflow(),
@@ -282,7 +282,7 @@ impl Hub {
             index,
         };
         self.core
-            .line(id)
+            .queued_writer(id)
             .map_err(|code| self.unavailable(id, &code))
     }
 
@@ -320,29 +320,29 @@ impl Hub {
     /// Appends. A publish that is to be retained is seen to by a task, so that the retained view
     /// follows the log even if the connection ends meanwhile; the leader of the partition derives
     /// the entry, so that one node at a time decides for a topic.
-    pub(crate) async fn place(
+    pub(crate) async fn enqueue(
         self: &Arc<Self>,
         access: &PartitionAccess,
         append: Append,
         candidate: Option<Candidate>,
-    ) -> Result<Placed, PublishError> {
+    ) -> Result<Enqueued, PublishError> {
         let failed = |error: AppendError| append_error(&error);
         let Some(candidate) = candidate else {
             return access
                 .append(append)
                 .await
-                .map(Placed::Append)
+                .map(Enqueued::Append)
                 .map_err(failed);
         };
         let room = self.retained.room_for(&candidate).await;
         let leader = match access {
             PartitionAccess::Local(partition) => Some(partition.clone()),
-            PartitionAccess::Remote(line) => match self.core.leader(line.id()) {
+            PartitionAccess::Remote(forwarder) => match self.core.leader(forwarder.id()) {
                 Leader::Here(partition) => Some(partition),
                 _ => None,
             },
         };
-        // The first one of a partition takes long: others in the line must not wait for it.
+        // The first one of a partition takes long: others in the queue must not wait for it.
         let pending = match &leader {
             Some(partition) => Some(self.begin_retained(partition).await?),
             None => None,
@@ -357,8 +357,8 @@ impl Hub {
                     hub.retain(candidate, partition.id(), &appended).await
                 }
                 // Whoever has appended it has derived its entry.
-                (Ok(appended), PartitionAccess::Remote(line)) => {
-                    hub.retained_by_leader(candidate, line.id(), &appended);
+                (Ok(appended), PartitionAccess::Remote(forwarder)) => {
+                    hub.retained_by_leader(candidate, forwarder.id(), &appended);
                     Ok(())
                 }
             };
@@ -371,6 +371,6 @@ impl Hub {
             let _ = reply.send(result);
             drop(room);
         });
-        Ok(Placed::Task(receiver))
+        Ok(Enqueued::Task(receiver))
     }
 }

@@ -154,7 +154,7 @@ pub enum Rejection {
 pub enum PublishError {
     /// For good: a negative acknowledgement may be sent.
     #[error("publish rejected: {0}")]
-    Refused(#[from] Rejection),
+    Rejected(#[from] Rejection),
     /// It may pass: hold the acknowledgement back, then close the connection. Never a negative
     /// acknowledgement.
     #[error("temporarily unavailable: {0}")]

@@ -7,7 +7,7 @@ use super::{
     hub::Hub,
     limits::{RETRY_PAUSE, WILL_ATTEMPTS_MAX},
     mapping::{Encode, encode},
-    publish::Placed,
+    publish::Enqueued,
     retained::Candidate,
 };
 use crate::caller::Caller;
@@ -75,12 +75,12 @@ impl Hub {
         let candidate = publish
             .retain
             .then(|| Candidate::of(publish, &caller.client_id));
-        match self.place(&partition, append, candidate).await? {
-            Placed::Append(ticket) => ticket
+        match self.enqueue(&partition, append, candidate).await? {
+            Enqueued::Append(ticket) => ticket
                 .await
                 .map(|_| ())
                 .map_err(|error| super::session::append_error(&error)),
-            Placed::Task(done) => done.await.unwrap_or_else(|_| {
+            Enqueued::Task(done) => done.await.unwrap_or_else(|_| {
                 Err(PublishError::Transient(
                     "the node is shutting down".to_owned(),
                 ))

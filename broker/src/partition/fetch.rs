@@ -11,11 +11,11 @@ use crate::{
     Broker, Caller, TopicRef,
     core::{Core, leads_since},
     error_code::ErrorCode,
-    routing::is_lack,
+    routing::is_missing_locally,
 };
 
 /// How long records of other brokers may take: less than clients wait for an answer (10 s and more).
-const ELSEWHERE_LIMIT: Duration = Duration::from_secs(3);
+const REMOTE_READ_LIMIT: Duration = Duration::from_secs(3);
 
 /// What a reader may see of transactions (`isolation.level`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -216,7 +216,7 @@ impl FetchPartition {
         };
         match self.partition.read(read).await {
             Ok(chunk) if chunk.next < end && chunk.is_without_records() => Ok(None),
-            Err(lack) if is_lack(&lack) => Ok(None),
+            Err(local_error) if is_missing_locally(&local_error) => Ok(None),
             read => Ok(Some(read?)),
         }
     }
@@ -234,7 +234,7 @@ impl FetchPartition {
             end: self.readable_end(),
         };
         let read = self.core.read_replica(&self.partition, read);
-        match self.core.env.timeout(ELSEWHERE_LIMIT, read).await {
+        match self.core.env.timeout(REMOTE_READ_LIMIT, read).await {
             Ok(read) => Ok(read?),
             Err(_) => Err(FetchError::from(ErrorCode::NotLeaderOrFollower)),
         }

@@ -1,12 +1,13 @@
 //! Appends to a partition that another node leads, or may lead before they are stored.
 //!
-//! All of this node's appends to one partition wait in one line. To another node its worker sends what waits
-//! as one group, and sends the next only when it knows what became of this one. While this node leads,
-//! appends take their places one behind the other, and are answered as they are stored. What may not
-//! have been appended is tried again, at whoever leads then, before anything behind it. So the order
-//! holds over a fail-over. A group may be appended twice if its answer was lost: a publish of QoS 1 may
-//! repeat, one of QoS 2 is told by its identity, and records of an internal topic are the last word
-//! of their only writer on their keys, which nothing of the same writer can have overtaken.
+//! All of this node's appends to one partition wait in one forwarding queue. To another node its
+//! worker sends what waits as one batch, and sends the next only when it knows the outcome of this
+//! one. While this node leads, appends are enqueued on the log in order, and are answered as they
+//! are stored. What may not have been appended is retried, at whoever leads then, before anything
+//! behind it. So the order holds over a fail-over. A batch may be appended twice if its response
+//! was lost: a publish of QoS 1 may repeat, one of QoS 2 is deduplicated by its identity, and
+//! records of an internal topic are the latest values from the only writer of their keys, which
+//! nothing of the same writer can have overtaken.
 
 use std::{
     collections::VecDeque,
@@ -24,7 +25,7 @@ use mainstem_record::{BrokerId, LeaderEpoch, PartitionId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::{
-    AccessTicket, Leader, Outcome, Placed, Then, is_undecided,
+    AccessTicket, Enqueued, Leader, Outcome, Then, is_undecided,
     wire::{ForwardedBatch, ITEMS_MAX, Item, What, decode_outcomes},
 };
 use crate::core::Core;
@@ -33,9 +34,9 @@ use crate::core::Core;
 const WAITING_MAX: usize = 4096;
 /// Bytes of appends that wait for one partition.
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// Bytes of one group.
-const GROUP_BYTES_MAX: usize = 1 << 20;
-/// How long the leader may take for a group.
+/// Bytes of one batch.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// How long the leader may take for a batch.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// For how long an append is tried again: longer than a fail-over takes.
 const TRIED_FOR: Duration = Duration::from_secs(20);
@@ -44,10 +45,10 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// For how long nothing is taken after all that waited was given up: by then its clients have heard of it,
 /// and send it again before anything newer.
 const CALM: Duration = Duration::from_millis(250);
-/// How often a line that nobody uses looks whether its partition is still there.
+/// How often a queue that nobody uses looks whether its partition is still there.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// The line of appends to one partition. Ends with the node, or with the partition.
+/// The queue of appends to one partition. Ends with the node, or with the partition.
 pub(crate) struct Forwarder {
     id: PartitionId,
     sender: mpsc::Sender<Waiting>,
@@ -60,7 +61,7 @@ pub(crate) struct Forwarder {
 
 type Reply = oneshot::Sender<Outcome>;
 
-/// One append in the line.
+/// One append in the queue.
 struct Waiting {
     item: Item,
     since: Duration,
@@ -69,8 +70,8 @@ struct Waiting {
     _bytes: OwnedSemaphorePermit,
 }
 
-/// An append that has its place in a partition that this node leads.
-struct InPlace {
+/// An append that is enqueued in a partition that this node leads.
+struct InFlight {
     waiting: Waiting,
     ticket: AccessTicket,
     then: Option<Then>,
@@ -80,10 +81,10 @@ struct Worker {
     core: Arc<Core>,
     id: PartitionId,
     receiver: mpsc::Receiver<Waiting>,
-    /// What has no place yet; in front what must be tried again.
-    line: VecDeque<Waiting>,
-    /// What has its place here, in the segment of one leader epoch, and is not stored yet.
-    placed: VecDeque<InPlace>,
+    /// What is not enqueued yet; in front what must be tried again.
+    queue: VecDeque<Waiting>,
+    /// What is enqueued here, in the segment of one leader epoch, and is not stored yet.
+    in_flight: VecDeque<InFlight>,
     epoch: LeaderEpoch,
     given_up: Arc<AtomicU64>,
 }
@@ -91,7 +92,7 @@ struct Worker {
 /// What a worker waits for.
 enum Event {
     Came(Waiting),
-    /// What became of the first that has its place here.
+    /// What became of the first that is enqueued here.
     Stored(Outcome),
     Idle,
     End,
@@ -114,8 +115,8 @@ impl Forwarder {
             core: core.clone(),
             id,
             receiver,
-            line: VecDeque::new(),
-            placed: VecDeque::new(),
+            queue: VecDeque::new(),
+            in_flight: VecDeque::new(),
             epoch: LeaderEpoch::NONE,
             given_up: Arc::clone(&given_up),
         };
@@ -148,7 +149,7 @@ impl Forwarder {
         let (Ok(bytes), Ok(room)) = (bytes, room) else {
             return Err(AppendError::NotLeader);
         };
-        // What was before it in the line is gone, perhaps of the same client.
+        // What was before it in the queue is gone, perhaps of the same client.
         let given_up = Duration::from_micros(self.given_up.load(Ordering::SeqCst));
         let calm = match &item.what {
             What::Record { .. } => CALM,
@@ -174,7 +175,7 @@ impl Forwarder {
     }
 }
 
-/// What an append takes of the line; one that is longer than the line takes all of it.
+/// What an append takes of the queue; one that is longer than the queue takes all of it.
 fn cost(item: &Item) -> u32 {
     u32::try_from(item.size_bytes().min(WAITING_BYTES_MAX)).unwrap_or(u32::MAX)
 }
@@ -206,8 +207,8 @@ impl Waiting {
 }
 
 /// Completes when the first one is decided; never, if there is none.
-async fn first_stored(placed: &mut VecDeque<InPlace>) -> Outcome {
-    match placed.front_mut() {
+async fn first_stored(in_flight: &mut VecDeque<InFlight>) -> Outcome {
+    match in_flight.front_mut() {
         Some(first) => (&mut first.ticket).await,
         None => std::future::pending().await,
     }
@@ -219,13 +220,13 @@ impl Worker {
     async fn run(mut self) {
         let stop = self.core.stop.clone();
         loop {
-            let next = match self.line.is_empty() {
+            let next = match self.queue.is_empty() {
                 true => match self.event().await {
                     Event::Came(first) => {
                         self.take(first);
                         self.attempt().await
                     }
-                    Event::Stored(outcome) => self.settle_placed(outcome),
+                    Event::Stored(outcome) => self.settle_in_flight(outcome),
                     Event::Idle if !matches!(self.core.leader(self.id), Leader::Unknown) => {
                         Next::Go
                     }
@@ -250,7 +251,7 @@ impl Worker {
     }
 
     async fn event(&mut self) -> Event {
-        let (is_idle, may_come) = (self.placed.is_empty(), self.placed.len() < ITEMS_MAX);
+        let (is_idle, may_come) = (self.in_flight.is_empty(), self.in_flight.len() < ITEMS_MAX);
         let idle = async {
             match is_idle {
                 true => self.core.env.sleep(IDLE).await,
@@ -260,13 +261,13 @@ impl Worker {
         tokio::select! {
             biased;
             () = self.core.stop.cancelled() => Event::End,
-            outcome = first_stored(&mut self.placed) => Event::Stored(outcome),
+            outcome = first_stored(&mut self.in_flight) => Event::Stored(outcome),
             first = self.receiver.recv(), if may_come => first.map_or(Event::End, Event::Came),
             () = idle => Event::Idle,
         }
     }
 
-    /// Puts what waits into the line, up to one group.
+    /// Puts what waits into the queue, up to one batch.
     fn take(&mut self, first: Waiting) {
         let now = self.core.env.now();
         let mut bytes = 0;
@@ -274,8 +275,8 @@ impl Worker {
         while let Some(mut waiting) = next {
             waiting.since = now;
             bytes += waiting.item.size_bytes();
-            self.line.push_back(waiting);
-            let is_full = bytes >= GROUP_BYTES_MAX || self.line.len() >= ITEMS_MAX;
+            self.queue.push_back(waiting);
+            let is_full = bytes >= BATCH_BYTES_MAX || self.queue.len() >= ITEMS_MAX;
             next = match is_full {
                 true => None,
                 false => self.receiver.try_recv().ok(),
@@ -286,21 +287,21 @@ impl Worker {
     async fn attempt(&mut self) -> Next {
         let leader = self.core.leader(self.id);
         if let Leader::Here(partition) = &leader
-            && (self.placed.is_empty() || self.epoch == partition.epoch())
+            && (self.in_flight.is_empty() || self.epoch == partition.epoch())
         {
             self.epoch = partition.epoch();
-            return self.place_here().await;
+            return self.enqueue_locally().await;
         }
-        if !self.placed.is_empty() {
+        if !self.in_flight.is_empty() {
             // Of another epoch: it may have to be tried again, before what is behind it.
             let outcome = tokio::select! {
                 biased;
                 () = self.core.stop.cancelled() => return Next::Gone,
-                outcome = first_stored(&mut self.placed) => outcome,
+                outcome = first_stored(&mut self.in_flight) => outcome,
                 // Not for ever, whatever the log does.
                 () = self.core.env.sleep(PAUSE) => return Next::Pause,
             };
-            return self.settle_placed(outcome);
+            return self.settle_in_flight(outcome);
         }
         match leader {
             Leader::At(leader) => self.ask(leader).await,
@@ -309,25 +310,25 @@ impl Worker {
         }
     }
 
-    async fn place_here(&mut self) -> Next {
+    async fn enqueue_locally(&mut self) -> Next {
         let Some(appender) = self.core.appender() else {
             return Next::Pause;
         };
-        let items = self.line.iter().map(|waiting| waiting.item.clone());
-        for placed in appender.place(self.id, items.collect()).await {
-            let Placed { ticket, then } = placed;
+        let items = self.queue.iter().map(|waiting| waiting.item.clone());
+        for enqueued in appender.enqueue(self.id, items.collect()).await {
+            let Enqueued { ticket, then } = enqueued;
             if matches!(&ticket, Err(error) if is_undecided(error)) {
                 self.give_up_unacknowledged();
                 return Next::Pause;
             }
-            let Some(waiting) = self.line.pop_front() else {
+            let Some(waiting) = self.queue.pop_front() else {
                 break;
             };
             match ticket {
                 Err(error) => waiting.answer(Err(error)),
                 // Nobody waits for it, and it leaves its room to others.
                 Ok(_) if matches!(waiting.item.ack, Ack::None) => {}
-                Ok(ticket) => self.placed.push_back(InPlace {
+                Ok(ticket) => self.in_flight.push_back(InFlight {
                     waiting,
                     ticket,
                     then,
@@ -337,48 +338,48 @@ impl Worker {
         Next::Go
     }
 
-    /// Answers the first that has its place here, or has all of them tried again.
-    fn settle_placed(&mut self, outcome: Outcome) -> Next {
+    /// Answers the first that is enqueued here, or has all of them tried again.
+    fn settle_in_flight(&mut self, outcome: Outcome) -> Next {
         if matches!(&outcome, Err(error) if is_undecided(error)) {
-            let placed = self.placed.drain(..).map(|it| it.waiting);
-            self.line = placed.chain(std::mem::take(&mut self.line)).collect();
+            let in_flight = self.in_flight.drain(..).map(|it| it.waiting);
+            self.queue = in_flight.chain(std::mem::take(&mut self.queue)).collect();
             return Next::Pause;
         }
-        if let Some(InPlace { waiting, then, .. }) = self.placed.pop_front() {
-            // What is done with a retained one may take long, and needs no room in the line.
+        if let Some(InFlight { waiting, then, .. }) = self.in_flight.pop_front() {
+            // What is done with a retained one may take long, and needs no room in the queue.
             let Waiting { reply, .. } = waiting;
             self.core.finish(outcome, then, reply);
         }
         Next::Go
     }
 
-    /// What one call takes of the line.
-    fn group(&self) -> Vec<Item> {
+    /// What one call takes of the queue.
+    fn next_batch(&self) -> Vec<Item> {
         let mut bytes = 0;
-        let group = self.line.iter().take(ITEMS_MAX).take_while(|waiting| {
-            let has_room = bytes < GROUP_BYTES_MAX;
+        let batch = self.queue.iter().take(ITEMS_MAX).take_while(|waiting| {
+            let has_room = bytes < BATCH_BYTES_MAX;
             bytes += waiting.item.size_bytes();
             has_room
         });
-        group.map(|waiting| waiting.item.clone()).collect()
+        batch.map(|waiting| waiting.item.clone()).collect()
     }
 
     async fn ask(&mut self, leader: BrokerId) -> Next {
         let Some(access) = self.core.access() else {
             return Next::Gone;
         };
-        let group = ForwardedBatch {
+        let batch = ForwardedBatch {
             partition: self.id,
             incarnation: self.core.me().incarnation,
             number: access.next_number(),
-            items: self.group(),
+            items: self.next_batch(),
         };
         let call = access
             .peers
-            .call(leader, Service::PRODUCE, group.encode(), CALL_TIMEOUT);
+            .call(leader, Service::PRODUCE, batch.encode(), CALL_TIMEOUT);
         match call.await {
             Ok(body) => match decode_outcomes(&body) {
-                Some(outcomes) if outcomes.len() == group.items.len() => self.settle(outcomes),
+                Some(outcomes) if outcomes.len() == batch.items.len() => self.settle(outcomes),
                 _ => {
                     tracing::error!(
                         %leader,
@@ -411,7 +412,7 @@ impl Worker {
                 self.give_up_unacknowledged();
                 return Next::Pause;
             }
-            if let Some(waiting) = self.line.pop_front() {
+            if let Some(waiting) = self.queue.pop_front() {
                 waiting.answer(outcome);
             }
         }
@@ -420,10 +421,10 @@ impl Worker {
 
     /// At most once is the promise of what nobody waits for: it is not sent a second time.
     fn give_up_unacknowledged(&mut self) {
-        for waiting in std::mem::take(&mut self.line) {
+        for waiting in std::mem::take(&mut self.queue) {
             match waiting.item.ack {
                 Ack::None => waiting.answer(Err(AppendError::NotLeader)),
-                Ack::Written | Ack::Durable => self.line.push_back(waiting),
+                Ack::Written | Ack::Durable => self.queue.push_back(waiting),
             }
         }
     }
@@ -433,8 +434,8 @@ impl Worker {
     fn give_up_late(&mut self) {
         let now = self.core.env.now();
         let is_late = |waiting: &Waiting| now.saturating_sub(waiting.since) >= TRIED_FOR;
-        let first = self.placed.front().map(|it| &it.waiting);
-        if first.or(self.line.front()).is_some_and(is_late) {
+        let first = self.in_flight.front().map(|it| &it.waiting);
+        if first.or(self.queue.front()).is_some_and(is_late) {
             self.give_up();
         }
     }
@@ -451,8 +452,8 @@ impl Worker {
         let now = self.core.env.now().as_micros().max(1);
         let now = u64::try_from(now).unwrap_or(u64::MAX);
         self.given_up.store(now, Ordering::SeqCst);
-        let placed = self.placed.drain(..).map(|it| it.waiting);
-        for waiting in placed.chain(self.line.drain(..)) {
+        let in_flight = self.in_flight.drain(..).map(|it| it.waiting);
+        for waiting in in_flight.chain(self.queue.drain(..)) {
             waiting.answer(Err(AppendError::NotLeader));
         }
         while let Ok(waiting) = self.receiver.try_recv() {

@@ -3,11 +3,12 @@
 //!
 //! What this node leads is used directly ([`PartitionAccess::Local`]); in a cluster of one nothing
 //! else is ever seen. Appends to what another node leads, and all MQTT publishes of a cluster, go
-//! through [`forward`]: one line for each partition, so that their order holds whatever is tried
-//! again. Reads go to the replica that is here, else over a stream from the leader ([`tail`]) or by a
-//! question to whoever holds the records; what a replica lacks, others give ([`remote_read`]).
+//! through [`forward`]: one forwarding queue for each partition, so that their order holds across
+//! retries. Reads go to the local replica, else over a stream from the leader ([`tail`]) or by a
+//! request to a broker that holds the records; what is missing locally is read from other replicas
+//! ([`remote_read`]).
 //!
-//! What is said between nodes is in [`wire`], what answers it in [`serve_reads`] and
+//! The messages between nodes are in [`wire`], their handlers in [`serve_reads`] and
 //! [`serve_appends`].
 
 mod forward;
@@ -38,7 +39,7 @@ use mainstem_record::{BrokerId, PartitionId};
 use mainstem_replication::NotLed;
 use tokio::sync::oneshot;
 
-pub(crate) use self::{forward::Forwarder, reader::Reader, remote_read::is_lack};
+pub(crate) use self::{forward::Forwarder, reader::Reader, remote_read::is_missing_locally};
 use self::{
     serve_reads::Reads,
     tail::Tails,
@@ -66,23 +67,23 @@ pub(crate) fn is_undecided(error: &AppendError) -> bool {
 /// What has to be done with a record that is stored before its append is answered.
 pub(crate) type Then = Box<dyn FnOnce(Appended) -> BoxFuture<'static, Outcome> + Send>;
 
-/// An append that has its place in a partition that this node leads, or was refused.
-pub(crate) struct Placed {
+/// An append that is enqueued in a partition that this node leads, or was rejected.
+pub(crate) struct Enqueued {
     pub(crate) ticket: Result<AccessTicket, AppendError>,
     pub(crate) then: Option<Then>,
 }
 
-/// Appends to partitions that this node leads what comes from a line of this node or of another.
+/// Appends to partitions that this node leads what comes from a queue of this node or of another.
 pub(crate) trait Appender: Send + Sync {
     /// Whether it is stopping, and takes no more appends from other nodes.
     fn is_closing(&self) -> bool;
 
-    /// Takes places in order. After the first [`AppendError::NotLeader`] none is taken.
-    fn place(
+    /// Enqueues `items` in order. After the first [`AppendError::NotLeader`] none is enqueued.
+    fn enqueue(
         self: Arc<Self>,
         partition: PartitionId,
         items: Vec<Item>,
-    ) -> BoxFuture<'static, Vec<Placed>>;
+    ) -> BoxFuture<'static, Vec<Enqueued>>;
 }
 
 /// What a node needs to reach partitions of other nodes.
@@ -90,7 +91,7 @@ pub(crate) struct Access {
     peers: Peers,
     forwarders: DashMap<PartitionId, Arc<Forwarder>>,
     tails: Arc<Tails>,
-    /// Numbers of groups of appends; they only grow.
+    /// Numbers of batches of appends; they only grow.
     numbers: AtomicU64,
 }
 
@@ -99,7 +100,7 @@ pub(crate) struct Access {
 pub(crate) enum PartitionAccess {
     /// This node leads it.
     Local(Partition),
-    /// Another one does, or nobody at the moment, or all wait in one line whoever does.
+    /// Another one does, or nobody at the moment, or all wait in one queue whoever does.
     Remote(Arc<Forwarder>),
 }
 
@@ -189,9 +190,12 @@ impl Core {
     }
 
     /// As [`Core::writer`], for appends that are tried again until they are stored: where others may come to
-    /// lead a partition, all wait in one line. What only this node has taken when they do goes to them from
-    /// there, before anything that was asked for later.
-    pub(crate) fn line(self: &Arc<Self>, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
+    /// lead a partition, all wait in one queue. What only this node has taken when they do goes to
+    /// them from there, before anything that was asked for later.
+    pub(crate) fn queued_writer(
+        self: &Arc<Self>,
+        id: PartitionId,
+    ) -> Result<PartitionAccess, ErrorCode> {
         Ok(match (self.writer(id)?, self.access()) {
             (PartitionAccess::Local(_), Some(access)) if self.is_cluster() => {
                 PartitionAccess::Remote(access.forwarder(self, id))
@@ -235,7 +239,7 @@ fn is_reachable(image: &Image, broker: BrokerId) -> bool {
 // === impl PartitionAccess ===
 
 impl PartitionAccess {
-    /// Takes a place in the order; waits for room.
+    /// Enqueues the append; waits for room.
     ///
     /// # Errors
     /// [`AppendError::NotLeader`] also where the outcome is unknown.

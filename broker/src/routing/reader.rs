@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::{
     CALL_TIMEOUT, Leader,
-    remote_read::is_lack,
+    remote_read::is_missing_locally,
     tail::{Tail, TailSubscription},
     wire::Question,
 };
@@ -131,9 +131,9 @@ impl Reader {
 
     /// What is known of its ends here; the leader's may be further.
     pub(crate) fn ends(&self) -> Ends {
-        let away = self.tail.as_ref().and_then(|tail| tail.ends());
+        let remote = self.tail.as_ref().and_then(|tail| tail.ends());
         let here = || self.here.as_ref().map(Partition::ends);
-        away.or_else(here).unwrap_or(Ends {
+        remote.or_else(here).unwrap_or(Ends {
             log_start: Offset::ZERO,
             log_end: Offset::ZERO,
             synced_end: Offset::ZERO,
@@ -200,7 +200,7 @@ impl Reader {
                 return self.core.read_replica(here, read).await;
             }
         }
-        self.core.read_away(self.id, read).await
+        self.core.read_remote(self.id, read).await
     }
 
     /// As [`Reader::read`], but of a sealed segment with a dictionary only the batches of `hits`,
@@ -212,7 +212,7 @@ impl Reader {
     ) -> Result<Chunk, ReadError> {
         if let Some(here) = self.local() {
             match here.read_hits(hits, from, bytes_max).await {
-                Err(error) if is_lack(&error) => {}
+                Err(error) if is_missing_locally(&error) => {}
                 read => return read,
             }
         }

@@ -1,4 +1,4 @@
-//! What the replica of this node lacks, from those who have it.
+//! Remote reads: records that are missing locally, from the brokers that have them.
 //!
 //! Whoever leads a partition need not hold the older segments of its chain: the replicas of the next
 //! segment may be any brokers (seal protocol R31), and what is sealed is read from whoever is complete
@@ -34,9 +34,9 @@ impl Core {
         let mut ahead = read;
         loop {
             let found = match here.read(ahead).await {
-                Err(lack) if is_lack(&lack) => {
-                    let away = self.read_away(here.id(), ahead).await;
-                    away.map_err(|error| worse(lack, error))
+                Err(local_error) if is_missing_locally(&local_error) => {
+                    let remote = self.read_remote(here.id(), ahead).await;
+                    remote.map_err(|error| worse(local_error, error))
                 }
                 found => found,
             };
@@ -62,7 +62,11 @@ impl Core {
     /// # Errors
     /// [`ReadError::NotHeld`] if nobody else has it, [`ReadError::Io`] if nobody who has it answers;
     /// [`ReadError::OutOfRange`], [`ReadError::Removed`].
-    pub(super) async fn read_away(&self, id: PartitionId, read: Read) -> Result<Chunk, ReadError> {
+    pub(super) async fn read_remote(
+        &self,
+        id: PartitionId,
+        read: Read,
+    ) -> Result<Chunk, ReadError> {
         let image = self.image();
         let record = image.partition(id).ok_or(ReadError::Removed)?;
         let (log_start, log_end) = (record.log_start, read.end);
@@ -138,22 +142,22 @@ impl Core {
     ) -> Result<TimeFound, ReadError> {
         let mut from = here.ends().log_start;
         loop {
-            let lack = match here.find_timestamp(at_least, from).await {
-                Err(lack @ ReadError::NotHeld { .. }) => lack,
+            let local_error = match here.find_timestamp(at_least, from).await {
+                Err(local_error @ ReadError::NotHeld { .. }) => local_error,
                 found => return found,
             };
-            let ReadError::NotHeld { segment, end } = lack else {
-                return Err(lack);
+            let ReadError::NotHeld { segment, end } = local_error else {
+                return Err(local_error);
             };
             // Only what is sealed can be missing.
-            let end = end.filter(|end| *end > from).ok_or(lack)?;
+            let end = end.filter(|end| *end > from).ok_or(local_error)?;
             let (id, sought) = (here.id(), Sought::AtLeast(at_least));
             let found = self.replication.find_remote(id, (segment, from), sought);
             match found.await {
                 Ok(None) => from = end,
                 Ok(found) => return Ok(found),
-                Err(ReadError::OutOfRange { .. }) => return Err(lack),
-                Err(error) => return Err(worse(lack, error)),
+                Err(ReadError::OutOfRange { .. }) => return Err(local_error),
+                Err(error) => return Err(worse(local_error, error)),
             }
         }
     }
@@ -166,32 +170,32 @@ impl Core {
         let known = here.max_timestamp().await?;
         let (id, from) = (here.id(), here.ends().log_start);
         let mut best = known.here;
-        let mut elsewhere = self.by_highest(id, &known.elsewhere);
-        elsewhere.retain(|lacking| lacking.end > from);
-        for lacking in elsewhere {
-            if !lacking.may_beat(best) {
+        let mut remote = self.by_highest(id, &known.elsewhere);
+        remote.retain(|segment| segment.end > from);
+        for segment in remote {
+            if !segment.may_beat(best) {
                 continue;
             }
-            let within = (lacking.segment, from);
+            let within = (segment.segment, from);
             let found = self.replication.find_remote(id, within, Sought::Highest);
             best = match found.await {
                 Ok(found) => better(best, found),
-                Err(ReadError::OutOfRange { .. }) => return Err(lacking.error()),
-                Err(error) => return Err(worse(lacking.error(), error)),
+                Err(ReadError::OutOfRange { .. }) => return Err(segment.error()),
+                Err(error) => return Err(worse(segment.error(), error)),
             };
         }
         Ok(best)
     }
 
     /// Segments with what metadata knows of them, the likeliest first.
-    fn by_highest(&self, id: PartitionId, segments: &[SegmentId]) -> Vec<Lacking> {
+    fn by_highest(&self, id: PartitionId, segments: &[SegmentId]) -> Vec<RemoteSegment> {
         let image = self.image();
         let record = image.partition(id);
-        let mut all: Vec<Lacking> = segments
+        let mut all: Vec<RemoteSegment> = segments
             .iter()
             .map(|id| {
                 let of = record.and_then(|record| record.segments.iter().find(|s| s.id == *id));
-                Lacking {
+                RemoteSegment {
                     segment: *id,
                     base: of.map_or(Offset::ZERO, |segment| segment.base),
                     end: of
@@ -201,9 +205,9 @@ impl Core {
                 }
             })
             .collect();
-        all.sort_by_key(|lacking| {
-            let is_known = lacking.highest != TimestampMs::NONE;
-            (is_known, std::cmp::Reverse(lacking.highest), lacking.base)
+        all.sort_by_key(|segment| {
+            let is_known = segment.highest != TimestampMs::NONE;
+            (is_known, std::cmp::Reverse(segment.highest), segment.base)
         });
         all
     }
@@ -228,7 +232,7 @@ impl Core {
 }
 
 /// A sealed segment that is not here.
-struct Lacking {
+struct RemoteSegment {
     segment: SegmentId,
     base: Offset,
     end: Offset,
@@ -236,9 +240,9 @@ struct Lacking {
     highest: TimestampMs,
 }
 
-// === impl Lacking ===
+// === impl RemoteSegment ===
 
-impl Lacking {
+impl RemoteSegment {
     /// Of two records with the same timestamp the first counts.
     fn may_beat(&self, best: TimeFound) -> bool {
         best.is_none_or(|(offset, timestamp)| {
@@ -262,21 +266,21 @@ fn better(one: TimeFound, other: TimeFound) -> TimeFound {
     one.into_iter().chain(other).max_by_key(rank)
 }
 
-/// Whether others may have what a read here did not give.
-pub(crate) fn is_lack(error: &ReadError) -> bool {
+/// Whether the records are missing or corrupt here, so that a remote read may succeed.
+pub(crate) fn is_missing_locally(error: &ReadError) -> bool {
     matches!(error, ReadError::NotHeld { .. } | ReadError::Damaged { .. })
 }
 
-/// What to say of records that are `lack`ing here, after others gave none because of `error`.
-fn worse(lack: ReadError, error: ReadError) -> ReadError {
-    match (&lack, error) {
+/// What to say of records that failed here with `local_error`, and on other brokers with `error`.
+fn worse(local_error: ReadError, error: ReadError) -> ReadError {
+    match (&local_error, error) {
         (_, error @ (ReadError::OutOfRange { .. } | ReadError::Removed)) => error,
         // Others have it and do not answer now. What is damaged here is not lost.
         (ReadError::Damaged { segment, end, .. }, ReadError::Io(_)) => ReadError::NotHeld {
             segment: *segment,
             end: Some(*end),
         },
-        _ => lack,
+        _ => local_error,
     }
 }
 
@@ -400,7 +404,7 @@ mod tests {
         assert_eq!(better(at(5, 7), None), at(5, 7));
         assert_eq!(better(at(5, 7), at(1, 7)), at(1, 7));
         assert_eq!(better(at(1, 7), at(5, 8)), at(5, 8));
-        let lacking = |highest| Lacking {
+        let remote = |highest| RemoteSegment {
             segment: segment(),
             base: Offset(10),
             end: Offset(20),
@@ -415,7 +419,7 @@ mod tests {
             (TimestampMs::NONE.0, at(5, 7), true),
         ];
         for (highest, best, beats) in cases {
-            assert_eq!(lacking(highest).may_beat(best), beats, "{highest} {best:?}");
+            assert_eq!(remote(highest).may_beat(best), beats, "{highest} {best:?}");
         }
     }
 }

@@ -57,36 +57,36 @@ impl Appends {
             Some((core, appender))
         });
         let (core, appender) =
-            serving.ok_or_else(|| refused(STOPPING, "the node is shutting down"))?;
-        let group = ForwardedBatch::decode(&body);
-        let group = group.ok_or_else(|| refused(MALFORMED, "malformed request body"))?;
-        let id = group.partition;
+            serving.ok_or_else(|| rejected(STOPPING, "the node is shutting down"))?;
+        let batch = ForwardedBatch::decode(&body);
+        let batch = batch.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
+        let id = batch.partition;
         if !core.leads(id) {
-            let outcomes = vec![Err(AppendError::NotLeader); group.items.len()];
+            let outcomes = vec![Err(AppendError::NotLeader); batch.items.len()];
             return Ok(encode_outcomes(&outcomes));
         }
         let newest = self.newest.entry((id, from.node)).or_default().clone();
-        let places = {
+        let appends = {
             let mut newest = newest.lock().await;
-            let this = (group.incarnation.0, group.number);
+            let this = (batch.incarnation.0, batch.number);
             // Its sender has given it up, and has sent others since, or again what was in it.
             if this <= *newest {
-                return Err(refused(
+                return Err(rejected(
                     LATE,
                     "stale forwarded batch: a later one was already appended",
                 ));
             }
             *newest = this;
-            appender.place(id, group.items).await
+            appender.enqueue(id, batch.items).await
         };
-        let mut finished = Vec::with_capacity(places.len());
-        for placed in places {
-            let outcome = match placed.ticket {
+        let mut finished = Vec::with_capacity(appends.len());
+        for enqueued in appends {
+            let outcome = match enqueued.ticket {
                 Ok(ticket) => ticket.await,
                 Err(error) => Err(error),
             };
             let (reply, receiver) = oneshot::channel();
-            core.finish(outcome, placed.then, reply);
+            core.finish(outcome, enqueued.then, reply);
             finished.push(AccessTicket::Remote(receiver));
         }
         let mut outcomes = Vec::with_capacity(finished.len());
@@ -97,7 +97,7 @@ impl Appends {
     }
 }
 
-fn refused(code: u16, text: &str) -> Rejection {
+fn rejected(code: u16, text: &str) -> Rejection {
     Rejection {
         code,
         text: text.to_owned(),

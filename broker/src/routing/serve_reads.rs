@@ -14,16 +14,16 @@ use tokio::sync::Notify;
 
 use super::{
     Leader,
-    wire::{Answer, Fulfilled, Question, decode_wish},
+    wire::{Answer, Question, TailResponse, decode_tail_request},
 };
 use crate::core::Core;
 
 /// Bytes of records in one answer; a longer batch comes alone.
 pub(super) const READ_BYTES_MAX: u32 = 1 << 20;
 /// Partitions that one node may follow over one stream.
-const WISHES_MAX: usize = 100_000;
+const PENDING_REQUESTS_MAX: usize = 100_000;
 
-/// The codes of refusals.
+/// The codes of rejections.
 const MALFORMED: u16 = 1;
 const NOT_HERE: u16 = 2;
 const FAILED: u16 = 3;
@@ -33,8 +33,8 @@ pub(super) struct Reads {
     core: Weak<Core>,
 }
 
-/// A wish that is not fulfilled.
-struct Wish {
+/// A tail request that waits for records.
+struct PendingRequest {
     from: Offset,
     partition: Partition,
     _subscription: Subscription,
@@ -50,8 +50,8 @@ impl Reads {
     }
 
     async fn answer(&self, body: Bytes) -> Result<Bytes, Rejection> {
-        let core = self.core.upgrade().ok_or_else(|| refused(NOT_HERE))?;
-        let question = Question::decode(&body).ok_or_else(|| refused(MALFORMED))?;
+        let core = self.core.upgrade().ok_or_else(|| rejected(NOT_HERE))?;
+        let question = Question::decode(&body).ok_or_else(|| rejected(MALFORMED))?;
         match question {
             // Only the leader knows what is acknowledged.
             Question::Ends(id) => match core.leader(id) {
@@ -66,7 +66,7 @@ impl Reads {
                     };
                     Ok(answer.encode())
                 }
-                _ => Err(refused(NOT_HERE)),
+                _ => Err(rejected(NOT_HERE)),
             },
             Question::Read {
                 partition,
@@ -74,7 +74,7 @@ impl Reads {
                 bytes_max,
             } => {
                 let held = core.log.partition(partition);
-                let partition = held.ok_or_else(|| refused(NOT_HERE))?;
+                let partition = held.ok_or_else(|| rejected(NOT_HERE))?;
                 let answer = read(&partition, from, bytes_max.min(READ_BYTES_MAX)).await;
                 answer
                     .map(|answer| answer.encode())
@@ -93,37 +93,39 @@ impl Reads {
         let (sender, mut receiver) = stream.split();
         let notify = Arc::new(Notify::new());
         let mut changes = core.metadata.changes();
-        let mut wishes: BTreeMap<PartitionId, Wish> = BTreeMap::new();
+        let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
         loop {
             tokio::select! {
                 biased;
                 () = core.stop.cancelled() => return,
                 message = receiver.recv() => {
-                    let Some((id, from)) = message.and_then(|body| decode_wish(&body)) else {
+                    let request = message.and_then(|body| decode_tail_request(&body));
+                    let Some((id, from)) = request else {
                         return;
                     };
-                    if wishes.len() >= WISHES_MAX {
+                    if requests.len() >= PENDING_REQUESTS_MAX {
                         return;
                     }
                     match core.leader(id) {
                         Leader::Here(partition) => {
                             let subscription = partition.subscribe(&notify);
-                            let wish = Wish { from, partition, _subscription: subscription };
-                            wishes.insert(id, wish);
+                            let request =
+                                PendingRequest { from, partition, _subscription: subscription };
+                            requests.insert(id, request);
                         }
                         _ => if send(&sender, id, None).await.is_none() { return },
                     }
-                    if fulfil(&core, &mut wishes, &sender, Some(id)).await.is_none() { return }
+                    if respond(&core, &mut requests, &sender, Some(id)).await.is_none() { return }
                 }
                 () = notify.notified() => {
-                    if fulfil(&core, &mut wishes, &sender, None).await.is_none() { return }
+                    if respond(&core, &mut requests, &sender, None).await.is_none() { return }
                 }
                 changed = changes.changed() => {
                     if changed.is_err() { return }
                     let lost: Vec<PartitionId> =
-                        wishes.keys().copied().filter(|id| !core.leads(*id)).collect();
+                        requests.keys().copied().filter(|id| !core.leads(*id)).collect();
                     for id in lost {
-                        wishes.remove(&id);
+                        requests.remove(&id);
                         if send(&sender, id, None).await.is_none() { return }
                     }
                 }
@@ -132,34 +134,38 @@ impl Reads {
     }
 }
 
-/// Answers the wishes (or the one) that can be; `None` if nobody listens any more.
-async fn fulfil(
+/// Answers the requests (or the one) that can be; `None` if nobody listens any more.
+async fn respond(
     core: &Core,
-    wishes: &mut BTreeMap<PartitionId, Wish>,
+    requests: &mut BTreeMap<PartitionId, PendingRequest>,
     sender: &StreamSender,
     only: Option<PartitionId>,
 ) -> Option<()> {
-    let is_ready = |(_, wish): &(&PartitionId, &Wish)| {
-        let ends = wish.partition.ends();
-        ends.committed_end > wish.from || ends.log_start > wish.from
+    let is_ready = |(_, request): &(&PartitionId, &PendingRequest)| {
+        let ends = request.partition.ends();
+        ends.committed_end > request.from || ends.log_start > request.from
     };
     let ready: Vec<PartitionId> = match only {
-        Some(id) => wishes
+        Some(id) => requests
             .get_key_value(&id)
             .filter(|entry| is_ready(entry))
             .map(|(id, _)| *id)
             .into_iter()
             .collect(),
-        None => wishes.iter().filter(is_ready).map(|(id, _)| *id).collect(),
+        None => requests
+            .iter()
+            .filter(is_ready)
+            .map(|(id, _)| *id)
+            .collect(),
     };
     for id in ready {
-        let Some(wish) = wishes.remove(&id) else {
+        let Some(request) = requests.remove(&id) else {
             continue;
         };
         let answer = match core.leads(id) {
-            true => match read(&wish.partition, wish.from, READ_BYTES_MAX).await {
+            true => match read(&request.partition, request.from, READ_BYTES_MAX).await {
                 Ok(answer) => Some(answer),
-                Err(error) => passing(wish.partition.ends(), &error),
+                Err(error) => passing(request.partition.ends(), &error),
             },
             false => None,
         };
@@ -182,8 +188,8 @@ fn passing(ends: Ends, error: &ReadError) -> Option<Answer> {
 }
 
 async fn send(sender: &StreamSender, partition: PartitionId, answer: Option<Answer>) -> Option<()> {
-    let fulfilled = Fulfilled { partition, answer };
-    sender.send(fulfilled.encode()).await.ok()
+    let response = TailResponse { partition, answer };
+    sender.send(response.encode()).await.ok()
 }
 
 async fn read(partition: &Partition, from: Offset, bytes_max: u32) -> Result<Answer, ReadError> {
@@ -219,7 +225,7 @@ async fn read(partition: &Partition, from: Offset, bytes_max: u32) -> Result<Ans
     })
 }
 
-fn refused(code: u16) -> Rejection {
+fn rejected(code: u16) -> Rejection {
     let text = match code {
         MALFORMED => "malformed request body",
         NOT_HERE => "this node does not lead the partition or has no replica of it",

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{
     Leader,
-    wire::{Answer, Fulfilled, Question, encode_wish},
+    wire::{Answer, Question, TailResponse, encode_tail_request},
 };
 use crate::core::Core;
 
@@ -26,14 +26,14 @@ const TAIL_BYTES_MAX: usize = 2 << 20;
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often a tail that nothing happens to looks whether somebody still reads it.
 const IDLE: Duration = Duration::from_secs(30);
-/// Wishes that wait for the stream to a leader.
-const WISHES_WAITING_MAX: usize = 1024;
+/// Requests that wait for the stream to a leader.
+const REQUESTS_QUEUED_MAX: usize = 1024;
 
 /// All tails, and the streams that feed them.
 #[derive(Default)]
 pub(super) struct Tails {
     tails: Mutex<HashMap<PartitionId, Weak<Tail>>>,
-    streams: Mutex<HashMap<BrokerId, mpsc::Sender<Wish>>>,
+    streams: Mutex<HashMap<BrokerId, mpsc::Sender<TailRequest>>>,
 }
 
 /// The committed end of one partition, as its leader tells it.
@@ -66,7 +66,7 @@ struct State {
 }
 
 /// What a tail wants of a leader.
-struct Wish {
+struct TailRequest {
     partition: PartitionId,
     from: Offset,
     /// Dropped without an answer if the stream has ended.
@@ -94,37 +94,37 @@ impl Tails {
     }
 
     /// Asks over the stream to `leader`; `None` if it ends, or the partition is not led there.
-    async fn wish(
+    async fn request(
         self: &Arc<Self>,
         core: &Arc<Core>,
         leader: BrokerId,
         (partition, from): (PartitionId, Offset),
     ) -> Option<Answer> {
         let (reply, receiver) = oneshot::channel();
-        let wish = Wish {
+        let request = TailRequest {
             partition,
             from,
             reply,
         };
         let sender = self.stream(core, leader);
-        sender.send(wish).await.ok()?;
+        sender.send(request).await.ok()?;
         receiver.await.ok().flatten()
     }
 
-    fn stream(self: &Arc<Self>, core: &Arc<Core>, leader: BrokerId) -> mpsc::Sender<Wish> {
+    fn stream(self: &Arc<Self>, core: &Arc<Core>, leader: BrokerId) -> mpsc::Sender<TailRequest> {
         let mut streams = self.streams.lock();
         if let Some(sender) = streams.get(&leader).filter(|sender| !sender.is_closed()) {
             return sender.clone();
         }
-        let (sender, wishes) = mpsc::channel(WISHES_WAITING_MAX);
+        let (sender, requests) = mpsc::channel(REQUESTS_QUEUED_MAX);
         streams.insert(leader, sender.clone());
-        core.spawn("tails of a leader", carry(core.clone(), leader, wishes));
+        core.spawn("tails of a leader", carry(core.clone(), leader, requests));
         sender
     }
 }
 
-/// Carries wishes to one leader and answers back, until either ends.
-async fn carry(core: Arc<Core>, leader: BrokerId, mut wishes: mpsc::Receiver<Wish>) {
+/// Carries requests to one leader and answers back, until either ends.
+async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<TailRequest>) {
     let Some(access) = core.access() else { return };
     let opening = access.peers.open(leader, Service::FETCH, Bytes::new());
     let mut stream: PeerStream = match opening.await {
@@ -139,21 +139,21 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut wishes: mpsc::Receiver<Wis
         tokio::select! {
             biased;
             () = core.stop.cancelled() => return,
-            wish = wishes.recv() => {
-                let Some(wish) = wish else { return };
-                let message = encode_wish(wish.partition, wish.from);
-                open.insert(wish.partition, wish.reply);
+            request = requests.recv() => {
+                let Some(request) = request else { return };
+                let message = encode_tail_request(request.partition, request.from);
+                open.insert(request.partition, request.reply);
                 if stream.send(message).await.is_err() {
                     return;
                 }
             }
             message = stream.recv() => {
-                let Some(fulfilled) = message.as_ref().and_then(Fulfilled::decode) else {
+                let Some(response) = message.as_ref().and_then(TailResponse::decode) else {
                     return;
                 };
-                if let Some(reply) = open.remove(&fulfilled.partition) {
+                if let Some(reply) = open.remove(&response.partition) {
                     // Nobody reads it any more.
-                    let _ = reply.send(fulfilled.answer);
+                    let _ = reply.send(response.answer);
                 }
             }
         }
@@ -168,7 +168,7 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
         let step = async {
             match (core.leader(id), known) {
                 (Leader::At(leader), None) => core.ask(leader, Question::Ends(id)).await,
-                (Leader::At(leader), Some(from)) => tails.wish(&core, leader, (id, from)).await,
+                (Leader::At(leader), Some(from)) => tails.request(&core, leader, (id, from)).await,
                 // It may come here, and is then read here.
                 (Leader::Here(_) | Leader::Nobody, _) => None,
                 (Leader::Unknown, _) => None,
@@ -260,13 +260,13 @@ impl Tail {
                 bytes,
             } = &mut *state;
             let from = ends.map(|ends| ends.committed_end);
-            let mut told = answer.ends;
+            let mut reported = answer.ends;
             if let Some(from) = from {
                 // Only what was sent is here; more may be committed, and is asked for next.
-                told.committed_end = answer.next.max(from);
+                reported.committed_end = answer.next.max(from);
                 if !answer.batches.is_empty() {
                     *bytes += answer.batches.len();
-                    chunks.push_back((from.max(told.log_start), answer.next, answer.batches));
+                    chunks.push_back((from.max(reported.log_start), answer.next, answer.batches));
                 }
             }
             while *bytes > TAIL_BYTES_MAX
@@ -275,7 +275,7 @@ impl Tail {
             {
                 *bytes -= oldest.len();
             }
-            *ends = Some(told);
+            *ends = Some(reported);
         }
         for (_, notify) in &self.subscribers.lock().list {
             notify.notify_one();

@@ -4,12 +4,12 @@
 //! PRODUCE call   version, partition, incarnation, number, items        -> version, outcomes
 //! FETCH call     version, 0, partition                                 -> version, ends
 //!                version, 1, partition, from, most bytes               -> version, ends, records
-//! FETCH stream   version, partition, from (a wish)                     -> version, partition, found,
+//! FETCH stream   version, partition, from (a tail request)             -> version, partition, found,
 //!                                                                         ends, next, records
 //! ```
 //!
-//! A wish is answered once, when there is something behind `from` or the partition is not led here
-//! (any more); so of each partition one answer at most is under way.
+//! A tail request is answered once, when there is something behind `from` or the partition is not
+//! led here (any more); so of each partition one answer at most is in flight.
 
 use bytes::Bytes;
 use mainstem_log::{Ack, Append, AppendError, Appended, Chunk, Ends, Qos2Id};
@@ -21,7 +21,7 @@ use crate::codec::{Reader, Writer};
 
 /// The version of all bodies.
 const VERSION: u8 = 1;
-/// Appends of one group.
+/// Appends of one batch.
 pub(crate) const ITEMS_MAX: usize = 1024;
 
 /// Who owns an MQTT session: the claim with the highest term.
@@ -80,8 +80,8 @@ pub(crate) enum What {
 #[derive(Debug)]
 pub(crate) struct ForwardedBatch {
     pub(crate) partition: PartitionId,
-    /// The life of the node that asks, and the number of the group in it: one that comes late is
-    /// told by it.
+    /// The incarnation of the node that asks, and the number of the batch in it: one that comes
+    /// late is told by it.
     pub(crate) incarnation: Incarnation,
     pub(crate) number: u64,
     pub(crate) items: Vec<Item>,
@@ -108,9 +108,9 @@ pub(crate) struct Answer {
     pub(crate) batches: Bytes,
 }
 
-/// What a wish on a stream is answered.
+/// The response to a tail request.
 #[derive(Debug, Clone)]
-pub(crate) struct Fulfilled {
+pub(crate) struct TailResponse {
     pub(crate) partition: PartitionId,
     /// `None`: it is not led there.
     pub(crate) answer: Option<Answer>,
@@ -281,18 +281,18 @@ impl ForwardedBatch {
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let mut reader = open(body)?;
-        let group = Self {
+        let batch = Self {
             partition: reader.partition()?,
             incarnation: Incarnation(reader.u64()?),
             number: reader.u64()?,
             items: reader.list(Item::read)?,
         };
-        let is_whole = reader.rest().is_empty() && group.items.len() <= ITEMS_MAX;
-        is_whole.then_some(group)
+        let is_whole = reader.rest().is_empty() && batch.items.len() <= ITEMS_MAX;
+        is_whole.then_some(batch)
     }
 }
 
-/// What became of the appends of a group, in their order.
+/// What became of the appends of a batch, in their order.
 pub(crate) fn encode_outcomes(outcomes: &[Result<Appended, AppendError>]) -> Bytes {
     let mut writer = Writer::new(VERSION);
     writer.varint(outcomes.len() as u64);
@@ -404,14 +404,14 @@ impl Question {
     }
 }
 
-/// A wish: what is committed in a partition from an offset on.
-pub(crate) fn encode_wish(partition: PartitionId, from: Offset) -> Bytes {
+/// A tail request: what is committed in a partition from an offset on.
+pub(crate) fn encode_tail_request(partition: PartitionId, from: Offset) -> Bytes {
     let mut writer = Writer::new(VERSION);
     writer.partition(partition).offset(from);
     writer.finish()
 }
 
-pub(crate) fn decode_wish(body: &[u8]) -> Option<(PartitionId, Offset)> {
+pub(crate) fn decode_tail_request(body: &[u8]) -> Option<(PartitionId, Offset)> {
     let mut reader = open(body)?;
     Some((reader.partition()?, reader.offset()?))
 }
@@ -475,9 +475,9 @@ impl Answer {
     }
 }
 
-// === impl Fulfilled ===
+// === impl TailResponse ===
 
-impl Fulfilled {
+impl TailResponse {
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(VERSION);
         writer.partition(self.partition);

@@ -297,7 +297,7 @@ async fn write_responses<W: AsyncWrite + Unpin>(
                 Outcome::Send(chain) => gathered.chain.append(chain),
                 Outcome::Silent => {}
                 Outcome::Close => {
-                    shared.context.metrics.closed(Closed::Refused);
+                    shared.context.metrics.closed(Closed::Rejected);
                     open = false;
                 }
             }

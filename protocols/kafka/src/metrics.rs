@@ -27,8 +27,8 @@ pub(crate) enum Closed {
     Idle,
     /// A request or a reader that stopped halfway.
     Stalled,
-    /// acks=0 and the batch was refused: there is no other way to tell.
-    Refused,
+    /// acks=0 and the batch was rejected: there is no other way to tell.
+    Rejected,
     /// Our own fault: a response that could not be encoded.
     Internal,
 }
@@ -63,7 +63,7 @@ impl Closed {
             Self::Unsupported => "unsupported",
             Self::Idle => "idle",
             Self::Stalled => "stalled",
-            Self::Refused => "refused",
+            Self::Rejected => "refused",
             Self::Internal => "internal",
         }
     }

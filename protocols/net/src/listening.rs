@@ -265,7 +265,12 @@ impl Acceptor {
         if shared.connections.len() >= limit {
             shared.metrics.refused_limit.inc();
             if !self.is_full {
-                tracing::warn!(listener, limit, %peer, "connection limit reached; rejecting new connections");
+                tracing::warn!(
+                    listener,
+                    limit,
+                    %peer,
+                    "connection limit reached; rejecting new connections"
+                );
             }
             self.is_full = true;
             return;

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// A join that failed at once: the error, and the member id that the answer shows.
-struct Refused(ErrorCode, String);
+struct Rejected(ErrorCode, String);
 
 // === impl Machine ===
 
@@ -27,8 +27,8 @@ impl Machine {
         request: &JoinRequest,
         new_member_id: String,
     ) {
-        if let Err(Refused(error, member_id)) = self.try_join(now, token, request, new_member_id) {
-            self.out.join(token, JoinAnswer::refused(error, member_id));
+        if let Err(Rejected(error, member_id)) = self.try_join(now, token, request, new_member_id) {
+            self.out.join(token, JoinAnswer::rejected(error, member_id));
         }
     }
 
@@ -39,27 +39,27 @@ impl Machine {
         token: Token,
         request: &JoinRequest,
         new_member_id: String,
-    ) -> Result<(), Refused> {
-        let refused = |error| Refused(error, request.member_id.clone());
+    ) -> Result<(), Rejected> {
+        let rejected = |error| Rejected(error, request.member_id.clone());
         let timeouts = self.settings.session_timeout_ms_min..=self.settings.session_timeout_ms_max;
         if !timeouts.contains(&request.session_timeout_ms) {
-            return Err(refused(ErrorCode::InvalidSessionTimeout));
+            return Err(rejected(ErrorCode::InvalidSessionTimeout));
         }
         if request.protocols.len() > MEMBER_PROTOCOLS_MAX {
-            return Err(refused(ErrorCode::InvalidRequest));
+            return Err(rejected(ErrorCode::InvalidRequest));
         }
         if self.state == GroupState::Dead {
-            return Err(refused(ErrorCode::CoordinatorNotAvailable));
+            return Err(rejected(ErrorCode::CoordinatorNotAvailable));
         }
         // Who is not a member may not change anything, not even by being one too many.
         let is_pending = self.pending.contains_key(&request.member_id);
         if !request.member_id.is_empty() && !is_pending {
             self.check_member(&request.member_id, request.instance_id.as_deref())
-                .map_err(refused)?;
+                .map_err(rejected)?;
         }
         if is_pending && request.instance_id.is_some() {
             // Static members never get a pending id.
-            return Err(refused(ErrorCode::UnknownMemberId));
+            return Err(rejected(ErrorCode::UnknownMemberId));
         }
         if !self.has_room_for(request) {
             if !request.member_id.is_empty() {
@@ -67,10 +67,10 @@ impl Machine {
                 self.remove_member(&request.member_id, ErrorCode::GroupMaxSizeReached);
                 self.settle(now);
             }
-            return Err(Refused(ErrorCode::GroupMaxSizeReached, String::new()));
+            return Err(Rejected(ErrorCode::GroupMaxSizeReached, String::new()));
         }
         if !self.is_compatible(request) {
-            return Err(refused(ErrorCode::InconsistentGroupProtocol));
+            return Err(rejected(ErrorCode::InconsistentGroupProtocol));
         }
         if request.member_id.is_empty() {
             self.join_without_id(now, token, request, new_member_id)
@@ -126,7 +126,7 @@ impl Machine {
         token: Token,
         request: &JoinRequest,
         new_member_id: String,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), Rejected> {
         let holder = request
             .instance_id
             .as_ref()
@@ -142,14 +142,14 @@ impl Machine {
         }
         // KIP-394: a client whose first answer gets lost must not leave a member behind.
         if self.pending.len() >= PENDING_MEMBERS_MAX {
-            return Err(Refused(ErrorCode::GroupMaxSizeReached, String::new()));
+            return Err(Rejected(ErrorCode::GroupMaxSizeReached, String::new()));
         }
         let timeout_ms = u64::try_from(request.session_timeout_ms).unwrap_or(0);
         let timeout = std::time::Duration::from_millis(timeout_ms);
         let deadline = now.mono.saturating_add(timeout);
         self.pending.insert(new_member_id.clone(), deadline);
         self.out.wake_at(deadline);
-        Err(Refused(ErrorCode::MemberIdRequired, new_member_id))
+        Err(Rejected(ErrorCode::MemberIdRequired, new_member_id))
     }
 
     fn add_member(&mut self, now: Now, token: Token, request: &JoinRequest, id: String) {
@@ -197,7 +197,8 @@ impl Machine {
             if let Some(older) = member.awaiting_join.replace(token) {
                 // The client gave up on that request; it must still be answered.
                 let error = ErrorCode::RebalanceInProgress;
-                self.out.join(older, JoinAnswer::refused(error, id.clone()));
+                self.out
+                    .join(older, JoinAnswer::rejected(error, id.clone()));
             }
         }
         self.touch(now, id);
@@ -217,10 +218,10 @@ impl Machine {
         let fenced = ErrorCode::FencedInstanceId;
         if let Some(older) = member.awaiting_join.take() {
             self.out
-                .join(older, JoinAnswer::refused(fenced, member.id.clone()));
+                .join(older, JoinAnswer::rejected(fenced, member.id.clone()));
         }
         if let Some(older) = member.awaiting_sync.take() {
-            self.out.sync(older, SyncAnswer::refused(fenced));
+            self.out.sync(older, SyncAnswer::rejected(fenced));
         }
         let before = member.clone();
         let leader_before = self.leader.clone();

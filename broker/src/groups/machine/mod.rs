@@ -311,10 +311,10 @@ impl Machine {
         for member in self.members.values_mut() {
             if let Some(token) = member.awaiting_join.take() {
                 self.out
-                    .join(token, JoinAnswer::refused(error, member.id.clone()));
+                    .join(token, JoinAnswer::rejected(error, member.id.clone()));
             }
             if let Some(token) = member.awaiting_sync.take() {
-                self.out.sync(token, SyncAnswer::refused(error));
+                self.out.sync(token, SyncAnswer::rejected(error));
             }
         }
     }

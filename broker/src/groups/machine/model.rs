@@ -116,7 +116,7 @@ fn instance(client: usize) -> Option<&'static str> {
     }
 }
 
-fn is_refusal(error: ErrorCode) -> bool {
+fn is_rejection(error: ErrorCode) -> bool {
     matches!(
         error,
         ErrorCode::UnknownMemberId | ErrorCode::FencedInstanceId | ErrorCode::IllegalGeneration
@@ -223,7 +223,7 @@ impl World {
     fn after(&mut self, before: Machine, member_id: &str, error: ErrorCode) {
         self.bench.drain();
         self.machine_took_output();
-        if is_refusal(error) {
+        if is_rejection(error) {
             assert_eq!(self.bench.machine, before, "{error:?} changed something");
         } else if matches!(error, ErrorCode::None | ErrorCode::RebalanceInProgress) {
             self.contacts.insert(member_id.to_owned(), self.bench.now);
@@ -263,7 +263,7 @@ impl World {
         self.joins.insert(token, client);
         self.clients[client].waits_join = Some(token);
         match self.bench.joins.get(&token) {
-            Some(answer) if is_refusal(answer.error) => assert_eq!(self.bench.machine, before),
+            Some(answer) if is_rejection(answer.error) => assert_eq!(self.bench.machine, before),
             _ => {
                 let id = if request.member_id.is_empty() {
                     new_id
@@ -309,7 +309,7 @@ impl World {
             .syncs
             .get(&token)
             .map_or(ErrorCode::None, |answer| answer.error);
-        if is_refusal(error) {
+        if is_rejection(error) {
             assert_eq!(self.bench.machine, before);
         }
     }
@@ -327,7 +327,7 @@ impl World {
             .leave(self.bench.now(), &[leaving])
             .expect("not dead");
         self.bench.drain();
-        if is_refusal(results[0]) {
+        if is_rejection(results[0]) {
             assert_eq!(self.bench.machine, before);
         }
     }
@@ -374,7 +374,7 @@ impl World {
                 result.err().unwrap_or(ErrorCode::None)
             }
         };
-        assert!(is_refusal(error), "a stranger was let in: {error:?}");
+        assert!(is_rejection(error), "a stranger was let in: {error:?}");
         assert_eq!(self.bench.machine, before);
     }
 
@@ -424,7 +424,7 @@ impl World {
             let answer = self.bench.syncs.remove(&token).expect("just listed");
             let (client, id, generation) =
                 self.syncs.remove(&token).expect("asked for, answered once");
-            if !is_refusal(answer.error) {
+            if !is_rejection(answer.error) {
                 self.contacts.insert(id.clone(), self.bench.now);
             }
             if answer.error == ErrorCode::None {

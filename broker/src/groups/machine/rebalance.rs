@@ -68,7 +68,7 @@ impl Machine {
         self.sync_deadline = None;
         self.enter(GroupState::PreparingRebalance, now);
         self.out.rebalances += 1;
-        self.refuse_syncs(now, ErrorCode::RebalanceInProgress);
+        self.reject_syncs(now, ErrorCode::RebalanceInProgress);
 
         let timeout = self.rebalance_timeout();
         let delay = self.settings.initial_rebalance_delay;
@@ -92,12 +92,12 @@ impl Machine {
     }
 
     /// Those who wait for an assignment of the old generation must join again.
-    pub(super) fn refuse_syncs(&mut self, now: Now, error: ErrorCode) {
+    pub(super) fn reject_syncs(&mut self, now: Now, error: ErrorCode) {
         let mut waiting = Vec::new();
         for member in self.members.values_mut() {
             member.owes_sync = false;
             if let Some(token) = member.awaiting_sync.take() {
-                self.out.sync(token, SyncAnswer::refused(error));
+                self.out.sync(token, SyncAnswer::rejected(error));
                 waiting.push(member.id.clone());
             }
         }
@@ -273,10 +273,10 @@ impl Machine {
             return;
         };
         if let Some(token) = member.awaiting_join {
-            self.out.join(token, JoinAnswer::refused(error, ""));
+            self.out.join(token, JoinAnswer::rejected(error, ""));
         }
         if let Some(token) = member.awaiting_sync {
-            self.out.sync(token, SyncAnswer::refused(error));
+            self.out.sync(token, SyncAnswer::rejected(error));
         }
         if let Some(instance) = &member.instance_id {
             self.static_members.remove(instance);

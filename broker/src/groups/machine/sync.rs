@@ -19,7 +19,7 @@ impl Machine {
         let answer = match self.try_sync(now, token, request) {
             Ok(None) => return,
             Ok(Some(assignment)) => self.sync_answer(assignment),
-            Err(error) => SyncAnswer::refused(error),
+            Err(error) => SyncAnswer::rejected(error),
         };
         self.out.sync(token, answer);
     }
@@ -70,7 +70,7 @@ impl Machine {
         if let Some(older) = member.awaiting_sync.replace(token) {
             // The client gave up on that request; it must still be answered.
             let error = ErrorCode::RebalanceInProgress;
-            self.out.sync(older, SyncAnswer::refused(error));
+            self.out.sync(older, SyncAnswer::rejected(error));
         }
     }
 
@@ -112,7 +112,7 @@ impl Machine {
                     match result {
                         Ok(()) => self.become_stable(now, &assignments),
                         Err(error) => {
-                            self.refuse_syncs(now, error);
+                            self.reject_syncs(now, error);
                             self.rebalance(now);
                         }
                     }
@@ -180,7 +180,7 @@ impl Machine {
             }
             self.members.insert(before_id.clone(), before);
             self.touch(now, &before_id);
-            self.out.join(token, JoinAnswer::refused(error, ""));
+            self.out.join(token, JoinAnswer::rejected(error, ""));
             return;
         }
         let mut answer = self.join_answer(&member_id);

@@ -358,7 +358,7 @@ fn members_leave_by_id_or_instance_each_with_a_result() {
 #[test]
 fn protocols_that_do_not_fit_are_refused() {
     let mut bench = Bench::new(SETTINGS);
-    let refused = |bench: &mut Bench, request: &JoinRequest| {
+    let rejected = |bench: &mut Bench, request: &JoinRequest| {
         let token = bench.join(request);
         bench.joins[&token].error
     };
@@ -367,24 +367,24 @@ fn protocols_that_do_not_fit_are_refused() {
         protocols: Vec::new(),
         ..request("", &[])
     };
-    assert_eq!(refused(&mut bench, &none), inconsistent);
+    assert_eq!(rejected(&mut bench, &none), inconsistent);
     let untyped = JoinRequest {
         protocol_type: String::new(),
         ..request("", &[])
     };
-    assert_eq!(refused(&mut bench, &untyped), inconsistent);
+    assert_eq!(rejected(&mut bench, &untyped), inconsistent);
     bench.stable(&[request("", &["t"])]);
     let connect = JoinRequest {
         protocol_type: "connect".to_owned(),
         ..request("", &[])
     };
-    assert_eq!(refused(&mut bench, &connect), inconsistent);
+    assert_eq!(rejected(&mut bench, &connect), inconsistent);
     let sticky = vec![("sticky".to_owned(), Bytes::new())];
     let other = JoinRequest {
         protocols: sticky,
         ..request("", &[])
     };
-    assert_eq!(refused(&mut bench, &other), inconsistent);
+    assert_eq!(rejected(&mut bench, &other), inconsistent);
     let sync = bench.machine.protocol.clone();
     assert_eq!(sync.as_deref(), Some("range"));
     let request = crate::groups::requests::SyncRequest {

@@ -485,8 +485,8 @@ async fn nobody_waits_for_a_closed_coordinator() {
         }
     );
     assert_eq!(joined.0.error, ErrorCode::NotCoordinator);
-    let refused = groups.join(&caller(), join_request("g", "")).await;
-    assert_eq!(refused.error, ErrorCode::CoordinatorNotAvailable);
+    let rejected = groups.join(&caller(), join_request("g", "")).await;
+    assert_eq!(rejected.error, ErrorCode::CoordinatorNotAvailable);
     assert_eq!(
         groups.coordinator_of("g").err(),
         Some(ErrorCode::CoordinatorNotAvailable)

@@ -31,7 +31,7 @@ use crate::{
             SyncRequest,
         },
         store::{self, Entry},
-        world::{Placed, TopicView, World},
+        world::{Enqueued, TopicView, World},
     },
 };
 
@@ -264,11 +264,11 @@ impl World for TestWorld {
         })
     }
 
-    fn place(
+    fn enqueue(
         &self,
         _index: PartitionIndex,
         records: Vec<KeyValue>,
-    ) -> BoxFuture<'_, Result<Placed, ErrorCode>> {
+    ) -> BoxFuture<'_, Result<Enqueued, ErrorCode>> {
         Box::pin(async move {
             let group = records.first().and_then(|record| group_of(&record.key));
             let mut stalled = self.stalled.subscribe();
@@ -280,7 +280,7 @@ impl World for TestWorld {
             turns(before).await;
             let first = self.take(records)?;
             let lost = self.lost.lock().take();
-            let done: Placed = Box::pin(async move {
+            let done: Enqueued = Box::pin(async move {
                 turns(after).await;
                 lost.map_or(Ok(first), Err)
             });

@@ -21,9 +21,9 @@ use crate::{
     routing::Reader,
 };
 
-/// Working memory that lives as long as the dispatcher.
+/// Buffers that the dispatcher reuses for every read.
 #[derive(Default)]
-struct Memory {
+struct Buffers {
     topic: String,
     scratch: Scratch,
     plan: Plan,
@@ -31,10 +31,10 @@ struct Memory {
 
 /// Follows the partition until nobody wants it, it is removed or the node ends.
 pub(super) async fn run(hub: Arc<Hub>, dispatcher: Arc<Dispatcher>) {
-    let mut memory = Memory::default();
+    let mut buffers = Buffers::default();
     loop {
         let reader = dispatcher.reader.lock().clone();
-        if let End::Over = follow(&hub, &dispatcher, &reader, &mut memory).await {
+        if let End::Over = follow(&hub, &dispatcher, &reader, &mut buffers).await {
             return;
         }
         // Its replicas are on other nodes now.
@@ -61,7 +61,7 @@ enum End {
     Moved,
 }
 
-async fn follow(hub: &Hub, dispatcher: &Dispatcher, reader: &Reader, memory: &mut Memory) -> End {
+async fn follow(hub: &Hub, dispatcher: &Dispatcher, reader: &Reader, buffers: &mut Buffers) -> End {
     let notify = Arc::new(Notify::new());
     // Subscribed before the ends are looked at, so that no change is missed.
     let _subscription = reader.subscribe(&notify);
@@ -84,7 +84,7 @@ async fn follow(hub: &Hub, dispatcher: &Dispatcher, reader: &Reader, memory: &mu
             end,
         };
         match reader.read(read).await {
-            Ok(chunk) => dispatch(hub, dispatcher, &chunk, memory),
+            Ok(chunk) => dispatch(hub, dispatcher, &chunk, buffers),
             Err(ReadError::OutOfRange { log_start, .. }) => pass(dispatcher, log_start.max(from)),
             Err(ReadError::Damaged { end, .. }) => {
                 let next = end.max(from.next());
@@ -131,15 +131,15 @@ fn pass(dispatcher: &Dispatcher, to: Offset) {
     dispatcher.position.finish(to);
 }
 
-fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, memory: &mut Memory) {
+fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buffers) {
     let from = dispatcher.position.done();
     // Before the trie is looked at: who subscribes after that sees it, see `Position::begin`.
     dispatcher.position.begin(chunk.next);
-    let Memory {
+    let Buffers {
         topic,
         scratch,
         plan,
-    } = memory;
+    } = buffers;
     let trie = hub.trie.read();
     if !trie.is_empty() {
         let image = hub.core.image();

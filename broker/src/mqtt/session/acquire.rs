@@ -58,9 +58,9 @@ impl Hub {
         match access.map_err(|_| AppendError::NotLeader)? {
             PartitionAccess::Local(_) if self.core.is_cluster() => {
                 let item = Item::new(append, Some(guard))?;
-                let places = self.place_items(self.store.partition_id(index), vec![item]);
-                let place = places.await.pop().ok_or(AppendError::NotLeader)?;
-                place.ticket
+                let appends = self.enqueue_items(self.store.partition_id(index), vec![item]);
+                let append = appends.await.pop().ok_or(AppendError::NotLeader)?;
+                append.ticket
             }
             PartitionAccess::Local(partition) => {
                 partition.append(append).await.map(AccessTicket::Local)

@@ -27,7 +27,7 @@ use crate::{
         hub::Hub,
         limits::AWAITING_REL_MAX,
         mapping::{Encode, encode},
-        publish::{Destination, Placed},
+        publish::{Destination, Enqueued},
         retained::Candidate,
     },
     routing::{AccessTicket, PartitionAccess},
@@ -60,7 +60,7 @@ enum Ticket {
     Task(oneshot::Receiver<Result<(), PublishError>>),
     /// Waits for its turn in the lane.
     Lane(
-        oneshot::Receiver<Result<Placed, PublishError>>,
+        oneshot::Receiver<Result<Enqueued, PublishError>>,
         Option<Stored>,
     ),
 }
@@ -80,7 +80,7 @@ pub(super) struct LaneItem {
     partition: PartitionAccess,
     append: Append,
     retained: Option<Candidate>,
-    reply: oneshot::Sender<Result<Placed, PublishError>>,
+    reply: oneshot::Sender<Result<Enqueued, PublishError>>,
 }
 
 /// What is to be done for a QoS 2 publish.
@@ -157,8 +157,8 @@ impl Session {
                     .await
             }
             _ => {
-                let placed = self.hub.place(&partition, append, candidate).await?;
-                Ok(PublishTicket(placed.into_ticket(None)))
+                let enqueued = self.hub.enqueue(&partition, append, candidate).await?;
+                Ok(PublishTicket(enqueued.into_ticket(None)))
             }
         }
     }
@@ -197,11 +197,11 @@ impl Session {
         append: Append,
         candidate: Option<Candidate>,
     ) -> Result<PublishTicket, PublishError> {
-        let placed = match candidate {
+        let enqueued = match candidate {
             // The retained view must not miss it, whoever waits.
             Some(candidate) => self
                 .hub
-                .place(partition, append, Some(candidate))
+                .enqueue(partition, append, Some(candidate))
                 .await
                 .map(|_| ()),
             None => partition
@@ -209,7 +209,7 @@ impl Session {
                 .map(|_| ())
                 .map_err(|error| append_error(&error)),
         };
-        Ok(PublishTicket(match placed {
+        Ok(PublishTicket(match enqueued {
             Ok(()) => Ticket::Done,
             Err(_) => {
                 self.hub.metrics.dropped_shed.inc();
@@ -280,8 +280,8 @@ impl Session {
         (partition, append, retained): (PartitionAccess, Append, Option<Candidate>),
     ) -> Result<PublishTicket, PublishError> {
         if !self.entry.state.lock().is_persistent() {
-            let placed = self.hub.place(&partition, append, retained).await?;
-            return Ok(PublishTicket(placed.into_ticket(Some(stored))));
+            let enqueued = self.hub.enqueue(&partition, append, retained).await?;
+            return Ok(PublishTicket(enqueued.into_ticket(Some(stored))));
         }
         let intent = match needs_intent {
             true => self.write_intent(&stored).await?,
@@ -355,21 +355,24 @@ async fn run_lane(hub: Arc<Hub>, mut items: mpsc::Receiver<LaneItem>) {
         // Its client sends again in order, and what it does not send again was refused.
         let is_again = newest.is_some_and(|newest| sequence <= newest);
         newest = newest.max(Some(sequence));
-        let placed = match durable_intent(item.intent, &item.stored).await {
+        let enqueued = match durable_intent(item.intent, &item.stored).await {
             Ok(()) if !is_again && failed.is_some_and(|failed| failed < sequence) => {
                 let reason = "an earlier QoS 2 message of this client was not stored".to_owned();
                 Err(PublishError::Transient(reason))
             }
-            Ok(()) => hub.place(&item.partition, item.append, item.retained).await,
+            Ok(()) => {
+                hub.enqueue(&item.partition, item.append, item.retained)
+                    .await
+            }
             Err(error) => Err(error),
         };
-        failed = match &placed {
+        failed = match &enqueued {
             Err(PublishError::Transient(_)) => Some(failed.unwrap_or(sequence).min(sequence)),
             _ if is_again => None,
             _ => failed,
         };
         // Nobody waits any more if the connection has ended; the client will send it again.
-        let _ = item.reply.send(placed);
+        let _ = item.reply.send(enqueued);
     }
 }
 
@@ -392,9 +395,9 @@ impl Stored {
     }
 }
 
-// === impl Placed ===
+// === impl Enqueued ===
 
-impl Placed {
+impl Enqueued {
     fn into_ticket(self, stored: Option<Stored>) -> Ticket {
         match self {
             Self::Append(ticket) => Ticket::Append(ticket, stored),
@@ -437,10 +440,10 @@ impl Future for PublishTicket {
                     return Poll::Ready(result.unwrap_or_else(|_| Err(closing())));
                 }
                 Ticket::Lane(receiver, stored) => {
-                    let placed = ready!(Pin::new(receiver).poll(context));
+                    let enqueued = ready!(Pin::new(receiver).poll(context));
                     let stored = stored.take();
-                    match placed.unwrap_or_else(|_| Err(closing())) {
-                        Ok(placed) => self.0 = placed.into_ticket(stored),
+                    match enqueued.unwrap_or_else(|_| Err(closing())) {
+                        Ok(enqueued) => self.0 = enqueued.into_ticket(stored),
                         Err(error) => {
                             self.0 = Ticket::Done;
                             return Poll::Ready(Err(error));

@@ -31,12 +31,12 @@ async fn with_sessions() -> (Node, Vec<String>) {
 
 /// Ends the life; says where the partition with the session of `a0` lies.
 async fn stop(node: &mut Node) -> PathBuf {
-    let life = node.life.take().expect("a life");
-    let image = life.core.image();
+    let running = node.running.take().expect("the node runs");
+    let image = running.core.image();
     let topic = image.topic("__mqtt_sessions").expect("the topic");
-    let index = life.mqtt.hub.store.partition_of(b"a0");
-    life.core.close().await;
-    life.log.close().await.expect("the log closes");
+    let index = running.mqtt.hub.store.partition_of(b"a0");
+    running.core.close().await;
+    running.log.close().await.expect("the log closes");
     let dir = node.dir.path().join("log").join("partitions");
     dir.join(topic.id.0.to_string()).join(index.0.to_string())
 }
@@ -63,16 +63,16 @@ async fn flipped_bit_in_a_sealed_segment_of_sessions_costs_no_session() {
     let (mut node, clients) = with_sessions().await;
     // A start seals what was written before it.
     stop(&mut node).await;
-    let life = Life::start(node.dir.path(), &node.metadata, &node.config).await;
-    life.log.make_parities().await;
-    node.life = Some(life);
+    let running = RunningNode::start(node.dir.path(), &node.metadata, &node.config).await;
+    running.log.make_parities().await;
+    node.running = Some(running);
     stop_and_flip(&mut node, false).await;
 
-    node.life = Some(Life::start(node.dir.path(), &node.metadata, &node.config).await);
+    node.running = Some(RunningNode::start(node.dir.path(), &node.metadata, &node.config).await);
     for client in &clients {
         assert!(node.connect(client, 3600).await.session_present);
     }
-    let core = &node.life.as_ref().expect("a life").core;
+    let core = &node.running.as_ref().expect("the node runs").core;
     assert!(core.degraded().is_empty(), "{:?}", core.degraded());
 }
 
@@ -83,7 +83,7 @@ async fn damaged_partition_of_sessions_refuses_its_clients_and_the_rest_is_serve
     assert!(!same.is_empty() && !others.is_empty());
     stop_and_flip(&mut node, true).await;
 
-    node.life = Some(Life::start(node.dir.path(), &node.metadata, &node.config).await);
+    node.running = Some(RunningNode::start(node.dir.path(), &node.metadata, &node.config).await);
     for client in &others {
         assert!(node.connect(client, 3600).await.session_present);
     }
@@ -97,10 +97,10 @@ async fn damaged_partition_of_sessions_refuses_its_clients_and_the_rest_is_serve
             will: None,
             receive_maximum: 100,
         };
-        let refused = node.mqtt().connect(&caller, request).await;
-        assert_eq!(refused.err(), Some(ConnectError::Unavailable));
+        let rejected = node.mqtt().connect(&caller, request).await;
+        assert_eq!(rejected.err(), Some(ConnectError::Unavailable));
     }
-    let core = &node.life.as_ref().expect("a life").core;
+    let core = &node.running.as_ref().expect("the node runs").core;
     assert!(core.readiness().is_empty());
     let degraded = core.degraded();
     // The partition, and the segment if somebody has read it.

@@ -15,7 +15,7 @@ use crate::{
 
 /// Three nodes, numbered from 1.
 pub(super) struct Cluster {
-    pub(super) nodes: BTreeMap<i32, Life>,
+    pub(super) nodes: BTreeMap<i32, RunningNode>,
     _dir: tempfile::TempDir,
 }
 
@@ -25,7 +25,7 @@ async fn start_node(
     (node, peers): (i32, &Peers),
     seeds: &[String],
     copy_rate: u64,
-) -> Life {
+) -> RunningNode {
     let directory_id = Uuid::from_u128(node.unsigned_abs().into());
     let together = ClusterOptions {
         transport: Arc::new(PeersTransport::new(peers.clone())),
@@ -51,7 +51,7 @@ async fn start_node(
     config.mqtt.sessions_partitions = 2;
     config.mqtt.retained_partitions = 1;
     let config = Arc::new(config);
-    Life::start_with_peers(&dir, &metadata, &config, Some(peers.clone())).await
+    RunningNode::start_with_peers(&dir, &metadata, &config, Some(peers.clone())).await
 }
 
 impl Cluster {
@@ -192,8 +192,8 @@ async fn session_goes_with_its_client_from_node_to_node() {
         .map(|resume| resume.packet_id)
         .collect();
     assert_eq!(flight, [9]);
-    let refused = first.session.received(vec![9]).await;
-    assert!(matches!(refused, Err(PublishError::Fenced)));
+    let rejected = first.session.received(vec![9]).await;
+    assert!(matches!(rejected, Err(PublishError::Fenced)));
     second.session.received(vec![9]).await.expect("received");
     second.session.completed(vec![9]).await.expect("completed");
     put(&publisher, "t/x", "2", QoS::ExactlyOnce).await;

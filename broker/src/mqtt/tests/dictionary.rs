@@ -58,8 +58,8 @@ fn batch(payload: &str, key: Option<&[u8]>, claim: Option<&str>) -> Bytes {
     builder.finish().expect("a batch").freeze()
 }
 
-fn partition_of(life: &Life, name: &str) -> PartitionId {
-    let image = life.core.image();
+fn partition_of(running: &RunningNode, name: &str) -> PartitionId {
+    let image = running.core.image();
     let topic = image.topic(name).expect("the topic");
     PartitionId {
         topic: topic.id,
@@ -67,12 +67,15 @@ fn partition_of(life: &Life, name: &str) -> PartitionId {
     }
 }
 
-async fn write(life: &Life, session: &Session, number: usize, written: &Written) {
+async fn write(running: &RunningNode, session: &Session, number: usize, written: &Written) {
     let payload = number.to_string();
     match written {
         Written::Mqtt(topic) => put(session, topic, &payload, QoS::AtLeastOnce).await,
         Written::Kafka(key, claim) => {
-            let partition = life.log.partition(partition_of(life, "t")).expect("open");
+            let partition = running
+                .log
+                .partition(partition_of(running, "t"))
+                .expect("open");
             let batch = batch(&payload, key.as_deref(), claim.as_deref());
             let append = Append::Batch {
                 batch,
@@ -110,7 +113,7 @@ fn expected(filter: &str, all: &[Written]) -> Vec<String> {
 
 const FILTERS: [&str; 6] = ["t/a", "t/d/+", "t/+/b/#", "t", "t/", "t/with/#"];
 
-async fn away(node: &Node, client_id: &str, filter: &str) {
+async fn subscribe_and_disconnect(node: &Node, client_id: &str, filter: &str) {
     let session = node.connect(client_id, 1000).await.session;
     subscribe(&session, filter, QoS::AtLeastOnce).await;
     session
@@ -126,7 +129,7 @@ async fn deliveries_are_those_of_a_full_read(all: Vec<Written>, restart_at: usiz
     let publisher = node.connect("p", 0).await.session;
     put(&publisher, "t/first", "first", QoS::AtLeastOnce).await;
     for (number, filter) in FILTERS.iter().enumerate() {
-        away(&node, &format!("s{number}"), filter).await;
+        subscribe_and_disconnect(&node, &format!("s{number}"), filter).await;
     }
     for (number, written) in all.iter().enumerate() {
         let publisher = node.connect("p", 0).await.session;
@@ -135,13 +138,13 @@ async fn deliveries_are_those_of_a_full_read(all: Vec<Written>, restart_at: usiz
             node.crash().await;
             continue_as(&node, number, written).await;
         } else {
-            let life = node.life.as_ref().expect("a life");
-            write(life, &publisher, number, written).await;
+            let running = node.running.as_ref().expect("the node runs");
+            write(running, &publisher, number, written).await;
         }
     }
     node.crash().await;
-    let life = node.life.as_ref().expect("a life");
-    life.log.make_dictionaries().await;
+    let running = node.running.as_ref().expect("the node runs");
+    running.log.make_dictionaries().await;
     let publisher = node.connect("p", 0).await.session;
     for (number, filter) in FILTERS.iter().enumerate() {
         let session = node.connect(&format!("s{number}"), 1000).await.session;
@@ -157,8 +160,8 @@ async fn deliveries_are_those_of_a_full_read(all: Vec<Written>, restart_at: usiz
 
 async fn continue_as(node: &Node, number: usize, written: &Written) {
     let publisher = node.connect("p", 0).await.session;
-    let life = node.life.as_ref().expect("a life");
-    write(life, &publisher, number, written).await;
+    let running = node.running.as_ref().expect("the node runs");
+    write(running, &publisher, number, written).await;
 }
 
 #[test]
@@ -181,8 +184,8 @@ fn session_gets_the_same_with_and_without_dictionaries() {
 }
 
 /// Bytes that were read of files.
-fn read_bytes(life: &Life) -> u64 {
-    let families = life.registry.gather();
+fn read_bytes(running: &RunningNode) -> u64 {
+    let families = running.registry.gather();
     let reads = families
         .iter()
         .find(|family| family.name() == "mainstem_log_read_bytes_total")
@@ -203,10 +206,13 @@ async fn narrow_filter_reads_little_of_a_large_partition() {
     let publisher = node.connect("p", 0).await.session;
     put(&publisher, "t/first", "first", QoS::AtLeastOnce).await;
     for client in ["before", "after"] {
-        away(&node, client, "t/777").await;
+        subscribe_and_disconnect(&node, client, "t/777").await;
     }
-    let life = node.life.as_ref().expect("a life");
-    let partition = life.log.partition(partition_of(life, "t")).expect("open");
+    let running = node.running.as_ref().expect("the node runs");
+    let partition = running
+        .log
+        .partition(partition_of(running, "t"))
+        .expect("open");
     let payload = "x".repeat(100);
     for number in 0..TOPICS {
         let key = number.to_string();
@@ -222,20 +228,23 @@ async fn narrow_filter_reads_little_of_a_large_partition() {
     // The second one gets the marker of the first one, too.
     for (client, count) in [("before", 1), ("after", 2)] {
         node.crash().await;
-        let life = node.life.as_ref().expect("a life");
+        let running = node.running.as_ref().expect("the node runs");
         if client == "after" {
-            assert!(life.log.make_dictionaries().await > 0);
-            let partition = life.log.partition(partition_of(life, "t")).expect("open");
+            assert!(running.log.make_dictionaries().await > 0);
+            let partition = running
+                .log
+                .partition(partition_of(running, "t"))
+                .expect("open");
             let lookup = partition.matching(Offset(1), |label| label == b"t/777");
             assert!(matches!(lookup.await, Ok(Lookup::Hits(hits)) if hits.len() == 1));
         }
-        let read = read_bytes(life);
+        let read = read_bytes(running);
         let session = node.connect(client, 1000).await.session;
         take(&session, count).await;
         let publisher = node.connect("p", 0).await.session;
         assert_drained(&publisher, &session, "t/777").await;
-        let life = node.life.as_ref().expect("a life");
-        costs.push(read_bytes(life) - read);
+        let running = node.running.as_ref().expect("the node runs");
+        costs.push(read_bytes(running) - read);
     }
     assert!(costs[0] > 100 * costs[1], "{costs:?}");
 }

@@ -23,11 +23,11 @@ use crate::core::BrokerDeps;
 struct Node {
     dir: tempfile::TempDir,
     metadata: Metadata,
-    life: Option<Life>,
+    running: Option<RunningNode>,
     config: Arc<Config>,
 }
 
-struct Life {
+struct RunningNode {
     core: Arc<Core>,
     log: Log,
     mqtt: Mqtt,
@@ -50,26 +50,27 @@ impl Node {
             .await
             .expect("metadata");
         let config = Arc::new(config);
-        let life = Life::start(dir.path(), &metadata, &config).await;
+        let running = RunningNode::start(dir.path(), &metadata, &config).await;
         Self {
             dir,
             metadata,
-            life: Some(life),
+            running: Some(running),
             config,
         }
     }
 
     fn mqtt(&self) -> &Mqtt {
-        &self.life.as_ref().expect("a life").mqtt
+        &self.running.as_ref().expect("the node runs").mqtt
     }
 
     /// Only what is in the log survives.
     async fn crash(&mut self) {
-        let life = self.life.take().expect("a life");
-        life.core.close().await;
-        life.log.close().await.expect("the log closes");
-        drop(life);
-        self.life = Some(Life::start(self.dir.path(), &self.metadata, &self.config).await);
+        let running = self.running.take().expect("the node runs");
+        running.core.close().await;
+        running.log.close().await.expect("the log closes");
+        drop(running);
+        self.running =
+            Some(RunningNode::start(self.dir.path(), &self.metadata, &self.config).await);
     }
 
     async fn connect(&self, client_id: &str, expiry_s: u32) -> Connected {
@@ -99,7 +100,7 @@ impl Node {
     }
 }
 
-impl Life {
+impl RunningNode {
     async fn start(dir: &Path, metadata: &Metadata, config: &Arc<Config>) -> Self {
         Self::start_with_peers(dir, metadata, config, None).await
     }
@@ -419,7 +420,7 @@ async fn inbound_qos_2_is_stored_once_over_repeat_takeover_and_crash() {
         .await
         .expect("a new one");
     let partition = {
-        let core = &node.life.as_ref().expect("a life").core;
+        let core = &node.running.as_ref().expect("the node runs").core;
         let topic = core.image().topic("t").cloned().expect("the topic");
         let id = delivery::partitions_of(&topic).next().expect("a partition");
         core.partition(id).expect("open")
@@ -562,26 +563,26 @@ async fn shared_subscription_takes_turns_and_gives_on_what_was_not_acknowledged(
 async fn refusals_are_permanent_ones() {
     let node = Node::start().await;
     let session = node.connect("p", 0).await.session;
-    let refused = |publish: Publish| async {
+    let rejected = |publish: Publish| async {
         match session.publish(publish).await {
-            Err(PublishError::Refused(refusal)) => refusal,
+            Err(PublishError::Rejected(rejection)) => rejection,
             other => panic!("{other:?}"),
         }
     };
     let qos = QoS::AtLeastOnce;
     assert_eq!(
-        refused(publish("$SYS/x", "", qos, 1)).await,
+        rejected(publish("$SYS/x", "", qos, 1)).await,
         Rejection::NotAuthorized
     );
     let huge = "x".repeat(2_000_000);
     assert_eq!(
-        refused(publish("t/a", &huge, qos, 1)).await,
+        rejected(publish("t/a", &huge, qos, 1)).await,
         Rejection::TooLarge
     );
     let mut binary = publish("t/a", "", qos, 1);
     binary.payload = Bytes::from_static(b"\xff");
     binary.properties.payload_format = Some(1);
-    assert_eq!(refused(binary).await, Rejection::PayloadFormat);
+    assert_eq!(rejected(binary).await, Rejection::PayloadFormat);
     let bad = session
         .subscribe(vec![filter("a/#/b", qos), filter("$share/g", qos)])
         .await;

@@ -8,7 +8,7 @@ use crate::coordinator::{InternalTopic, KeyValue, ReplayRecord};
 
 /// Has the partition led by another node than `from`, which alone holds all that is in it. Returns by
 /// whom.
-async fn move_away(cluster: &Cluster, id: PartitionId, from: i32) -> i32 {
+async fn move_leadership(cluster: &Cluster, id: PartitionId, from: i32) -> i32 {
     let core = cluster.core(from);
     let open = core.image().partition(id).and_then(|r| r.active()).cloned();
     let open = open.expect("open");
@@ -27,7 +27,7 @@ async fn move_away(cluster: &Cluster, id: PartitionId, from: i32) -> i32 {
     let leader = async {
         loop {
             let mut others = cluster.nodes.iter().filter(|(node, _)| **node != from);
-            if let Some((node, _)) = others.find(|(_, life)| life.core.leads(id)) {
+            if let Some((node, _)) = others.find(|(_, running)| running.core.leads(id)) {
                 return *node;
             }
             Env::real().sleep(Duration::from_millis(10)).await;
@@ -35,11 +35,11 @@ async fn move_away(cluster: &Cluster, id: PartitionId, from: i32) -> i32 {
     };
     let limit = Duration::from_secs(20);
     let leader = Env::real().timeout(limit, leader).await.expect("in time");
-    lacks_the_first(cluster, id, leader);
+    assert_first_segment_is_remote(cluster, id, leader);
     leader
 }
 
-fn lacks_the_first(cluster: &Cluster, id: PartitionId, node: i32) {
+fn assert_first_segment_is_remote(cluster: &Cluster, id: PartitionId, node: i32) {
     let log = cluster.core(node).log.partition(id).expect("open");
     assert!(!log.segments()[0].held);
 }
@@ -67,7 +67,7 @@ async fn session_catches_up_from_what_the_leader_lacks() {
         put(&publisher, "t/x", &text, QoS::AtLeastOnce).await;
         expected.push(text);
     }
-    let leader = move_away(&cluster, id, 1).await;
+    let leader = move_leadership(&cluster, id, 1).await;
     let publisher = cluster.connect(leader, "q", 0).await.session;
     for number in 40..50 {
         let text = number.to_string();
@@ -81,7 +81,7 @@ async fn session_catches_up_from_what_the_leader_lacks() {
         let taken = take(&connected.session, expected.len()).await;
         assert!(texts(&taken) == expected, "at node {node}");
     }
-    lacks_the_first(&cluster, id, leader);
+    assert_first_segment_is_remote(&cluster, id, leader);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,7 +99,7 @@ async fn internal_topic_is_replayed_from_what_the_leader_lacks() {
         let ticket = first.append(index, vec![record]).await.expect("led");
         ticket.await.expect("stored");
     }
-    let leader = move_away(&cluster, id, 1).await;
+    let leader = move_leadership(&cluster, id, 1).await;
     let opened = InternalTopic::open(cluster.core(leader), "__state", 1).await;
     let next = opened.expect("it is there");
     let mut keys = Vec::new();
@@ -108,5 +108,5 @@ async fn internal_topic_is_replayed_from_what_the_leader_lacks() {
     replayed.expect("replayed");
     let expected = (0..20).map(|number| (Offset(number), format!("key {number}").into_bytes()));
     assert!(keys.into_iter().eq(expected));
-    lacks_the_first(&cluster, id, leader);
+    assert_first_segment_is_remote(&cluster, id, leader);
 }

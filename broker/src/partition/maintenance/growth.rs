@@ -45,10 +45,18 @@ pub(super) async fn keep_growing(core: Arc<Core>) {
         for topic in outgrown(&image, wanted, fixed) {
             match grow(&core, &image, &topic, wanted).await {
                 Ok(()) => {
-                    tracing::info!(topic = %topic.name, replicas = wanted, "replication factor increased")
+                    tracing::info!(
+                        topic = %topic.name,
+                        replicas = wanted,
+                        "replication factor increased"
+                    )
                 }
                 Err(error) => {
-                    tracing::warn!(topic = %topic.name, %error, "failed to increase replication factor; will retry")
+                    tracing::warn!(
+                        topic = %topic.name,
+                        %error,
+                        "failed to increase replication factor; will retry"
+                    )
                 }
             }
         }

@@ -49,7 +49,8 @@ impl CleanerMetrics {
             )?,
             given_up: counter(
                 "mainstem_compaction_given_up_total",
-                "Compactions aborted because too few replicas had the new segment or the segments changed concurrently.",
+                "Compactions aborted because too few replicas had the new segment or the \
+                 segments changed concurrently.",
             )?,
             seconds,
             bytes_in: counter(

@@ -78,8 +78,8 @@ pub struct ProduceTicket {
     replicated: bool,
     /// What an earlier batch of its producer was refused with that has not come again yet.
     earlier: Option<ErrorCode>,
-    /// A final refusal, while it is made sure that it is this node's to give.
-    refusal: Option<BoxFuture<'static, ProduceError>>,
+    /// A final rejection, while it is made sure that it is this node's to give.
+    rejection: Option<BoxFuture<'static, ProduceError>>,
 }
 
 // === impl ProduceError ===
@@ -153,8 +153,8 @@ impl Future for ProduceTicket {
     type Output = Result<Produced, ProduceError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(refusal) = &mut self.refusal {
-            return refusal.as_mut().poll(context).map(Err);
+        if let Some(rejection) = &mut self.rejection {
+            return rejection.as_mut().poll(context).map(Err);
         }
         let appended = match ready!(Pin::new(&mut self.ticket).poll(context)) {
             Ok(appended) => appended,
@@ -173,11 +173,11 @@ impl Future for ProduceTicket {
                     return Poll::Ready(Err(error));
                 }
                 let (core, id, epoch) = (self.core.clone(), self.partition, self.epoch);
-                let mut refusal: BoxFuture<'_, _> =
+                let mut rejection: BoxFuture<'_, _> =
                     Box::pin(async move { core.confirmed(error, id, epoch).await });
-                let told = refusal.as_mut().poll(context).map(Err);
-                self.refusal = Some(refusal);
-                return told;
+                let polled = rejection.as_mut().poll(context).map(Err);
+                self.rejection = Some(rejection);
+                return polled;
             }
         };
         if appended.base_offset < Offset::ZERO {
@@ -222,17 +222,17 @@ impl Broker {
             index,
         };
         let turn = Turn::of(id, &batch);
-        let placed = self.place(&topic, id, (turn, batch), acks).await;
+        let enqueued = self.enqueue(&topic, id, (turn, batch), acks).await;
         if let Some(turn) = turn {
-            let code = placed.as_ref().err().map(|error| error.code);
-            let refused = code.filter(|code| code.is_retriable());
+            let code = enqueued.as_ref().err().map(|error| error.code);
+            let rejected = code.filter(|code| code.is_retriable());
             let now = self.core.env.now();
-            self.core.refusals.note(turn, refused, now);
+            self.core.rejections.note(turn, rejected, now);
         }
-        placed
+        enqueued
     }
 
-    async fn place(
+    async fn enqueue(
         &self,
         topic: &Topic,
         id: PartitionId,
@@ -242,7 +242,7 @@ impl Broker {
         let partition = self.core.writable_partition(id)?;
         let config = self.core.topic_config(topic);
         let batch = self.core.checked_batch(batch, &config).await?;
-        let earlier = turn.and_then(|turn| self.core.refusals.before(turn, self.core.env.now()));
+        let earlier = turn.and_then(|turn| self.core.rejections.before(turn, self.core.env.now()));
         if let Some((turn, code)) = turn.zip(earlier)
             && !partition.knows_producer(turn.producer())
         {
@@ -263,7 +263,7 @@ impl Broker {
             ticket,
             epoch: partition.epoch(),
             earlier,
-            refusal: None,
+            rejection: None,
             replicated: acks == Acks::All && self.core.replica_count(id) > 1,
             core: self.core.clone(),
             partition: id,

@@ -1,9 +1,10 @@
-//! Idempotent batches that were refused a moment ago, and are to be sent again.
+//! Idempotent batches that were rejected a moment ago, and are to be sent again.
 //!
 //! A producer sends the next batches before the first is answered. The log keeps those of a producer that
 //! it knows in order; one that it does not know may begin with any sequence. If its first batch were
-//! refused, since the partition had no leader yet or too few replicas in sync, and the second one taken, the
-//! first could never be stored any more. These are refusals that the log never sees: it looks after its own (decision 0045).
+//! rejected, since the partition had no leader yet or too few replicas in sync, and the second one
+//! taken, the first could never be stored any more. These are rejections that the log never sees:
+//! it looks after its own (decision 0045).
 
 use std::{
     collections::HashMap,
@@ -16,12 +17,12 @@ use parking_lot::Mutex;
 
 use crate::error_code::ErrorCode;
 
-/// How long later batches wait for one that was refused: clients try again after a second at most, and
-/// one that gave it up may go on then.
+/// How long later batches wait for one that was rejected: clients try again after a second at most,
+/// and one that gave it up may go on then.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// Refused batches that are remembered; of further ones the log alone sees to the order.
-const REFUSALS_MAX: usize = 10_000;
+/// Rejected batches that are remembered; of further ones the log alone sees to the order.
+const REJECTIONS_MAX: usize = 10_000;
 
 /// Who sends to where.
 type Stream = (PartitionId, ProducerId, ProducerEpoch);
@@ -33,7 +34,7 @@ struct Rejection {
     until: Duration,
 }
 
-/// The first refused batch of each producer and partition.
+/// The first rejected batch of each producer and partition.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
     /// Whether there are any: nearly always there are none, and nobody waits for another then.
@@ -68,42 +69,42 @@ impl Turn {
 // === impl Rejections ===
 
 impl Rejections {
-    /// What an earlier batch of the producer was refused with that was not sent again yet.
+    /// What an earlier batch of the producer was rejected with that was not sent again yet.
     pub(super) fn before(&self, turn: Turn, now: Duration) -> Option<ErrorCode> {
         if !self.any.load(Ordering::Acquire) {
             return None;
         }
-        let refusals = self.map.lock();
-        let before = refusals.get(&turn.stream)?;
+        let rejections = self.map.lock();
+        let before = rejections.get(&turn.stream)?;
         let waits = before.until > now && turn.sequence.is_after(before.sequence);
         waits.then_some(before.code)
     }
 
-    /// Takes note of how the batch has fared: `refused` if it is to be sent again.
-    pub(super) fn note(&self, turn: Turn, refused: Option<ErrorCode>, now: Duration) {
-        if refused.is_none() && !self.any.load(Ordering::Acquire) {
+    /// Takes note of how the batch has fared: `rejected` if it is to be sent again.
+    pub(super) fn note(&self, turn: Turn, rejected: Option<ErrorCode>, now: Duration) {
+        if rejected.is_none() && !self.any.load(Ordering::Acquire) {
             return;
         }
-        let mut refusals = self.map.lock();
-        let first = refusals.get(&turn.stream);
+        let mut rejections = self.map.lock();
+        let first = rejections.get(&turn.stream);
         if first.is_some_and(|it| it.until > now && turn.sequence.is_after(it.sequence)) {
             return;
         }
-        let Some(code) = refused else {
-            refusals.remove(&turn.stream);
-            self.any.store(!refusals.is_empty(), Ordering::Release);
+        let Some(code) = rejected else {
+            rejections.remove(&turn.stream);
+            self.any.store(!rejections.is_empty(), Ordering::Release);
             return;
         };
-        if refusals.len() >= REFUSALS_MAX {
-            refusals.retain(|_, refusal| refusal.until > now);
+        if rejections.len() >= REJECTIONS_MAX {
+            rejections.retain(|_, rejection| rejection.until > now);
         }
-        if refusals.len() < REFUSALS_MAX {
-            let refusal = Rejection {
+        if rejections.len() < REJECTIONS_MAX {
+            let rejection = Rejection {
                 sequence: turn.sequence,
                 code,
                 until: now + KEPT,
             };
-            refusals.insert(turn.stream, refusal);
+            rejections.insert(turn.stream, rejection);
             self.any.store(true, Ordering::Release);
         }
     }
@@ -130,7 +131,7 @@ mod tests {
 
     #[test]
     fn batches_after_a_refused_one_wait_until_it_was_taken_or_given_up() {
-        let refusals = Rejections::default();
+        let rejections = Rejections::default();
         let partition = |index| PartitionId {
             topic: TopicId(uuid::Uuid::from_u128(1)),
             index: PartitionIndex(index),
@@ -138,21 +139,21 @@ mod tests {
         let turn = |index, producer, sequence| {
             Turn::of(partition(index), &batch(producer, sequence)).expect("a producer")
         };
-        let refused = Some(ErrorCode::NotEnoughReplicas);
+        let rejected = Some(ErrorCode::NotEnoughReplicas);
         let first = turn(0, 7, i32::MAX);
-        refusals.note(first, refused, START);
+        rejections.note(first, rejected, START);
         for later in [0, 5] {
-            assert_eq!(refusals.before(turn(0, 7, later), START), refused);
-            refusals.note(turn(0, 7, later), refused, START);
-            refusals.note(turn(0, 7, later), None, START);
+            assert_eq!(rejections.before(turn(0, 7, later), START), rejected);
+            rejections.note(turn(0, 7, later), rejected, START);
+            rejections.note(turn(0, 7, later), None, START);
         }
-        assert_eq!(refusals.before(first, START), None, "sent again");
-        assert_eq!(refusals.before(turn(0, 8, 0), START), None);
-        assert_eq!(refusals.before(turn(1, 7, 0), START), None);
+        assert_eq!(rejections.before(first, START), None, "sent again");
+        assert_eq!(rejections.before(turn(0, 8, 0), START), None);
+        assert_eq!(rejections.before(turn(1, 7, 0), START), None);
         let later = START + KEPT;
-        assert_eq!(refusals.before(turn(0, 7, 0), later), None, "given up");
-        refusals.note(first, None, START);
-        assert_eq!(refusals.before(turn(0, 7, 0), START), None);
+        assert_eq!(rejections.before(turn(0, 7, 0), later), None, "given up");
+        rejections.note(first, None, START);
+        assert_eq!(rejections.before(turn(0, 7, 0), START), None);
         assert!(Turn::of(partition(0), &batch(-1, -1)).is_none());
     }
 }

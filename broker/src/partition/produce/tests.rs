@@ -48,11 +48,11 @@ async fn compressed_batch_that_nobody_could_read_is_refused() {
             "{codec:?} is stored as it was sent"
         );
         let bad = with_body(&good, b"garbage").freeze();
-        let refused = core
+        let rejected = core
             .checked_batch(bad, &config)
             .await
             .map_err(|error| error.code);
-        assert_eq!(refused, Err(ErrorCode::InvalidRecord), "{codec:?}");
+        assert_eq!(rejected, Err(ErrorCode::InvalidRecord), "{codec:?}");
     }
 }
 
@@ -64,9 +64,9 @@ async fn decompression_bomb_is_refused_by_the_configured_limit() {
     let bomb = compress(Codec::Zstd, &vec![0; limit + 1]).expect("compressed");
     assert!(bomb.len() < 1 << 20, "a bomb is small");
     let bomb = with_body(&good, &bomb).freeze();
-    let refused = core.checked_batch(bomb, &TopicConfig::default()).await;
+    let rejected = core.checked_batch(bomb, &TopicConfig::default()).await;
     assert_eq!(
-        refused.map_err(|error| error.code),
+        rejected.map_err(|error| error.code),
         Err(ErrorCode::InvalidRecord)
     );
 }
@@ -97,9 +97,9 @@ async fn timestamps_of_records_count_not_what_the_header_says() {
     for wrong in [now + 3_600_000, now - 3_600_000] {
         let mut lying = batch(Codec::None, wrong, None);
         stamp_max_timestamp(&mut lying, TimestampMs(now));
-        let refused = core.checked_batch(lying.freeze(), &config).await;
+        let rejected = core.checked_batch(lying.freeze(), &config).await;
         assert_eq!(
-            refused.map_err(|error| error.code),
+            rejected.map_err(|error| error.code),
             Err(ErrorCode::InvalidTimestamp)
         );
     }
@@ -119,11 +119,11 @@ async fn compacted_topic_takes_no_record_without_a_key() {
     let now = core.env.wall_ms();
     for codec in Codec::ALL {
         let keyless = batch(codec, now, None).freeze();
-        let refused = core
+        let rejected = core
             .checked_batch(keyless, &config)
             .await
             .map_err(|error| error.code);
-        assert_eq!(refused, Err(ErrorCode::InvalidRecord), "{codec:?}");
+        assert_eq!(rejected, Err(ErrorCode::InvalidRecord), "{codec:?}");
         let keyed = batch(codec, now, Some(b"k")).freeze();
         assert!(
             core.checked_batch(keyed, &config).await.is_ok(),

@@ -173,26 +173,26 @@ impl Session {
         place
     }
 
-    /// Notes what is told of a partition. Returns whether an incremental response must carry it.
-    fn tell(&mut self, place: u64, told: &PartitionResponse) -> bool {
+    /// Records a partition's response. Returns whether an incremental response must carry it.
+    fn record_response(&mut self, place: u64, response: &PartitionResponse) -> bool {
         let Some(mut entry) = self.entries.remove(&place) else {
             return true;
         };
-        let records = told.bytes() > 0;
-        let mut news = records || told.diverging.is_some();
-        if told.error != 0 {
+        let records = response.bytes() > 0;
+        let mut news = records || response.diverging.is_some();
+        if response.error != 0 {
             // The next success is news, whatever its watermark.
             entry.high_watermark = -1;
             news = true;
         } else {
-            news |= entry.high_watermark != told.high_watermark;
-            news |= entry.log_start != told.log_start;
-            entry.high_watermark = told.high_watermark;
-            entry.log_start = told.log_start;
+            news |= entry.high_watermark != response.high_watermark;
+            news |= entry.log_start != response.log_start;
+            entry.high_watermark = response.high_watermark;
+            entry.log_start = response.log_start;
         }
         // Who had something, or has failed, goes to the end: nobody starves behind a busy partition, or
         // behind one whose records other brokers are asked for in vain.
-        let goes_last = records || told.error != 0;
+        let goes_last = records || response.error != 0;
         let place = if goes_last { self.take_place() } else { place };
         self.places
             .insert((entry.wanted.topic.clone(), entry.wanted.index), place);
@@ -367,21 +367,21 @@ impl Checkout {
             .map(|(place, entry)| (*place, &entry.wanted))
     }
 
-    /// Returns the session. Of `told`, what the response has to carry is left, with the id of the
-    /// session.
+    /// Returns the session. Of `responses`, what the response has to carry is left, with the id of
+    /// the session.
     pub(crate) fn finish(
         mut self,
-        mut told: Vec<(u64, TopicKey, PartitionResponse)>,
+        mut responses: Vec<(u64, TopicKey, PartitionResponse)>,
     ) -> (i32, Vec<(u64, TopicKey, PartitionResponse)>) {
         let full = self.full;
         let session = &mut self.session;
-        told.retain(|(place, _, response)| session.tell(*place, response) || full);
+        responses.retain(|(place, _, response)| session.record_response(*place, response) || full);
         let id = std::mem::replace(&mut self.id, NO_SESSION);
         if id != NO_SESSION {
             self.sessions
                 .put_back(id, std::mem::take(&mut self.session));
         }
-        (id, told)
+        (id, responses)
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) async fn find_coordinator(
 }
 
 fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
-    let refused = |code: ErrorCode, message: &str| Found {
+    let rejected = |code: ErrorCode, message: &str| Found {
         code,
         message: Some(message.to_owned()),
         node: -1,
@@ -76,13 +76,13 @@ fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
     if key_type == KEY_TYPE_TRANSACTION {
         // What librdkafka and the Java client take as final: the application is told at once and
         // does not wait for a coordinator that never comes.
-        return refused(
+        return rejected(
             ErrorCode::TransactionalIdAuthorizationFailed,
             "transactions are not supported yet",
         );
     }
     if key_type != KEY_TYPE_GROUP {
-        return refused(ErrorCode::InvalidRequest, "unknown coordinator key type");
+        return rejected(ErrorCode::InvalidRequest, "unknown coordinator key type");
     }
     let coordinator = call.broker().groups().coordinator_of(key);
     let reached = coordinator.and_then(|id| {
@@ -97,7 +97,7 @@ fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
             host: broker.host,
             port: i32::from(broker.port),
         },
-        Err(code) => refused(code, code.text()),
+        Err(code) => rejected(code, code.text()),
     }
 }
 
@@ -106,21 +106,21 @@ pub(crate) async fn describe(
     call: &Call<'_>,
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
-    let refusal = match request.endpoint_type {
+    let rejection = match request.endpoint_type {
         ENDPOINT_BROKERS => None,
         ENDPOINT_CONTROLLERS => Some(ErrorCode::MismatchedEndpointType),
         _ => Some(ErrorCode::UnsupportedEndpointType),
     };
-    if let Some(code) = refusal {
+    if let Some(code) = rejection {
         return DescribeClusterResponse::default()
             .with_error_code(call.code(code))
             .with_error_message(Some(text(code.text())));
     }
     let cluster = call.broker().cluster(call.listener);
     let with_fenced = call.version >= FENCED_FROM && request.include_fenced_brokers;
-    let told = cluster.brokers.into_iter();
-    let told = told.filter(|broker| with_fenced || !broker.fenced);
-    let brokers = told.map(|broker| {
+    let advertised = cluster.brokers.into_iter();
+    let advertised = advertised.filter(|broker| with_fenced || !broker.fenced);
+    let brokers = advertised.map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(BrokerId(broker.id.0))
             .with_host(text(broker.host))

@@ -105,7 +105,7 @@ pub(crate) async fn alter_incrementally(
     let mut responses = Vec::with_capacity(request.resources.len());
     for asked in request.resources {
         let result = alter_one(call, &asked, request.validate_only).await;
-        let (code, message) = told(call, result);
+        let (code, message) = error_fields(call, result);
         responses.push(
             incremental_response::AlterConfigsResourceResponse::default()
                 .with_error_code(code)
@@ -142,7 +142,7 @@ fn operation(number: i8) -> Result<AlterOp, TopicError> {
         1 => Ok(AlterOp::Delete),
         2 => Ok(AlterOp::Append),
         3 => Ok(AlterOp::Subtract),
-        other => Err(refusal(format!("unknown config operation {other}"))),
+        other => Err(rejection(format!("unknown config operation {other}"))),
     }
 }
 
@@ -152,7 +152,7 @@ pub(crate) async fn alter(call: &Call<'_>, request: AlterConfigsRequest) -> Alte
     let mut responses = Vec::with_capacity(request.resources.len());
     for asked in request.resources {
         let result = replace(call, &asked, request.validate_only).await;
-        let (code, message) = told(call, result);
+        let (code, message) = error_fields(call, result);
         responses.push(
             alter_configs_response::AlterConfigsResourceResponse::default()
                 .with_error_code(code)
@@ -205,21 +205,21 @@ fn resource(kind: i8, name: &str) -> Result<ConfigResource, TopicError> {
     match kind {
         RESOURCE_TOPIC => Ok(ConfigResource::Topic(name.to_owned())),
         RESOURCE_BROKER => Ok(ConfigResource::Broker(name.to_owned())),
-        other => Err(refusal(format!(
+        other => Err(rejection(format!(
             "unsupported config resource type {other}: expected topic ({RESOURCE_TOPIC}) or \
              broker ({RESOURCE_BROKER})"
         ))),
     }
 }
 
-fn refusal(message: String) -> TopicError {
+fn rejection(message: String) -> TopicError {
     TopicError {
         code: ErrorCode::InvalidRequest,
         message,
     }
 }
 
-fn told(call: &Call<'_>, result: Result<(), TopicError>) -> (i16, Option<StrBytes>) {
+fn error_fields(call: &Call<'_>, result: Result<(), TopicError>) -> (i16, Option<StrBytes>) {
     match result {
         Ok(()) => (0, None),
         Err(error) => (call.code(error.code), Some(message(error.message))),

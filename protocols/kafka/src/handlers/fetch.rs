@@ -32,7 +32,7 @@ const BYTES_WHEN_SHORT: usize = 64 << 10;
 
 /// What one read from another broker counts for at least when it is decided how many are begun: it
 /// brings one batch, however little was asked for.
-const ELSEWHERE_BYTES_MIN: usize = 1 << 20;
+const REMOTE_READ_BYTES_MIN: usize = 1 << 20;
 
 /// What bounds a fetch.
 struct Limits {
@@ -67,7 +67,7 @@ struct Reading {
     source: Result<FetchPartition, ErrorCode>,
     /// The high watermark before the last read.
     seen: Offset,
-    away: RemoteRead,
+    remote: RemoteRead,
     response: PartitionResponse,
 }
 
@@ -119,9 +119,9 @@ pub(crate) async fn handle(
     };
     let mut poll = Poll::new(call, limits, &checkout);
     poll.run().await;
-    let (told, lease) = poll.into_told();
-    let (session_id, told) = checkout.finish(told);
-    (response(call, session_id, told), lease)
+    let (partitions, lease) = poll.into_responses();
+    let (session_id, partitions) = checkout.finish(partitions);
+    (response(call, session_id, partitions), lease)
 }
 
 /// What a request wants and no longer wants.
@@ -159,13 +159,13 @@ fn named(request: FetchRequest, by_id: bool) -> (Vec<Wanted>, Vec<(TopicKey, i32
 fn response(
     call: &Call<'_>,
     session_id: i32,
-    told: Vec<(u64, TopicKey, PartitionResponse)>,
+    partitions: Vec<(u64, TopicKey, PartitionResponse)>,
 ) -> FetchResponse {
     let metrics = &call.context.metrics;
     let mut topics: Vec<TopicResponse> = Vec::new();
     let mut last = None;
     let mut hints = Hints::new(call.listener.clone());
-    for (_, key, mut partition) in told {
+    for (_, key, mut partition) in partitions {
         if call.version >= HINTS_FROM {
             let place = (&key.topic_ref(), partition.index);
             partition.current_leader = hints.leader(call.broker(), place, partition.error);
@@ -224,7 +224,7 @@ impl Reading {
             wanted: wanted.clone(),
             source: Err(ErrorCode::UnknownServerError),
             seen: Offset(-1),
-            away: RemoteRead::No,
+            remote: RemoteRead::No,
             response: PartitionResponse::failed(wanted.index, 0),
         };
         reading.resolve(call, isolation);
@@ -235,7 +235,7 @@ impl Reading {
         let topic = self.wanted.topic.topic_ref();
         let index = PartitionIndex(self.wanted.index);
         let epoch = LeaderEpoch(self.wanted.current_epoch);
-        self.away = RemoteRead::No;
+        self.remote = RemoteRead::No;
         self.source = call
             .broker()
             .fetch_partition(call.caller, &topic, index, epoch, isolation);
@@ -247,7 +247,7 @@ impl Reading {
 
     /// About how many bytes a read would give.
     fn available(&self) -> usize {
-        let source = match (&self.source, self.away) {
+        let source = match (&self.source, self.remote) {
             (_, RemoteRead::Read) => return self.response.bytes(),
             (Ok(source), RemoteRead::No | RemoteRead::Wanted { .. }) => source,
             (Err(_), _) | (_, RemoteRead::Failed) => return 0,
@@ -273,17 +273,17 @@ impl Reading {
             }
         };
         self.seen = source.high_watermark();
-        if let RemoteRead::Read | RemoteRead::Failed = self.away {
+        if let RemoteRead::Read | RemoteRead::Failed = self.remote {
             return;
         }
-        self.away = RemoteRead::No;
+        self.remote = RemoteRead::No;
         let mut response = PartitionResponse::failed(self.wanted.index, 0);
         if bytes_max > 0 || first {
             let from = Offset(self.wanted.offset);
             let last_epoch = LeaderEpoch(self.wanted.last_epoch);
             match source.read(from, last_epoch, bytes_max, first).await {
                 Ok(Some(chunk)) => response.records = chunk.batches,
-                Ok(None) => self.away = RemoteRead::Wanted { bytes_max, first },
+                Ok(None) => self.remote = RemoteRead::Wanted { bytes_max, first },
                 Err(error) if error.code.is_ok() => {
                     response.diverging = error.diverging.map(|(epoch, end)| (epoch.0, end.0));
                 }
@@ -302,25 +302,25 @@ impl Reading {
     }
 
     fn is_wanted(&self) -> bool {
-        matches!(self.away, RemoteRead::Wanted { .. })
+        matches!(self.remote, RemoteRead::Wanted { .. })
     }
 
     /// Takes what another broker gave, if it fits.
     fn take(&mut self, call: &Call<'_>, read: Result<Vec<Bytes>, FetchError>) {
-        let RemoteRead::Wanted { bytes_max, first } = self.away else {
+        let RemoteRead::Wanted { bytes_max, first } = self.remote else {
             return;
         };
         match read {
             Ok(records) if first || length(&records) <= bytes_max => {
                 self.response.records = records;
-                self.away = RemoteRead::Read;
+                self.remote = RemoteRead::Read;
             }
             // The next fetch asks for it again.
-            Ok(_) => self.away = RemoteRead::No,
+            Ok(_) => self.remote = RemoteRead::No,
             Err(error) => {
                 let code = call.code(error.code);
                 self.response = PartitionResponse::failed(self.wanted.index, code);
-                self.away = RemoteRead::Failed;
+                self.remote = RemoteRead::Failed;
             }
         }
     }
@@ -399,7 +399,7 @@ impl<'a> Poll<'a> {
         // told at once, it would ask again at once.
         let failed = |reading: &Reading| {
             let error = reading.response.error;
-            let passes = reading.away == RemoteRead::Failed
+            let passes = reading.remote == RemoteRead::Failed
                 && error == ErrorCode::NotLeaderOrFollower.code();
             (error != 0 && !passes) || reading.response.diverging.is_some()
         };
@@ -433,7 +433,7 @@ impl<'a> Poll<'a> {
             reading
                 .read(self.call, bytes_max, first, aborted_list)
                 .await;
-            let bytes = match reading.away {
+            let bytes = match reading.remote {
                 RemoteRead::Wanted { bytes_max, .. } => bytes_max,
                 _ => reading.response.bytes(),
             };
@@ -449,7 +449,7 @@ impl<'a> Poll<'a> {
         let (mut asked, mut room) = (VecDeque::new(), bytes_max);
         for reading in &self.readings {
             let (RemoteRead::Wanted { bytes_max, .. }, Ok(source)) =
-                (reading.away, &reading.source)
+                (reading.remote, &reading.source)
             else {
                 continue;
             };
@@ -457,13 +457,13 @@ impl<'a> Poll<'a> {
                 // It goes before others next time.
                 break;
             }
-            room = room.saturating_sub(bytes_max.max(ELSEWHERE_BYTES_MIN));
+            room = room.saturating_sub(bytes_max.max(REMOTE_READ_BYTES_MIN));
             let (source, from) = (source.clone(), Offset(reading.wanted.offset));
             let read = async move {
                 let read = source.read_remote(from, bytes_max).await;
                 read.map(|chunk| chunk.batches)
             };
-            asked.push_back(env.start("fetch-elsewhere", read));
+            asked.push_back(env.start("remote read", read));
         }
         let mut is_in_vain = false;
         for reading in self
@@ -478,7 +478,7 @@ impl<'a> Poll<'a> {
             // The node stops.
             let read = read.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)));
             reading.take(self.call, read);
-            is_in_vain |= reading.away == RemoteRead::Failed;
+            is_in_vain |= reading.remote == RemoteRead::Failed;
         }
         is_in_vain
     }
@@ -503,12 +503,12 @@ impl<'a> Poll<'a> {
         short
     }
 
-    fn into_told(self) -> (Vec<(u64, TopicKey, PartitionResponse)>, Option<ByteLease>) {
-        let told = self
+    fn into_responses(self) -> (Vec<(u64, TopicKey, PartitionResponse)>, Option<ByteLease>) {
+        let partitions = self
             .readings
             .into_iter()
             .map(|reading| (reading.place, reading.wanted.topic, reading.response));
-        (told.collect(), self.lease)
+        (partitions.collect(), self.lease)
     }
 }
 

@@ -52,8 +52,8 @@ impl Hints {
         (topic, index): (&TopicRef<'_>, i32),
         code: i16,
     ) -> Option<CurrentLeader> {
-        let elsewhere = [ErrorCode::NotLeaderOrFollower, ErrorCode::FencedLeaderEpoch];
-        if !elsewhere.iter().any(|one| one.code() == code) {
+        let leader_moved = [ErrorCode::NotLeaderOrFollower, ErrorCode::FencedLeaderEpoch];
+        if !leader_moved.iter().any(|one| one.code() == code) {
             return None;
         }
         let hint = broker.leader_hint(topic, PartitionIndex(index))?;

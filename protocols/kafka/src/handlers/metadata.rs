@@ -214,7 +214,11 @@ async fn make(call: &Call<'_>, asked: &Asked, may_create: bool) -> ErrorCode {
     match call.broker().auto_create_topic(call.caller, name).await {
         Ok(_) => ErrorCode::None,
         Err(error) => {
-            tracing::debug!(topic = %name, %error, "failed to auto-create topic for a metadata request");
+            tracing::debug!(
+                topic = %name,
+                %error,
+                "failed to auto-create topic for a metadata request"
+            );
             error.code
         }
     }

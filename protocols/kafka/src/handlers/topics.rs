@@ -32,7 +32,7 @@ pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> Cre
                 .iter()
                 .any(|done: &CreatableTopicResult| done.name == topic.name)
             {
-                let error = refusal(ErrorCode::InvalidRequest, "duplicate topic name in request");
+                let error = rejection(ErrorCode::InvalidRequest, "duplicate topic name in request");
                 topics.push(created(call, topic.name, Err(error)));
             }
             continue;
@@ -130,7 +130,7 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
                     .delete_topic(call.caller, &topic_ref(named, id))
                     .await
             }
-            _ => Err(refusal(
+            _ => Err(rejection(
                 ErrorCode::InvalidRequest,
                 "specify exactly one of topic name and topic id",
             )),
@@ -162,7 +162,7 @@ pub(crate) async fn create_partitions(
             if results.iter().any(|done| done.name == topic.name) {
                 continue;
             }
-            Err(refusal(
+            Err(rejection(
                 ErrorCode::InvalidRequest,
                 "duplicate topic name in request",
             ))
@@ -193,7 +193,7 @@ pub(crate) async fn create_partitions(
     CreatePartitionsResponse::default().with_results(results)
 }
 
-fn refusal(code: ErrorCode, message: &str) -> TopicError {
+fn rejection(code: ErrorCode, message: &str) -> TopicError {
     TopicError {
         code,
         message: message.to_owned(),

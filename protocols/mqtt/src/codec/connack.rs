@@ -20,8 +20,8 @@ pub struct ConnAck {
 }
 
 impl ConnAck {
-    /// A refusal without properties.
-    pub fn refusal(reason: ReasonCode) -> Self {
+    /// A rejection without properties.
+    pub fn rejection(reason: ReasonCode) -> Self {
         Self {
             session_present: false,
             reason,

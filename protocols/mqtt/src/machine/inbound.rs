@@ -153,8 +153,8 @@ impl Inbound {
             outcome: None,
         });
         if options.payload_format_checked && !publish.is_payload_format_kept() {
-            let refusal = Err(ReasonCode::PAYLOAD_FORMAT_INVALID);
-            return self.published(options, receipt, refusal, effects);
+            let rejection = Err(ReasonCode::PAYLOAD_FORMAT_INVALID);
+            return self.published(options, receipt, rejection, effects);
         }
         effects.push(Effect::Publish(upward(topic, publish, Some(receipt))));
         Ok(())

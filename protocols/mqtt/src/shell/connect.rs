@@ -49,7 +49,7 @@ pub(crate) struct Start {
 }
 
 /// Why there is no connection.
-enum Refused {
+enum Rejected {
     /// Nothing is said; the label of the metric.
     Silently(&'static str),
     /// With a CONNACK, if the version has a word for it.
@@ -87,18 +87,18 @@ pub(crate) async fn open(
                 let frame_bytes_max = context.config.mqtt.ws_frame_bytes_max;
                 websocket::upgrade(stream, frame_bytes_max)
                     .await
-                    .map_err(|_: std::io::Error| Refused::Silently("websocket"))?
+                    .map_err(|_: std::io::Error| Rejected::Silently("websocket"))?
             }
         };
         let connect = read_connect(context, &mut *stream, &mut input).await;
-        Ok::<_, Refused>((stream, connect))
+        Ok::<_, Rejected>((stream, connect))
     });
     let (stream, connect) = match drain.run_until_cancelled(began).await {
-        None => return refuse(context, None, Refused::Silently("shutdown")).await,
-        Some(Err(_)) => return refuse(context, None, Refused::Silently("connect_timeout")).await,
-        Some(Ok(Err(refused))) => return refuse(context, None, refused).await,
-        Some(Ok(Ok((stream, Err(refused))))) => {
-            return refuse(context, Some(stream), refused).await;
+        None => return reject(context, None, Rejected::Silently("shutdown")).await,
+        Some(Err(_)) => return reject(context, None, Rejected::Silently("connect_timeout")).await,
+        Some(Ok(Err(rejected))) => return reject(context, None, rejected).await,
+        Some(Ok(Ok((stream, Err(rejected))))) => {
+            return reject(context, Some(stream), rejected).await;
         }
         Some(Ok(Ok((stream, Ok(connect))))) => (stream, connect),
     };
@@ -111,7 +111,7 @@ pub(crate) async fn open(
         )),
         Err(error) => {
             tracing::debug!(connection = id, peer = %address, %error, "CONNECT rejected");
-            refuse(context, Some(stream), Refused::With(connect.peer(), error)).await
+            reject(context, Some(stream), Rejected::With(connect.peer(), error)).await
         }
     }
 }
@@ -120,25 +120,25 @@ async fn read_connect(
     context: &Context,
     stream: &mut dyn Stream,
     input: &mut Input,
-) -> Result<Connect, Refused> {
+) -> Result<Connect, Rejected> {
     let frame = loop {
         match input.first_frame(context.connect_bytes_max) {
             Ok(Some(frame)) => break frame,
             Ok(None) => {}
             // Whoever sends this may not even speak MQTT.
-            Err(error) => return Err(Refused::Silently(protocol_label(error.reason))),
+            Err(error) => return Err(Rejected::Silently(protocol_label(error.reason))),
         }
         let read = poll_fn(|task| input.poll_fill(stream, task, FIRST_READ_BYTES_MAX));
         match read.await {
-            Ok(0) | Err(_) => return Err(Refused::Silently("connection_lost")),
+            Ok(0) | Err(_) => return Err(Rejected::Silently("connection_lost")),
             Ok(_) => {}
         }
     };
     context.metrics.received(frame.first);
     let body = frame.body.clone();
     Packet::decode_first(frame, &context.limits).map_err(|error| match answer_version(&body) {
-        Some(version) => Refused::With(Peer::new(version), error),
-        None => Refused::Silently(protocol_label(error.reason)),
+        Some(version) => Rejected::With(Peer::new(version), error),
+        None => Rejected::Silently(protocol_label(error.reason)),
     })
 }
 
@@ -176,10 +176,10 @@ async fn enter(
     };
     let caller = Caller::anonymous(address, client_id);
     let connected = context.broker.mqtt().connect(&caller, request).await;
-    Ok((connected.map_err(refusal)?, granted))
+    Ok((connected.map_err(rejection)?, granted))
 }
 
-fn refusal(error: ConnectError) -> DecodeError {
+fn rejection(error: ConnectError) -> DecodeError {
     let (reason, what) = match error {
         ConnectError::ClientIdentifier => (
             ReasonCode::CLIENT_IDENTIFIER_NOT_VALID,
@@ -303,21 +303,21 @@ fn agreed(
 }
 
 /// Says why, where there is a word for it, and closes.
-async fn refuse(
+async fn reject(
     context: &Context,
     stream: Option<Box<dyn Stream>>,
-    refused: Refused,
+    rejected: Rejected,
 ) -> Option<Opened> {
-    let (peer, error) = match refused {
-        Refused::Silently(label) => {
+    let (peer, error) = match rejected {
+        Rejected::Silently(label) => {
             context.metrics.disconnected(label);
             return None;
         }
-        Refused::With(peer, error) => (peer, error),
+        Rejected::With(peer, error) => (peer, error),
     };
     context.metrics.disconnected(protocol_label(error.reason));
     let mut stream = stream?;
-    let mut connack = ConnAck::refusal(error.reason);
+    let mut connack = ConnAck::rejection(error.reason);
     if let Ok(text) = Utf8Str::copy_from(error.what) {
         let mut block = PropertyWriter::new();
         block.text(PropertyId::ReasonString, &text);

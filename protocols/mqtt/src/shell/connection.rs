@@ -23,7 +23,7 @@ use super::{
     deadlines::{Deadlines, Passed},
     deliver,
     end::{End, Remains},
-    inbound::{Inbound, Stepped, Ticket, Word},
+    inbound::{Inbound, Status, Stepped, Ticket},
     input::{Input, READ_BYTES_MAX},
     outbound::Outbound,
     output::Output,
@@ -382,7 +382,7 @@ impl<'s> Shell<'s> {
                     publish,
                     began,
                     is_appended: ticket.is_appended(),
-                    word: Word::Awaited(ticket),
+                    status: Status::Pending(ticket),
                 }),
                 (Some(receipt), Err(error @ PublishError::Transient(_))) => {
                     self.inbound.hold_back(Ticket {
@@ -390,17 +390,17 @@ impl<'s> Shell<'s> {
                         publish,
                         began,
                         is_appended: true,
-                        word: Word::Given(Err(error)),
+                        status: Status::Done(Err(error)),
                     });
                 }
-                (Some(receipt), Err(PublishError::Refused(refusal))) => {
-                    let refused = Err(refusal_code(refusal));
-                    self.machine.published(receipt, refused, &mut self.effects);
+                (Some(receipt), Err(PublishError::Rejected(rejection))) => {
+                    let rejected = Err(rejection_code(rejection));
+                    self.machine.published(receipt, rejected, &mut self.effects);
                     self.carry_out();
                 }
                 // Nobody waits for the fate of a QoS 0 message; the broker counts it.
                 (None, Ok(ticket)) => self.observe(&publish, began, ticket.is_appended()),
-                (None, Err(PublishError::Refused(_) | PublishError::Transient(_))) => {}
+                (None, Err(PublishError::Rejected(_) | PublishError::Transient(_))) => {}
                 (_, Err(error)) => self.failed(&error),
             },
             Stepped::Subscribed(packet_id, Ok(granted)) => self.suback(packet_id, &granted),
@@ -417,7 +417,7 @@ impl<'s> Shell<'s> {
                 self.observe(&ticket.publish, ticket.began, ticket.is_appended);
                 Ok(())
             }
-            Err(PublishError::Refused(refusal)) => Err(refusal_code(refusal)),
+            Err(PublishError::Rejected(rejection)) => Err(rejection_code(rejection)),
             Err(error) => return self.failed(&error),
         };
         self.machine
@@ -438,7 +438,7 @@ impl<'s> Shell<'s> {
     fn failed(&mut self, error: &PublishError) {
         let end = match error {
             PublishError::Fenced => End::TakenOver,
-            PublishError::Transient(_) | PublishError::Refused(_) => End::Unavailable,
+            PublishError::Transient(_) | PublishError::Rejected(_) => End::Unavailable,
         };
         tracing::debug!(%error, "closing connection after a broker error");
         self.end(end);
@@ -457,8 +457,8 @@ fn is_outdated(asked: Option<usize>, wanted: Option<usize>) -> bool {
 }
 
 /// PUBACK and PUBREC have no 0x95 (tables 3-4 and 3-5): a limit is exceeded is what is left to say.
-fn refusal_code(refusal: Rejection) -> ReasonCode {
-    match refusal {
+fn rejection_code(rejection: Rejection) -> ReasonCode {
+    match rejection {
         Rejection::TooLarge => ReasonCode::QUOTA_EXCEEDED,
         other => ReasonCode(other as u8),
     }

@@ -5,10 +5,10 @@
 //! open at once. Releases (PUBREL) need no order among the rest, and are made durable side by side.
 //!
 //! What the broker cannot take now is held back in its place: nothing behind it is read, and
-//! nothing of this client is stored before it. `again` does that for a PUBLISH that fails after it
+//! nothing of this client is stored before it. `retry` does that for a PUBLISH that fails after it
 //! has taken its place, as one does that finds the disk full.
 
-mod again;
+mod retry;
 
 use std::{
     collections::VecDeque,
@@ -24,8 +24,8 @@ use crate::{
     codec::{PacketId, Subscribe, Unsubscribe},
     machine::InboundPublish,
 };
-use again::Standing;
-pub(crate) use again::{Ticket, Word};
+use retry::RetryState;
+pub(crate) use retry::{Status, Ticket};
 
 /// How often a PUBLISH that the broker cannot take now is tried again while nothing behind it is
 /// read, and the pause before each try. Then the connection is closed, and the client sends again.
@@ -39,7 +39,7 @@ const RELEASES_MAX: usize = 256;
 pub(crate) enum Step<'s> {
     Publish {
         began: Duration,
-        future: BoxFuture<'s, Placed>,
+        future: BoxFuture<'s, Enqueued>,
     },
     Subscribe {
         packet_id: PacketId,
@@ -64,7 +64,7 @@ pub(crate) enum Stepped {
 
 /// A PUBLISH, and whether it has its place. It is kept until it may be answered: it may have to take
 /// its place again.
-type Placed = (Box<InboundPublish>, Result<PublishTicket, PublishError>);
+type Enqueued = (Box<InboundPublish>, Result<PublishTicket, PublishError>);
 
 type Release<'s> = (PacketId, BoxFuture<'s, Result<bool, PublishError>>);
 
@@ -73,7 +73,7 @@ type Release<'s> = (PacketId, BoxFuture<'s, Result<bool, PublishError>>);
 pub(crate) struct Inbound<'s> {
     step: Option<Step<'s>>,
     tickets: VecDeque<Ticket<'s>>,
-    standing: Standing,
+    retry_state: RetryState,
     releases: Vec<Release<'s>>,
 }
 
@@ -84,7 +84,7 @@ impl<'s> Inbound<'s> {
     pub(crate) fn is_open(&self) -> bool {
         self.step.is_none()
             && self.releases.len() < RELEASES_MAX
-            && self.standing == Standing::Flowing
+            && self.retry_state == RetryState::Flowing
     }
 
     /// Whether a SUBSCRIBE is on its way. Its messages are better not sent before its SUBACK.
@@ -107,7 +107,7 @@ impl<'s> Inbound<'s> {
         debug_assert!(self.step.is_none());
         self.step = Some(Step::Publish {
             began: now,
-            future: Box::pin(take_place(session, env.clone(), Box::new(publish))),
+            future: Box::pin(enqueue(session, env.clone(), Box::new(publish))),
         });
     }
 
@@ -150,8 +150,8 @@ impl<'s> Inbound<'s> {
     /// A PUBLISH got no place, and is tried again in its turn; nothing behind it is read until then.
     pub(crate) fn hold_back(&mut self, ticket: Ticket<'s>) {
         self.tickets.push_back(ticket);
-        if self.standing == Standing::Flowing {
-            self.standing = Standing::Failing;
+        if self.retry_state == RetryState::Flowing {
+            self.retry_state = RetryState::Failing;
         }
     }
 
@@ -159,8 +159,8 @@ impl<'s> Inbound<'s> {
     pub(crate) fn poll_step(&mut self, task: &mut TaskContext<'_>) -> Option<Stepped> {
         let done = match self.step.as_mut()? {
             Step::Publish { began, future } => {
-                let placed = future.as_mut().poll(task);
-                placed.map(|(publish, result)| Stepped::Published {
+                let enqueued = future.as_mut().poll(task);
+                enqueued.map(|(publish, result)| Stepped::Published {
                     publish,
                     began: *began,
                     result,
@@ -213,7 +213,7 @@ impl<'s> Inbound<'s> {
 
 /// Takes the place of a PUBLISH. For one of QoS 0 what may pass is waited for; others are tried again when it
 /// is known what became of those before them ([`Inbound::hold_back`]).
-async fn take_place(session: &Session, env: Env, publish: Box<InboundPublish>) -> Placed {
+async fn enqueue(session: &Session, env: Env, publish: Box<InboundPublish>) -> Enqueued {
     let mut attempts = if publish.receipt.is_none() {
         1
     } else {

@@ -32,7 +32,7 @@ fn request(id: i32, epoch: i32) -> SessionRequest {
 
 /// Answers everything that is wanted with this watermark; partition 0 gets `records`.
 fn answer(checkout: Checkout, high_watermark: i64, records: bool) -> (i32, Vec<i32>) {
-    let told = checkout
+    let responses = checkout
         .wanted()
         .map(|(place, wanted)| {
             let mut response = PartitionResponse::failed(wanted.index, 0);
@@ -44,10 +44,11 @@ fn answer(checkout: Checkout, high_watermark: i64, records: bool) -> (i32, Vec<i
             (place, wanted.topic.clone(), response)
         })
         .collect();
-    let (id, told) = checkout.finish(told);
+    let (id, responses) = checkout.finish(responses);
     (
         id,
-        told.into_iter()
+        responses
+            .into_iter()
             .map(|(_, _, response)| response.index)
             .collect(),
     )
@@ -58,9 +59,9 @@ fn incremental_responses_carry_only_news() {
     let sessions = sessions(10);
     let all = vec![wanted("t", 0), wanted("t", 1), wanted("t", 2)];
     let checkout = sessions.open(request(0, 0), all, &[]).expect("open");
-    let (id, told) = answer(checkout, 5, false);
+    let (id, responses) = answer(checkout, 5, false);
     assert_ne!(id, 0);
-    assert_eq!(told, [0, 1, 2]);
+    assert_eq!(responses, [0, 1, 2]);
 
     let checkout = sessions.open(request(id, 1), vec![], &[]).expect("open");
     assert_eq!(answer(checkout, 5, false), (id, vec![]));
@@ -122,9 +123,9 @@ fn errors_are_always_told_and_so_is_what_follows_them() {
 #[test]
 fn wrong_ids_epochs_and_kinds_of_names_are_refused() {
     let sessions = sessions(10);
-    let refused = |request| sessions.open(request, vec![], &[]).err();
+    let rejected = |request| sessions.open(request, vec![], &[]).err();
     assert_eq!(
-        refused(request(9, 1)),
+        rejected(request(9, 1)),
         Some(ErrorCode::FetchSessionIdNotFound)
     );
     let checkout = sessions
@@ -132,26 +133,26 @@ fn wrong_ids_epochs_and_kinds_of_names_are_refused() {
         .expect("open");
     let (id, _) = answer(checkout, 5, false);
     assert_eq!(
-        refused(request(id, 2)),
+        rejected(request(id, 2)),
         Some(ErrorCode::InvalidFetchSessionEpoch)
     );
     assert_eq!(
-        refused(request(id, -5)),
+        rejected(request(id, -5)),
         Some(ErrorCode::InvalidFetchSessionEpoch)
     );
     let by_id = SessionRequest {
         by_id: true,
         ..request(id, 1)
     };
-    assert_eq!(refused(by_id), Some(ErrorCode::FetchSessionTopicIdError));
+    assert_eq!(rejected(by_id), Some(ErrorCode::FetchSessionTopicIdError));
     // None of this has harmed it; but two requests can't have it at once.
     let first = sessions.open(request(id, 1), vec![], &[]).expect("open");
     assert_eq!(
-        refused(request(id, 1)),
+        rejected(request(id, 1)),
         Some(ErrorCode::InvalidFetchSessionEpoch)
     );
     assert_eq!(
-        refused(request(id, 2)),
+        rejected(request(id, 2)),
         Some(ErrorCode::InvalidFetchSessionEpoch)
     );
     assert_eq!(answer(first, 5, false).0, id);
@@ -161,7 +162,7 @@ fn wrong_ids_epochs_and_kinds_of_names_are_refused() {
         .expect("open");
     assert_eq!(answer(again, 5, false).0, 0);
     assert_eq!(
-        refused(request(id, 2)),
+        rejected(request(id, 2)),
         Some(ErrorCode::FetchSessionIdNotFound)
     );
 }

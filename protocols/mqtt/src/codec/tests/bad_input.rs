@@ -389,7 +389,7 @@ fn filters_in_a_packet_are_limited() {
 
 #[test]
 fn reason_codes_are_those_of_their_packet() {
-    let refused = |first, code| decode(&packet(first, &[0, 1, code]), Version::V5).is_err();
+    let rejected = |first, code| decode(&packet(first, &[0, 1, code]), Version::V5).is_err();
     for code in 0..=255u8 {
         let publish = [0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99].contains(&code);
         let release = [0, 0x92].contains(&code);
@@ -399,7 +399,7 @@ fn reason_codes_are_those_of_their_packet() {
             (0x62, release),
             (0x70, release),
         ] {
-            assert_eq!(refused(first, code), !allowed, "{first:#x} {code:#x}");
+            assert_eq!(rejected(first, code), !allowed, "{first:#x} {code:#x}");
         }
         let of_client = [
             0, 4, 0x80, 0x81, 0x82, 0x83, 0x90, 0x93, 0x94, 0x95, 0x96, 0x97, 0x98, 0x99,

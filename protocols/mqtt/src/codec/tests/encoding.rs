@@ -65,10 +65,10 @@ fn acknowledgements_take_their_shortest_form() {
 
 #[test]
 fn a_refused_publish_cannot_be_said_before_version_5() {
-    let refusal = Ack::new(id(), ReasonCode::NOT_AUTHORIZED);
+    let rejection = Ack::new(id(), ReasonCode::NOT_AUTHORIZED);
     for version in [Version::V31, Version::V311] {
         for kind in [AckKind::PubAck, AckKind::PubRec] {
-            let result = encoded(|out| refusal.encode(kind, &Peer::new(version), out));
+            let result = encoded(|out| rejection.encode(kind, &Peer::new(version), out));
             assert_eq!(result, Err(EncodeError::NotInVersion));
         }
         let gone = Ack::new(id(), ReasonCode::PACKET_ID_NOT_FOUND);

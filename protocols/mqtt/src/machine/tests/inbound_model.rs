@@ -16,7 +16,7 @@ enum Op {
     /// Answers one of the publishes that wait for it.
     Answer {
         which: prop::sample::Index,
-        refused: bool,
+        rejected: bool,
     },
     /// Answers one of the releases that wait for it.
     Released {
@@ -30,7 +30,7 @@ fn op() -> impl Strategy<Value = Op> {
         4 => (qos, 1u16..5).prop_map(|(qos, number)| Op::Publish { qos, number }),
         3 => (1u16..5).prop_map(|number| Op::PubRel { number }),
         4 => (any::<prop::sample::Index>(), prop::bool::weighted(0.2))
-            .prop_map(|(which, refused)| Op::Answer { which, refused }),
+            .prop_map(|(which, rejected)| Op::Answer { which, rejected }),
         2 => any::<prop::sample::Index>().prop_map(|which| Op::Released { which }),
     ]
 }
@@ -52,7 +52,7 @@ struct Model {
     arrivals: Vec<Arrival>,
 }
 
-const REFUSED: ReasonCode = ReasonCode::QUOTA_EXCEEDED;
+const REJECTED: ReasonCode = ReasonCode::QUOTA_EXCEEDED;
 
 /// What the model expects of a step. Receipts are the machine's own affair.
 #[derive(Debug, PartialEq, Eq)]
@@ -187,12 +187,12 @@ impl Pair {
                 self.model.publish(*qos, *number, 3),
             ),
             Op::PubRel { number } => (self.steps.pub_rel(*number), self.model.pub_rel(*number)),
-            Op::Answer { which, refused } => {
+            Op::Answer { which, rejected } => {
                 if self.receipts.is_empty() {
                     return None;
                 }
                 let (receipt, at) = self.receipts.remove(which.index(self.receipts.len()));
-                let outcome = if *refused { Err(REFUSED) } else { Ok(()) };
+                let outcome = if *rejected { Err(REJECTED) } else { Ok(()) };
                 self.model.arrivals[at].outcome = Some(outcome);
                 (self.steps.published(receipt, outcome), self.model.flush())
             }

@@ -185,8 +185,8 @@ fn refusals_of_older_clients_close_or_are_swallowed() {
     for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
         let mut steps = Steps::new(options(Version::V311));
         let receipt = steps.receipt(qos, 1);
-        let refused = steps.published(receipt, Err(ReasonCode::NOT_AUTHORIZED));
-        assert_eq!(closes(&refused), Some(ReasonCode::NOT_AUTHORIZED.0));
+        let rejected = steps.published(receipt, Err(ReasonCode::NOT_AUTHORIZED));
+        assert_eq!(closes(&rejected), Some(ReasonCode::NOT_AUTHORIZED.0));
 
         let lenient = Options {
             v3_refusal: V3Rejection::AckAndDrop,
@@ -199,8 +199,8 @@ fn refusals_of_older_clients_close_or_are_swallowed() {
         } else {
             AckKind::PubRec
         };
-        let refused = steps.published(receipt, Err(ReasonCode::NOT_AUTHORIZED));
-        assert_eq!(refused, [sends(kind, 1, OK)]);
+        let rejected = steps.published(receipt, Err(ReasonCode::NOT_AUTHORIZED));
+        assert_eq!(rejected, [sends(kind, 1, OK)]);
     }
 }
 
@@ -225,22 +225,22 @@ fn topic_aliases_are_resolved_and_not_passed_on() {
 
 #[test]
 fn illegal_topic_aliases_close() {
-    let refused = |publish| closes(&Steps::new(options(Version::V5)).publish(publish));
+    let rejected = |publish| closes(&Steps::new(options(Version::V5)).publish(publish));
     assert_eq!(
-        refused(with_alias(Some("a"), 3)),
+        rejected(with_alias(Some("a"), 3)),
         Some(ReasonCode::TOPIC_ALIAS_INVALID.0)
     );
     assert_eq!(
-        refused(with_alias(Some("a"), 65_535)),
+        rejected(with_alias(Some("a"), 65_535)),
         Some(ReasonCode::TOPIC_ALIAS_INVALID.0)
     );
-    assert_eq!(refused(with_alias(None, 2)), PROTOCOL, "unset");
+    assert_eq!(rejected(with_alias(None, 2)), PROTOCOL, "unset");
     let none = Options {
         topic_alias_maximum: 0,
         ..options(Version::V5)
     };
-    let refused = Steps::new(none).publish(with_alias(Some("a"), 1));
-    assert_eq!(closes(&refused), Some(ReasonCode::TOPIC_ALIAS_INVALID.0));
+    let rejected = Steps::new(none).publish(with_alias(Some("a"), 1));
+    assert_eq!(closes(&rejected), Some(ReasonCode::TOPIC_ALIAS_INVALID.0));
 }
 
 #[test]
@@ -423,13 +423,13 @@ fn a_refusal_of_the_client_ends_the_exchange() {
     let mut steps = Steps::new(options(Version::V5));
     steps.deliver(QoS::ExactlyOnce, 10).unwrap();
     steps.deliver(QoS::AtLeastOnce, 11).unwrap();
-    let refused = ReasonCode::QUOTA_EXCEEDED;
+    let rejected = ReasonCode::QUOTA_EXCEEDED;
     assert_eq!(
-        steps.answer(AckKind::PubRec, 1, refused),
+        steps.answer(AckKind::PubRec, 1, rejected),
         [Effect::Completed(id(1))]
     );
     assert_eq!(
-        steps.answer(AckKind::PubAck, 2, refused),
+        steps.answer(AckKind::PubAck, 2, rejected),
         [Effect::Completed(id(2))]
     );
     assert_eq!(steps.machine.window_free(), 2);
@@ -496,8 +496,8 @@ fn resumption_keeps_identifiers_order_and_window() {
             sent_again(4, QoS::AtLeastOnce, 12)
         ]
     );
-    let refused = steps.answer(AckKind::PubRec, 2, ReasonCode::UNSPECIFIED_ERROR);
-    assert_eq!(refused, [Effect::Completed(id(2))]);
+    let rejected = steps.answer(AckKind::PubRec, 2, ReasonCode::UNSPECIFIED_ERROR);
+    assert_eq!(rejected, [Effect::Completed(id(2))]);
     let new = steps.deliver(QoS::AtLeastOnce, 13).unwrap();
     assert_eq!(new, [sent(5, QoS::AtLeastOnce, 13)], "4 is still held");
 }

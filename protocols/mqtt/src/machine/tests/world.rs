@@ -45,8 +45,8 @@ enum Down {
     Ack(AckKind, Ack),
 }
 
-/// The client refuses every seventh QoS 2 message for good.
-fn is_refused_by_client(message: u32) -> bool {
+/// The client rejects every seventh QoS 2 message for good.
+fn is_rejected_by_client(message: u32) -> bool {
     message % 7 == 6
 }
 
@@ -130,7 +130,7 @@ impl Client {
                 if sent.qos == QoS::AtLeastOnce {
                     self.got.push(sent.delivery);
                     pipe.push_back(Packet::PubAck(Ack::new(id, ReasonCode::SUCCESS)));
-                } else if is_refused_by_client(sent.delivery) {
+                } else if is_rejected_by_client(sent.delivery) {
                     pipe.push_back(Packet::PubRec(Ack::new(id, ReasonCode::QUOTA_EXCEEDED)));
                 } else {
                     if self.holding.insert(id) {
@@ -413,7 +413,7 @@ proptest! {
             match qos_of(message) {
                 QoS::ExactlyOnce => {
                     prop_assert_eq!(stored, 1, "message {} to the broker", message);
-                    let wanted = usize::from(!is_refused_by_client(message));
+                    let wanted = usize::from(!is_rejected_by_client(message));
                     prop_assert_eq!(got, wanted, "message {} to the client", message);
                 }
                 _ => prop_assert!(stored >= 1 && got >= 1, "message {}", message),

@@ -52,8 +52,8 @@ pub(crate) async fn upgrade(
             stream.flush().await?;
             Ok(Box::new(WebSocket::new(stream, ahead, frame_bytes_max)))
         }
-        Err(refusal) => {
-            stream.write_all(refusal.response()).await?;
+        Err(rejection) => {
+            stream.write_all(rejection.response()).await?;
             stream.shutdown().await?;
             Err(io::ErrorKind::InvalidData.into())
         }

@@ -1,5 +1,5 @@
-//! PUBLISHes that have their place and are not answered; and what becomes of them when one fails in
-//! a way that may pass, as on a full disk.
+//! PUBLISHes that are enqueued and not yet acknowledged, and their retries after a transient
+//! failure such as a full disk.
 //!
 //! ```text
 //!            the oldest fails                 all have failed or succeeded
@@ -27,29 +27,29 @@ use mainstem_env::{BoxFuture, Env};
 use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, Inbound, upward};
 use crate::machine::{InboundPublish, Receipt};
 
-/// A PUBLISH that waits for the broker's word.
+/// A PUBLISH that waits for the broker's result.
 pub(crate) struct Ticket<'s> {
     pub(crate) receipt: Receipt,
     pub(crate) publish: Box<InboundPublish>,
     pub(crate) began: Duration,
     /// Whether a record of it is appended; not for what was stored before.
     pub(crate) is_appended: bool,
-    pub(crate) word: Word<'s>,
+    pub(crate) status: Status<'s>,
 }
 
-/// What the broker says of a PUBLISH.
-pub(crate) enum Word<'s> {
+/// The broker's result for a PUBLISH.
+pub(crate) enum Status<'s> {
     /// Nothing yet.
-    Awaited(PublishTicket),
+    Pending(PublishTicket),
     /// This, while older ones were not answered.
-    Given(Result<(), PublishError>),
+    Done(Result<(), PublishError>),
     /// It is stored again, or held back.
-    Again(BoxFuture<'s, Result<(), PublishError>>),
+    Retrying(BoxFuture<'s, Result<(), PublishError>>),
 }
 
-/// How the tickets stand.
+/// Whether tickets are being retried.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum RetryState {
     /// None has failed.
     #[default]
     Flowing,
@@ -78,38 +78,40 @@ impl<'s> Inbound<'s> {
         loop {
             let Some(oldest) = self.tickets.front_mut() else {
                 // A step that was started before may still make a ticket, and that is no failure.
-                self.standing = Standing::Flowing;
+                self.retry_state = RetryState::Flowing;
                 return None;
             };
-            match self.standing {
-                Standing::Flowing => {
-                    let result = oldest.word.poll(task)?;
+            match self.retry_state {
+                RetryState::Flowing => {
+                    let result = oldest.status.poll(task)?;
                     if let Err(PublishError::Transient(why)) = &result {
                         tracing::debug!(
                             why,
                             "failed to store PUBLISH; pausing reads from the client"
                         );
-                        oldest.word = Word::Given(result);
-                        self.standing = Standing::Failing;
+                        oldest.status = Status::Done(result);
+                        self.retry_state = RetryState::Failing;
                         continue;
                     }
                     return self.tickets.pop_front().map(|ticket| (ticket, result));
                 }
-                Standing::Failing => self.settle(task)?,
-                Standing::Settled {
+                RetryState::Failing => self.settle(task)?,
+                RetryState::Settled {
                     is_overtaken,
                     is_first,
                 } => {
-                    if let Word::Given(Err(PublishError::Transient(why))) = &oldest.word {
+                    if let Status::Done(Err(PublishError::Transient(why))) = &oldest.status {
                         let why = why.clone();
                         let publish = oldest.publish.clone();
-                        oldest.word = Word::Again(match is_overtaken {
+                        oldest.status = Status::Retrying(match is_overtaken {
                             true => Box::pin(hold_back(env.clone(), why)),
-                            false => Box::pin(store_again(session, env.clone(), publish, is_first)),
+                            false => {
+                                Box::pin(retry_publish(session, env.clone(), publish, is_first))
+                            }
                         });
                     }
-                    let result = oldest.word.poll(task)?;
-                    self.standing = Standing::Settled {
+                    let result = oldest.status.poll(task)?;
+                    self.retry_state = RetryState::Settled {
                         is_overtaken,
                         is_first: false,
                     };
@@ -123,11 +125,11 @@ impl<'s> Inbound<'s> {
     fn settle(&mut self, task: &mut TaskContext<'_>) -> Option<()> {
         let mut is_settled = self.step.is_none();
         for ticket in &mut self.tickets {
-            if matches!(ticket.word, Word::Given(_)) {
+            if matches!(ticket.status, Status::Done(_)) {
                 continue;
             }
-            match ticket.word.poll(task) {
-                Some(result) => ticket.word = Word::Given(result),
+            match ticket.status.poll(task) {
+                Some(result) => ticket.status = Status::Done(result),
                 None => is_settled = false,
             }
         }
@@ -136,10 +138,10 @@ impl<'s> Inbound<'s> {
         }
         let given = self.tickets.iter().map(|ticket| {
             let topic = ticket.publish.topic.as_str();
-            (topic, ticket.word.fate())
+            (topic, ticket.status.outcome())
         });
         let is_overtaken = is_overtaken(given);
-        self.standing = Standing::Settled {
+        self.retry_state = RetryState::Settled {
             is_overtaken,
             is_first: true,
         };
@@ -147,23 +149,23 @@ impl<'s> Inbound<'s> {
     }
 }
 
-// === impl Word ===
+// === impl Status ===
 
 /// What became of a PUBLISH, as far as order goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Stored,
     Failed,
-    /// It is refused, and never stored.
-    Refused,
+    /// It is rejected, and never stored.
+    Rejected,
 }
 
-impl Word<'_> {
+impl Status<'_> {
     fn poll(&mut self, task: &mut TaskContext<'_>) -> Option<Result<(), PublishError>> {
         let poll = match self {
-            Self::Awaited(ticket) => Pin::new(ticket).poll(task),
-            Self::Given(result) => Poll::Ready(result.clone()),
-            Self::Again(future) => future.as_mut().poll(task),
+            Self::Pending(ticket) => Pin::new(ticket).poll(task),
+            Self::Done(result) => Poll::Ready(result.clone()),
+            Self::Retrying(future) => future.as_mut().poll(task),
         };
         match poll {
             Poll::Ready(result) => Some(result),
@@ -171,25 +173,25 @@ impl Word<'_> {
         }
     }
 
-    fn fate(&self) -> Fate {
+    fn outcome(&self) -> Outcome {
         match self {
-            Self::Given(Ok(())) => Fate::Stored,
-            Self::Given(Err(PublishError::Refused(_))) => Fate::Refused,
-            _ => Fate::Failed,
+            Self::Done(Ok(())) => Outcome::Stored,
+            Self::Done(Err(PublishError::Rejected(_))) => Outcome::Rejected,
+            _ => Outcome::Failed,
         }
     }
 }
 
 /// Whether one is stored behind a failed one of the same topic: the order that counts (4.6).
-fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Fate)>) -> bool {
+fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Outcome)>) -> bool {
     let mut failed = HashSet::new();
-    for (topic, fate) in given {
-        match fate {
-            Fate::Failed => {
+    for (topic, outcome) in given {
+        match outcome {
+            Outcome::Failed => {
                 failed.insert(topic);
             }
-            Fate::Stored if failed.contains(topic) => return true,
-            Fate::Stored | Fate::Refused => {}
+            Outcome::Stored if failed.contains(topic) => return true,
+            Outcome::Stored | Outcome::Rejected => {}
         }
     }
     false
@@ -197,7 +199,7 @@ fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Fate)>) -> bool {
 
 /// Stores a PUBLISH that has failed once; what may pass is waited for. The first of several waits
 /// before it tries: the failure was only just now. Those behind it follow at once.
-async fn store_again(
+async fn retry_publish(
     session: &Session,
     env: Env,
     publish: Box<InboundPublish>,
@@ -220,7 +222,8 @@ async fn store_again(
     }
 }
 
-/// As long as [`store_again`] takes to give up: a client that connects again at once is no hot loop.
+/// As long as [`retry_publish`] takes to give up: a client that connects again at once is no hot
+/// loop.
 async fn hold_back(env: Env, why: String) -> Result<(), PublishError> {
     env.sleep(ATTEMPT_PAUSE * (ATTEMPTS_MAX - 1)).await;
     Err(PublishError::Transient(why))
@@ -232,10 +235,10 @@ mod tests {
 
     #[test]
     fn only_a_later_message_to_the_same_topic_overtakes() {
-        use Fate::{Failed, Refused, Stored};
+        use Outcome::{Failed, Rejected, Stored};
         for (given, expected) in [
             (&[("a", Failed), ("a", Failed)][..], false),
-            (&[("a", Failed), ("b", Stored), ("a", Refused)], false),
+            (&[("a", Failed), ("b", Stored), ("a", Rejected)], false),
             (&[("a", Stored), ("a", Failed)], false),
             (&[("a", Failed), ("a", Stored)], true),
             (&[("b", Failed), ("a", Failed), ("b", Stored)], true),
