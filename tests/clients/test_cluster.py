@@ -90,7 +90,7 @@ def test_a_second_node_of_the_same_id_is_refused(three, tmp_path):
     twin.launch()
     code = twin.process.wait(LIMIT_S)
     assert code != 0, twin.log_tail()
-    assert "under this node's own id 1" in twin.log_tail(3), twin.log_tail()
+    assert "uses this node's id 1" in twin.log_tail(3), twin.log_tail()
     three.wait_formed()
 
 
@@ -111,7 +111,7 @@ def test_a_node_that_was_replaced_by_its_copy_ends_when_it_wakes(tmp_path, copy_
         original.resume()
         assert original.process.wait(LIMIT_S) == 1, original.log_tail()
         told = original.log_path.read_text()
-        assert "cluster: node 3 runs already" in told or "has registered as node 3" in told, told
+        assert "cluster: node 3 is already running" in told or "has registered as node 3" in told, told
         assert not copy_lives or copy.process.poll() is None, copy.log_tail()
     finally:
         cluster.kill()
@@ -231,7 +231,7 @@ def test_a_first_node_waits_for_the_others_and_says_for_which(tmp_path):
     cluster = Cluster(tmp_path, 3)
     first = cluster.nodes[1]
     first.launch()
-    absent = [f"seed {cluster.nodes[number].peer_address} cannot be reached" for number in (2, 3)]
+    absent = [f"seed {cluster.nodes[number].peer_address} is unreachable" for number in (2, 3)]
 
     def named():
         text = first.log_path.read_text()
@@ -312,7 +312,7 @@ def test_clients_of_a_named_listener_are_told_its_addresses(tmp_path):
         cluster.start()
         cluster.create_topic("named", 3, 3)
         outside = f"localhost:{ports[1]}"
-        assert f"clients are told {outside}" in cluster.nodes[1].banner()
+        assert f"advertised as {outside}" in cluster.nodes[1].banner()
         admin = AdminClient({"bootstrap.servers": outside, "log_level": 0})
         brokers = admin.list_topics(timeout=LIMIT_S).brokers
         told = {number: (broker.host, broker.port) for number, broker in brokers.items()}

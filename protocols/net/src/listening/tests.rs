@@ -337,7 +337,7 @@ async fn stopped_listener_gives_its_address_back() {
     assert_ne!(bound.port(), 0);
     let taken = Listening::start(&env, options(bound), &metrics, echo()).await;
     let message = taken.expect_err("the address is taken").to_string();
-    let expected = format!("the mqtt listener cannot listen on {bound}: ");
+    let expected = format!("failed to bind the mqtt listener to {bound}: ");
     assert!(message.starts_with(&expected), "{message}");
 
     let mut client = env.net.connect(bound).await.expect("connect");

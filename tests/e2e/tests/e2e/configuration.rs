@@ -75,7 +75,7 @@ fn config_check_says_valid_or_what_is_wrong() {
     fs::write(&bad, "num.partitions = \"many\"\nunknown = 1\n").expect("write");
     let ended = run_to_end(&["config", "check", bad.to_str().expect("a path")], &[]);
     assert_eq!(ended.status.code(), Some(2), "{}", ended.text());
-    for text in ["num.partitions", "unknown"] {
+    for text in ["num.partitions", "unknown:"] {
         assert!(
             ended.stderr.contains(text),
             "{text} is not in:\n{}",
