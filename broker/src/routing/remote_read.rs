@@ -170,7 +170,7 @@ impl Core {
         let known = here.max_timestamp().await?;
         let (id, from) = (here.id(), here.ends().log_start);
         let mut best = known.here;
-        let mut remote = self.by_highest(id, &known.elsewhere);
+        let mut remote = self.by_highest(id, &known.remote);
         remote.retain(|segment| segment.end > from);
         for segment in remote {
             if !segment.may_beat(best) {

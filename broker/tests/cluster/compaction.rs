@@ -12,8 +12,8 @@ use mainstem_record::{
 use mainstem_simulation::run;
 
 use super::{
-    elsewhere::{fetch_partition, read_all},
     node::{Cluster, INDEX, caller},
+    remote_read::{fetch_partition, read_all},
 };
 
 const KEYS: usize = 20;

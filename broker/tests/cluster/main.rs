@@ -2,10 +2,10 @@
 //! what is read is on other brokers.
 
 mod compaction;
-mod elsewhere;
 mod min_insync;
 mod node;
 mod publishes;
+mod remote_read;
 mod retained;
 
 use std::time::Duration;

@@ -12,8 +12,8 @@ use mainstem_simulation::run;
 
 use crate::{
     create_topic,
-    elsewhere::{fetch_partition, read_all},
     node::{Cluster, host},
+    remote_read::{fetch_partition, read_all},
 };
 
 pub(crate) async fn connect(broker: &Broker, client: &str) -> Session {

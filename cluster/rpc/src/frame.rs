@@ -32,7 +32,7 @@ pub enum Kind {
     /// Answers a call.
     Answer = 2,
     /// A handler's no to a call, or the last frame of its stream: code, then text.
-    Refuse = 3,
+    Reject = 3,
     /// A call or a stream that reached no handler: a [`Failure`].
     Fail = 4,
     /// Opens a stream; the id is new and higher than those before.
@@ -129,7 +129,7 @@ impl Kind {
     const ALL: [Self; 13] = [
         Self::Call,
         Self::Answer,
-        Self::Refuse,
+        Self::Reject,
         Self::Fail,
         Self::Open,
         Self::Opened,
@@ -151,7 +151,7 @@ impl Kind {
         match self {
             Self::Call | Self::Answer | Self::Data => 0..=BODY_BYTES_MAX,
             Self::Open => 0..=HELLO_BYTES_MAX,
-            Self::Refuse | Self::Close => 2..=2 + REJECTION_TEXT_BYTES_MAX,
+            Self::Reject | Self::Close => 2..=2 + REJECTION_TEXT_BYTES_MAX,
             Self::Fail => 2..=2,
             Self::Credit => 4..=4,
             Self::Opened | Self::End | Self::Stop | Self::Ping | Self::Pong => 0..=0,
@@ -296,7 +296,7 @@ impl Failure {
     }
 }
 
-/// The payload of a [`Kind::Refuse`] or [`Kind::Close`]; the text is cut where it is too long.
+/// The payload of a [`Kind::Reject`] or [`Kind::Close`]; the text is cut where it is too long.
 pub fn encode_rejection(rejection: &Rejection) -> Bytes {
     let mut end = rejection.text.len().min(REJECTION_TEXT_BYTES_MAX);
     while !rejection.text.is_char_boundary(end) {
@@ -308,7 +308,7 @@ pub fn encode_rejection(rejection: &Rejection) -> Bytes {
     out.into()
 }
 
-/// Reads the payload of a [`Kind::Refuse`] or [`Kind::Close`].
+/// Reads the payload of a [`Kind::Reject`] or [`Kind::Close`].
 ///
 /// # Errors
 /// It is none.

@@ -65,7 +65,7 @@ pub(crate) async fn accepted(
         && !matches!(error, HandshakeError::Ended)
     {
         // It may be gone.
-        let _ = write(stream, &handshake::refuse(error)).await;
+        let _ = write(stream, &handshake::reject(error)).await;
         let _ = stream.shutdown().await;
     }
     result

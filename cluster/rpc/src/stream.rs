@@ -299,7 +299,7 @@ impl StreamShared {
         if self.connection.side == Side::Accepted && !state.is_end_sent {
             state.is_end_sent = true;
             state.is_stopped = true;
-            self.say(Kind::Refuse, encode_rejection(rejection));
+            self.say(Kind::Reject, encode_rejection(rejection));
         }
         self.forget_if_over(&state);
     }

@@ -50,9 +50,9 @@ pub enum AppendError {
     #[error("replicated batches belong to another segment or leader epoch than the active one")]
     WrongSegment,
     /// The producer state at the base of the active segment must be installed first
-    /// ([`crate::Partition::install_memory`]).
+    /// ([`crate::Partition::install_producer_state`]).
     #[error("producer state is not available on this replica")]
-    NoMemory,
+    NoProducerState,
     /// An idempotent producer left out, or repeated, a sequence.
     #[error(
         "out of order sequence number for producer {producer}: expected {expected}, found {got}"
@@ -139,10 +139,10 @@ pub enum PartitionError {
     },
     /// The producer state at the base of the active segment is not known here.
     #[error("producer state is not available on this replica")]
-    NoMemory,
+    NoProducerState,
     /// These bytes are not the producer state at the base of the active segment.
     #[error("invalid producer state snapshot for the base offset of the active segment")]
-    BadMemory,
+    BadProducerState,
     /// The segment is not one that can be copied here: it is held, active or not of the chain.
     #[error("cannot copy segment {0} to this node: it is already stored here, active or unknown")]
     CannotCopy(SegmentId),
@@ -344,7 +344,7 @@ impl AppendError {
             | Self::NotAtEnd { .. }
             | Self::WrongSegment
             | Self::EarlierMissing
-            | Self::NoMemory => true,
+            | Self::NoProducerState => true,
             Self::OutOfOrderSequence { .. }
             | Self::InvalidProducerEpoch
             | Self::BatchTooLarge
@@ -369,7 +369,7 @@ impl From<PartitionError> for AppendError {
             PartitionError::Removed => Self::Removed,
             PartitionError::ShardFailed => Self::ShardFailed,
             PartitionError::Io(kind) => Self::Io(kind),
-            PartitionError::NoMemory => Self::NoMemory,
+            PartitionError::NoProducerState => Self::NoProducerState,
             PartitionError::Failed
             | PartitionError::NoActiveSegment
             | PartitionError::NotFrozen
@@ -378,7 +378,7 @@ impl From<PartitionError> for AppendError {
             | PartitionError::CannotReplace(_)
             | PartitionError::Leading
             | PartitionError::CannotCut { .. }
-            | PartitionError::BadMemory
+            | PartitionError::BadProducerState
             | PartitionError::CannotCopy(_)
             | PartitionError::BadCopy(_)
             | PartitionError::AboveCommitted { .. } => Self::PartitionFailed,

@@ -166,7 +166,7 @@ impl Host {
             // begun: they must not be acknowledged because nobody else held the last one.
             match self.set_role(hosted, Role::Leader(Commit::External)).await {
                 // It leads again once it knows what came before.
-                Err(PartitionError::NoMemory) => self.set_role(hosted, Role::Fenced).await?,
+                Err(PartitionError::NoProducerState) => self.set_role(hosted, Role::Fenced).await?,
                 set => set?,
             }
         }

@@ -23,7 +23,7 @@ pub(crate) struct Following {
     /// synced.
     pub(crate) log_end: Offset,
     /// The producer state at the base offset of the segment is missing here: it is to be fetched
-    /// before anything is appended (see [`mainstem_log::Partition::install_memory`]).
+    /// before anything is appended (see [`mainstem_log::Partition::install_producer_state`]).
     pub(crate) needs_producer_state: bool,
 }
 
@@ -45,7 +45,7 @@ impl Host {
     pub(crate) fn following(&self, id: PartitionId) -> Option<Following> {
         let hosted = self.hosted(id)?;
         let segment = hosted.open_segment()?;
-        let needs_producer_state = hosted.log().needs_memory();
+        let needs_producer_state = hosted.log().needs_producer_state();
         hosted.feed(self, segment, |replica, _| {
             let follow = replica.follow();
             let follow = follow.filter(|_| replica.segment().state == SegmentState::Active);

@@ -37,7 +37,7 @@ pub(super) enum NotReconciled {
 impl From<PartitionError> for NotReconciled {
     fn from(error: PartitionError) -> Self {
         match error {
-            PartitionError::NoMemory => Self::NoProducerState,
+            PartitionError::NoProducerState => Self::NoProducerState,
             error => Self::Log(error),
         }
     }
@@ -288,10 +288,10 @@ impl Host {
             hosted.set_led(None);
         }
         match self.set_role(hosted, role).await {
-            Err(PartitionError::NoMemory) => {
+            Err(PartitionError::NoProducerState) => {
                 // A copy of the segment before it may have been verified since the log was opened.
-                let memory = hosted.log().memory(open.id).await?;
-                hosted.log().install_memory(memory).await?;
+                let memory = hosted.log().producer_state(open.id).await?;
+                hosted.log().install_producer_state(memory).await?;
                 self.set_role(hosted, role).await?;
             }
             set => set?,

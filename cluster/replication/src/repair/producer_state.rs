@@ -61,7 +61,7 @@ fn missing_producer_state<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Optio
     let log = inner.host.log(id)?;
     let is_mine = open.leader_member() == inner.host.me();
     let writes = log.segments().last().map(|last| last.id);
-    (is_mine && log.needs_memory() && writes == Some(open.id)).then_some(open.id)
+    (is_mine && log.needs_producer_state() && writes == Some(open.id)).then_some(open.id)
 }
 
 /// Whether a broker provided the producer state.
@@ -96,10 +96,10 @@ async fn ask_one<H: Copies>(
     broker: BrokerId,
     place: (PartitionId, SegmentId),
 ) -> Result<(), FetchError> {
-    let producer_state = |position| Asked::Memory { position };
+    let producer_state = |position| Asked::ProducerState { position };
     let producer_state = inner.asker.whole(broker, place, producer_state).await?;
     if let Some(log) = inner.host.log(place.0) {
-        log.install_memory(producer_state).await?;
+        log.install_producer_state(producer_state).await?;
     }
     Ok(())
 }

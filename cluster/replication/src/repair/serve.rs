@@ -59,8 +59,8 @@ impl<H: Copies> CopyService<H> {
                 at,
                 bytes_max,
             } => self.tail(&question, &log, (from, at), bytes_max).await,
-            Asked::Memory { position } => {
-                let memory = log.memory(segment).await;
+            Asked::ProducerState { position } => {
+                let memory = log.producer_state(segment).await;
                 part(&memory.map_err(|_| not_here())?, position)
             }
             Asked::Facts { position } => {

@@ -97,14 +97,14 @@ async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCo
         ..
     } = order;
     let log = inner.host.log(partition).ok_or(NotCopied::NotOpen)?;
-    if log.needs_memory() {
+    if log.needs_producer_state() {
         let place = (partition, segment);
-        let producer_state = |position| Asked::Memory { position };
+        let producer_state = |position| Asked::ProducerState { position };
         let producer_state = inner
             .asker
             .whole(from.broker, place, producer_state)
             .await?;
-        log.install_memory(producer_state).await?;
+        log.install_producer_state(producer_state).await?;
     }
     loop {
         let at = log.ends().log_end;

@@ -44,9 +44,9 @@ pub enum Asked {
         /// The most bytes of batches; a single batch may be longer.
         bytes_max: u32,
     },
-    /// What is remembered where it begins ([`mainstem_log::Partition::memory`]). Answered by
+    /// What is remembered where it begins ([`mainstem_log::Partition::producer_state`]). Answered by
     /// [`CopyAnswer::Part`].
-    Memory {
+    ProducerState {
         /// From which byte on.
         position: u64,
     },
@@ -137,7 +137,7 @@ impl CopyQuestion {
     pub fn encode(&self) -> Bytes {
         let kind = match self.asked {
             Asked::Tail { .. } => TAIL,
-            Asked::Memory { .. } => PRODUCER_STATE,
+            Asked::ProducerState { .. } => PRODUCER_STATE,
             Asked::Facts { .. } => FACTS,
             Asked::Chunk { .. } => CHUNK,
             Asked::Batches { .. } => BATCHES,
@@ -161,7 +161,7 @@ impl CopyQuestion {
                 body.offset(at);
                 body.u32(bytes_max);
             }
-            Asked::Memory { position } | Asked::Facts { position } => body.u64(position),
+            Asked::ProducerState { position } | Asked::Facts { position } => body.u64(position),
             Asked::Chunk { number } => body.u32(number),
             Asked::Batches { from, bytes_max } => {
                 body.offset(from);
@@ -200,7 +200,7 @@ impl CopyQuestion {
                 at: fields.offset()?,
                 bytes_max: fields.u32()?,
             },
-            PRODUCER_STATE => Asked::Memory {
+            PRODUCER_STATE => Asked::ProducerState {
                 position: fields.u64()?,
             },
             FACTS => Asked::Facts {

@@ -42,7 +42,7 @@ pub struct FollowerHello {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FollowerSays {
     /// Begin to send these segments, from their leo on. Each is answered by an Append, Exposed or
-    /// Refused; until the leader leads it, not at all.
+    /// Rejected; until the leader leads it, not at all.
     Follow(Vec<FollowOf>),
     /// Send these no more.
     Unfollow(Vec<SegmentId>),
@@ -100,9 +100,9 @@ pub enum LeaderSays {
     /// High watermarks, without batches.
     Exposed(Vec<ExposedOf>),
     /// These are not sent (any more).
-    Refused(Vec<RejectedOf>),
+    Rejected(Vec<RejectedOf>),
     /// A part of what is remembered where a segment begins.
-    Memory(ProducerStateOf),
+    ProducerState(ProducerStateOf),
 }
 
 /// Whole batches of a segment.
@@ -292,7 +292,7 @@ impl LeaderSays {
                 });
                 body.done()
             }
-            Self::Refused(rejected) => {
+            Self::Rejected(rejected) => {
                 let mut body = Body::new(REFUSED, 4 + rejected.len() * (SEGMENT_BYTES + 9));
                 body.list(rejected, |body, rejected| {
                     body.segment(rejected.segment);
@@ -300,7 +300,7 @@ impl LeaderSays {
                 });
                 body.done()
             }
-            Self::Memory(producer_state) => {
+            Self::ProducerState(producer_state) => {
                 let mut body = Body::new(
                     PRODUCER_STATE,
                     SEGMENT_BYTES + 1 + producer_state.bytes.len(),
@@ -344,7 +344,7 @@ impl LeaderSays {
                     high_watermark: fields.offset()?,
                 })
             })?),
-            REFUSED => Self::Refused(fields.list(SEGMENT_BYTES + 9, |fields| {
+            REFUSED => Self::Rejected(fields.list(SEGMENT_BYTES + 9, |fields| {
                 Ok(RejectedOf {
                     segment: fields.segment()?,
                     why: decode_rejection(fields)?,
@@ -353,7 +353,7 @@ impl LeaderSays {
             PRODUCER_STATE => {
                 let (segment, is_last) = (fields.segment()?, fields.bool()?);
                 let bytes = fields.rest();
-                return Ok(Self::Memory(ProducerStateOf {
+                return Ok(Self::ProducerState(ProducerStateOf {
                     segment,
                     is_last,
                     bytes,

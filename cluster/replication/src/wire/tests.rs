@@ -199,8 +199,8 @@ fn leader_says() -> impl Strategy<Value = LeaderSays> {
     prop_oneof![
         vec(append, 0..LIST_MAX).prop_map(LeaderSays::Append),
         vec(exposed, 0..LIST_MAX).prop_map(LeaderSays::Exposed),
-        vec(refused, 0..LIST_MAX).prop_map(LeaderSays::Refused),
-        memory.prop_map(LeaderSays::Memory),
+        vec(refused, 0..LIST_MAX).prop_map(LeaderSays::Rejected),
+        memory.prop_map(LeaderSays::ProducerState),
     ]
 }
 
@@ -241,7 +241,7 @@ proptest! {
         prop_assert_eq!(FollowerHello::decode(hello.encode()), Ok(hello));
         for asked in [
             Asked::Tail { from: member, at, bytes_max: credit },
-            Asked::Memory { position },
+            Asked::ProducerState { position },
             Asked::Facts { position },
             Asked::Chunk { number: credit },
             Asked::Batches { from: at, bytes_max: credit },

@@ -141,8 +141,8 @@ impl Connection {
         let id = header.id;
         match header.kind {
             Kind::Answer | Kind::Opened => self.answer(id, Ok(payload)),
-            Kind::Refuse => {
-                let rejection = decode_rejection(Kind::Refuse, &payload)?;
+            Kind::Reject => {
+                let rejection = decode_rejection(Kind::Reject, &payload)?;
                 if let Some(stream) = self.stream(id) {
                     stream.finish(&StreamEnd::Rejected(rejection));
                     return Ok(());

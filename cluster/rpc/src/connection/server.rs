@@ -149,7 +149,7 @@ impl Connection {
             let answer = answer.and_then(bounded);
             let (kind, payload) = match answer {
                 Ok(body) => (Kind::Answer, body),
-                Err(rejection) => (Kind::Refuse, encode_rejection(&rejection)),
+                Err(rejection) => (Kind::Reject, encode_rejection(&rejection)),
             };
             match kind {
                 Kind::Answer => connection.metrics.answered.inc(),

@@ -6,7 +6,7 @@
 //! Challenge  u16 version         32 nonce
 //! Proof      identity  i32 node that is looked for, or -1  32 HMAC
 //! Accept     identity  32 HMAC
-//! Refuse     u16 reason  u16 lowest version  u16 highest version  i32 node  text cluster id
+//! Reject     u16 reason  u16 lowest version  u16 highest version  i32 node  text cluster id
 //! identity   i32 node  16 directory id  text cluster id;  text: u8 length, bytes
 //! ```
 
@@ -78,13 +78,13 @@ pub enum Message {
         mac: Bytes32,
     },
     /// Instead of the second or the last.
-    Refuse(Refuse),
+    Reject(Reject),
 }
 
 /// Why, and what the other side needs in order to say so to people. What is not of its reason is
 /// zero or empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Refuse {
+pub struct Reject {
     pub(super) reason: u16,
     pub(super) min: u16,
     pub(super) max: u16,
@@ -135,13 +135,13 @@ impl Message {
                 identity.encode(&mut body);
                 body.extend_from_slice(mac);
             }
-            Self::Refuse(refuse) => {
+            Self::Reject(reject) => {
                 body.push(5);
-                for number in [refuse.reason, refuse.min, refuse.max] {
+                for number in [reject.reason, reject.min, reject.max] {
                     body.extend_from_slice(&number.to_le_bytes());
                 }
-                body.extend_from_slice(&refuse.node.to_le_bytes());
-                encode_text(&refuse.cluster_id, &mut body);
+                body.extend_from_slice(&reject.node.to_le_bytes());
+                encode_text(&reject.cluster_id, &mut body);
             }
         }
         let rest = u16::try_from(body.len() + 4).expect("all fields are bounded");
@@ -199,7 +199,7 @@ impl Message {
                 identity: fields.identity()?,
                 mac: fields.take()?,
             },
-            5 => Self::Refuse(Refuse {
+            5 => Self::Reject(Reject {
                 reason: fields.u16()?,
                 min: fields.u16()?,
                 max: fields.u16()?,

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! dials     Hello      versions, lane, nonce
-//! listens   Challenge  version, nonce            or Refuse
+//! listens   Challenge  version, nonce            or Reject
 //! dials     Proof      who it is, whom it wants, HMAC of all so far
-//! listens   Accept     who it is, HMAC of all    or Refuse
+//! listens   Accept     who it is, HMAC of all    or Reject
 //! ```
 //! A state machine without I/O. The listener shows nothing of itself before the dialler's proof was
 //! right, and nothing but handshake messages of at most [`MESSAGE_BYTES_MAX`] is read before that.
@@ -18,7 +18,7 @@ use mainstem_record::BrokerId;
 use sha2::Sha256;
 
 use message::{Bytes32, NONCE_BYTES};
-pub use message::{Identity, MESSAGE_BYTES_MAX, Message, PREFIX_BYTES, Refuse, rest_bytes};
+pub use message::{Identity, MESSAGE_BYTES_MAX, Message, PREFIX_BYTES, Reject, rest_bytes};
 
 use crate::{CLUSTER_ID_BYTES_MAX, HandshakeError, Lane, Secret};
 
@@ -177,7 +177,7 @@ impl Dialler {
     pub fn challenge(&mut self, bytes: &[u8]) -> Result<Vec<u8>, HandshakeError> {
         let version = match Message::decode(bytes)? {
             Message::Challenge { version, .. } => version,
-            Message::Refuse(refuse) => return Err(self.refused(&refuse)),
+            Message::Reject(reject) => return Err(self.refused(&reject)),
             _ => return Err(HandshakeError::Malformed("unexpected message type")),
         };
         let (min, max) = self.local.versions;
@@ -206,7 +206,7 @@ impl Dialler {
     pub fn accepted(&self, bytes: &[u8]) -> Result<Remote, HandshakeError> {
         let (identity, mac) = match Message::decode(bytes)? {
             Message::Accept { identity, mac } => (identity, mac),
-            Message::Refuse(refuse) => return Err(self.refused(&refuse)),
+            Message::Reject(reject) => return Err(self.refused(&reject)),
             _ => return Err(HandshakeError::Malformed("unexpected message type")),
         };
         let empty = Message::Accept {
@@ -230,14 +230,14 @@ impl Dialler {
     }
 
     /// What a refusal means on this side.
-    fn refused(&self, refuse: &Refuse) -> HandshakeError {
-        let node = BrokerId(refuse.node);
-        match refuse.reason {
-            1 => no_common(self.local.versions, (refuse.min, refuse.max)),
+    fn refused(&self, reject: &Reject) -> HandshakeError {
+        let node = BrokerId(reject.node);
+        match reject.reason {
+            1 => no_common(self.local.versions, (reject.min, reject.max)),
             2 => HandshakeError::Secret,
             3 => HandshakeError::Cluster {
                 ours: self.local.identity.cluster_id.clone(),
-                theirs: refuse.cluster_id.clone(),
+                theirs: reject.cluster_id.clone(),
             },
             4 => HandshakeError::Itself,
             5 => HandshakeError::OwnNodeId { node },
@@ -340,31 +340,31 @@ fn no_common(ours: (u16, u16), theirs: (u16, u16)) -> HandshakeError {
 }
 
 /// What tells the dialler why the listener does not want it.
-pub fn refuse(error: &HandshakeError) -> Vec<u8> {
-    let mut refuse = Refuse::default();
-    refuse.reason = match error {
+pub fn reject(error: &HandshakeError) -> Vec<u8> {
+    let mut reject = Reject::default();
+    reject.reason = match error {
         HandshakeError::Version {
             ours_min, ours_max, ..
         } => {
-            (refuse.min, refuse.max) = (*ours_min, *ours_max);
+            (reject.min, reject.max) = (*ours_min, *ours_max);
             1
         }
         HandshakeError::Secret => 2,
         HandshakeError::Cluster { ours, .. } => {
-            refuse.cluster_id.clone_from(ours);
+            reject.cluster_id.clone_from(ours);
             3
         }
         HandshakeError::Itself => 4,
         HandshakeError::OwnNodeId { node } => {
-            refuse.node = node.0;
+            reject.node = node.0;
             5
         }
         HandshakeError::Duplicate { node } => {
-            refuse.node = node.0;
+            reject.node = node.0;
             6
         }
         HandshakeError::WrongNode { found, .. } => {
-            refuse.node = found.0;
+            reject.node = found.0;
             7
         }
         HandshakeError::TooMany => 8,
@@ -372,5 +372,5 @@ pub fn refuse(error: &HandshakeError) -> Vec<u8> {
         HandshakeError::TimedOut | HandshakeError::Ended => 10,
         HandshakeError::Other(reason) => *reason,
     };
-    Message::Refuse(refuse).encode()
+    Message::Reject(reject).encode()
 }

@@ -188,7 +188,7 @@ fn what_is_no_handshake_is_refused_before_more_is_read() {
             let mut raw = Raw::connect(&env, address).await;
             raw.write(&input).await;
             let answer = Message::decode(&raw.read_to_end().await);
-            assert!(matches!(answer, Ok(Message::Refuse(_))), "{answer:?}");
+            assert!(matches!(answer, Ok(Message::Reject(_))), "{answer:?}");
             assert_eq!(node.metric(REFUSALS, "malformed"), 1);
             assert!(env.now() < HANDSHAKE_TIMEOUT);
         });

@@ -49,11 +49,11 @@ fn messages(directory: u128, nonce: u8, cluster: &str) -> Vec<Vec<u8>> {
     listener.proof(&proof).expect("a proof");
     let accept = listener.accept();
     dialler.accepted(&accept).expect("it is let in");
-    let refuse = mainstem_peers::handshake::refuse(&HandshakeError::Cluster {
+    let reject = mainstem_peers::handshake::reject(&HandshakeError::Cluster {
         ours: cluster.to_owned(),
         theirs: String::new(),
     });
-    vec![hello, challenge, proof, accept, refuse]
+    vec![hello, challenge, proof, accept, reject]
 }
 
 proptest! {
@@ -143,7 +143,7 @@ proptest! {
     #[test]
     fn refusal_is_read_as_it_was_written_and_cut_where_too_long(code in any::<u16>(), text in "\\PC{0,600}") {
         let bytes = encode_rejection(&Rejection { code, text: text.clone() });
-        let read = decode_rejection(Kind::Refuse, &bytes).expect("a refusal");
+        let read = decode_rejection(Kind::Reject, &bytes).expect("a refusal");
         prop_assert_eq!(read.code, code);
         prop_assert!(text.starts_with(&read.text));
         prop_assert!(read.text.len() + 4 > text.len().min(mainstem_peers::REJECTION_TEXT_BYTES_MAX));

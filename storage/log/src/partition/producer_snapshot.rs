@@ -34,9 +34,12 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
     let (segment, before) = {
         let chain = inner.shared.chain.read();
         let at = chain.iter().position(|segment| segment.id == id);
-        let at = at.ok_or(PartitionError::NoMemory)?;
+        let at = at.ok_or(PartitionError::NoProducerState)?;
         let before = at.checked_sub(1).and_then(|at| chain.get(at)).cloned();
-        let segment = chain.get(at).cloned().ok_or(PartitionError::NoMemory)?;
+        let segment = chain
+            .get(at)
+            .cloned()
+            .ok_or(PartitionError::NoProducerState)?;
         (segment, before)
     };
     let mut led = None;
@@ -62,7 +65,7 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
         Ok(dedupe.map(|dedupe| Bytes::from(base_point(&segment.spec(), made, &dedupe))))
     })
     .await?
-    .ok_or(PartitionError::NoMemory)
+    .ok_or(PartitionError::NoProducerState)
 }
 
 /// What the index file of a sealed segment remembers.
@@ -102,7 +105,7 @@ pub(super) async fn install(inner: &Inner, producer_state: Bytes) -> Result<(), 
         .filter(|last| last.held && last.end().is_none())
         .ok_or(PartitionError::NoActiveSegment)?;
     if producer_state.len() > PRODUCER_STATE_BYTES_MAX {
-        return Err(PartitionError::BadMemory);
+        return Err(PartitionError::BadProducerState);
     }
     let options = inner.tools.options.clone();
     let (fs, dir, spec) = (
@@ -126,7 +129,7 @@ pub(super) async fn install(inner: &Inner, producer_state: Bytes) -> Result<(), 
         Ok(Some(contents.dedupe).filter(|_| ours))
     })
     .await?
-    .ok_or(PartitionError::BadMemory)?;
+    .ok_or(PartitionError::BadProducerState)?;
     let install = |reply| Control::InstallProducerState(Box::new(decoded), reply);
     inner.inbox.ask(shared, install).await?
 }

@@ -30,7 +30,7 @@ impl Partition {
     /// [`Partition::flush`].
     ///
     /// # Errors
-    /// [`PartitionError::NoMemory`] for a leader that must call [`Partition::install_memory`]
+    /// [`PartitionError::NoProducerState`] for a leader that must call [`Partition::install_producer_state`]
     /// first; [`PartitionError`]. The role is as before.
     pub async fn set_role(&self, role: Role) -> Result<Ends, PartitionError> {
         self.ask(|reply| Control::Role(role, reply)).await?
@@ -45,7 +45,7 @@ impl Partition {
     /// # Errors
     /// What can be told at once: [`AppendError::InvalidBatch`]. The ticket tells the rest:
     /// [`AppendError::NotFollower`], [`AppendError::NotAtEnd`], [`AppendError::WrongSegment`],
-    /// [`AppendError::NoMemory`]. Nothing was appended then.
+    /// [`AppendError::NoProducerState`]. Nothing was appended then.
     pub async fn append_replica(&self, append: ReplicaAppend) -> Result<AppendTicket, AppendError> {
         let (inbox, shared) = (&self.inner.inbox, &self.inner.shared);
         inbox.append_replica(shared, append, false).await
@@ -175,9 +175,9 @@ impl Partition {
             .unwrap_or(Err(PartitionError::Closed))
     }
 
-    /// Whether [`Partition::install_memory`] must be called before anything is appended: this node
+    /// Whether [`Partition::install_producer_state`] must be called before anything is appended: this node
     /// has not what came before the active segment.
-    pub fn needs_memory(&self) -> bool {
+    pub fn needs_producer_state(&self) -> bool {
         self.inner
             .shared
             .needs_producer_state
@@ -185,23 +185,23 @@ impl Partition {
     }
 
     /// What the partition remembers of producers and QoS 2 sessions where segment `id` begins, for
-    /// [`Partition::install_memory`] of another replica. It is had where the segment is led, and
+    /// [`Partition::install_producer_state`] of another replica. It is had where the segment is led, and
     /// where the segment before it is held.
     ///
     /// # Errors
-    /// [`PartitionError::NoMemory`]; [`PartitionError`].
-    pub async fn memory(&self, id: SegmentId) -> Result<bytes::Bytes, PartitionError> {
+    /// [`PartitionError::NoProducerState`]; [`PartitionError`].
+    pub async fn producer_state(&self, id: SegmentId) -> Result<bytes::Bytes, PartitionError> {
         super::producer_snapshot::producer_state(&self.inner, id).await
     }
 
     /// Takes over what the partition remembers where the active segment begins, as
-    /// [`Partition::memory`] of another replica has given it. Nothing may have been appended to the
+    /// [`Partition::producer_state`] of another replica has given it. Nothing may have been appended to the
     /// segment yet. It is durable when this returns.
     ///
     /// # Errors
-    /// [`PartitionError::BadMemory`] if it is damaged, too long or of another place;
+    /// [`PartitionError::BadProducerState`] if it is damaged, too long or of another place;
     /// [`PartitionError::NoActiveSegment`] if the segment is not at its base.
-    pub async fn install_memory(&self, memory: bytes::Bytes) -> Result<(), PartitionError> {
+    pub async fn install_producer_state(&self, memory: bytes::Bytes) -> Result<(), PartitionError> {
         super::producer_snapshot::install(&self.inner, memory).await
     }
 }

@@ -38,7 +38,7 @@ pub struct Highest {
     pub here: TimeFound,
     /// Sealed segments that are not here and may have a higher one, or the same one earlier; oldest
     /// first.
-    pub elsewhere: Vec<SegmentId>,
+    pub remote: Vec<SegmentId>,
 }
 
 /// Which records count.
@@ -75,7 +75,7 @@ pub(super) async fn max(shared: &Arc<Shared>, tools: &Tools) -> Result<Highest, 
     search(shared, tools, Offset::ZERO, |files, chain, range| {
         let mut best: TimeFound = None;
         // The newest segments are the likeliest; an older one with the same timestamp wins.
-        let (held, elsewhere): (Vec<_>, Vec<_>) = chain.iter().partition(|segment| segment.held);
+        let (held, remote): (Vec<_>, Vec<_>) = chain.iter().partition(|segment| segment.held);
         for segment in held.into_iter().rev() {
             if let Some(found) = max_in(files, segment, best, range)?
                 && best.is_none_or(|(_, timestamp)| found.1 >= timestamp)
@@ -90,10 +90,10 @@ pub(super) async fn max(shared: &Arc<Shared>, tools: &Tools) -> Result<Highest, 
                 segment.may_reach(TimestampMs(timestamp.0 + i64::from(later)))
             })
         };
-        let elsewhere = elsewhere.iter().filter(beats);
+        let remote = remote.iter().filter(beats);
         Ok(Highest {
             here: best,
-            elsewhere: elsewhere.map(|segment| segment.id).collect(),
+            remote: remote.map(|segment| segment.id).collect(),
         })
     })
     .await

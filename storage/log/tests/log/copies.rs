@@ -136,8 +136,12 @@ fn nothing_is_copied_through_the_handle_of_a_removed_partition() {
         let facts = source.partition.copy_facts(id).await.unwrap();
         let begun = removed.begin_copy(id, None, facts).await;
         assert_eq!(begun.err(), Some(PartitionError::Removed));
-        let memory = source.partition.memory(source.chain[1].id).await.unwrap();
-        let installed = removed.install_memory(memory).await;
+        let memory = source
+            .partition
+            .producer_state(source.chain[1].id)
+            .await
+            .unwrap();
+        let installed = removed.install_producer_state(memory).await;
         assert_eq!(installed, Err(PartitionError::Removed));
     });
 }
@@ -196,9 +200,9 @@ fn the_active_segment_can_be_held_later() {
         assert_eq!(replica.ends().log_end, active.base);
         assert!(fs.read(&path, 64).unwrap().is_empty());
 
-        assert!(replica.needs_memory());
-        let memory = source.partition.memory(active.id).await.unwrap();
-        replica.install_memory(memory).await.unwrap();
+        assert!(replica.needs_producer_state());
+        let memory = source.partition.producer_state(active.id).await.unwrap();
+        replica.install_producer_state(memory).await.unwrap();
         let tail = batch_of(&[(b"tail".to_vec(), 1)], Some((9, 0, 0)), Codec::None);
         let ticket = source.partition.append(append(tail)).await.unwrap();
         ticket.await.unwrap();
@@ -377,8 +381,8 @@ fn segment_that_is_found_here_remembers_the_producers_of_those_that_never_were()
         spec.segments.truncate(2);
         spec.segments[1].end = None;
         let (log, replica) = open(&other, spec).await;
-        let memory = source.partition.memory(sealed.id).await.unwrap();
-        replica.install_memory(memory).await.unwrap();
+        let memory = source.partition.producer_state(sealed.id).await.unwrap();
+        replica.install_producer_state(memory).await.unwrap();
         follow(&source, &replica, &sealed).await;
         log.close().await.unwrap();
 
@@ -386,8 +390,8 @@ fn segment_that_is_found_here_remembers_the_producers_of_those_that_never_were()
         let known = (source.facts[1].bytes, Some(source.facts[1].digest));
         let found = replica.check_copy(sealed.id, known).await.unwrap();
         replica.add_copy(found.unwrap()).await.unwrap();
-        let memory = replica.memory(next.id).await.unwrap();
-        replica.install_memory(memory).await.unwrap();
+        let memory = replica.producer_state(next.id).await.unwrap();
+        replica.install_producer_state(memory).await.unwrap();
         let role = Role::Leader(Commit::Own);
         replica.set_role(role).await.unwrap();
         for producer in [0, 1] {
@@ -420,7 +424,7 @@ async fn replica_that_missed_a_segment(source: &Source, fs: &Arc<dyn Fs>) -> (Lo
     };
     replica.advance(first, open).await.unwrap();
     replica.advance(elsewhere, third).await.unwrap();
-    assert!(replica.needs_memory());
+    assert!(replica.needs_producer_state());
     (log, replica)
 }
 
@@ -433,7 +437,7 @@ fn replica_that_missed_a_segment_asks_what_to_remember_also_after_a_restart() {
         let (log, _) = replica_that_missed_a_segment(&source, &other).await;
         log.close().await.unwrap();
         let (_log, replica) = open(&other, replica_spec(&source, |at| at == 0)).await;
-        assert!(replica.needs_memory());
+        assert!(replica.needs_producer_state());
     });
 }
 
@@ -521,7 +525,7 @@ fn look_ups_by_time_pass_over_segments_that_are_too_old() {
         assert_eq!(later.await.unwrap(), found);
         let highest = target.max_timestamp().await.unwrap();
         assert_eq!(highest.here, found);
-        assert_eq!(highest.elsewhere, [source.chain[2].id]);
+        assert_eq!(highest.remote, [source.chain[2].id]);
         let whole = source.partition.max_timestamp().await.unwrap();
         assert_eq!(whole.here, Some((Offset(2), TimestampMs(3000))));
         for (number, spec) in source.chain.iter().take(3).enumerate() {

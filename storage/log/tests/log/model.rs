@@ -467,7 +467,7 @@ impl World {
         let highest = readable().map(|(_, t)| t).max();
         let found = self.partition.max_timestamp().await.unwrap();
         assert_eq!(found.here, readable().find(|(_, t)| Some(*t) == highest));
-        assert_eq!(found.elsewhere, []);
+        assert_eq!(found.remote, []);
         let from = Offset(dice.below(self.records.len() as u64 + 2) as i64);
         let found = self.partition.find_timestamp(at_least, from).await.unwrap();
         assert_eq!(

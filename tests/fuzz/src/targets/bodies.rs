@@ -255,8 +255,8 @@ fn leader(segment: SegmentId) -> Vec<Bytes> {
     vec![
         LeaderSays::Append(vec![append.clone(), append]).encode(),
         LeaderSays::Exposed(vec![exposed]).encode(),
-        LeaderSays::Refused(refused.to_vec()).encode(),
-        LeaderSays::Memory(memory).encode(),
+        LeaderSays::Rejected(refused.to_vec()).encode(),
+        LeaderSays::ProducerState(memory).encode(),
     ]
 }
 
@@ -267,7 +267,7 @@ fn copies(from: Member, partition: PartitionId, segment: SegmentId) -> Vec<Bytes
             at: Offset(3),
             bytes_max: 1 << 20,
         },
-        Asked::Memory { position: 4 },
+        Asked::ProducerState { position: 4 },
         Asked::Facts { position: 5 },
         Asked::Chunk { number: 6 },
         Asked::Batches {

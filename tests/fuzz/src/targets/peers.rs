@@ -209,7 +209,7 @@ fn handshakes() -> Vec<Vec<u8>> {
     let mut new = local(2);
     new.versions = (2, 3);
     let (_, unspoken) = Dialler::start(new, Lane::Data, None, [7; 32]);
-    let refusal = handshake::refuse(&mainstem_peers::HandshakeError::TooMany);
+    let refusal = handshake::reject(&mainstem_peers::HandshakeError::TooMany);
     vec![
         handshake(local(2), Lane::Control, None),
         handshake(local(2), Lane::Data, Some(1)),
@@ -256,7 +256,7 @@ fn run_handshake(input: &[u8], trace: &mut Trace) {
                 trace.note_kind("accepted", &lane);
                 assert!(is_proven(input), "let in without a proof");
             }
-            Message::Refuse(refuse) => trace.note(&format!("{refuse:?}")),
+            Message::Reject(refuse) => trace.note(&format!("{refuse:?}")),
             message => trace.note_kind("said", &std::mem::discriminant(&message)),
         }
     }
@@ -335,7 +335,7 @@ fn sessions() -> Vec<Vec<u8>> {
         .concat(),
         [frame(Kind::Ping, 0, 5, b""), frame(Kind::Pong, 0, 5, b"")].concat(),
         frame(Kind::Close, 0, 0, &refusal),
-        frame(Kind::Refuse, 0, 0, &refusal),
+        frame(Kind::Reject, 0, 0, &refusal),
         frame(Kind::Fail, 0, 0, &Failure::Busy.encode()),
         frame(Kind::Answer, 0, 0, b"x"),
     ]

@@ -285,13 +285,15 @@ impl<'a, R: Replicas> Link<'a, R> {
                 }
                 Ok(())
             }
-            LeaderSays::Refused(rejected) => {
+            LeaderSays::Rejected(rejected) => {
                 for rejected in rejected {
                     self.rejected(rejected);
                 }
                 Ok(())
             }
-            LeaderSays::Memory(producer_state) => self.receive_producer_state(&producer_state),
+            LeaderSays::ProducerState(producer_state) => {
+                self.receive_producer_state(&producer_state)
+            }
         }
     }
 
@@ -366,7 +368,7 @@ impl<'a, R: Replicas> Link<'a, R> {
             | NotAppended::Log(
                 AppendError::NotFollower
                 | AppendError::WrongSegment
-                | AppendError::NoMemory
+                | AppendError::NoProducerState
                 | AppendError::Closed
                 | AppendError::Removed,
             ) => self.stall(id, ROLE_RETRY),

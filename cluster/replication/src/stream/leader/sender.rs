@@ -347,10 +347,10 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 .rejected
                 .split_off(self.rejected.len().min(SEGMENTS_MAX));
             let rejected = std::mem::replace(&mut self.rejected, rest);
-            return Some(LeaderSays::Refused(rejected).encode().into());
+            return Some(LeaderSays::Rejected(rejected).encode().into());
         }
         if let Some(part) = self.producer_state.pop_front() {
-            return Some(LeaderSays::Memory(part).encode().into());
+            return Some(LeaderSays::ProducerState(part).encode().into());
         }
         if self.inbox.has_credit()
             && let Some(frame) = self.next_frame()

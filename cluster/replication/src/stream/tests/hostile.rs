@@ -192,7 +192,7 @@ fn what_a_follower_must_not_say_is_refused_and_others_are_served() {
         }
         let mut stream = raw.open(&hello(member(3, 1), member(1, 1), 1 << 20)).await;
         let refused = |said: LeaderSays| match said {
-            LeaderSays::Refused(refused) => refused[0].why,
+            LeaderSays::Rejected(refused) => refused[0].why,
             said => panic!("{said:?}"),
         };
         // More than the leader ever wrote; another epoch; then acks of what is not sent, which are
@@ -264,7 +264,7 @@ fn an_older_life_is_refused_once_a_later_one_has_followed() {
         assert!(matches!(says(&mut later).await, LeaderSays::Exposed(_)));
         let mut older = raw.open(&hello(member(3, 1), member(1, 1), 1000)).await;
         older.send(follow(&open, 0).encode()).await.unwrap();
-        let LeaderSays::Refused(refused) = says(&mut older).await else {
+        let LeaderSays::Rejected(refused) = says(&mut older).await else {
             panic!("R10")
         };
         assert!(matches!(
@@ -353,12 +353,12 @@ fn what_a_leader_must_not_say_changes_nothing() {
         };
         let long = Bytes::from(vec![0; 1 << 20]);
         let credit = CREDIT_BYTES as usize;
-        let memory = LeaderSays::Memory(ProducerStateOf {
+        let memory = LeaderSays::ProducerState(ProducerStateOf {
             segment: nobody,
             is_last: false,
             bytes: long.clone(),
         });
-        let refused = LeaderSays::Refused(vec![RejectedOf {
+        let refused = LeaderSays::Rejected(vec![RejectedOf {
             segment: nobody,
             why: FollowRejection::NotReplica,
         }]);

@@ -380,9 +380,9 @@ fn a_new_replica_learns_what_is_remembered_before_it_follows() {
         leader.next_segment(0, (&first, end), &next).await;
         first.end = Some(end);
         let copy = follower.open(0, &[first, next], Flush::Os).await;
-        assert!(copy.needs_memory());
+        assert!(copy.needs_producer_state());
         produce_as(&log, 77, 5).await.await.unwrap();
-        assert!(!copy.needs_memory());
+        assert!(!copy.needs_producer_state());
         until(&world, || {
             copy.ends().committed_end == log.ends().committed_end
         })

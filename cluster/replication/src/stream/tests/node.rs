@@ -526,7 +526,7 @@ impl Replicas for Double {
             leader: segment.leader,
             leo: ends_of(&log).leo(segment.flush_always),
             log_end: log.ends().log_end,
-            needs_producer_state: log.needs_memory(),
+            needs_producer_state: log.needs_producer_state(),
         })
     }
 

@@ -33,9 +33,9 @@ impl Writer {
             return (!leads).then_some(AppendError::NotLeader);
         };
         match (self.role, replica.copied) {
-            (Role::Follower, false) | (Role::Fenced, true) => {
-                self.needs_producer_state().then_some(AppendError::NoMemory)
-            }
+            (Role::Follower, false) | (Role::Fenced, true) => self
+                .needs_producer_state()
+                .then_some(AppendError::NoProducerState),
             _ if planted(Bug::UnfencedReplica) => None,
             _ => Some(AppendError::NotFollower),
         }
@@ -49,7 +49,7 @@ impl Writer {
         if matches!(role, Role::Leader(_)) {
             self.reset_producer_state_if_all_dropped();
             if self.needs_producer_state() {
-                return Err(PartitionError::NoMemory);
+                return Err(PartitionError::NoProducerState);
             }
         }
         let before = std::mem::replace(&mut self.role, role);

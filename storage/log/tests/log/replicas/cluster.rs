@@ -479,7 +479,7 @@ impl Cluster {
         let fs = self.world.disk();
         let fresh = self.open(fs, Role::Follower, active.base.0).await;
         self.replicas[at] = fresh;
-        if self.replicas[at].partition.needs_memory() {
+        if self.replicas[at].partition.needs_producer_state() {
             self.bring_memory(at).await;
         }
         self.settle().await;
@@ -492,16 +492,17 @@ impl Cluster {
         let first = self.log.iter().find(|(h, _)| h.base_offset.0 >= base);
         if let Some((_, batch)) = first.cloned() {
             let refused = self.give(at, base, batch).await;
-            assert_eq!(refused, Err(AppendError::NoMemory));
+            assert_eq!(refused, Err(AppendError::NoProducerState));
         }
         let from = self.dice.index(REPLICAS);
         let from = if from == at { self.leader } else { from };
         let source = &self.replicas[from];
-        let memory = match finish(&source.process, source.partition.memory(active.id)).await {
+        let memory = match finish(&source.process, source.partition.producer_state(active.id)).await
+        {
             Ok(memory) => memory,
             Err(_) => {
                 let leader = &self.replicas[self.leader];
-                let memory = leader.partition.memory(active.id);
+                let memory = leader.partition.producer_state(active.id);
                 finish(&leader.process, memory).await.unwrap()
             }
         };
@@ -509,16 +510,18 @@ impl Cluster {
         let bit = self.dice.index(spoilt.len());
         spoilt[bit] ^= 1;
         let replica = &self.replicas[at];
-        let install = replica.partition.install_memory(Bytes::from(spoilt));
+        let install = replica
+            .partition
+            .install_producer_state(Bytes::from(spoilt));
         assert!(finish(&replica.process, install).await.is_err());
-        assert!(replica.partition.needs_memory());
-        let install = replica.partition.install_memory(memory);
+        assert!(replica.partition.needs_producer_state());
+        let install = replica.partition.install_producer_state(memory);
         finish(&replica.process, install).await.unwrap();
         if self.dice.one_in(2) {
             let fs = self.left_of(at);
             self.restart(at, fs, Role::Follower).await;
         }
-        assert!(!self.replicas[at].partition.needs_memory());
+        assert!(!self.replicas[at].partition.needs_producer_state());
     }
 
     // === checks ===

@@ -60,7 +60,7 @@ impl<R: Replicas> Link<'_, R> {
             return Ok(());
         };
         self.installing = Some(Box::pin(async move {
-            let result = log.install_memory(bytes.freeze()).await;
+            let result = log.install_producer_state(bytes.freeze()).await;
             Installed { id, result }
         }));
         Ok(())

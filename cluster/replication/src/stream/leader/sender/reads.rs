@@ -46,7 +46,7 @@ impl<R: Replicas> Sender<'_, R> {
                 continue;
             };
             self.loading = Some(Box::pin(async move {
-                let producer_state = log.memory(segment).await;
+                let producer_state = log.producer_state(segment).await;
                 LoadedProducerState {
                     id,
                     segment,
