@@ -1,4 +1,4 @@
-"""`make bench`: the figures of docs/first-light.md. See bench/README.md."""
+"""`make bench`: the figures of docs/benchmarks.md. See bench/README.md."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""The tables of docs/first-light.md."""
+"""The tables of docs/benchmarks.md."""
 
 from ..core.results import Section
 

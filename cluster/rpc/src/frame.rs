@@ -10,7 +10,7 @@
 //! Integers are little-endian. The header has its own checksum, so that no length is believed that
 //! was damaged. A message of a stream may end with parts that its receiver checks by itself, as the log
 //! does with batches: they are not covered, and so read once less at both ends. What each kind means is
-//! told in `docs/peers.md`.
+//! told in `docs/internals/rpc.md`.
 
 use bytes::Bytes;
 

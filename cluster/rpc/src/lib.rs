@@ -28,7 +28,7 @@
 //! - Time, network, tasks and randomness come from the injected environment, maps have an order,
 //!   and nothing races for the sake of speed: the same world gives the same bytes.
 //!
-//! The protocol is written down byte by byte in `docs/peers.md`; why it is our own, in
+//! The protocol is written down byte by byte in `docs/internals/rpc.md`; why it is our own, in
 //! `docs/decisions/0024-own-framing-between-nodes.md`. Nothing of metadata, Raft, segments or
 //! placement may live here.
 

@@ -1,4 +1,4 @@
-//! `docs/formats.md` speaks of every magic, version and tag that the code knows.
+//! `docs/internals/formats.md` speaks of every magic, version and tag that the code knows.
 
 use crate::{
     directory::{self, trash},
@@ -8,7 +8,7 @@ use crate::{
     segment::index_file,
 };
 
-const PAGE: &str = include_str!("../../../docs/formats.md");
+const PAGE: &str = include_str!("../../../docs/internals/formats.md");
 
 #[test]
 fn page_names_every_file_with_its_version() {

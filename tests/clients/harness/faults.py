@@ -79,7 +79,7 @@ class Injector:
         partition = self.partition()
         return self.random.choice([r for r in partition.replicas if r != partition.leader])
 
-    # === what: the numbers are those of the list in docs/reliability.md ===
+    # === what: the numbers are those of the list in docs/internals/chaos.md ===
 
     def kill_node(self, number):
         self.cluster.nodes[number].kill()

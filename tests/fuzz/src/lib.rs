@@ -7,7 +7,7 @@
 //! corpus. Everything follows from the seed.
 //!
 //! A target must neither panic nor allocate beyond its bound, and checks what must hold for any
-//! input. `docs/testing.md` tells how to run it, and why the compiler's coverage is not used.
+//! input. `docs/internals/testing.md` tells how to run it, and why the compiler's coverage is not used.
 
 mod fuzzer;
 mod mutator;

@@ -1,7 +1,7 @@
 //! The bodies of what nodes say to each other about segments: layouts, limits, nothing else.
 //!
 //! Each begins with its version and a number that tells what it is; integers are little-endian. It is
-//! all written down byte by byte in `docs/peers.md`. What is decoded was bounded before anything was
+//! all written down byte by byte in `docs/internals/rpc.md`. What is decoded was bounded before anything was
 //! allocated for it, and batches are slices of the message.
 //!
 //! ```text

@@ -213,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    /// What an earlier build has written is read, byte by byte (docs/formats.md).
+    /// What an earlier build has written is read, byte by byte (docs/internals/formats.md).
     #[test]
     fn format_of_the_times_does_not_change() {
         let seen = Times::from([("5-x.log".to_owned(), Duration::from_millis(0x0102))]);

@@ -1,4 +1,4 @@
-//! The files of a log, byte by byte, as `tests/golden` keeps them and `docs/formats.md` describes
+//! The files of a log, byte by byte, as `tests/golden` keeps them and `docs/internals/formats.md` describes
 //! them: today's code reads them and, told to do the same, writes the same bytes. A change of a
 //! format shows here. `UPDATE_GOLDEN=1` writes them anew; a new version gets a new directory, and
 //! the old one stays for as long as it can be read.

@@ -1,4 +1,4 @@
-//! The checksums of a journal's ring; `docs/formats.md` has its layout.
+//! The checksums of a journal's ring; `docs/internals/formats.md` has its layout.
 
 const BLOCK_BYTES: usize = 4096;
 /// The headers of the ring take a block each.

@@ -1,0 +1,76 @@
+"""The manual describes today's product: its links resolve, its commands exist, and it cites no commit."""
+
+import re
+import subprocess
+
+import pytest
+
+from harness.broker import binary
+from released import FIXTURES, ROOT
+
+PAGES = sorted(
+    {*ROOT.glob("*.md"), *(page for top in ("docs", "bench", "examples") for page in (ROOT / top).rglob("*.md"))}
+    | {FIXTURES / "README.md"}
+)
+MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
+FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
+
+
+def code(page):
+    """The lines of a page's code blocks, without comments, and its inline code."""
+    text = page.read_text()
+    lines = [line.partition("# ")[0] for block in FENCED.findall(text) for line in block.splitlines()]
+    return lines + re.findall(r"`([^`]+)`", FENCED.sub("", text))
+
+
+def anchors(page):
+    headings = re.findall(r"^#+ (.*)", FENCED.sub("", page.read_text()), re.M)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def cited(pattern, pages=PAGES):
+    """Each match of `pattern` in the code of the pages, with a page that has it."""
+    found = {match: page.name for page in pages for line in code(page) for match in re.findall(pattern, line)}
+    assert found, f"nothing matches {pattern}"
+    return found.items()
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_links_resolve(page):
+    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", FENCED.sub("", page.read_text())):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        assert target.exists(), link
+        assert not anchor or anchor in anchors(target), link
+
+
+def test_every_decision_is_in_the_index():
+    directory = ROOT / "docs" / "decisions"
+    index = (directory / "README.md").read_text()
+    assert [page.name for page in directory.glob("0*.md") if page.name not in index] == []
+
+
+def test_make_targets_exist():
+    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M)
+    assert [found for found in cited(r"(?:^|[ (])make (?:-s )?([a-z][a-z-]*)") if found[0] not in targets] == []
+
+
+def test_scripts_exist():
+    assert [found for found in cited(r"\bscripts/[\w.-]+") if not (ROOT / found[0]).exists()] == []
+
+
+def test_commands_and_flags_exist():
+    # "mainstem peers, ..." is a constant of the inter-node handshake.
+    for line, page in cited(r"(?:^|[ (])mainstem (?!peers, )([a-z][^|;&>)]*)", MANUAL):
+        words = re.match(r"[a-z]+( [a-z]+(?![\w./-]))?", line).group().split()
+        shown = subprocess.run([binary(), *words, "--help"], capture_output=True, text=True)
+        assert shown.returncode == 0, f"{page}: mainstem {line}"
+        for flag in re.findall(r"--[a-z-]+", line):
+            assert re.search(rf"{flag}(?![a-z-])", shown.stdout), f"{page}: mainstem {line}"
+
+
+def test_the_manual_cites_no_commit_but_releases():
+    releases = {path.name for path in FIXTURES.iterdir()}
+    for page in MANUAL:
+        hashes = re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7}\b", page.read_text())
+        assert set(hashes) <= releases, page.name
