@@ -7,7 +7,7 @@ use mainstem_broker::{
     Broker, MessageProperties, Publish, PublishTicket, QoS, Session, SessionEvent, SubscribeFilter,
 };
 use mainstem_env::Env;
-use mainstem_simulation::{Fault, LinkOptions, run};
+use mainstem_simulation::{Fault, LinkOptions, Seeds, run};
 
 use super::{
     create_topic,
@@ -67,7 +67,7 @@ async fn found(env: &Env, broker: &Broker, topic: &str) -> Vec<(String, bool)> {
 
 #[test]
 fn new_subscriber_gets_what_was_acknowledged_last_once_at_every_node() {
-    for seed in 30..40 {
+    for seed in 30..30 + (Seeds { short: 2, long: 10 }).count() {
         run(seed, |world| async move {
             let cluster = Cluster::start(world).await;
             create_topic(&cluster.nodes[&1].broker, "2").await;
@@ -91,7 +91,7 @@ fn new_subscriber_gets_what_was_acknowledged_last_once_at_every_node() {
 /// One publishes, another one deletes at the same time: in the end all nodes have what the log has.
 #[test]
 fn nodes_agree_on_what_is_retained_whoever_was_last() {
-    for seed in 40..60 {
+    for seed in 40..40 + (Seeds { short: 5, long: 20 }).count() {
         run(seed, |world| async move {
             let cluster = Cluster::start(world.clone()).await;
             create_topic(&cluster.nodes[&1].broker, "2").await;
