@@ -12,7 +12,7 @@ CARGO ?= ./scripts/cargo
 # Selects the tests of one crate without changing the features of any dependency.
 only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%,$(1))) -p mainstem-features
 PACKAGES = $(if $(CRATE),$(call only,$(CRATE)),--workspace)
-NEXTEST = BROKER_BINARY=$(TEST_BINARY) $(CARGO) nextest run --locked
+NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -23,21 +23,21 @@ help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
 
 run: build ## build and run one node on 127.0.0.1, data in ./data
-	@exec $(BINARY) serve --data-dir ./data $(ARGS)
+	@exec "$(BINARY)" serve --data-dir ./data $(ARGS)
 
 cluster: build ## build and run three nodes (NODES) of one cluster on 127.0.0.1, data in ./data-cluster; Ctrl-C stops all
-	@BROKER_BINARY=$(BINARY) exec ./scripts/cluster $(ARGS)
+	@BROKER_BINARY="$(BINARY)" exec ./scripts/cluster $(ARGS)
 
 build: tools ## build the optimised binary
 	@$(CARGO) build --release --locked
 
 build-static: tools ## build it for packages, with RocksDB compiled from source and linked statically
-	@directory=$$(./scripts/rocksdb --static) && ROCKSDB_LIB_DIR=$$directory \
-		CARGO_TARGET_DIR=$(CARGO_TARGET_DIR)-static $(CARGO) build --release --locked
-	@echo $(CARGO_TARGET_DIR)-static/release/mainstem
+	@directory=$$(./scripts/rocksdb --static) && ROCKSDB_LIB_DIR="$$directory" \
+		CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)-static" $(CARGO) build --release --locked
+	@echo "$(CARGO_TARGET_DIR)-static/release/mainstem"
 
 print-binary: ## print the path of the binary that `make build` makes
-	@echo $(BINARY)
+	@echo "$(BINARY)"
 
 tools:
 	@./scripts/need-tools
@@ -46,10 +46,10 @@ test: unit clients ## every feature, with few seeds: what a change must pass
 
 # At most 20 minutes once compiled: cut seeds to keep it so. Its client tests run the release binary.
 test-long: test-binary build clients-install ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
-	@./scripts/check-test-switches $(TEST_BINARY) $(BINARY)
+	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
 	@BROKER_LONG=1 $(NEXTEST) --workspace --profile long
-	@BROKER_BINARY=$(BINARY) ./scripts/client-tests test_matrix.py
-	@BROKER_BINARY=$(BINARY) BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -m long --ignore test_matrix.py
+	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
+	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -m long --ignore test_matrix.py
 
 # The binary with debug assertions and overflow checks, from the same libraries as the tests.
 test-binary: tools
@@ -59,17 +59,17 @@ unit: tools $(if $(filter-out tests mainstem-tests,$(CRATE)),,test-binary) ## th
 	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
 
 clients: test-binary clients-install ## whole-binary tests with real clients; by name with FILTER=text
-	@BROKER_BINARY=$(TEST_BINARY) ./scripts/client-tests -n 3 --dist loadfile \
+	@BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests -n 3 --dist loadfile \
 		$(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
 clients-install: ## install the clients that the tests use, in a private environment
 	@./scripts/install-clients
 
 chaos: build clients-install ## faults in a cluster under load, everything checked: CHAOS_FAULTS (300), BROKER_SEED (an hour)
-	@BROKER_BINARY=$(BINARY) ./scripts/client-tests test_cluster_chaos.py -s
+	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_cluster_chaos.py -s
 
 chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under load, everything checked (long)
-	@BROKER_BINARY=$(BINARY) ./scripts/client-tests test_chaos_log.py -m chaos -s
+	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_chaos_log.py -m chaos -s
 
 sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-node cluster::clusters_keep -- --nocapture
@@ -78,17 +78,17 @@ sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture
 
 fuzz: tools ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
-	@FUZZ_FAILURES=$(CARGO_TARGET_DIR)/fuzz $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
+	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
 bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long)
-	@BROKER_BINARY=$(BINARY) ./scripts/bench
+	@BROKER_BINARY="$(BINARY)" ./scripts/bench
 
 bench-log: tools ## docs/benchmarks.md: the log beside the disk by itself (12 minutes, 30 GB of disk)
 	@$(CARGO) build --release --locked -p mainstem -p mainstem-log-bench --bin mainstem-log-bench
-	@LOG_BENCH_DRIVER=$(CARGO_TARGET_DIR)/release/mainstem-log-bench ./scripts/bench-log
+	@LOG_BENCH_DRIVER="$(CARGO_TARGET_DIR)/release/mainstem-log-bench" ./scripts/bench-log
 
 bench-cluster: build clients-install ## docs/benchmarks.md: three nodes beside three Kafka brokers (30 minutes)
-	@BROKER_BINARY=$(BINARY) ./scripts/bench-cluster
+	@BROKER_BINARY="$(BINARY)" ./scripts/bench-cluster
 
 lint: tools ## rustfmt, clippy, licences and bans, dependency arrows; ruff and mypy on new Python files
 	@cargo fmt --all --check

@@ -5,11 +5,15 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/mainstem
 
 say() { printf 'mainstem: %s\n' "$*" >&2; }
 
-# Holds a lock until the script exits, so that two builds do not install into one directory.
+# The version that librocksdb-sys bundles. The bindings come from its headers, so a library must match.
+rocksdb_version() { sed -n '/^name = "librocksdb-sys"$/{n;s/.*+\(.*\)"/\1/p}' "$root/Cargo.lock"; }
+
+# Holds a lock until the script exits, so that two builds do not install into one directory. Run other
+# programs with `9>&-`: a daemon that they leave behind would keep the lock.
 lock_cache() {
   mkdir -p "$cache"
   exec 9>"$cache/.lock"
-  flock 9
+  flock -n 9 || { say "waiting for another build to finish installing in $cache"; flock 9; }
 }
 
 # conda_install PREFIX NAME=VERSION: installs a conda-forge package with micromamba, mamba or conda.
@@ -21,7 +25,7 @@ conda_install() {
     say "installing conda-forge's $package in $prefix"
     rm -rf "$prefix"
     "$program" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-      "$package" >&2 && return
+      "$package" >&2 9>&- && return
     say "$program could not install $package"
     rm -rf "$prefix"
   done
