@@ -71,6 +71,8 @@ const QUESTIONS_MAX: usize = 16;
 const SHOWN_EVERY: Duration = Duration::from_millis(250);
 /// How often it is said what seals wait for.
 const WARN_EVERY: Duration = Duration::from_secs(10);
+/// How many of them that warning names.
+const NAMED_MAX: usize = 10;
 /// Kafka's name of the topic and broker config that allows unclean recovery.
 const UNCLEAN_CONFIG: &str = "unclean.leader.election.enable";
 
@@ -328,7 +330,12 @@ impl Inner {
         } else if now >= shown.warned + WARN_EVERY {
             shown.warned = now;
             let waits = term.seals().waits();
-            tracing::warn!(?waits, "partitions have no leader");
+            let image = self.metadata.image();
+            let first = term.seals().partitions().take(NAMED_MAX);
+            let first: Vec<_> = first
+                .map(|id| image.partition_name(id).to_string())
+                .collect();
+            tracing::warn!(count = left, ?first, ?waits, "partitions have no leader");
         }
     }
 

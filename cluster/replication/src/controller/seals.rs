@@ -131,6 +131,11 @@ impl Seals {
         self.drives.len()
     }
 
+    /// The partitions that are being sealed.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.drives.keys().copied()
+    }
+
     /// What the seals wait for, and how many for each.
     pub(crate) fn waits(&self) -> BTreeMap<Wait, usize> {
         let mut waits = BTreeMap::new();

@@ -160,7 +160,7 @@ impl<H: Copies> Repair<H> {
                     tracing::debug!(
                         partition = %inner.host.image().partition_name(partition),
                         %segment, %broker, %error,
-                        "failed to tell replica to discard compacted segment"
+                        "request to discard a compacted segment on a replica failed"
                     );
                 }
             });

@@ -100,8 +100,8 @@ impl fmt::Display for DamageKind {
         f.write_str(match self {
             Self::Missing => "missing",
             Self::Unreadable => "unreadable",
-            Self::Short => "short",
-            Self::Damaged => "damaged",
+            Self::Short => "truncated",
+            Self::Damaged => "corrupt",
         })
     }
 }

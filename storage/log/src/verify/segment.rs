@@ -198,7 +198,7 @@ impl Checker<'_> {
             _ => None,
         };
         if let Some((position, batch, _)) = &corrupted {
-            let reason = "a bit of its offset or epoch has changed".to_owned();
+            let reason = "a bit of its base offset or leader epoch is flipped".to_owned();
             let finding = Finding::new(path, Problem::Batch { reason }).at(*position);
             self.found(finding.of(batch.base_offset, batch.next_offset()));
         }
@@ -259,7 +259,7 @@ impl Checker<'_> {
             }
             let found = self.digest(path, (file, contents), &damaged)?;
             if found.is_some() && parity.is_some() && found != parity {
-                let reason = "the parity of other batches".to_owned();
+                let reason = "the parity does not match the batches".to_owned();
                 let index_path = path.with_extension(paths::INDEX);
                 self.found(Finding::new(index_path, Problem::IndexFile { reason }));
             }
@@ -455,7 +455,7 @@ impl Checker<'_> {
                     reason: Bad::Short,
                     ..
                 }) if len > header.bytes => {
-                    let reason = "it ends within a batch".to_owned();
+                    let reason = "the file is truncated in the middle of a batch".to_owned();
                     self.found(Finding::new(path, Problem::IndexFile { reason }).at(position));
                     return;
                 }
