@@ -13,6 +13,7 @@ PAGES = sorted(
     | {FIXTURES / "README.md"}
 )
 MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
+SETTINGS = {"num.partitions": "1"}
 FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
 
 
@@ -42,6 +43,20 @@ def test_links_resolve(page):
         target = page.parent / path if path else page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target), link
+
+
+def test_the_readme_tour_runs_as_written(broker):
+    tour = re.search(r"## Tour.*?```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.S).group(1)
+    tour = tour.replace("127.0.0.1:9092", broker.bootstrap).replace(":9404", f":{broker.ports['admin']}")
+    tour = re.sub(r"^mosquitto_[ps]ub", rf"\g<0> -p {broker.mqtt_port}", tour, flags=re.M)
+    printed = []
+    # The subscriber in the background is test_first_light.py's.
+    for line in re.findall(r"^[a-z].*[^&\n]$", tour, re.M):
+        done = subprocess.run(line, shell=True, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, f"{line}: {done.stderr}"
+        printed.append(done.stdout)
+    assert [text for text in printed if text][:3] == ["kitchen/temp 21.5\n", "21.5\n19\n", "sensors/attic/temp 14\n"]
+    assert "mainstem_uptime_seconds" in printed[-2] and '"ready": true' in printed[-1]
 
 
 def test_every_decision_is_in_the_index():
