@@ -18,6 +18,7 @@ pub(crate) fn status(node: BrokerId, image: &Arc<Image>, quorum: &QuorumStatus) 
     json!({
         "cluster_id": image.cluster_id,
         "node_id": node.0,
+        "feature_level": image.feature_level.0,
         "leader": quorum.leader.map(|leader| leader.0),
         "term": quorum.term,
         "applied": quorum.applied,

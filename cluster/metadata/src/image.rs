@@ -13,7 +13,7 @@ use mainstem_record::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::apply::MIN_INSYNC_CONFIG;
+use crate::{EpochFloors, FeatureLevel, apply::MIN_INSYNC_CONFIG};
 
 /// What [`PartitionRecord::end_of_epoch`] tells readers of whom nothing was taken back.
 pub const NO_END: Offset = Offset(i64::MAX);
@@ -26,12 +26,16 @@ pub struct Image {
     /// The cluster's id: 22 characters, a UUID in base64url as Kafka prints it. Empty until the
     /// first start of the first node has set it.
     pub cluster_id: String,
+    /// What every node can read. Nothing of a higher level may be written.
+    pub feature_level: FeatureLevel,
     /// Brokers that have ever registered.
     pub brokers: OrdMap<BrokerId, Broker>,
     /// Topics by name.
     pub topics: OrdMap<String, TopicId>,
     /// The same topics by id.
     pub topics_by_id: OrdMap<TopicId, Arc<Topic>>,
+    /// The leader epochs at which topics with reused names start.
+    pub epoch_floors: EpochFloors,
     /// The next producer id that has not been given to a broker.
     pub next_producer_id: i64,
     /// Broker configs set at runtime for the whole cluster, by Kafka name.
@@ -128,6 +132,9 @@ pub enum TopicOrigin {
 pub struct PartitionRecord {
     /// Records below it are deleted. Never goes back.
     pub log_start: Offset,
+    /// The leader epoch that it was created with. Lower ones belong to deleted topics.
+    #[serde(default = "epoch_zero", skip_serializing_if = "is_epoch_zero")]
+    pub first_epoch: LeaderEpoch,
     /// The chain, oldest first: each begins where the one before ends, epochs grow strictly, and
     /// only the last is `Active` or `Sealing`. Never empty.
     pub segments: Vector<SegmentRecord>,
@@ -273,6 +280,14 @@ pub enum RouteTarget {
     Overflow,
 }
 
+fn epoch_zero() -> LeaderEpoch {
+    LeaderEpoch(0)
+}
+
+fn is_epoch_zero(epoch: &LeaderEpoch) -> bool {
+    *epoch == epoch_zero()
+}
+
 // === impl Image ===
 
 impl Image {
@@ -383,6 +398,10 @@ impl PartitionRecord {
         if asked <= LeaderEpoch::NONE || asked > self.epoch() {
             return None;
         }
+        if asked < self.first_epoch {
+            // The reader comes from a deleted topic of this name, and has read nothing of this one.
+            return Some((asked, Offset::ZERO));
+        }
         let segments = &self.segments;
         let (epoch, index) = match segments.binary_search_by(|segment| segment.epoch.cmp(&asked)) {
             Ok(index) => (asked, index),
@@ -477,6 +496,7 @@ mod tests {
     fn ends(segments: impl IntoIterator<Item = SegmentRecord>) -> Vec<Option<(i32, i64)>> {
         let partition = PartitionRecord {
             log_start: Offset(10),
+            first_epoch: LeaderEpoch(0),
             segments: segments.into_iter().collect(),
         };
         let ask = |epoch| partition.end_of_epoch(LeaderEpoch(epoch));

@@ -19,7 +19,9 @@
 pub mod apply;
 mod cluster;
 pub mod command;
+mod epoch_floors;
 pub mod error;
+mod feature_level;
 pub mod identity;
 pub mod image;
 pub mod incarnation;
@@ -40,7 +42,9 @@ pub use command::{
     NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment, SealAndOpen,
     SealAndOpenSingle, SealReason, SegmentCopy,
 };
+pub use epoch_floors::EpochFloors;
 pub use error::{IdentityDamage, MetadataError, ProposeError, StoreError, Unavailability};
+pub use feature_level::FeatureLevel;
 pub use identity::Identity;
 pub use image::{
     Broker, Compaction, Complete, Endpoint, EpochEnd, Image, NO_END, PartitionRecord, Roles, Route,

@@ -241,10 +241,14 @@ impl Metadata {
         if links.cluster_id().is_empty() {
             links.set_cluster_id(&standing);
         }
-        match &self.hub {
-            Some(hub) if has_seeds && self.status().members.len() == 1 => hub.check_seeds().await,
-            _ => Ok(()),
+        if let Some(hub) = &self.hub
+            && has_seeds
+            && self.status().members.len() == 1
+        {
+            hub.check_seeds().await?;
         }
+        log.start_upgrading().await;
+        Ok(())
     }
 
     /// Proposes until it is applied; in a cluster others may have to start first.

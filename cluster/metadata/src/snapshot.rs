@@ -10,13 +10,15 @@ use mainstem_record::{Member, TopicId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    EpochFloors, FeatureLevel,
     error::StoreError,
     image::{Broker, Complete, Image, Route, Topic},
 };
 
-/// The format that this build writes. Format 2 knows compacted segments
-/// ([`crate::SegmentRecord::compaction`]), format 3 replicas.
-pub(crate) const SNAPSHOT_FORMAT: u16 = 3;
+/// The highest format that this build reads. Format 2 knows compacted segments
+/// ([`crate::SegmentRecord::compaction`]), format 3 replicas, format 4 feature levels. An image is
+/// written in the format of its feature level.
+pub(crate) const SNAPSHOT_FORMAT: u16 = FeatureLevel::LATEST.metadata_format();
 
 /// The first format whose sealed segments say who is complete.
 const COMPLETE_COPIES: u16 = 3;
@@ -41,13 +43,20 @@ struct Form {
     next_producer_id: i64,
     broker_configs: OrdMap<String, String>,
     routes: BTreeMap<String, Route>,
+    // Fields of later levels are left out while they are empty, as they are at level 1.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    feature_level: FeatureLevel,
+    #[serde(default, skip_serializing_if = "EpochFloors::is_empty")]
+    epoch_floors: EpochFloors,
 }
 
 /// The bytes of an image.
 pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
     let topic = |id: &TopicId| image.topics_by_id.get(id).cloned();
     let form = Form {
-        format: SNAPSHOT_FORMAT,
+        format: image.feature_level.metadata_format(),
+        feature_level: image.feature_level,
+        epoch_floors: image.epoch_floors.clone(),
         version: image.version,
         cluster_id: image.cluster_id.clone(),
         brokers: image.brokers.values().cloned().collect(),
@@ -82,6 +91,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
     Ok(Image {
         version: form.version,
         cluster_id: form.cluster_id,
+        feature_level: form.feature_level,
+        epoch_floors: form.epoch_floors,
         brokers: form
             .brokers
             .into_iter()

@@ -67,6 +67,10 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
     match command {
         Command::Barrier => Ok(Applied::Barrier),
         Command::SetClusterId { cluster_id } => set_cluster_id(image, cluster_id),
+        Command::SetFeatureLevel { level } => {
+            image.feature_level = image.feature_level.max(*level);
+            Ok(Applied::FeatureLevelSet)
+        }
         Command::RegisterBroker { .. } => brokers::register(image, command),
         Command::FenceBroker { member } => brokers::fence(image, *member),
         Command::UnfenceBroker { member } => brokers::unfence(image, *member),

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod random;
+mod recreation;
 mod restarts;
 mod seals;
 mod topics;

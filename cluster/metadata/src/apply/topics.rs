@@ -15,6 +15,7 @@ use super::{
     topic_mut,
 };
 use crate::{
+    FeatureLevel,
     command::{Applied, ApplyError, Command, NewSegment, NextSegment},
     image::{Image, PartitionRecord, RouteTarget, SegmentRecord, Topic},
 };
@@ -66,7 +67,9 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
         configs,
         partitions: Vector::new(),
     };
-    topic.partitions = first_chains(image, &topic, partitions, *leader)?;
+    let first_epoch = image.epoch_floors.of(name);
+    topic.partitions = first_chains(image, &topic, partitions, *leader, first_epoch)?;
+    image.epoch_floors.created(name);
     image.topics.insert(name.clone(), *id);
     image.topics_by_id.insert(*id, Arc::new(topic));
     Ok(Applied::TopicCreated)
@@ -79,6 +82,12 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
         .remove(&id)
         .ok_or(ApplyError::UnknownTopic)?;
     image.topics.remove(&topic.name);
+    let epochs = topic.partitions.iter().map(|partition| partition.epoch());
+    if let Some(last) = epochs.max()
+        && image.feature_level >= FeatureLevel::V2
+    {
+        image.epoch_floors.deleted(&topic.name, last);
+    }
     // With the records gone, nothing is left that a decision could keep together.
     let dangling: Vec<String> = image
         .routes
@@ -109,14 +118,11 @@ pub(super) fn create_partitions(
     }
     let total = check_count(count, add)?;
     check_ids(&topic.partitions, add)?;
-    let first = topic
-        .partitions
-        .front()
-        .and_then(|partition| partition.segments.last());
-    let leader = first
-        .map(|segment| segment.leader)
+    let first = topic.partitions.front();
+    let (leader, first_epoch) = first
+        .and_then(|first| Some((first.segments.last()?.leader, first.first_epoch)))
         .ok_or(ApplyError::UnknownPartition)?;
-    let added = first_chains(image, topic, add, leader)?;
+    let added = first_chains(image, topic, add, leader, first_epoch)?;
     topic_mut(image, id)?.partitions.append(added);
     Ok(Applied::PartitionsCreated { count: total })
 }
@@ -227,10 +233,11 @@ fn first_chains(
     topic: &Topic,
     new: &[NewSegment],
     single: BrokerId,
+    first_epoch: LeaderEpoch,
 ) -> Result<Vector<Arc<PartitionRecord>>, ApplyError> {
     let chains = new
         .iter()
-        .map(|new| first_chain(image, topic, new, single).map(Arc::new));
+        .map(|new| first_chain(image, topic, new, single, first_epoch).map(Arc::new));
     chains.collect()
 }
 
@@ -239,6 +246,7 @@ fn first_chain(
     topic: &Topic,
     new: &NewSegment,
     single: BrokerId,
+    first_epoch: LeaderEpoch,
 ) -> Result<PartitionRecord, ApplyError> {
     let replicas = match &*new.replicas {
         [] => vec![single],
@@ -276,13 +284,14 @@ fn first_chain(
     };
     let mut segment = SegmentRecord {
         min_insync: topic.min_insync(&image.broker_configs),
-        ..opened(&next, LeaderEpoch(0))
+        ..opened(&next, first_epoch)
     };
     if segment.isr.len() < segment.min_insync_count() {
         segment.elr = fenced.into_iter().map(|(_, member)| member).collect();
     }
     Ok(PartitionRecord {
         log_start: Offset::ZERO,
+        first_epoch,
         segments: Vector::unit(segment),
     })
 }

@@ -161,6 +161,7 @@ mod tests {
             },
             seeds: SEEDS.map(str::to_owned).to_vec(),
             standing: Standing::Blank,
+            feature_level: crate::FeatureLevel::LATEST,
         }
     }
 

@@ -12,6 +12,7 @@ use super::{
     founding::{Said, Silence, Step, next},
 };
 use crate::{
+    FeatureLevel,
     error::MetadataError,
     identity::random_cluster_id,
     raft::{
@@ -222,6 +223,7 @@ impl Hub {
             me: self.me.clone(),
             seeds: self.seeds.clone(),
             standing,
+            feature_level: FeatureLevel::LATEST,
         }
     }
 
@@ -254,6 +256,7 @@ impl Hub {
             node: self.node,
             me: self.me.clone(),
             passed_on: false,
+            feature_level: FeatureLevel::LATEST,
         }
     }
 

@@ -25,6 +25,7 @@ pub(crate) use self::{
     hub::{Hub, HubOptions},
 };
 use crate::{
+    FeatureLevel,
     apply::is_cluster_id,
     error::StoreError,
     raft::{NodeId, QuorumNode},
@@ -75,6 +76,9 @@ pub(crate) struct Hello {
     /// Sorted, without repetition.
     seeds: Vec<String>,
     standing: Standing,
+    /// The highest level that the node supports.
+    #[serde(default)]
+    pub(crate) feature_level: FeatureLevel,
 }
 
 /// What a node belongs to.

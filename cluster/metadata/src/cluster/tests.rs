@@ -2,6 +2,7 @@
 
 mod net;
 mod trust;
+mod upgrade;
 
 use std::{path::PathBuf, time::Duration};
 

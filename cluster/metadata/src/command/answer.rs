@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use crate::command::{Command, SealAndOpen};
-use crate::image::{Route, SegmentState};
+use crate::{
+    FeatureLevel,
+    image::{Route, SegmentState},
+};
 
 /// What a command that was not refused answers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -19,6 +22,8 @@ pub enum Applied {
         /// The standing name.
         cluster_id: String,
     },
+    /// [`Command::SetFeatureLevel`].
+    FeatureLevelSet,
     /// [`Command::RegisterBroker`].
     Registered {
         /// The broker's new incarnation.
@@ -293,6 +298,16 @@ pub enum ApplyError {
     /// Not 22 characters of base64url.
     #[error("invalid cluster id")]
     InvalidClusterId,
+    /// Some node of the cluster may not be able to read the command.
+    #[error(
+        "this needs feature level {required}, but the cluster is at level {current}: upgrade all nodes"
+    )]
+    FeatureLevelTooLow {
+        /// The command's level.
+        required: FeatureLevel,
+        /// The cluster's level.
+        current: FeatureLevel,
+    },
 }
 
 // === impl ApplyError ===

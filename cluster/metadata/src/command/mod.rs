@@ -1,8 +1,9 @@
 //! The commands of the metadata log, what each answers, and how each can be refused.
 //!
-//! Commands are stored, so they are versioned: the envelope carries [`COMMAND_FORMAT`], and unknown
+//! Commands are stored, so they are versioned: the envelope carries a format number, and unknown
 //! versions, commands and fields are refused, never skipped, since a replica that skips what another
-//! applies has another state. A field or variant may be added only with a new format number.
+//! applies has another state. A new field or variant belongs to a new [`FeatureLevel`]: name it in
+//! [`Command::feature_level`].
 
 mod answer;
 mod segments;
@@ -22,11 +23,15 @@ pub use self::{
         ReplacementSegment, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
     },
 };
-use crate::image::{Endpoint, Roles, RouteTarget, TopicOrigin};
+use crate::{
+    FeatureLevel,
+    image::{Endpoint, Roles, RouteTarget, TopicOrigin},
+};
 
-/// The format that this build writes. Format 2 knows compacted segments
-/// ([`ReplacementSegment::clean_end`]), format 3 replicas.
-pub const COMMAND_FORMAT: u16 = 3;
+/// The highest format that this build reads. Format 2 knows compacted segments
+/// ([`ReplacementSegment::clean_end`]), format 3 replicas, format 4 feature levels. A command is written
+/// in the format of its own [`Command::feature_level`].
+pub const COMMAND_FORMAT: u16 = FeatureLevel::LATEST.metadata_format();
 
 /// A change of the metadata. Every precondition is checked when it is applied, not when it is
 /// proposed.
@@ -39,6 +44,12 @@ pub enum Command {
     SetClusterId {
         /// 22 characters of base64url.
         cluster_id: String,
+    },
+    /// Raises the feature level; a lower one changes nothing. Only the metadata leader writes it, once
+    /// every member supports that level. Answers [`Applied::FeatureLevelSet`].
+    SetFeatureLevel {
+        /// The new level.
+        level: FeatureLevel,
     },
     /// Starts a new life of a broker, by compare-and-set on the one before, so that a replayed
     /// command changes nothing (seal protocol R1); the same request again is answered again. What
@@ -102,8 +113,8 @@ pub enum Command {
         /// Which life of it.
         member: Member,
     },
-    /// Makes a topic whose partitions each have one active segment at offset 0, epoch 0. Answers
-    /// [`Applied::TopicCreated`].
+    /// Makes a topic whose partitions each have one active segment at offset 0, with an epoch above
+    /// those of deleted topics of that name. Answers [`Applied::TopicCreated`].
     CreateTopic {
         /// A fresh id.
         id: TopicId,
@@ -268,4 +279,25 @@ pub enum Command {
         /// The proposed target; an own topic must exist.
         target: RouteTarget,
     },
+}
+
+// === impl Command ===
+
+impl Command {
+    /// The lowest level whose nodes can read this command.
+    pub fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            _ => FeatureLevel::V1,
+        }
+    }
+
+    /// Whether it may be proposed in a cluster at level `current`.
+    pub(crate) fn check_feature_level(&self, current: FeatureLevel) -> Result<(), ApplyError> {
+        let required = self.feature_level();
+        if required > current {
+            return Err(ApplyError::FeatureLevelTooLow { required, current });
+        }
+        Ok(())
+    }
 }

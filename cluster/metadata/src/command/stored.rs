@@ -43,7 +43,7 @@ pub(crate) enum EnvelopeError {
 impl Envelope {
     pub(crate) fn new(command: Command) -> Self {
         Self {
-            format: COMMAND_FORMAT,
+            format: command.feature_level().metadata_format(),
             command,
         }
     }
@@ -90,6 +90,16 @@ mod tests {
     }
 
     #[test]
+    fn a_command_has_the_format_of_its_feature_level() {
+        let level = crate::FeatureLevel::V2;
+        let envelope = Envelope::new(Command::SetFeatureLevel { level });
+        assert_eq!(
+            serde_json::to_string(&envelope).expect("encode"),
+            r#"{"format":4,"command":{"SetFeatureLevel":{"level":2}}}"#
+        );
+    }
+
+    #[test]
     fn seal_of_one_replica_keeps_its_meaning() {
         let text = r#"{"format":2,"command":{"SealAndOpen":{"seals":[]}}}"#;
         let read: Envelope = serde_json::from_str(text).expect("decode");
@@ -113,7 +123,7 @@ mod tests {
     #[test]
     fn other_formats_commands_and_fields_are_refused() {
         for text in [
-            r#"{"format":4,"command":"Barrier"}"#,
+            r#"{"format":99,"command":"Barrier"}"#,
             r#"{"format":0,"command":"Barrier"}"#,
             r#"{"format":1,"command":"Unheard"}"#,
             r#"{"format":1,"command":{"AllocateProducerIds":{"count":5,"more":1}}}"#,
@@ -121,8 +131,8 @@ mod tests {
         ] {
             assert!(serde_json::from_str::<Envelope>(text).is_err(), "{text}");
         }
-        let error = serde_json::from_str::<Envelope>(r#"{"format":4,"command":{"X":1}}"#)
-            .expect_err("format 4");
-        assert!(error.to_string().contains("format 4"), "{error}");
+        let error = serde_json::from_str::<Envelope>(r#"{"format":99,"command":{"X":1}}"#)
+            .expect_err("format 99");
+        assert!(error.to_string().contains("format 99"), "{error}");
     }
 }

@@ -19,6 +19,7 @@ use super::{
     wire::Kind,
 };
 use crate::{
+    FeatureLevel,
     cluster::Hello,
     quorum::{QuorumMember, QuorumStatus},
     transport::CallError,
@@ -31,7 +32,7 @@ const ADDRESS_BYTES_MAX: usize = 300;
 /// Entries that a learner may lack when it becomes a voter.
 const LAG_MAX: u64 = 100;
 /// How long a node at an address may take to say who it is, when another one is to be known by it.
-const HELLO_MAX: Duration = Duration::from_secs(1);
+pub(super) const HELLO_MAX: Duration = Duration::from_secs(1);
 /// How long a change of the membership may take.
 const CHANGE_MAX: Duration = Duration::from_secs(5);
 
@@ -42,6 +43,9 @@ pub(crate) struct JoinRequest {
     pub(crate) me: QuorumNode,
     /// Whether a node that does not lead has passed it on.
     pub(crate) passed_on: bool,
+    /// The highest level that the node supports.
+    #[serde(default)]
+    pub(crate) feature_level: FeatureLevel,
 }
 
 /// What became of it.
@@ -131,11 +135,24 @@ impl RaftLog {
             };
         }
         let mut nodes = nodes_of(&metrics);
+        if let Some(answer) = self.feature_level_objection(&request) {
+            return answer;
+        }
         match admit(&nodes, &request) {
             Admission::Rejected(why) => return JoinAnswer::Refused(why),
             Admission::Known => {}
             Admission::Change => {
                 if let Some(answer) = self.objection(nodes.get(&request.node), &request).await {
+                    return answer;
+                }
+                let _admission = self.admission.lock().await;
+                // The previous leader may have raised the level in an entry that is not applied yet.
+                if request.feature_level < FeatureLevel::LATEST
+                    && let Err(error) = self.read_barrier().await
+                {
+                    return JoinAnswer::Later(error.to_string());
+                }
+                if let Some(answer) = self.feature_level_objection(&request) {
                     return answer;
                 }
                 let changed = BTreeMap::from([(request.node, request.me)]);
@@ -149,6 +166,18 @@ impl RaftLog {
             cluster_id: self.links.cluster_id(),
             nodes,
         }
+    }
+
+    /// Rejects a node that could not read what the cluster writes.
+    fn feature_level_objection(&self, request: &JoinRequest) -> Option<JoinAnswer> {
+        let (level, supported) = (self.published.image().feature_level, request.feature_level);
+        (supported < level).then(|| {
+            JoinAnswer::Refused(format!(
+                "the cluster is at feature level {level}, but node {} supports only level \
+                 {supported}; upgrade it",
+                request.node
+            ))
+        })
     }
 
     /// Why a node may not be known by its address: another one answers there, or it runs twice, from two copies of
@@ -398,6 +427,7 @@ mod tests {
             node: id,
             me,
             passed_on: false,
+            feature_level: FeatureLevel::LATEST,
         }
     }
 

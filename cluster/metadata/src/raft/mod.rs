@@ -17,6 +17,7 @@ mod runtime;
 mod server;
 mod snapshots;
 mod state_machine;
+mod upgrade;
 pub(crate) mod wire;
 
 #[cfg(test)]

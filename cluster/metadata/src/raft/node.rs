@@ -101,6 +101,9 @@ pub(crate) struct RaftLog {
     pub(super) found_at: Mutex<BTreeMap<NodeId, String>>,
     pub(super) incoming: Mutex<IncomingSnapshot>,
     pub(super) leadership: watch::Sender<Leadership>,
+    pub(super) published: Arc<Published>,
+    /// Held while a node is admitted or the feature level is raised: each depends on the other.
+    pub(super) admission: tokio::sync::Mutex<()>,
     pub(super) closing: AtomicBool,
     committed: Arc<AtomicU64>,
 }
@@ -159,7 +162,12 @@ impl RaftLog {
         let state = on_store(&env, &store, State::load)
             .await
             .map_err(raft_failed)?;
-        let machine = StateMachine::new(env.clone(), Arc::clone(&store), published, state);
+        let machine = StateMachine::new(
+            env.clone(),
+            Arc::clone(&store),
+            Arc::clone(&published),
+            state,
+        );
         let log = LogStore::new(
             env.clone(),
             Arc::clone(&store),
@@ -184,6 +192,8 @@ impl RaftLog {
             found_at: Mutex::default(),
             incoming: Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
+            published,
+            admission: tokio::sync::Mutex::default(),
             closing: AtomicBool::new(false),
             committed,
         }))
@@ -268,6 +278,8 @@ impl RaftLog {
     }
 
     async fn write(&self, command: Command) -> Result<Applied, ProposeError> {
+        // An entry that a member cannot decode would stop its replication, even if it is then rejected.
+        command.check_feature_level(self.published.image().feature_level)?;
         let envelope = Envelope::new(command);
         if self.links.transport().is_some() && is_too_large(&envelope) {
             return Err(ProposeError::Apply(ApplyError::InvalidCount));
@@ -398,7 +410,7 @@ impl RaftLog {
         Some(id.map_or(0, |id| id.index))
     }
 
-    async fn read_barrier(&self) -> Result<(), ProposeError> {
+    pub(super) async fn read_barrier(&self) -> Result<(), ProposeError> {
         let began = self.env.now();
         loop {
             if self.is_closing() {

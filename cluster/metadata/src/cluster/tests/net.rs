@@ -30,6 +30,8 @@ struct Wires {
     listeners: BTreeMap<String, (PeerName, Option<Arc<dyn Handler>>)>,
     /// Addresses that reach nobody and are reached by nobody.
     cut: BTreeSet<String>,
+    /// Addresses whose answers report no feature level, as those of the first release.
+    outdated: BTreeSet<String>,
 }
 
 /// One node's connections.
@@ -57,6 +59,10 @@ pub(super) struct Node {
 impl Net {
     pub(super) fn cut(&self, node: &Node) {
         self.0.lock().cut.insert(node.address.clone());
+    }
+
+    pub(super) fn set_outdated(&self, nodes: &[Node]) {
+        self.0.lock().outdated = nodes.iter().map(|node| node.address.clone()).collect();
     }
 
     pub(super) fn heal(&self) {
@@ -151,7 +157,12 @@ impl Wire {
         if wires.cut.contains(address) || wires.cut.contains(&self.address) {
             return Err(CallError::OutcomeUnknown);
         }
-        answer.map_err(CallError::Rejected)
+        let answer = answer.map_err(CallError::Rejected)?;
+        if !wires.outdated.contains(address) {
+            return Ok(answer);
+        }
+        let level = format!(",\"feature_level\":{}", crate::FeatureLevel::LATEST);
+        Ok(String::from_utf8_lossy(&answer).replace(&level, "").into())
     }
 }
 

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::{THREE, leader, net::Net, take, three};
 use crate::{
+    FeatureLevel,
     cluster::{Hello, Standing},
     raft::{
         JoinAnswer, JoinRequest, QuorumNode,
@@ -21,7 +22,7 @@ use crate::{
 };
 
 /// What the node at `address` answers to one who says that it is node `from`, with that node's directory.
-async fn say<A: DeserializeOwned>(
+pub(super) async fn say<A: DeserializeOwned>(
     net: &Net,
     (from, address): (i32, &str),
     kind: Kind,
@@ -96,6 +97,7 @@ async fn who_runs_twice_or_says_the_address_of_another_is_refused() {
                 controller: true,
             },
             passed_on: false,
+            feature_level: FeatureLevel::LATEST,
         };
         let from = i32::try_from(id).expect("small");
         let answer = say(&net, (from, &at), Kind::Join, &asked).await;
@@ -117,6 +119,7 @@ async fn who_runs_twice_or_says_the_address_of_another_is_refused() {
             controller: true,
         },
         passed_on: true,
+        feature_level: FeatureLevel::LATEST,
     };
     let from = i32::try_from(id).expect("small");
     let answer = say(&net, (from, &at), Kind::Join, &copied).await;

@@ -1,0 +1,71 @@
+//! The leader epochs that deleted topics have used.
+//!
+//! Kafka clients ignore metadata whose leader epoch is lower than one that they have seen under the same
+//! topic name. Every roll raises the epoch, so a topic that reuses a name must start above its
+//! predecessor, or running consumers would never find its leader.
+
+use imbl::OrdMap;
+use mainstem_record::LeaderEpoch;
+use serde::{Deserialize, Serialize};
+
+/// Names that are kept one by one. Beyond that, all share the highest of their floors.
+const NAMES_MAX: usize = 10_000;
+
+/// The first leader epoch of a new topic, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EpochFloors {
+    /// The floor of every name that is not listed.
+    shared: i32,
+    by_name: OrdMap<String, LeaderEpoch>,
+}
+
+// === impl EpochFloors ===
+
+impl EpochFloors {
+    /// An epoch above every epoch that a deleted topic of this name has had.
+    pub(crate) fn of(&self, name: &str) -> LeaderEpoch {
+        let listed = self.by_name.get(name).copied();
+        listed.unwrap_or(LeaderEpoch(self.shared))
+    }
+
+    /// Records the deletion of a topic whose highest epoch was `last`.
+    pub(crate) fn deleted(&mut self, name: &str, last: LeaderEpoch) {
+        let floor = last.next().max(self.of(name));
+        self.by_name.insert(name.to_owned(), floor);
+        if self.by_name.len() > NAMES_MAX {
+            let floors = std::mem::take(&mut self.by_name);
+            let floors = floors.values().map(|floor| floor.0);
+            self.shared = floors.fold(self.shared, i32::max);
+        }
+    }
+
+    /// Records that the name is in use again: its partitions carry the floor.
+    pub(crate) fn created(&mut self, name: &str) {
+        self.by_name.remove(name);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn floors_stay_bounded_and_never_fall() {
+        let mut floors = EpochFloors::default();
+        floors.deleted("busy", LeaderEpoch(70));
+        assert_eq!(floors.of("busy"), LeaderEpoch(71));
+        assert_eq!(floors.of("other"), LeaderEpoch(0));
+        for number in 0..NAMES_MAX + 5 {
+            floors.deleted(&format!("t{number}"), LeaderEpoch(2));
+            assert!(floors.by_name.len() <= NAMES_MAX);
+        }
+        for name in ["busy", "t0", "t10004"] {
+            assert_eq!(floors.of(name), LeaderEpoch(71), "{name}");
+        }
+    }
+}

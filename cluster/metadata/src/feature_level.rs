@@ -1,0 +1,45 @@
+//! The feature level: what every node of the cluster is known to read.
+//!
+//! A cluster upgrades node by node. So whatever an older node would reject or misread (a metadata
+//! command or field, an inter-node message, an internal record, a config value) belongs to a level, and
+//! is written only once [`Image::feature_level`](crate::Image::feature_level) has reached it. The metadata
+//! leader raises the level when every member of the quorum supports it, and from then on rejects nodes
+//! that do not. It never goes down.
+
+use serde::{Deserialize, Serialize};
+
+/// A set of formats and features. Each level includes all lower ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FeatureLevel(pub u16);
+
+// === impl FeatureLevel ===
+
+impl FeatureLevel {
+    /// The first release, whose nodes report no level.
+    pub const V1: Self = Self(1);
+    /// Metadata format 4; `docs/internals/formats.md` lists the rest.
+    pub const V2: Self = Self(2);
+    /// The highest level that this build supports.
+    pub const LATEST: Self = Self::V2;
+
+    /// The format number of this level's metadata commands and snapshots.
+    pub(crate) const fn metadata_format(self) -> u16 {
+        self.0.saturating_add(2)
+    }
+
+    pub(crate) fn is_first(&self) -> bool {
+        *self == Self::V1
+    }
+}
+
+impl Default for FeatureLevel {
+    fn default() -> Self {
+        Self::V1
+    }
+}
+
+impl std::fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}

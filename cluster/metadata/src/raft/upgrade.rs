@@ -1,0 +1,96 @@
+//! Raising the cluster's feature level once every member of the quorum supports it.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{
+    NodeId, RaftLog,
+    members::HELLO_MAX,
+    node::{PROPOSE_MAX, Proposed},
+    wire::Kind,
+};
+use crate::{
+    FeatureLevel,
+    cluster::Hello,
+    command::{Command, Envelope},
+};
+
+/// The pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(250);
+/// How long a starting node waits for the leader to raise a level that all members support.
+const START_WAIT_MAX: Duration = Duration::from_secs(3);
+
+// === impl RaftLog ===
+
+impl RaftLog {
+    /// Lets a node that starts in a fully upgraded cluster serve its first client at the latest level,
+    /// and keeps trying in the background otherwise.
+    pub(crate) async fn start_upgrading(self: &Arc<Self>) {
+        self.raise_feature_level().await;
+        if self.is_upgraded() {
+            return;
+        }
+        let upgrading = Arc::clone(self).keep_upgrading();
+        self.env.spawn("metadata-upgrade", upgrading);
+        if self.supported_by(&self.member_ids()).await == FeatureLevel::LATEST {
+            let mut changes = self.published.versions();
+            let upgraded = changes.wait_for(|_| self.is_upgraded());
+            // The level is an improvement, not a condition of the start.
+            let _ = self.env.timeout(START_WAIT_MAX, upgraded).await;
+        }
+    }
+
+    async fn keep_upgrading(self: Arc<Self>) {
+        while !self.is_stopped() && !self.is_upgraded() {
+            self.env.sleep(PAUSE).await;
+            self.raise_feature_level().await;
+        }
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.published.image().feature_level >= FeatureLevel::LATEST
+    }
+
+    /// Does nothing unless this node leads.
+    async fn raise_feature_level(&self) {
+        if self.is_upgraded() || !self.leads() {
+            return;
+        }
+        let members = self.member_ids();
+        let level = self.supported_by(&members).await;
+        if level <= self.published.image().feature_level {
+            return;
+        }
+        let _admission = self.admission.lock().await;
+        if self.member_ids() != members {
+            return;
+        }
+        let envelope = Envelope::new(Command::SetFeatureLevel { level });
+        if let Proposed::Applied(_, Ok(_)) = self.write_here(envelope, PROPOSE_MAX).await {
+            tracing::info!(%level, "raised the cluster's feature level");
+        }
+    }
+
+    fn leads(&self) -> bool {
+        let metrics = self.raft().metrics().borrow().clone();
+        self.is_heard(&metrics)
+    }
+
+    fn member_ids(&self) -> Vec<NodeId> {
+        let metrics = self.raft().metrics().borrow().clone();
+        let nodes = metrics.membership_config.nodes();
+        nodes.map(|(id, _)| *id).collect()
+    }
+
+    /// The highest level that all of `members` support. One that does not answer may be of any release.
+    async fn supported_by(&self, members: &[NodeId]) -> FeatureLevel {
+        let mut level = FeatureLevel::LATEST;
+        for member in members.iter().filter(|member| **member != self.node) {
+            let hello = self.links.call(*member, Kind::Hello, &(), HELLO_MAX).await;
+            level = level.min(hello.map_or(FeatureLevel::V1, |it: Hello| it.feature_level));
+            if level.is_first() {
+                break;
+            }
+        }
+        level
+    }
+}

@@ -1,0 +1,145 @@
+"""A cluster of the first release upgrades node by node, and changes its formats only after the last."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+from confluent_kafka import Consumer, Producer, TopicPartition
+
+from harness.cluster import Cluster
+from harness.device import Device
+from harness.wait import let_pass, until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+
+RELEASE = "51fa2d1"
+NOT_IN_HISTORY = 3
+
+
+@pytest.fixture(scope="module")
+def released():
+    script = Path(__file__).parents[2] / "scripts" / "released-binary"
+    built = subprocess.run([script, RELEASE], stdout=subprocess.PIPE, text=True, check=False)
+    if built.returncode == NOT_IN_HISTORY:
+        pytest.skip(f"release {RELEASE} is not in this checkout's history")
+    assert built.returncode == 0
+    return built.stdout.strip()
+
+
+def run_release(node, binary):
+    own = node.command
+    node.command = lambda: [binary, *own()[1:]]
+
+
+def upgrade(cluster, node):
+    node.stop()
+    del node.command
+    node.start()
+    cluster.wait_formed()
+    cluster.wait_whole("events")
+
+
+def level_of(node):
+    return node.cluster_status()["feature_level"]
+
+
+def produce(cluster, topic, values):
+    settings = {"enable.idempotence": True, "batch.num.messages": 500, "log_level": 0}
+    producer = Producer({"bootstrap.servers": cluster.bootstrap, **settings})
+    errors = []
+    for value in values:
+        producer.produce(topic, value, on_delivery=lambda error, _: error and errors.append(error))
+    assert (producer.flush(60), errors) == (0, [])
+
+
+def consume(cluster, topic, count):
+    consumer = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "check"})
+    consumer.assign([TopicPartition(topic, 0, 0)])
+    found = []
+
+    def is_complete():
+        found.extend(message for message in consumer.consume(count, 0.2) if not message.error())
+        return len(found) >= count
+
+    until(is_complete, lambda: f"{count} records of {topic}, not {len(found)}", 60, every_s=0)
+    consumer.close()
+    return found
+
+
+def first_epoch_after_recreation(cluster):
+    admin = cluster.admin()
+    admin.delete_topics(["reused"])["reused"].result(30)
+    cluster.create_topic("reused", 1)
+    cluster.wait_whole("reused")
+    produce(cluster, "reused", [b"first"])
+    return consume(cluster, "reused", 1)[0].leader_epoch()
+
+
+def exchange_messages(cluster, stage):
+    """From every node to a persistent session that moves from node to node, and retained."""
+    nodes = cluster.brokers()
+    for source, target in zip(nodes, [*nodes[1:], nodes[0]], strict=True):
+        payload = f"{stage} from {source.number}".encode()
+        publisher = Device(source).start()
+        assert publisher.publish("home/state", payload, qos=2, retain=True) == 0
+        publisher.stop()
+        subscriber = Device(target, "keeper").start(clean=False, expiry=3600)
+        assert subscriber.session_present
+        subscriber.expect_payloads(payload)
+        subscriber.stop()
+        late = Device(target).start()
+        late.subscribe("home/#")
+        until(lambda: payload in [m.payload for m in late.received], "the retained message")  # noqa: B023
+        late.stop()
+
+
+def test_cluster_upgrades_node_by_node(request, released, end_cluster):
+    cluster = Cluster(request.session.directory / "upgrade", 3)
+    request.session.clusters.append(cluster)
+    for node in cluster.brokers():
+        run_release(node, released)
+    cluster.start()
+    for topic in ("events", "reused", "home"):
+        cluster.create_topic(topic, 1)
+    keeper = Device(cluster.nodes[1], "keeper").start(expiry=3600)
+    keeper.subscribe("home/#")
+    keeper.stop()
+    sent = []
+
+    def work(stage):
+        values = [f"{stage} {number}".encode() for number in range(1000)]
+        produce(cluster, "events", values)
+        sent.extend(values)
+        assert [message.value() for message in consume(cluster, "events", len(sent))] == sent
+        exchange_messages(cluster, stage)
+
+    work("released")
+    first, second, last = cluster.brokers()
+    for node in (first, second):
+        upgrade(cluster, node)
+        work(f"node {node.number} upgraded")
+        assert first_epoch_after_recreation(cluster) == 0
+        assert level_of(node) == "1"
+
+    # A node that is down may be of any release. With it down, an upgraded node leads the metadata.
+    last.stop()
+    until(lambda: first.cluster_status()["leader"] in ("1", "2"), "a new metadata leader", 30)
+    let_pass(2, "the leader tries to raise the level four times a second")
+    assert level_of(first) == "1"
+    last.start()
+    cluster.wait_formed()
+    work("one released follower")
+    assert level_of(first) == "1"
+
+    upgrade(cluster, last)
+    until(lambda: {level_of(node) for node in cluster.brokers()} == {"2"}, "feature level 2", 30)
+    work("all upgraded")
+    assert first_epoch_after_recreation(cluster) > 0
+
+    joiner = cluster.add()
+    run_release(joiner, released)
+    joiner.launch()
+    assert joiner.process.wait(60) != 0
+    assert "node 4 supports only level 1; upgrade it" in joiner.log_tail()
+    del cluster.nodes[4]
+    end_cluster(cluster)
