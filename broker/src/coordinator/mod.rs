@@ -474,7 +474,7 @@ pub(crate) fn code_of(error: &AppendError) -> ErrorCode {
         AppendError::Closed | AppendError::NotLeader => ErrorCode::NotLeaderOrFollower,
         // Every client takes it for "not stored, send it again"; Kafka uses it so, too (KIP-890).
         AppendError::EarlierMissing => ErrorCode::NotEnoughReplicas,
-        AppendError::WouldBlock => ErrorCode::RequestTimedOut,
+        AppendError::RollStalled => ErrorCode::RequestTimedOut,
         // Retriable: the disk may have space again, or another node may lead one day.
         _ => ErrorCode::KafkaStorageError,
     }

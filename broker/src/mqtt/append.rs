@@ -80,7 +80,7 @@ impl Hub {
             .map(AccessTicket::Local)
             .map_err(|error| match error {
                 // Nothing is enqueued yet, so it can be tried again, before what is behind it.
-                AppendError::WouldBlock | AppendError::SegmentFull | AppendError::Io(_) => {
+                AppendError::RollStalled | AppendError::SegmentFull | AppendError::Io(_) => {
                     AppendError::NotLeader
                 }
                 error if is_undecided(&error) => AppendError::NotLeader,

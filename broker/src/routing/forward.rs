@@ -163,16 +163,6 @@ impl Forwarder {
         room.send(waiting);
         Ok(receiver)
     }
-
-    pub(crate) fn try_append(&self, item: Item) -> Result<oneshot::Receiver<Outcome>, AppendError> {
-        let bytes = self.bytes.clone().try_acquire_many_owned(cost(&item));
-        let (Ok(bytes), Ok(room)) = (bytes, self.sender.try_reserve()) else {
-            return Err(AppendError::WouldBlock);
-        };
-        let (waiting, receiver) = Waiting::new(item, bytes);
-        room.send(waiting);
-        Ok(receiver)
-    }
 }
 
 /// What an append takes of the queue; one that is longer than the queue takes all of it.
@@ -368,6 +358,14 @@ impl Worker {
         let Some(access) = self.core.access() else {
             return Next::Gone;
         };
+        let credit = access.call_credit(leader);
+        let Ok(_credit) = credit.acquire().await else {
+            return Next::Gone;
+        };
+        // The wait may have outlasted a failover.
+        if !matches!(self.core.leader(self.id), Leader::At(now) if now == leader) {
+            return Next::Go;
+        }
         let batch = ForwardedBatch {
             partition: self.id,
             incarnation: self.core.me().incarnation,

@@ -34,10 +34,10 @@ use dashmap::DashMap;
 use mainstem_env::BoxFuture;
 use mainstem_log::{Append, AppendError, AppendTicket, Appended, Partition};
 use mainstem_metadata::Image;
-use mainstem_peers::{Peers, Service};
+use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use mainstem_replication::NotLed;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 pub(crate) use self::{forward::Forwarder, reader::Reader, remote_read::is_missing_locally};
 use self::{
@@ -49,6 +49,10 @@ use crate::{core::Core, error_code::ErrorCode};
 
 /// How long another node may take to answer a question.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Batches that are in flight to one leader. The rest of its connection's calls is left to reads, however
+/// many partitions wait for a roll there.
+const FORWARDED_CALLS_MAX: usize = CALLS_PER_CONNECTION_MAX / 2;
 
 /// What became of an append.
 pub(crate) type Outcome = Result<Appended, AppendError>;
@@ -90,6 +94,8 @@ pub(crate) trait Appender: Send + Sync {
 pub(crate) struct Access {
     peers: Peers,
     forwarders: DashMap<PartitionId, Arc<Forwarder>>,
+    /// By leader, how many more batches may be forwarded to it now.
+    call_credits: DashMap<BrokerId, Arc<Semaphore>>,
     tails: Arc<Tails>,
     /// Numbers of batches of appends; they only grow.
     numbers: AtomicU64,
@@ -129,6 +135,7 @@ impl Access {
         Self {
             peers,
             forwarders: DashMap::new(),
+            call_credits: DashMap::new(),
             tails: Arc::default(),
             numbers: AtomicU64::new(1),
         }
@@ -144,6 +151,11 @@ impl Access {
         }
         let fresh = || Forwarder::start(core, id);
         self.forwarders.entry(id).or_insert_with(fresh).clone()
+    }
+
+    fn call_credit(&self, leader: BrokerId) -> Arc<Semaphore> {
+        let full = || Arc::new(Semaphore::new(FORWARDED_CALLS_MAX));
+        self.call_credits.entry(leader).or_insert_with(full).clone()
     }
 
     fn next_number(&self) -> u64 {
@@ -249,17 +261,6 @@ impl PartitionAccess {
             Self::Remote(forwarder) => {
                 let item = Item::new(append, None)?;
                 forwarder.append(item).await.map(AccessTicket::Remote)
-            }
-        }
-    }
-
-    /// As [`Self::append`], at once or not at all.
-    pub(crate) fn try_append(&self, append: Append) -> Result<AccessTicket, AppendError> {
-        match self {
-            Self::Local(partition) => partition.try_append(append).map(AccessTicket::Local),
-            Self::Remote(forwarder) => {
-                let item = Item::new(append, None)?;
-                forwarder.try_append(item).map(AccessTicket::Remote)
             }
         }
     }

@@ -7,9 +7,10 @@ use mainstem_record::{Offset, PartitionId, PartitionName, ProducerId, SegmentId,
 /// Why an append failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    /// There is no room for it now.
-    #[error("the I/O shard's append queue is full")]
-    WouldBlock,
+    /// It would wait for a roll that has made no progress for [`crate::ROLL_STALL_MAX`]. Nothing was
+    /// written.
+    #[error("the segment roll has stalled and its append queue is full")]
+    RollStalled,
     /// The log is closed, or closed while it waited: it may or may not have been written.
     #[error("the log is closed")]
     Closed,
@@ -331,7 +332,7 @@ impl AppendError {
     /// Whether the same append may succeed later, here or at another node, without a change.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::WouldBlock
+            Self::RollStalled
             | Self::Closed
             | Self::Removed
             | Self::PartitionFailed

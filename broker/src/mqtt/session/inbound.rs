@@ -190,27 +190,16 @@ impl Session {
             .append_of(destination, (record, attributes), qos, qos2)
     }
 
-    /// QoS 0 is never waited for, and is shed when there is no room.
+    /// QoS 0 waits for room, but not for the outcome. It is shed if the partition takes no appends.
     async fn append_unacked(
         &self,
         partition: &PartitionAccess,
         append: Append,
         candidate: Option<Candidate>,
     ) -> Result<PublishTicket, PublishError> {
-        let enqueued = match candidate {
-            // The retained view must not miss it, whoever waits.
-            Some(candidate) => self
-                .hub
-                .enqueue(partition, append, Some(candidate))
-                .await
-                .map(|_| ()),
-            None => partition
-                .try_append(append)
-                .map(|_| ())
-                .map_err(|error| append_error(&error)),
-        };
+        let enqueued = self.hub.enqueue(partition, append, candidate).await;
         Ok(PublishTicket(match enqueued {
-            Ok(()) => Ticket::Done,
+            Ok(_) => Ticket::Done,
             Err(_) => {
                 self.hub.metrics.dropped_shed.inc();
                 Ticket::Nothing

@@ -158,7 +158,7 @@ impl Log {
         let mut shards = Vec::with_capacity(options.shards);
         for shard in 0..options.shards {
             let (health, reports) = Health::new(shard);
-            let (inbox, messages) = Inbox::new(options, health.clone());
+            let (inbox, messages) = Inbox::new(env, options, health.clone());
             let core = Core::new(&tools, health, (events.clone(), checkpoint.clone()));
             let run = Shard::new(core, (messages, reports), inbox.hw_updates().clone()).run();
             env.tasks

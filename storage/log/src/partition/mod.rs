@@ -146,21 +146,13 @@ impl Partition {
         self.inner.shared.ends()
     }
 
-    /// Appends. Waits only for room; when it returns, the append has its place in the order, and
-    /// the ticket tells what becomes of it.
+    /// Appends. Waits for room, which a rolling partition has only so much of; when it returns, the
+    /// append has its place in the order, and the ticket tells what becomes of it.
     ///
     /// # Errors
     /// What can be told at once; nothing was appended then.
     pub async fn append(&self, append: Append) -> Result<AppendTicket, AppendError> {
         self.inner.inbox.append(&self.inner.shared, append).await
-    }
-
-    /// Appends if there is room now.
-    ///
-    /// # Errors
-    /// As [`Partition::append`], and [`AppendError::WouldBlock`].
-    pub fn try_append(&self, append: Append) -> Result<AppendTicket, AppendError> {
-        self.inner.inbox.try_append(&self.inner.shared, append)
     }
 
     /// Reads whole batches of one segment, from memory without leaving the task if they are there,

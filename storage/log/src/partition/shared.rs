@@ -19,6 +19,7 @@ use crate::{
         open_files::{Files, OpenSegment},
         tail_cache::TailCache,
     },
+    shard::inbox::Pause,
 };
 
 /// A partition. Only its shard moves the ends up; only administrative calls move the log start.
@@ -54,6 +55,7 @@ pub(crate) struct Shared {
     /// The producer state at the base of the active segment must be installed before anything is
     /// appended to it.
     pub(crate) needs_producer_state: AtomicBool,
+    pub(crate) pause: Pause,
     /// How often its end was cut.
     pub(crate) cuts: AtomicU64,
 }
@@ -134,6 +136,7 @@ impl Shared {
             high_watermark: AtomicI64::new(0),
             hw_update_queued: AtomicBool::new(false),
             needs_producer_state: AtomicBool::new(false),
+            pause: Pause::default(),
             cuts: AtomicU64::new(0),
         }
     }

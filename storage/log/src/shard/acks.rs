@@ -5,6 +5,8 @@
 //! a drain of a single message for every append. Delivered at the end of the turn they find it
 //! asleep once. Failures are not held back: they are rare.
 
+use std::sync::Arc;
+
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
@@ -19,8 +21,8 @@ const IDLE_CAPACITY: usize = 1024;
 #[derive(Default)]
 pub(crate) struct Acks {
     tickets: Vec<(TicketSender, Appended)>,
-    /// The room in the inbox of all of them.
-    permit: Option<OwnedSemaphorePermit>,
+    /// The room in the inbox of all of them: one permit for producers, one for leaders.
+    permits: Vec<OwnedSemaphorePermit>,
 }
 
 // === impl Acks ===
@@ -34,16 +36,17 @@ impl Acks {
         permit: OwnedSemaphorePermit,
     ) {
         self.tickets.push((ticket, appended));
-        match &mut self.permit {
+        let mut held = self.permits.iter_mut();
+        match held.find(|all| Arc::ptr_eq(all.semaphore(), permit.semaphore())) {
             Some(all) => all.merge(permit),
-            None => self.permit = Some(permit),
+            None => self.permits.push(permit),
         }
     }
 
     /// Completes all tickets, and gives their room back first: who waits for room goes on with who
     /// waits for an acknowledgement.
     pub(crate) fn deliver(&mut self) {
-        self.permit = None;
+        self.permits.clear();
         for (ticket, appended) in self.tickets.drain(..) {
             finish(ticket, Ok(appended));
         }

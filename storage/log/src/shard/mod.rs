@@ -73,8 +73,8 @@ pub(crate) struct Core {
     pub(crate) journal_wanted: bool,
     /// Bytes of batches that partitions keep for it.
     pub(crate) kept_bytes: usize,
-    /// Room of the inbox that appends to frozen partitions hold.
-    pub(crate) frozen_room: usize,
+    /// Bytes of the appends that wait at the gates of its partitions.
+    pub(crate) held_bytes: usize,
     /// Delivered at the end of the turn.
     pub(crate) acks: Acks,
     /// When an append was last acknowledged that waited for no sync.
@@ -143,7 +143,7 @@ impl Core {
             journal: None,
             journal_wanted: false,
             kept_bytes: 0,
-            frozen_room: 0,
+            held_bytes: 0,
             acks: Acks::default(),
             hasty_at: None,
             checkpoint_due: None,

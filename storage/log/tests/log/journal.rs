@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use prometheus::Registry;
 
 use crate::support::{
-    append, batch_of, inline_env, options, partition_id, run, segment_spec, spec, values,
+    append, at_once, batch_of, inline_env, options, partition_id, run, segment_spec, spec, values,
 };
 
 const SEEDS: u64 = 30;
@@ -257,7 +257,7 @@ fn one_sync_serves_all_partitions_that_wait() {
         let mut tickets = Vec::new();
         for partition in &partitions {
             // Without letting the shard run: all wait at the same time.
-            tickets.push(partition.try_append(append(one("a"))).unwrap());
+            tickets.push(at_once(partition, append(one("a"))).unwrap());
         }
         for ticket in tickets {
             ticket.await.unwrap();

@@ -305,3 +305,12 @@ pub(crate) async fn values(partition: &Partition) -> Vec<String> {
     let seen = batches.iter().flat_map(|(_, bytes)| records_of(bytes));
     seen.map(|s| String::from_utf8(s.value).unwrap()).collect()
 }
+
+/// Appends without giving the shard a turn; `None` if that would have to wait.
+pub(crate) fn at_once(partition: &Partition, append: Append) -> Option<mainstem_log::AppendTicket> {
+    let appending = std::pin::pin!(tokio::task::unconstrained(partition.append(append)));
+    match appending.poll(&mut std::task::Context::from_waker(std::task::Waker::noop())) {
+        std::task::Poll::Ready(ticket) => Some(ticket.unwrap()),
+        std::task::Poll::Pending => None,
+    }
+}

@@ -1,13 +1,15 @@
 //! The way into a shard: one queue, bounded by count and by bytes.
 
+mod pause;
 mod prepare;
 
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use mainstem_env::Env;
 use mainstem_record::{BatchHeader, EncodedRecord, Offset, SegmentId, TimestampMs};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, TryAcquireError, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::{
     error::{AppendError, LogError, PartitionError},
@@ -27,6 +29,8 @@ use crate::{
     shard::syncer::CutSender,
 };
 
+pub(crate) use pause::Pause;
+pub use pause::ROLL_STALL_MAX;
 use prepare::{prepare, prepare_replica};
 
 /// What a waiting append costs besides its bytes, so that empty ones are bounded too.
@@ -35,8 +39,13 @@ const MESSAGE_BYTES: usize = 256;
 /// The sending side of a shard. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Inbox {
+    env: Env,
     sender: mpsc::Sender<Message>,
+    /// Room for the appends of producers.
     bytes: Arc<Semaphore>,
+    /// Room for the appends of leaders. Producers hold theirs until other nodes have appended: two nodes
+    /// that follow each other would deadlock over a shared one.
+    replica_bytes: Arc<Semaphore>,
     bytes_max: u32,
     health: Arc<Health>,
     decompressed_bytes_max: usize,
@@ -258,6 +267,20 @@ pub(crate) fn finish(ticket: TicketSender, result: Result<Appended, AppendError>
     let _ = ticket.send(result);
 }
 
+// === impl Work ===
+
+impl Work {
+    /// The memory that it takes while it waits, about.
+    pub(crate) fn cost_bytes(&self) -> usize {
+        let bytes = match self {
+            Self::Batch { batch, .. } => batch.len(),
+            Self::Record { record, .. } => record.size_bytes(),
+            Self::Replica(replica) => replica.bytes,
+        };
+        bytes.saturating_add(MESSAGE_BYTES)
+    }
+}
+
 // === impl ReplicaWork ===
 
 impl ReplicaWork {
@@ -293,6 +316,7 @@ impl HighWatermarkUpdates {
 impl Inbox {
     /// The inbox of a shard.
     pub(crate) fn new(
+        env: &Env,
         options: &LogOptions,
         health: Arc<Health>,
     ) -> (Self, mpsc::Receiver<Message>) {
@@ -300,8 +324,10 @@ impl Inbox {
         let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX).max(1);
         let (sender, receiver) = mpsc::channel(options.shard_inflight_count_max.max(1));
         let inbox = Self {
+            env: env.clone(),
             sender,
             bytes: Arc::new(Semaphore::new(bytes_max as usize)),
+            replica_bytes: Arc::new(Semaphore::new(bytes_max as usize)),
             bytes_max,
             health,
             decompressed_bytes_max: options.decompressed_bytes_max,
@@ -319,7 +345,7 @@ impl Inbox {
         &self.health
     }
 
-    /// Waits for room.
+    /// Waits for room, and while the partition is paused.
     pub(crate) async fn append(
         &self,
         shared: &Arc<Shared>,
@@ -327,10 +353,18 @@ impl Inbox {
     ) -> Result<AppendTicket, AppendError> {
         self.usable(shared)?;
         let (work, ack) = prepare(append)?;
-        self.send(shared, work, ack).await
+        loop {
+            let permit = self.room(&self.bytes, &work).await?;
+            if !shared.pause.is_on() {
+                return self.send(shared, work, ack, permit).await;
+            }
+            drop(permit);
+            Box::pin(shared.pause.wait(&self.env)).await?;
+        }
     }
 
-    /// Waits for room. `copied`: from another replica of a segment that is being sealed.
+    /// Waits for room only: a pause would hold up the acknowledgements of other partitions on the same
+    /// replication stream, whose credit bounds what comes. `copied`: from another replica of a segment that is being sealed.
     pub(crate) async fn append_replica(
         &self,
         shared: &Arc<Shared>,
@@ -343,8 +377,20 @@ impl Inbox {
             copied,
             ..prepare_replica(&append, limit)?
         };
-        self.send(shared, Work::Replica(Box::new(replica)), append.ack)
-            .await
+        let work = Work::Replica(Box::new(replica));
+        let permit = self.room(&self.replica_bytes, &work).await?;
+        self.send(shared, work, append.ack, permit).await
+    }
+
+    /// What is larger than all the room waits until it has it for itself.
+    async fn room(
+        &self,
+        room: &Arc<Semaphore>,
+        work: &Work,
+    ) -> Result<OwnedSemaphorePermit, AppendError> {
+        let cost = u32::try_from(work.cost_bytes()).unwrap_or(u32::MAX);
+        let permit = room.clone().acquire_many_owned(cost.min(self.bytes_max));
+        permit.await.map_err(closed)
     }
 
     async fn send(
@@ -352,38 +398,20 @@ impl Inbox {
         shared: &Arc<Shared>,
         work: Work,
         ack: Ack,
+        permit: OwnedSemaphorePermit,
     ) -> Result<AppendTicket, AppendError> {
-        let permits = self.permits(&work);
-        let permit = self.bytes.clone().acquire_many_owned(permits).await;
-        let (message, ticket) = message(shared, work, ack, permit.map_err(closed)?);
+        let (sender, ticket) = AppendTicket::new();
+        let message = AppendMessage {
+            shared: shared.clone(),
+            work,
+            ack,
+            ticket: sender,
+            permit,
+        };
         self.sender
             .send(Message::Append(message))
             .await
             .map_err(closed)?;
-        Ok(ticket)
-    }
-
-    /// Does not wait for room.
-    pub(crate) fn try_append(
-        &self,
-        shared: &Arc<Shared>,
-        append: Append,
-    ) -> Result<AppendTicket, AppendError> {
-        self.usable(shared)?;
-        let (work, ack) = prepare(append)?;
-        let permits = self.permits(&work);
-        let permit = self.bytes.clone().try_acquire_many_owned(permits);
-        let permit = permit.map_err(|error| match error {
-            TryAcquireError::Closed => AppendError::Closed,
-            TryAcquireError::NoPermits => AppendError::WouldBlock,
-        })?;
-        let (message, ticket) = message(shared, work, ack, permit);
-        self.sender
-            .try_send(Message::Append(message))
-            .map_err(|error| match error {
-                mpsc::error::TrySendError::Closed(_) => AppendError::Closed,
-                mpsc::error::TrySendError::Full(_) => AppendError::WouldBlock,
-            })?;
         Ok(ticket)
     }
 
@@ -427,37 +455,8 @@ impl Inbox {
         }
         Ok(())
     }
-
-    /// What is larger than the whole inbox waits until it has the inbox for itself.
-    fn permits(&self, work: &Work) -> u32 {
-        let bytes = match work {
-            Work::Batch { batch, .. } => batch.len(),
-            Work::Record { record, .. } => record.size_bytes(),
-            Work::Replica(replica) => replica.bytes,
-        };
-        u32::try_from(bytes.saturating_add(MESSAGE_BYTES))
-            .unwrap_or(u32::MAX)
-            .min(self.bytes_max)
-    }
 }
 
 fn closed<E>(_: E) -> AppendError {
     AppendError::Closed
-}
-
-fn message(
-    shared: &Arc<Shared>,
-    work: Work,
-    ack: Ack,
-    permit: OwnedSemaphorePermit,
-) -> (AppendMessage, AppendTicket) {
-    let (sender, ticket) = AppendTicket::new();
-    let message = AppendMessage {
-        shared: shared.clone(),
-        work,
-        ack,
-        ticket: sender,
-        permit,
-    };
-    (message, ticket)
 }

@@ -144,15 +144,13 @@ impl Writer {
         self.roll_requested = false;
         // Whoever asked has given up.
         self.freezing.clear();
-        for queued in self.gate.take(core) {
-            match queued {
-                Queued::Append(message) => self.stage(core, message),
-                Queued::Flush(reply) => {
-                    self.commit(core);
-                    self.flush(core, reply);
-                }
+        self.empty_gate(core, |writer, core, queued| match queued {
+            Queued::Append(message) => writer.stage(core, message),
+            Queued::Flush(reply) => {
+                writer.commit(core);
+                writer.flush(core, reply);
             }
-        }
+        });
         self.commit(core);
         self.shared.wake();
     }

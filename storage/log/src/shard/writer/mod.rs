@@ -4,7 +4,7 @@
 //! An append passes these stages; each stage keeps the order.
 //!
 //! ```text
-//! inbox -> [frozen queue] -> staged -> written (visible under Os, Interval) -> synced
+//! inbox -> [gate] -> staged -> written (visible under Os, Interval) -> synced
 //! ```
 //! Staging stamps offsets and takes note of sequences; if the write then fails, both are taken
 //! back and everything staged with it fails, so nothing later can have been built on it.
@@ -13,6 +13,7 @@ mod commit;
 mod control;
 mod cut;
 mod durable;
+mod gate;
 mod point;
 mod replica;
 mod sequence_gaps;
@@ -25,10 +26,11 @@ use mainstem_record::{BatchBuilder, BatchHeader, Offset, ProducerId};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use durable::{Kept, Syncing};
+use gate::{Gate, Queued};
 use sequence_gaps::SequenceGapGuard;
 
 use crate::{
-    error::{AppendError, PartitionError},
+    error::PartitionError,
     partition::{
         append::{Ack, Appended, TicketSender},
         shared::{Shared, Status},
@@ -38,7 +40,7 @@ use crate::{
     segment::active::{Active, Frozen},
     shard::{
         Core,
-        inbox::{AppendMessage, FlushSender, finish},
+        inbox::{FlushSender, finish},
     },
 };
 
@@ -51,9 +53,6 @@ const WRITE_BYTES_MAX: usize = 512 << 10;
 /// A segment is rolled when it is within this part of its size: from so much below on the next one is asked
 /// for, and so much above appends wait for it.
 const SPARE_PART: u64 = 8;
-
-/// Of the room of a shard's inbox, its frozen partitions may hold this part.
-const FROZEN_PART: usize = 2;
 
 /// The writing side of one partition.
 pub(crate) struct Writer {
@@ -87,26 +86,6 @@ pub(crate) struct Writer {
     roll_requested: bool,
     /// It is in the list of those that have something staged.
     pub(crate) touched: bool,
-}
-
-/// Holds appends back while a segment is being sealed, or is full and waits for that.
-struct Gate {
-    /// The segment is being sealed, or there is none.
-    closed: bool,
-    /// What comes next is for the next segment, which the owner has been asked for.
-    full: bool,
-    /// A roll of this segment was refused: appends go on in it, whatever its size, until it is rolled.
-    is_lenient: bool,
-    queue: VecDeque<Queued>,
-    /// Room of the inbox that the queue holds.
-    room: usize,
-    /// Something was refused: until the gate opens everything is, so that order is kept.
-    overflowed: bool,
-}
-
-enum Queued {
-    Append(AppendMessage),
-    Flush(FlushSender),
 }
 
 /// What goes into the next write.
@@ -158,14 +137,7 @@ impl Writer {
         (settings, role): (PartitionSettings, Role),
         active: Option<Active>,
     ) -> Self {
-        let gate = Gate {
-            closed: active.is_none(),
-            full: false,
-            is_lenient: false,
-            queue: VecDeque::new(),
-            room: 0,
-            overflowed: false,
-        };
+        let gate = Gate::new(active.is_none());
         let mut writer = Self {
             shared,
             slot,
@@ -203,14 +175,6 @@ impl Writer {
         }
     }
 
-    /// Lets an append wait at the gate, if there is room.
-    fn hold_back(&mut self, core: &mut Core, message: AppendMessage) {
-        self.gate.push(core, message);
-        if self.gate.overflowed {
-            self.gap_guard.arm(core.now);
-        }
-    }
-
     /// After the last record that is written or staged.
     fn staged_end(&self) -> Offset {
         let written = self.active.as_ref().map(|active| active.next);
@@ -240,45 +204,11 @@ impl Writer {
             let _ = reply.send(Err(error));
         }
         self.let_go(core);
-        for queued in self.gate.take(core) {
-            match queued {
-                Queued::Append(message) => message.fail(error.into()),
-                Queued::Flush(reply) => {
-                    let _ = reply.send(Err(error));
-                }
+        self.empty_gate(core, |_, _, queued| match queued {
+            Queued::Append(message) => message.fail(error.into()),
+            Queued::Flush(reply) => {
+                let _ = reply.send(Err(error));
             }
-        }
-    }
-}
-
-// === impl Gate ===
-
-impl Gate {
-    fn is_shut(&self) -> bool {
-        self.closed || self.full
-    }
-
-    /// Queues an append, or refuses it: it waits in the inbox's room, which others need too, so
-    /// all frozen partitions of the shard together get a part of it.
-    fn push(&mut self, core: &mut Core, message: AppendMessage) {
-        let room = message.permit.num_permits();
-        let room_max = core.options.shard_inflight_bytes_max / FROZEN_PART;
-        let full = core.frozen_room > 0 && core.frozen_room + room > room_max;
-        if self.overflowed || full {
-            self.overflowed = true;
-            message.fail(AppendError::WouldBlock);
-            return;
-        }
-        self.room += room;
-        core.frozen_room += room;
-        self.queue.push_back(Queued::Append(message));
-    }
-
-    fn take(&mut self, core: &mut Core) -> VecDeque<Queued> {
-        core.frozen_room -= std::mem::take(&mut self.room);
-        self.overflowed = false;
-        // What comes next is looked at anew.
-        self.full = false;
-        std::mem::take(&mut self.queue)
+        });
     }
 }

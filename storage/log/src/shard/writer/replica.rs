@@ -103,12 +103,10 @@ impl Writer {
                 Waiting::Flush(_) => self.waiters.push_back(waiter),
             }
         }
-        for queued in self.gate.take(core) {
-            match queued {
-                Queued::Append(message) => message.fail(error),
-                Queued::Flush(reply) => self.flush(core, reply),
-            }
-        }
+        self.empty_gate(core, |writer, core, queued| match queued {
+            Queued::Append(message) => message.fail(error),
+            Queued::Flush(reply) => writer.flush(core, reply),
+        });
     }
 
     // === the high watermark ===

@@ -1,0 +1,97 @@
+//! Where appends wait while a segment is being sealed, or is full and waits for that.
+//!
+//! The gate never rejects. What it holds gives its room in the shard's inbox back, so that other
+//! partitions go on. Once the gates of a shard hold their share, a partition with a shut gate is
+//! [paused](crate::shard::inbox::Pause): its producers wait before the inbox.
+
+use std::collections::VecDeque;
+
+use super::Writer;
+use crate::shard::{
+    Core,
+    inbox::{AppendMessage, FlushSender},
+};
+
+/// Producers are paused once the gates of a shard hold this fraction of the size of its inbox.
+const PAUSE_DIVISOR: usize = 2;
+
+/// Appends that were in the inbox when their partition was paused still arrive. Beyond this multiple of
+/// the inbox's size they keep their room in it, which bounds the memory of any number of gates.
+const RELEASE_FACTOR: usize = 2;
+
+/// Holds appends back, in order.
+pub(super) struct Gate {
+    /// The segment is being sealed, or there is none.
+    pub(super) closed: bool,
+    /// What comes next is for the next segment, which the owner has been asked for.
+    pub(super) full: bool,
+    /// A roll of this segment was rejected: appends go on in it, whatever its size, until it is rolled.
+    pub(super) is_lenient: bool,
+    pub(super) queue: VecDeque<Queued>,
+    /// What the queue adds to [`Core::held_bytes`].
+    held_bytes: usize,
+}
+
+pub(super) enum Queued {
+    Append(AppendMessage),
+    Flush(FlushSender),
+}
+
+// === impl Gate ===
+
+impl Gate {
+    pub(super) fn new(closed: bool) -> Self {
+        Self {
+            closed,
+            full: false,
+            is_lenient: false,
+            queue: VecDeque::new(),
+            held_bytes: 0,
+        }
+    }
+
+    pub(super) fn is_shut(&self) -> bool {
+        self.closed || self.full
+    }
+}
+
+// === impl Writer ===
+
+impl Writer {
+    /// Lets an append wait at the gate.
+    pub(super) fn hold_back(&mut self, core: &mut Core, mut message: AppendMessage) {
+        let cost = message.work.cost_bytes();
+        self.gate.held_bytes += cost;
+        core.held_bytes += cost;
+        let inbox_bytes = core.options.shard_inflight_bytes_max;
+        if core.held_bytes <= inbox_bytes.saturating_mul(RELEASE_FACTOR) {
+            drop(message.permit.split(message.permit.num_permits()));
+        }
+        self.gate.queue.push_back(Queued::Append(message));
+        if self.holds_too_much(core) {
+            self.shared.pause.begin(core.now);
+        }
+    }
+
+    /// Hands all that waits at the gate to `handle`, in order, which may hold it back again.
+    pub(super) fn empty_gate(
+        &mut self,
+        core: &mut Core,
+        mut handle: impl FnMut(&mut Self, &mut Core, Queued),
+    ) {
+        core.held_bytes -= std::mem::take(&mut self.gate.held_bytes);
+        self.gate.full = false;
+        for queued in std::mem::take(&mut self.gate.queue) {
+            handle(self, core, queued);
+        }
+        let goes_on = self.holds_too_much(core);
+        if self.shared.pause.progress(core.now, goes_on) {
+            self.gap_guard.arm(core.now);
+        }
+    }
+
+    fn holds_too_much(&self, core: &Core) -> bool {
+        let share = core.options.shard_inflight_bytes_max / PAUSE_DIVISOR;
+        self.gate.held_bytes > 0 && core.held_bytes > share
+    }
+}
