@@ -92,6 +92,8 @@ impl Host {
 
     async fn roll_gently(&self, id: PartitionId, segment: SegmentId) -> Result<(), RollError> {
         let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
+        // What has waited for one roll can fill the next segment before that roll has given up the turn.
+        drop(hosted.turn.lock().await);
         may_freeze(&hosted)?;
         let env = &self.inner.env;
         let began = env.now();
