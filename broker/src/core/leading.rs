@@ -3,16 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_log::Partition;
-use mainstem_metadata::{PartitionRecord, SegmentState};
-use mainstem_record::{LeaderEpoch, Member, PartitionId};
+use mainstem_metadata::{PartitionRecord, SegmentState, Topic};
+use mainstem_record::{LeaderEpoch, Member, PartitionId, PartitionIndex};
 use mainstem_replication::NotLed;
 use tokio::sync::watch;
 
 use super::Core;
-use crate::error_code::ErrorCode;
+use crate::{TopicRef, error_code::ErrorCode};
 
 /// How long is waited until partitions that were made or deleted are open or gone.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// How long a produce waits for this node to learn of a new partition, and then to open it.
+const NEW_PARTITION_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// What a client is told of a partition that does not work here: what makes it look for the leader
 /// again.
@@ -84,6 +87,43 @@ impl Core {
             return Err(ErrorCode::KafkaStorageError);
         }
         self.led(id).map_err(|why| not_led_code(&why))
+    }
+
+    /// The topic of a produce. A client may hear of a new partition before its leader does, and if the
+    /// first batch were rejected, a later one could overtake it. So an unknown one is looked up again in
+    /// the newest metadata.
+    pub(crate) async fn topic_to_produce(
+        &self,
+        topic: &TopicRef<'_>,
+        index: PartitionIndex,
+    ) -> Result<Arc<Topic>, ErrorCode> {
+        let found = self.find_topic(&self.image(), topic);
+        let count = found.as_ref().map_or(0, |topic| topic.partitions.len());
+        let is_known = usize::try_from(index.0).is_ok_and(|index| index < count);
+        if is_known || !self.is_cluster() || self.metadata.leader().is_none() {
+            return found;
+        }
+        let barrier = Box::pin(self.metadata.barrier());
+        // Without an answer, what is known here decides.
+        let _ = self.env.timeout(NEW_PARTITION_WAIT_MAX, barrier).await;
+        self.find_topic(&self.image(), topic)
+    }
+
+    /// As [`Core::writable_partition`], but waits for a new partition to be opened, for the same reason.
+    pub(crate) async fn partition_to_produce(
+        &self,
+        id: PartitionId,
+    ) -> Result<Partition, ErrorCode> {
+        let found = self.writable_partition(id);
+        let is_new = |record: &Arc<PartitionRecord>| record.epoch() == record.first_epoch;
+        if found.is_ok() || !self.image().partition(id).is_some_and(is_new) {
+            return found;
+        }
+        if self.is_opening(id) {
+            let limit = NEW_PARTITION_WAIT_MAX;
+            self.replication.settled(&[id], limit).await;
+        }
+        self.writable_partition(id)
     }
 
     /// The partitions that this node leads, by id: what is decided about their segments, it decides.

@@ -17,7 +17,7 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// The first release, whose nodes report no level.
     pub const V1: Self = Self(1);
-    /// Metadata format 4; `docs/internals/formats.md` lists the rest.
+    /// Metadata format 4; `docs/internals/feature-levels.md` lists the rest.
     pub const V2: Self = Self(2);
     /// The highest level that this build supports.
     pub const LATEST: Self = Self::V2;

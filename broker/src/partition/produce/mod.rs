@@ -208,8 +208,7 @@ impl Broker {
         batch: Bytes,
         acks: Acks,
     ) -> Result<ProduceTicket, ProduceError> {
-        let image = self.core.image();
-        let topic = self.core.find_topic(&image, topic)?;
+        let topic = self.core.topic_to_produce(topic, index).await?;
         if topic.internal {
             let message = format!("cannot produce to internal topic '{}'", topic.name);
             return Err(ProduceError::with_message(
@@ -239,7 +238,7 @@ impl Broker {
         (turn, batch): (Option<Turn>, Bytes),
         acks: Acks,
     ) -> Result<ProduceTicket, ProduceError> {
-        let partition = self.core.writable_partition(id)?;
+        let partition = self.core.partition_to_produce(id).await?;
         let config = self.core.topic_config(topic);
         let batch = self.core.checked_batch(batch, &config).await?;
         let earlier = turn.and_then(|turn| self.core.rejections.before(turn, self.core.env.now()));
