@@ -22,7 +22,7 @@ pub struct LogOptions {
     pub index_interval_bytes: u32,
     /// Below this much free space appends are refused; internal topics go on to a quarter of it.
     pub low_space_bytes: u64,
-    /// How long the state of a silent producer or QoS 2 session is kept.
+    /// How long the state of a silent producer or transient QoS 2 session is kept.
     pub producer_expiry: Duration,
     /// The most bytes that one batch may have when it is decompressed for a timestamp look-up.
     pub decompressed_bytes_max: usize,

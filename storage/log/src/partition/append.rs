@@ -115,9 +115,23 @@ pub(crate) type TicketSender = oneshot::Sender<Result<Appended, AppendError>>;
 /// The length of a [`crate::QOS2_HEADER`]'s value.
 const QOS2_HEADER_BYTES: usize = 28;
 
+/// What the id of a transient session begins with.
+const TRANSIENT_PREFIX: &[u8; 4] = b"temp";
+
 // === impl Qos2Id ===
 
 impl Qos2Id {
+    /// Marks a random session id as that of a session that ends with its connection. Its state
+    /// expires like a producer's, and makes room first; that of other sessions does not expire.
+    pub fn transient_session(mut session: [u8; 16]) -> [u8; 16] {
+        session[..TRANSIENT_PREFIX.len()].copy_from_slice(TRANSIENT_PREFIX);
+        session
+    }
+
+    pub(crate) fn is_transient(session: &[u8; 16]) -> bool {
+        session.starts_with(TRANSIENT_PREFIX)
+    }
+
     /// The value of the header [`crate::QOS2_HEADER`]: 16 bytes session, u32 epoch and u64
     /// sequence, both big-endian.
     pub fn to_header(&self) -> [u8; QOS2_HEADER_BYTES] {

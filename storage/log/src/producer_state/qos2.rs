@@ -2,6 +2,10 @@
 //!
 //! The sequence goes on counting when the epoch rises: the new owner of a session appends what the
 //! old one had begun once more, and it must not be stored twice.
+//!
+//! A persistent session may repeat a publish for as long as it lives, and each reconnect extends
+//! that: so its state does not expire, and goes only when [`SESSIONS_MAX`] is reached. Transient
+//! sessions ([`Qos2Id::transient_session`]) expire, and make room before any other.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -36,6 +40,7 @@ pub(crate) struct Qos2 {
     map: HashMap<[u8; 16], Session>,
     /// Publishes taken note of since the process began.
     places: u64,
+    /// Of transient sessions.
     expiry_ms: i64,
     sweep_at: usize,
 }
@@ -51,6 +56,12 @@ pub(crate) struct Qos2Undo {
 }
 
 // === impl Session ===
+
+impl Session {
+    fn is_expired(&self, id: &[u8; 16], now_ms: i64, expiry_ms: i64) -> bool {
+        Qos2Id::is_transient(id) && now_ms.saturating_sub(self.last_seen_ms) > expiry_ms
+    }
+}
 
 /// As far as a file tells.
 impl PartialEq for Session {
@@ -96,7 +107,7 @@ impl Qos2 {
     /// Whether the publish was appended before.
     pub(crate) fn check(&self, id: &Qos2Id, now_ms: i64) -> Result<bool, AppendError> {
         match self.map.get(&id.session) {
-            Some(session) if now_ms.saturating_sub(session.last_seen_ms) <= self.expiry_ms => {
+            Some(session) if !session.is_expired(&id.session, now_ms, self.expiry_ms) => {
                 if id.epoch < session.epoch {
                     return Err(AppendError::InvalidProducerEpoch);
                 }
@@ -162,15 +173,26 @@ impl Qos2 {
         }
         let expiry_ms = self.expiry_ms;
         self.map
-            .retain(|_, s| now_ms.saturating_sub(s.last_seen_ms) <= expiry_ms);
+            .retain(|id, session| !session.is_expired(id, now_ms, expiry_ms));
         if self.map.len() >= SESSIONS_MAX {
             // A scan sees all at one time: their order tells then who was silent longest. No two are
             // alike, so that the same log leaves the same memory.
-            let age =
-                |(id, session): (&[u8; 16], &Session)| (session.last_seen_ms, session.place, *id);
+            let age = |(id, session): (&[u8; 16], &Session)| {
+                (
+                    !Qos2Id::is_transient(id),
+                    session.last_seen_ms,
+                    session.place,
+                    *id,
+                )
+            };
             let mut ages: Vec<_> = self.map.iter().map(age).collect();
-            let eighth = ages.len() / 8;
-            let (_, &mut limit, _) = ages.select_nth_unstable(eighth);
+            let transient = ages
+                .iter()
+                .filter(|(is_persistent, ..)| !is_persistent)
+                .count();
+            // Persistent ones go only if they leave next to no room for others.
+            let evicted = transient.clamp(ages.len() / 64, ages.len() / 8);
+            let (_, &mut limit, _) = ages.select_nth_unstable(evicted);
             self.map.retain(|id, session| age((id, session)) >= limit);
         }
         self.sweep_at = (self.map.len() * 2).clamp(SWEEP_AT_MIN, SESSIONS_MAX);
@@ -249,7 +271,41 @@ mod tests {
             qos2.check(&id(2, 11), 0),
             Err(AppendError::InvalidProducerEpoch)
         );
-        assert_eq!(qos2.check(&id(2, 10), 1001), Ok(false));
+    }
+
+    #[test]
+    fn only_transient_sessions_expire_also_across_an_index_file() {
+        let transient = Qos2Id {
+            session: Qos2Id::transient_session([9; 16]),
+            ..id(1, 10)
+        };
+        let mut qos2 = Qos2::new(1000);
+        qos2.record(&id(1, 10), 0);
+        qos2.record(&transient, 0);
+        let mut section = Vec::new();
+        qos2.encode(&mut section);
+        let qos2 = Qos2::decode(&section, 1000).expect("decoded");
+        assert_eq!(qos2.check(&transient, 1000), Ok(true));
+        assert_eq!(qos2.check(&transient, 1001), Ok(false));
+        assert_eq!(qos2.check(&id(2, 10), i64::MAX), Ok(true));
+    }
+
+    #[test]
+    fn any_number_of_transient_sessions_leaves_a_persistent_one_alone() {
+        let mut qos2 = Qos2::new(1000);
+        qos2.record(&id(1, 10), 0);
+        for number in 0..2 * SESSIONS_MAX as u128 {
+            let session = Qos2Id::transient_session(number.to_be_bytes());
+            qos2.record(
+                &Qos2Id {
+                    session,
+                    ..id(1, 0)
+                },
+                5000,
+            );
+        }
+        assert!(qos2.len() <= SESSIONS_MAX);
+        assert_eq!(qos2.check(&id(2, 10), 5000), Ok(true));
     }
 
     #[test]
@@ -267,7 +323,7 @@ mod tests {
         // Seen again, it is not the first any more.
         qos2.record(&session(0), 5);
         qos2.record(&session(all), 5);
-        let gone = all / 8;
+        let gone = all / 64;
         for number in 0..=all {
             let stays = number == 0 || number > gone;
             let known = qos2.map.contains_key(&session(number).session);
