@@ -51,7 +51,7 @@ section! {
             ints(0, u32::MAX as i128);
         /// Seconds that an MQTT 3 persistent session (clean session off) is kept after its client
         /// disconnects.
-        "mqtt.persistent.client.expiration" => v3_session_expiry_s: u32 = 7200, Long,
+        "mqtt.persistent.client.expiration" => v3_session_expiry_s: u32 = 604_800, Long,
             ints(0, u32::MAX as i128);
         /// The maximum number of QoS 2 messages per client that await a PUBREL.
         "mqtt.max.awaiting.rel" => awaiting_rel_max: u16 = 100, Int, ints(1, 65_535);
@@ -59,6 +59,10 @@ section! {
         "mqtt.max.queued.messages" => queue_messages_max: usize = 1000, Int, ints(1, 10_000_000);
         /// The maximum bytes of messages queued in memory per connected session.
         "mqtt.max.queued.bytes" => queue_bytes_max: usize = 8_388_608, Long, long_from(1024);
+        /// The number of records by which a connected subscriber may lag behind the end of a
+        /// partition. QoS 0 messages further back are dropped, and a clean session that is held
+        /// back this far by QoS 1 or 2 messages is disconnected.
+        "mqtt.max.subscriber.lag" => subscriber_lag_max: i64 = 1_000_000, Long, long_from(1);
         /// The maximum number of retained messages across all topics.
         "mqtt.retained.max.messages" => retained_messages_max: usize = 1_000_000, Int, int_from(0);
         /// The maximum payload size of a retained message in bytes.
@@ -73,7 +77,7 @@ section! {
         /// messages for new topics go to `mqtt.messages`.
         "mqtt.created.topics.max" => created_topics_max: usize = 100, Int, ints(0, 100_000);
         /// The `retention.ms` of topics auto-created by MQTT publishes; -1: no limit.
-        "mqtt.created.topic.retention.ms" => created_topic_retention_ms: i64 = 86_400_000, Long,
+        "mqtt.created.topic.retention.ms" => created_topic_retention_ms: i64 = 604_800_000, Long,
             long_from(-1);
         /// The maximum percentage of the disk that topics auto-created by MQTT publishes may use in
         /// total. The oldest segments are deleted first.

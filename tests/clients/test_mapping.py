@@ -70,7 +70,7 @@ def test_a_topic_made_by_mqtt_has_one_partition_and_a_bounded_life(devices, admi
     devices().start().publish("made-by-mqtt/x", b"m")
     metadata = admin.list_topics("made-by-mqtt", timeout=LIMIT_S).topics["made-by-mqtt"]
     assert len(metadata.partitions) == 1
-    assert config_of(admin, "made-by-mqtt")["retention.ms"] == "86400000"
+    assert config_of(admin, "made-by-mqtt")["retention.ms"] == "604800000"
 
 
 @pytest.mark.parametrize("name,config", (("compacted", {"cleanup_policy": "compact"}), ("closed", {"mqtt_access": "none"})))

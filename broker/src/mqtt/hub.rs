@@ -6,6 +6,7 @@ use std::sync::{
 };
 
 use dashmap::DashMap;
+use mainstem_metadata::TopicOrigin;
 use parking_lot::{Mutex, RwLock};
 
 use super::{
@@ -29,6 +30,8 @@ use crate::{
 const SESSIONS_TOPIC: &str = "__mqtt_sessions";
 /// The internal topic of retained messages.
 const RETAINED_TOPIC: &str = "__mqtt_retained";
+/// One day in milliseconds.
+const DAY_MS: i64 = 86_400_000;
 
 /// What all sessions of the node share.
 pub(crate) struct Hub {
@@ -98,13 +101,38 @@ impl Hub {
             hub.replay_sessions().await;
         }
         if core.access().is_some() {
+            hub.serve_releases();
             core.spawn("mqtt owners", hub.clone().own_sessions());
         }
+        hub.warn_of_short_retention();
         core.spawn("mqtt metadata", hub.follow_metadata());
         core.spawn("mqtt timers", hub.clone().run_timers());
         core.spawn("mqtt retained", hub.clone().keep_retained());
         core.spawn("mqtt checkpoints", hub.clone().run_checkpoints());
         Ok(hub)
+    }
+
+    /// A topic keeps the retention that it was created with, and one day may as well be an
+    /// operator's choice: so it is reported, not changed.
+    fn warn_of_short_retention(&self) {
+        let default_ms = self.core.config.mqtt.created_topic_retention_ms;
+        if (0..=DAY_MS).contains(&default_ms) {
+            return;
+        }
+        let image = self.core.image();
+        let mut short = image.topics_by_id.values().filter(|topic| {
+            let retention_ms = topic.configs.get("retention.ms");
+            topic.origin == TopicOrigin::Mqtt
+                && retention_ms.is_some_and(|ms| ms.parse() == Ok(DAY_MS))
+        });
+        if let Some(first) = short.next() {
+            tracing::warn!(
+                topics = 1 + short.count(),
+                first = %first.name,
+                "topics created by MQTT keep messages for one day, less than new topics do; raise \
+                 their retention.ms for sessions that are offline for longer"
+            );
+        }
     }
 
     /// Unique in this process, never 0.

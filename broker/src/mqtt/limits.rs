@@ -12,8 +12,12 @@ pub(crate) const CATCH_UP_READ_BYTES: usize = 256 << 10;
 /// Entries of the retained view that are looked at in one step; between steps others run.
 pub(crate) const RETAINED_SCAN_STEP: usize = 4096;
 
-/// Bytes of all retained messages together: the view is in memory.
+/// Bytes of all retained messages together beyond which no topic is added: the view is in memory.
 pub(crate) const RETAINED_BYTES_TOTAL_MAX: usize = 1 << 30;
+
+/// With fewer free retained topics than this, a node of a cluster catches up with the others before
+/// it admits a new one.
+pub(crate) const RETAINED_MARGIN: usize = 64;
 
 /// Bytes of retained publishes whose entries are not stored yet; more wait.
 pub(crate) const RETAINED_UNDER_WAY_BYTES_MAX: usize = 64 << 20;
@@ -52,14 +56,25 @@ pub(crate) const SHARED_BATCH_BYTES_MAX: usize = 16 << 10;
 /// User properties of one delivery; more (a Kafka record may have any number) are dropped.
 pub(crate) const USER_PROPERTIES_MAX: usize = 64;
 
-/// Records by which a clean session may lag behind the tail before it is disconnected.
-pub(crate) const CLEAN_SESSION_LAG_MAX: i64 = 1_000_000;
+/// `$SYS` messages that may wait beyond a full queue: the log does not have them.
+pub(crate) const BROADCAST_RESERVE: usize = 64;
 
 /// Wills that are published at once; more wait.
-pub(crate) const WILLS_AT_ONCE: usize = 64;
+pub(crate) const WILLS_AT_ONCE: usize = 1024;
 
-/// How often a will is tried before it is given up.
-pub(crate) const WILL_ATTEMPTS_MAX: u32 = 10;
+/// For how long a will is retried: longer than a failover takes. The next connection of its client
+/// publishes nothing meanwhile.
+pub(crate) const WILL_RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// How long a takeover waits for the old connection to process what it has received, and then a
+/// CONNACK for the old will.
+pub(crate) const TAKEOVER_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a node waits for another one to release a session, before it claims it all the same.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Sessions whose release a node asks for at once; well below the calls of one RPC connection.
+pub(crate) const RELEASES_AT_ONCE: usize = 64;
 
 /// The pause between two attempts to publish a will, or to read after an error.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -77,7 +92,10 @@ pub(crate) const OVERFLOW_NOTICE_CHARS_MAX: usize = 128;
 pub(crate) const APPLY_WAIT: Duration = Duration::from_secs(5);
 
 /// How often a session is claimed before its client is told to come back.
-pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 5;
+pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
+
+/// The pause before a rejected claim is repeated, if the claim that beat it is not committed yet.
+pub(crate) const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 
 /// The pause before sessions without an owner are looked for again.
 pub(crate) const ADOPT_INTERVAL: Duration = Duration::from_secs(1);

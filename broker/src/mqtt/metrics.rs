@@ -2,8 +2,6 @@
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
-use super::delivery::Lost;
-
 /// Handles on all metrics of MQTT sessions and delivery.
 pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
@@ -14,7 +12,7 @@ pub(crate) struct MqttMetrics {
     pub(crate) received: [IntCounter; 3],
     pub(crate) sent: [IntCounter; 3],
     pub(crate) overflow: IntCounter,
-    /// QoS 0 that found a session's queue full.
+    /// QoS 0 for a subscriber that is too far behind.
     pub(crate) dropped_queue_full: IntCounter,
     /// Expired before it was sent.
     pub(crate) dropped_expired: IntCounter,
@@ -108,13 +106,5 @@ impl MqttMetrics {
             dropped_retained: reason("retained_limit"),
             dropped_will: reason("will"),
         })
-    }
-
-    /// Where to count records that cannot be had any more.
-    pub(crate) fn dropped_lost(&self, why: Lost) -> &IntCounter {
-        match why {
-            Lost::Retention => &self.dropped_retention,
-            Lost::Damage => &self.dropped_damaged,
-        }
     }
 }

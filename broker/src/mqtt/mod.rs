@@ -9,6 +9,7 @@
 //! - [`publish`]: where a publish goes, and its append.
 //! - [`append`]: what the leader of a partition does around an append, local or forwarded.
 //! - [`overflow`]: says in the log what a Kafka consumer will not find under its own name.
+//! - [`drops`]: counts and logs what is dropped or skipped.
 //! - [`retained`], [`wills`], [`share`], [`timers`].
 //!
 //! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
@@ -20,9 +21,12 @@
 //! - I-MQTT-3: an outbound QoS 2 message goes out under one packet id only: the session's outbound
 //!   record, written before it goes out, is past its offset and has it in flight.
 //! - I-MQTT-4: the owner epoch of a session rises with every connection; older handles are refused.
+//! - I-MQTT-5: the publishes of a connection, its will and the publishes of the next connection of
+//!   that client id are appended in this order (`session/order.rs`).
 
 mod append;
 mod delivery;
+mod drops;
 mod hub;
 mod labels;
 mod limits;
@@ -99,7 +103,7 @@ impl Mqtt {
     }
 
     /// Gives a message that is not in the log (`$SYS` topics) to the present subscribers, with
-    /// QoS 0. It is dropped for those who have no room.
+    /// QoS 0. It is dropped for those who have stopped reading.
     pub fn broadcast(&self, topic: &str, payload: Bytes) {
         self.hub.broadcast(topic, payload);
     }

@@ -30,6 +30,9 @@ pub struct ConnectRequest {
     pub session_expiry_s: u32,
     /// Whether the client speaks MQTT 5.
     pub v5: bool,
+    /// Whether the connection answers [`super::Session::superseded`]; if not, a takeover does not
+    /// wait for it.
+    pub hands_over: bool,
     /// What is published if the connection is lost.
     pub will: Option<Will>,
     /// QoS 1 and 2 messages that the client takes before the first is acknowledged.
@@ -295,6 +298,16 @@ impl QoS {
             _ => None,
         }
     }
+}
+
+// === impl Disconnect ===
+
+impl Disconnect {
+    /// The connection has ended without a DISCONNECT.
+    pub(crate) const LOST: Self = Self {
+        publish_will: true,
+        session_expiry_s: None,
+    };
 }
 
 // === impl SubscriptionIds ===

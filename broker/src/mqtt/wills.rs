@@ -1,55 +1,58 @@
 //! The publication of wills.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     Publish, PublishError, QoS, Will,
+    drops::Dropped,
     hub::Hub,
-    limits::{RETRY_PAUSE, WILL_ATTEMPTS_MAX},
+    limits::{RETRY_PAUSE, WILL_RETRY_FOR},
     mapping::{Encode, encode},
     publish::Enqueued,
-    retained::Candidate,
+    session::SessionEntry,
 };
 use crate::caller::Caller;
 
 impl Hub {
-    /// Publishes a will whose session keeps no record of it.
-    pub(crate) fn spawn_will(self: &Arc<Self>, caller: Caller, will: Will) {
-        let hub = self.clone();
-        self.core.spawn(
-            "mqtt will",
-            async move { hub.publish_will(&caller, will).await },
-        );
-    }
-
-    /// Publishes a will; what may pass is tried again. Many that are due at once take turns.
-    pub(crate) async fn publish_will(self: &Arc<Self>, caller: &Caller, will: Will) {
-        // Closed never: the semaphore lives as long as the hub.
-        let _turn = self.will_turns.acquire().await;
+    /// Publishes a will that was `due` at that time; what may pass is retried. Many that are due at
+    /// once take turns. `false`: it is left to the next owner of the session, because this node is
+    /// stopping or has lost the session.
+    pub(crate) async fn publish_will(
+        self: &Arc<Self>,
+        entry: &SessionEntry,
+        caller: &Caller,
+        will: &Will,
+        due: Duration,
+    ) -> bool {
         let publish = Publish {
-            topic: will.topic,
-            payload: will.payload,
+            topic: will.topic.clone(),
+            payload: will.payload.clone(),
             qos: will.qos,
             retain: will.retain,
             packet_id: 0,
-            properties: will.properties,
+            properties: will.properties.clone(),
         };
-        for _ in 0..WILL_ATTEMPTS_MAX {
-            match self.publish_for(caller, &publish).await {
-                Ok(()) => return,
-                Err(PublishError::Transient(_)) => {}
-                Err(error) => {
-                    tracing::debug!(%error, "will message rejected");
-                    break;
-                }
+        let error = loop {
+            // Closed never: the semaphore lives as long as the hub.
+            let turn = self.will_turns.acquire().await;
+            if entry.state.lock().gone {
+                return false;
             }
+            match self.publish_for(caller, publish.clone()).await {
+                Ok(()) => return true,
+                Err(PublishError::Transient(_)) if self.core.env.now() < due + WILL_RETRY_FOR => {}
+                Err(error) => break error,
+            }
+            drop(turn);
             tokio::select! {
                 biased;
-                () = self.core.stop.cancelled() => break,
+                () = self.core.stop.cancelled() => return false,
                 () = self.core.env.sleep(RETRY_PAUSE) => {}
             }
-        }
-        self.metrics.dropped_will.inc();
+        };
+        self.metrics
+            .record_drop(Dropped::Will, &caller.client_id, 1, &error);
+        true
     }
 
     /// Publishes in a client's name without a session, and waits until it is durable. QoS 2 is
@@ -57,11 +60,14 @@ impl Hub {
     async fn publish_for(
         self: &Arc<Self>,
         caller: &Caller,
-        publish: &Publish,
+        mut publish: Publish,
     ) -> Result<(), PublishError> {
-        self.check_publish(publish)?;
+        self.check_publish(&publish)?;
         let destination = self.destination(caller, &publish.topic).await?;
         let partition = self.partition(&destination, &publish.topic)?;
+        let candidate = self
+            .admit_retained(&mut publish, &caller.client_id, false)
+            .await?;
         let record = encode(&Encode {
             key: destination.key(&publish.topic),
             payload: &publish.payload,
@@ -72,9 +78,6 @@ impl Hub {
             qos2: None,
         });
         let append = self.append_of(&destination, record, QoS::AtLeastOnce, None)?;
-        let candidate = publish
-            .retain
-            .then(|| Candidate::of(publish, &caller.client_id));
         match self.enqueue(&partition, append, candidate).await? {
             Enqueued::Append(ticket) => ticket
                 .await

@@ -228,7 +228,7 @@ impl Reader {
 
     /// The replica here, if its dictionaries can be asked: they are of no use while the open end is
     /// elsewhere.
-    fn local(&self) -> Option<&Partition> {
+    pub(crate) fn local(&self) -> Option<&Partition> {
         self.here.as_ref().filter(|_| self.tail.is_none())
     }
 

@@ -26,6 +26,7 @@ pub(crate) async fn try_connect(broker: &Broker, client: &str) -> Result<Session
         clean_start: true,
         session_expiry_s: 0,
         v5: true,
+        hands_over: false,
         will: None,
         receive_maximum: 100,
     };

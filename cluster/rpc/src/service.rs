@@ -87,6 +87,8 @@ impl Service {
     pub const FETCH: Self = Self(DATA_FIRST + 4);
     /// Forwarded appends.
     pub const PRODUCE: Self = Self(DATA_FIRST + 5);
+    /// Requests to release an MQTT session whose client has moved to another node.
+    pub const MQTT_SESSIONS: Self = Self(DATA_FIRST + 6);
 
     /// The lane that carries it.
     pub const fn lane(self) -> Lane {

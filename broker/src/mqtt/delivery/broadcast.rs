@@ -7,7 +7,9 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use uuid::Uuid;
 
 use super::{Origin, Target, Token};
-use crate::mqtt::{Delivery, Message, MessageProperties, QoS, hub::Hub, trie::Scratch};
+use crate::mqtt::{
+    Delivery, Message, MessageProperties, QoS, drops::Dropped, hub::Hub, trie::Scratch,
+};
 
 impl Hub {
     /// Gives a message to the present subscribers, with QoS 0.
@@ -41,9 +43,12 @@ impl Hub {
                 offset: Offset::ZERO,
             };
             let delivery = Delivery::new(message.clone(), &subscription.options, token);
-            match entry.state.lock().inbox.push(delivery) {
-                Ok(()) => entry.notify.notify_one(),
-                Err(_) => self.metrics.dropped_queue_full.inc(),
+            let is_queued = entry.state.lock().inbox.push_broadcast(delivery);
+            match is_queued {
+                true => entry.notify.notify_one(),
+                false => self
+                    .metrics
+                    .record_drop(Dropped::Behind, &entry.client_id, 1, &topic),
             }
         }
     }

@@ -1,6 +1,10 @@
 //! Reading the log for one session that is behind.
 
-use std::{collections::HashMap, ops::ControlFlow, sync::Arc};
+use std::{
+    collections::HashMap,
+    ops::{ControlFlow, Range},
+    sync::Arc,
+};
 
 use mainstem_log::{Chunk, Lookup, Read, ReadError};
 use mainstem_record::{Offset, PartitionId};
@@ -10,6 +14,7 @@ use crate::{
     error_code::ErrorCode,
     mqtt::{
         Delivery,
+        drops::Dropped,
         hub::Hub,
         limits::{CATCH_UP_READ_BYTES, RETRY_PAUSE},
         session::{SessionEntry, Subscription},
@@ -139,10 +144,7 @@ impl Hub {
         let matched = match reading {
             Reading::Chunk(chunk) => self.match_own(entry, (partition, from), &chunk, filters),
             Reading::Gap(next, why) => {
-                if next > from {
-                    let lost = next.0.abs_diff(from.0);
-                    self.metrics.dropped_lost(why).inc_by(lost);
-                }
+                self.record_gap(&entry.client_id, partition, from..next, why);
                 Matched::none(next)
             }
             Reading::Gone => {
@@ -168,10 +170,33 @@ impl Hub {
         if let Some(reached) = pushed.reached {
             // What lies behind it is read again.
             let expired = matched.expired.partition_point(|offset| *offset < reached);
-            self.metrics.dropped_expired.inc_by(expired as u64);
+            self.record_drops(
+                Dropped::Expired,
+                &entry.client_id,
+                expired as u64,
+                partition,
+            );
         }
-        if pushed.dropped > 0 {
-            self.metrics.dropped_queue_full.inc_by(pushed.dropped);
+        self.record_drops(Dropped::Behind, &entry.client_id, pushed.dropped, partition);
+    }
+
+    /// Counts and logs the offsets of a partition that a subscriber has to skip, if there are any.
+    pub(crate) fn record_gap(
+        &self,
+        client_id: &str,
+        id: PartitionId,
+        gap: Range<Offset>,
+        why: Lost,
+    ) {
+        let count = u64::try_from(gap.end.0.saturating_sub(gap.start.0)).unwrap_or(0);
+        self.record_drops(Dropped::Lost(why), client_id, count, id);
+    }
+
+    /// Counts and logs records of a partition that a subscriber does not get, if there are any.
+    pub(crate) fn record_drops(&self, why: Dropped, client_id: &str, count: u64, id: PartitionId) {
+        if count > 0 {
+            let partition = self.core.partition_name(id);
+            self.metrics.record_drop(why, client_id, count, &partition);
         }
     }
 
@@ -224,7 +249,7 @@ impl Hub {
                                 partition,
                                 offset: scanned.offset,
                             };
-                            let message = Arc::new(scanned.message());
+                            let message = Arc::new(scanned.message(&entry.client_id));
                             found = Some(Delivery::new(message, options, token));
                         }
                     }

@@ -7,7 +7,7 @@ use mainstem_record::Offset;
 use tokio::sync::Notify;
 
 use super::{
-    Dispatcher, Scan,
+    Dispatcher, Lost, Scan,
     plan::{Current, Plan},
     scan,
 };
@@ -85,11 +85,11 @@ async fn follow(hub: &Hub, dispatcher: &Dispatcher, reader: &Reader, buffers: &m
         };
         match reader.read(read).await {
             Ok(chunk) => dispatch(hub, dispatcher, &chunk, buffers),
-            Err(ReadError::OutOfRange { log_start, .. }) => pass(dispatcher, log_start.max(from)),
+            Err(ReadError::OutOfRange { log_start, .. }) => {
+                pass(hub, dispatcher, log_start.max(from), Lost::Retention);
+            }
             Err(ReadError::Damaged { end, .. }) => {
-                let next = end.max(from.next());
-                hub.metrics.dropped_damaged.inc_by(next.0.abs_diff(from.0));
-                pass(dispatcher, next);
+                pass(hub, dispatcher, end.max(from.next()), Lost::Damage);
             }
             Err(ReadError::Removed) => return End::Over,
             Err(error @ (ReadError::NotHeld { .. } | ReadError::Io(_))) => {
@@ -126,7 +126,8 @@ async fn wait(dispatcher: &Dispatcher, reader: &Reader, notify: &Notify) -> Opti
 }
 
 /// Goes on at `to` without looking at what lies between.
-fn pass(dispatcher: &Dispatcher, to: Offset) {
+fn pass(hub: &Hub, dispatcher: &Dispatcher, to: Offset, why: Lost) {
+    hub.record_gap("", dispatcher.id, dispatcher.position.done()..to, why);
     dispatcher.position.begin(to);
     dispatcher.position.finish(to);
 }
@@ -162,6 +163,6 @@ fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buf
         });
     }
     drop(trie);
-    plan.flush(dispatcher.id, &hub.metrics);
+    plan.flush(dispatcher.id);
     dispatcher.position.finish(chunk.next);
 }

@@ -7,7 +7,6 @@ use mainstem_record::PartitionId;
 use super::{Origin, Scanned, Target, Token};
 use crate::mqtt::{
     Delivery, Message,
-    metrics::MqttMetrics,
     session::{SessionEntry, Subscription},
     share::{Candidate, ShareGroup},
 };
@@ -34,10 +33,10 @@ pub(super) struct Current<'a> {
 // === impl Current ===
 
 impl Current<'_> {
-    fn message(&mut self) -> Arc<Message> {
+    fn message(&mut self, subscriber: &str) -> Arc<Message> {
         let scanned = self.scanned;
         self.message
-            .get_or_insert_with(|| Arc::new(scanned.message()))
+            .get_or_insert_with(|| Arc::new(scanned.message(subscriber)))
             .clone()
     }
 
@@ -73,7 +72,7 @@ impl Plan {
         }
         // Even if it has expired: whether it is this session's to drop and count, and not that of its
         // catching up, only its queue knows.
-        let message = current.message();
+        let message = current.message(&entry.client_id);
         let Self {
             places,
             sessions,
@@ -99,7 +98,7 @@ impl Plan {
     }
 
     fn add_group(&mut self, group: &Arc<ShareGroup>, current: &mut Current<'_>) {
-        let message = current.message();
+        let message = current.message(&group.name);
         let groups = &mut self.groups;
         let place = *self.places.entry(group.number).or_insert_with(|| {
             groups.push((group.clone(), Vec::new()));
@@ -112,7 +111,7 @@ impl Plan {
     }
 
     /// Hands everything over: each session is locked once and woken once.
-    pub(super) fn flush(&mut self, partition: PartitionId, metrics: &MqttMetrics) {
+    pub(super) fn flush(&mut self, partition: PartitionId) {
         self.places.clear();
         for (entry, mut deliveries) in self.sessions.drain(..) {
             let pushed = entry
@@ -123,15 +122,12 @@ impl Plan {
             if pushed.wake {
                 entry.notify.notify_one();
             }
-            if pushed.dropped > 0 {
-                metrics.dropped_queue_full.inc_by(pushed.dropped);
-            }
             if self.spare.len() < SPARE_LISTS_MAX {
                 self.spare.push(deliveries);
             }
         }
         for (group, candidates) in self.groups.drain(..) {
-            group.push_live(partition, candidates, metrics);
+            group.push_live(partition, candidates);
         }
     }
 }

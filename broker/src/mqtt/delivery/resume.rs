@@ -4,9 +4,10 @@ use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Origin, Scan, Token, catch_up::Reading, scan};
+use super::{Lost, Origin, Scan, Token, catch_up::Reading, scan};
 use crate::mqtt::{
     Delivery, Message, OutboundPhase, QoS, Resume,
+    drops::Dropped,
     hub::Hub,
     session::{
         SessionEntry,
@@ -24,6 +25,7 @@ impl Hub {
     /// is gone for good, `Err` if it cannot be read now.
     pub(crate) async fn read_message(
         &self,
+        client_id: &str,
         partition: PartitionId,
         offset: Offset,
     ) -> Result<Option<Arc<Message>>, ()> {
@@ -60,7 +62,7 @@ impl Hub {
         let mut found = None;
         scan(&how, &chunk, offset, &mut String::new(), |scanned| {
             if scanned.offset == offset {
-                found = Some(Arc::new(scanned.message()));
+                found = Some(Arc::new(scanned.message(client_id)));
             }
             ControlFlow::Break(())
         });
@@ -100,18 +102,21 @@ impl Hub {
                 });
                 continue;
             }
-            let phase = match self.message_of(&flight).await.ok()? {
+            let message = self.message_of(&entry.client_id, &flight).await.ok()?;
+            if message.is_none() {
+                let why = Dropped::Lost(Lost::Retention);
+                self.record_drops(why, &entry.client_id, 1, flight.partition);
+            }
+            let phase = match message {
                 Some(message) => OutboundPhase::Published(redelivery(flight, message)),
                 None if flight.qos == QoS::ExactlyOnce => {
                     // The message is gone, but the client may have it and wait under this packet
                     // id. PUBREL frees it at the client whether it came or not; reusing the id
                     // without that would lose the next message.
-                    self.metrics.dropped_retention.inc();
                     entry.state.lock().inbox.received(packet_id);
                     OutboundPhase::Released
                 }
                 None => {
-                    self.metrics.dropped_retention.inc();
                     entry.state.lock().inbox.drop_flight(packet_id);
                     continue;
                 }
@@ -121,7 +126,11 @@ impl Hub {
         Some(resumed)
     }
 
-    async fn message_of(&self, flight: &Flight) -> Result<Option<Arc<Message>>, ()> {
+    async fn message_of(
+        &self,
+        client_id: &str,
+        flight: &Flight,
+    ) -> Result<Option<Arc<Message>>, ()> {
         match &flight.source {
             // A retained message that was replaced since has come as an ordinary one.
             FlightSource::Retained(topic) => {
@@ -130,7 +139,8 @@ impl Hub {
                     .message(topic, flight.partition, flight.offset))
             }
             FlightSource::Feed | FlightSource::Shared(_) => {
-                self.read_message(flight.partition, flight.offset).await
+                self.read_message(client_id, flight.partition, flight.offset)
+                    .await
             }
         }
     }

@@ -9,6 +9,7 @@ use mainstem_record::{BatchHeader, Batches, Offset, RecordView, TimestampMs, rec
 
 use crate::mqtt::{
     Message,
+    drops::Dropped,
     mapping::{Source, TopicOf, View},
     metrics::MqttMetrics,
 };
@@ -42,11 +43,12 @@ pub(crate) struct Scanned<'a> {
 // === impl Scanned ===
 
 impl Scanned<'_> {
-    /// The message; what has no place in one is counted.
-    pub(crate) fn message(&self) -> Message {
+    /// The message; what has no place in one is counted, in the name of the first `subscriber`.
+    pub(crate) fn message(&self, subscriber: &str) -> Message {
         let (message, dropped) = self.view.message(self.topic, &Source { batch: self.batch });
         if dropped > 0 {
-            self.metrics.dropped_properties.inc_by(dropped as u64);
+            self.metrics
+                .record_drop(Dropped::Header, subscriber, dropped as u64, &self.topic);
         }
         message
     }
@@ -62,10 +64,14 @@ pub(crate) fn scan(
     topic: &mut String,
     mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) {
+    let unreadable = || {
+        scan.metrics
+            .record_drop(Dropped::Unreadable, "", 1, &scan.kafka_topic)
+    };
     for run in &chunk.batches {
         for batch in Batches::new(run.clone()) {
             let Ok((header, bytes)) = batch else {
-                scan.metrics.dropped_unreadable.inc();
+                unreadable();
                 break;
             };
             if header.attributes.is_control() || header.next_offset() <= from {
@@ -74,7 +80,7 @@ pub(crate) fn scan(
             match scan_batch(scan, (&header, &bytes), from, topic, &mut visit) {
                 Some(ControlFlow::Continue(())) => {}
                 Some(ControlFlow::Break(())) => return,
-                None => scan.metrics.dropped_unreadable.inc(),
+                None => unreadable(),
             }
         }
     }

@@ -31,10 +31,11 @@ impl Hub {
     /// A retained publish is committed: its entry is durable when this returns.
     pub(crate) async fn retain(
         &self,
-        candidate: Candidate,
+        mut candidate: Candidate,
         partition: PartitionId,
         appended: &Appended,
     ) -> Result<(), PublishError> {
+        let _held = (candidate.reservation.take(), candidate.turn.take());
         match self.entry_of(candidate, partition, appended) {
             Some(entry) => self.derive_surely(entry).await,
             None => Ok(()),
@@ -58,10 +59,11 @@ impl Hub {
     /// here next gets it, although the entry may still be on its way.
     pub(crate) fn retained_by_leader(
         &self,
-        candidate: Candidate,
+        mut candidate: Candidate,
         partition: PartitionId,
         appended: &Appended,
     ) {
+        let _held = (candidate.reservation.take(), candidate.turn.take());
         if let Some(entry) = self.entry_of(candidate, partition, appended) {
             let _ = self.take_retained(entry);
         }
@@ -70,7 +72,7 @@ impl Hub {
     /// Takes an entry into the view.
     fn take_retained(&self, entry: RetainedEntry) -> Change {
         let retained = &self.retained;
-        let change = retained.view.write().apply(entry, retained.messages_max);
+        let change = retained.view.write().apply(entry);
         self.metrics.retained.set(retained.len() as i64);
         change
     }
@@ -107,10 +109,6 @@ impl Hub {
                     None => return Ok(()),
                 },
                 Change::Absent | Change::Nothing | Change::Late => return Ok(()),
-                Change::Full => {
-                    self.metrics.dropped_retained.inc();
-                    return Ok(());
-                }
             }
             let partition = retained.store.partition_of(topic.as_bytes());
             let ticket = retained
@@ -216,7 +214,7 @@ impl Hub {
         scan(&how, chunk, from, &mut String::new(), |scanned| {
             if scanned.view.retain() {
                 let publisher = scanned.view.publisher().unwrap_or_default();
-                let candidate = Candidate::from_message(scanned.message(), publisher);
+                let candidate = Candidate::from_message(scanned.message(""), publisher);
                 let place = Place {
                     partition,
                     offset: scanned.offset,
@@ -358,6 +356,8 @@ impl Candidate {
             qos: message.qos,
             properties: message.properties,
             publisher: String::from_utf8_lossy(publisher).into_owned(),
+            reservation: None,
+            turn: None,
         }
     }
 }
@@ -376,9 +376,7 @@ impl Retained {
                 let entry = decode_entry(topic, value)?;
                 let mut view = self.view.write();
                 let is_ours = |latest: Place| leads(latest.partition);
-                if view.apply(entry, self.messages_max) == Change::Late
-                    && view.latest(topic).is_some_and(is_ours)
-                {
+                if view.apply(entry) == Change::Late && view.latest(topic).is_some_and(is_ours) {
                     self.overtaken.lock().insert(topic.into());
                     self.has_overtaken.notify_one();
                 }

@@ -12,6 +12,7 @@
 //! before, and begins above it, so it gets that once. A message that is committed, and not acknowledged since
 //! its entry is not stored yet, it may get neither way.
 
+mod admit;
 mod derive;
 mod marks;
 mod records;
@@ -23,9 +24,13 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TimestampMs};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OwnedRwLockReadGuard, OwnedSemaphorePermit, Semaphore, watch};
 
-use self::{marks::Mark, view::View};
+use self::{
+    admit::{Admitted, Reservation},
+    marks::Mark,
+    view::View,
+};
 use super::{
     Message, MessageProperties, Publish, QoS, SubscribeFilter,
     hub::Hub,
@@ -40,13 +45,17 @@ pub(crate) use marks::Pending;
 pub(crate) use view::{Page, RetainedEntry};
 
 /// A publish that is to be retained.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(crate) struct Candidate {
     topic: String,
     payload: Bytes,
     qos: QoS,
     properties: MessageProperties,
     publisher: String,
+    /// Its place within the limit.
+    reservation: Option<Reservation>,
+    /// Keeps a SUBSCRIBE of its connection waiting.
+    pub(crate) turn: Option<OwnedRwLockReadGuard<()>>,
 }
 
 /// Where a record is, and when it was written.
@@ -66,6 +75,7 @@ pub(crate) struct Retained {
     stripes: [tokio::sync::Mutex<()>; RETAINED_STRIPES],
     marks: DashMap<PartitionId, Arc<Mark>>,
     messages_max: usize,
+    admitted: Admitted,
     /// Up to where each partition of `__mqtt_retained` is applied, in a cluster.
     reached: Vec<watch::Sender<Offset>>,
     /// Partitions of `__mqtt_retained` that a subscription has waited for in vain.
@@ -88,6 +98,8 @@ impl Candidate {
             qos: publish.qos,
             properties: publish.properties.clone(),
             publisher: client_id.to_owned(),
+            reservation: None,
+            turn: None,
         }
     }
 
@@ -134,6 +146,7 @@ impl Retained {
             stripes: std::array::from_fn(|_| tokio::sync::Mutex::default()),
             marks: DashMap::new(),
             messages_max,
+            admitted: Admitted::default(),
             silent: Mutex::default(),
             overtaken: Mutex::default(),
             has_overtaken: Notify::new(),
@@ -259,7 +272,13 @@ impl Hub {
                 false => _ = waiting.insert(retained.store.partition_of(filter.as_bytes())),
             }
         }
-        // One subscription has waited in vain: others do not until there is something new.
+        self.reach_all_retained(waiting).await;
+    }
+
+    /// [`Hub::reach_retained`] for several partitions; not for ever.
+    async fn reach_all_retained(&self, mut waiting: BTreeSet<PartitionIndex>) {
+        let retained = &self.retained;
+        // One has waited in vain: others do not until there is something new.
         waiting.retain(|index| !retained.silent.lock().contains(index));
         let all = async {
             while let Some(index) = waiting.first().copied() {

@@ -10,11 +10,7 @@ use bytes::Bytes;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::Place;
-use crate::mqtt::{
-    Message, MessageProperties, QoS,
-    limits::{RETAINED_BYTES_TOTAL_MAX, RETAINED_DELETIONS_MAX},
-    topic,
-};
+use crate::mqtt::{Message, MessageProperties, QoS, limits::RETAINED_DELETIONS_MAX, topic};
 
 /// One retained message.
 #[derive(Debug, Clone)]
@@ -51,8 +47,6 @@ pub(crate) enum Change {
     Nothing,
     /// The log has it behind a later one, which is to stand.
     Late,
-    /// There is no room.
-    Full,
 }
 
 /// All retained messages, in the order of topics.
@@ -112,12 +106,21 @@ impl View {
         self.entries.len()
     }
 
+    /// The memory of all messages, about.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn contains(&self, topic: &str) -> bool {
+        self.entries.contains_key(topic)
+    }
+
     pub(crate) fn get(&self, topic: &str) -> Option<RetainedEntry> {
         self.entries.get(topic).cloned()
     }
 
     /// A retained record; an empty payload deletes. The later place wins.
-    pub(crate) fn apply(&mut self, entry: RetainedEntry, messages_max: usize) -> Change {
+    pub(crate) fn apply(&mut self, entry: RetainedEntry) -> Change {
         let place = entry.place();
         let passed = self.passed.entry(place.partition).or_insert(Offset::ZERO);
         *passed = place.offset.next().max(*passed);
@@ -158,11 +161,7 @@ impl View {
             self.remember_deletion(entry.topic, place);
             return if had { Change::Deleted } else { Change::Absent };
         }
-        let bytes = self.bytes - former_bytes + entry.bytes();
-        if bytes > RETAINED_BYTES_TOTAL_MAX || (!had && self.entries.len() >= messages_max) {
-            return Change::Full;
-        }
-        self.bytes = bytes;
+        self.bytes = self.bytes - former_bytes + entry.bytes();
         self.deleted.remove(&entry.topic);
         self.entries.insert(entry.topic.clone(), entry);
         Change::Set
@@ -326,7 +325,7 @@ mod tests {
             shuffled.reverse();
             let mut view = View::default();
             for (offset, (topic, payload)) in shuffled {
-                view.apply(entry(topic, payload, offset as i64), usize::MAX);
+                view.apply(entry(topic, payload, offset as i64));
             }
             for topic in ["a", "b"] {
                 let last = records.iter().rposition(|(other, _)| other == topic);
@@ -353,7 +352,7 @@ mod tests {
             let mut view = View::default();
             let topics: Vec<String> = topics.into_iter().filter(|topic| !topic.is_empty()).collect();
             for topic in &topics {
-                view.apply(entry(topic, "x", 1), usize::MAX);
+                view.apply(entry(topic, "x", 1));
             }
             let expected: Vec<&str> =
                 topics.iter().map(String::as_str).filter(|topic| topic::matches(filter, topic)).collect();
@@ -378,40 +377,26 @@ mod tests {
             is_logged: true,
             ..entry("a", payload, offset)
         };
-        view.apply(logged("old", 1), 9);
+        view.apply(logged("old", 1));
         view.remove_logged("a");
         assert!(view.get("a").is_none());
-        assert_eq!(
-            view.apply(logged("old", 1), 9),
-            Change::Set,
-            "written again"
-        );
+        assert_eq!(view.apply(logged("old", 1)), Change::Set, "written again");
         // Derived here, while an earlier deletion is still to be read.
-        view.apply(entry("a", "new", 5), 9);
+        view.apply(entry("a", "new", 5));
         view.remove_logged("a");
         assert_eq!(view.get("a").expect("kept").offset, Offset(5));
-        assert_eq!(view.apply(logged("new", 5), 9), Change::Nothing);
-        assert_eq!(view.apply(logged("old", 4), 9), Change::Late);
-        assert_eq!(view.apply(logged("", 6), 9), Change::Deleted);
+        assert_eq!(view.apply(logged("new", 5)), Change::Nothing);
+        assert_eq!(view.apply(logged("old", 4)), Change::Late);
+        assert_eq!(view.apply(logged("", 6)), Change::Deleted);
         view.remove_logged("a");
         assert!(view.get("a").is_none());
         // It does not come back by itself, and who could not write a deletion does it again.
-        assert_eq!(view.apply(logged("new", 5), 9), Change::Late);
-        assert_eq!(view.apply(entry("a", "new", 5), 9), Change::Nothing);
-        view.apply(entry("a", "more", 7), 9);
-        assert_eq!(view.apply(entry("a", "more", 7), 9), Change::Set);
-        assert_eq!(view.apply(entry("a", "", 8), 9), Change::Deleted);
-        assert_eq!(view.apply(entry("a", "", 8), 9), Change::Deleted);
+        assert_eq!(view.apply(logged("new", 5)), Change::Late);
+        assert_eq!(view.apply(entry("a", "new", 5)), Change::Nothing);
+        view.apply(entry("a", "more", 7));
+        assert_eq!(view.apply(entry("a", "more", 7)), Change::Set);
+        assert_eq!(view.apply(entry("a", "", 8)), Change::Deleted);
+        assert_eq!(view.apply(entry("a", "", 8)), Change::Deleted);
         assert_eq!(view.passed(entry("a", "", 8).partition), Offset(9));
-    }
-
-    #[test]
-    fn limits_refuse_new_topics_and_let_known_ones_change() {
-        let mut view = View::default();
-        assert_eq!(view.apply(entry("a", "1", 1), 1), Change::Set);
-        assert_eq!(view.apply(entry("b", "1", 2), 1), Change::Full);
-        assert_eq!(view.apply(entry("a", "22", 3), 1), Change::Set);
-        assert_eq!(view.apply(entry("a", "", 4), 1), Change::Deleted);
-        assert_eq!(view.apply(entry("b", "1", 5), 1), Change::Set);
     }
 }

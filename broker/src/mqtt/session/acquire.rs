@@ -17,7 +17,7 @@ use crate::{
     mqtt::{
         ConnectError,
         hub::Hub,
-        limits::{ADOPT_INTERVAL, CLAIM_ATTEMPTS_MAX},
+        limits::{ADOPT_INTERVAL, CLAIM_ATTEMPTS_MAX, CLAIM_PAUSE},
         share::ShareGroup,
     },
     routing::{
@@ -36,7 +36,7 @@ enum Purpose {
 }
 
 /// Whether the owner of a session is there to care for it.
-fn is_cared_for(image: &Image, claim: Option<Claim>) -> bool {
+pub(super) fn is_cared_for(image: &Image, claim: Option<Claim>) -> bool {
     claim.is_some_and(|claim| {
         let broker = image.brokers.get(&claim.owner.broker);
         image.is_current(claim.owner) && broker.is_some_and(|broker| !broker.fenced)
@@ -69,23 +69,51 @@ impl Hub {
         }
     }
 
-    /// Makes this node the owner of a client's session, if it is not. When it returns, there is an
-    /// entry for it, with the state that the last owner has left.
-    pub(super) async fn acquire(self: &Arc<Self>, caller: &Caller) -> Result<(), ConnectError> {
+    /// Makes this node the owner of a client's session, if it is not. Returns its entry, with the
+    /// state that the last owner has left.
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        caller: &Caller,
+    ) -> Result<Arc<SessionEntry>, ConnectError> {
         let client = &caller.client_id;
-        let _turn = self.owners.acquiring(client).lock().await;
-        let known = self.sessions.get(client).map(|entry| entry.clone());
-        if let Some(entry) = known {
-            self.register(&entry).await;
-            return Ok(());
-        }
-        for _ in 0..CLAIM_ATTEMPTS_MAX {
-            self.claim_and_restore(client, Some(caller), Purpose::Connect)
+        let index = self.store.partition_of(client.as_bytes());
+        let here = || self.sessions.get(client).map(|entry| entry.clone());
+        let mut term = 0;
+        for attempt in 0..CLAIM_ATTEMPTS_MAX {
+            // Outside the lock, which the other node's request would wait for in turn.
+            let released = self.request_release(client).await;
+            let _turn = self.owners.acquiring(client).lock().await;
+            if let Some(entry) = here() {
+                self.register(&entry).await;
+                return Ok(entry);
+            }
+            let known = self.owners.claim(index, client);
+            // Only the claim that was released is replaced, unless the client keeps connecting to
+            // several nodes at once.
+            if attempt < CLAIM_ATTEMPTS_MAX / 2 {
+                if known.is_some() && known != released {
+                    continue;
+                }
+                term = 0;
+            }
+            term = known.map_or(0, |claim| claim.term).max(term) + 1;
+            match self
+                .claim_and_restore(client, term, Some(caller), Purpose::Connect)
                 .await
-                .map_err(|_| ConnectError::Unavailable)?;
-            // One that was over has ended now, and the next claim begins a new one.
-            if self.sessions.contains_key(client) {
-                return Ok(());
+            {
+                Ok(()) => {}
+                // Another node has claimed it.
+                Err(ErrorCode::NotCoordinator) => {
+                    let applied = self.apply_committed(index).await;
+                    applied.map_err(|_| ConnectError::Unavailable)?;
+                    if self.owners.claim(index, client) == known {
+                        self.core.env.sleep(CLAIM_PAUSE).await;
+                    }
+                }
+                Err(_) => return Err(ConnectError::Unavailable),
+            }
+            if let Some(entry) = here() {
+                return Ok(entry);
             }
         }
         Err(ConnectError::Unavailable)
@@ -94,11 +122,16 @@ impl Hub {
     async fn claim_and_restore(
         self: &Arc<Self>,
         client: &Arc<str>,
+        term: u32,
         caller: Option<&Caller>,
         purpose: Purpose,
     ) -> Result<(), ErrorCode> {
         let index = self.store.partition_of(client.as_bytes());
-        let (claim, at) = self.claim(index, client).await?;
+        let claim = Claim {
+            term,
+            owner: self.core.me(),
+        };
+        let at = self.claim(client, claim).await?;
         // Nobody else has written after the claim: what is applied then is what its owner left.
         self.owners.applied_to(self, index, at.next()).await?;
         let session = self.owners.session(index, client);
@@ -128,37 +161,18 @@ impl Hub {
         Ok(())
     }
 
-    /// Claims a session: the claim, and the offset of its record.
-    async fn claim(
-        &self,
-        index: PartitionIndex,
-        client: &str,
-    ) -> Result<(Claim, Offset), ErrorCode> {
-        let mut term = 0;
-        for _ in 0..CLAIM_ATTEMPTS_MAX {
-            let known = self.owners.claim(index, client);
-            term = known.map_or(0, |claim| claim.term).max(term) + 1;
-            let claim = Claim {
-                term,
-                owner: self.core.me(),
-            };
-            let ticket = self.append_claim(client, claim).await;
-            let appended = match ticket {
-                Ok(ticket) => ticket.await,
-                Err(error) => Err(error),
-            };
-            match appended {
-                Ok(appended) => return Ok((claim, appended.base_offset)),
-                Err(AppendError::InvalidProducerEpoch) => {
-                    // Somebody has claimed it whose claim is not applied here yet.
-                    let id = self.store.partition_id(index);
-                    let end = self.core.leader_end(id).await?;
-                    self.owners.applied_to(self, index, end).await?;
-                }
-                Err(_) => return Err(ErrorCode::CoordinatorNotAvailable),
-            }
+    /// Claims a session; returns the offset of the claim's record.
+    async fn claim(&self, client: &str, claim: Claim) -> Result<Offset, ErrorCode> {
+        let appended = match self.append_claim(client, claim).await {
+            Ok(ticket) => ticket.await,
+            Err(error) => Err(error),
+        };
+        match appended {
+            Ok(appended) => Ok(appended.base_offset),
+            // Somebody has claimed it whose claim is not applied here yet.
+            Err(AppendError::InvalidProducerEpoch) => Err(ErrorCode::NotCoordinator),
+            Err(_) => Err(ErrorCode::CoordinatorNotAvailable),
         }
-        Err(ErrorCode::CoordinatorNotAvailable)
     }
 
     async fn append_claim(&self, client: &str, claim: Claim) -> Result<AccessTicket, AppendError> {
@@ -232,13 +246,15 @@ impl Hub {
             }
             state.gone = true;
             // Refuses what the connection still tries, and lets it see that it was taken over.
-            state.epoch = state.epoch.saturating_add(1);
+            state.raise_epoch();
             state.will = None;
+            state.appends = None;
             self.timers.cancel(&mut state.timers);
         }
         self.sessions
             .remove_if(&entry.client_id, |_, other| Arc::ptr_eq(other, entry));
         entry.notify.notify_one();
+        entry.handover.notify_waiters();
         let (hub, entry) = (self.clone(), entry.clone());
         self.core.spawn("mqtt session lost", async move {
             let _control = entry.control.lock().await;
@@ -358,7 +374,10 @@ impl Hub {
         if self.sessions.contains_key(client) || is_cared_for(&self.core.image(), claim) {
             return true;
         }
-        let adopted = self.claim_and_restore(client, None, Purpose::Adopt).await;
+        let term = claim.map_or(0, |claim| claim.term) + 1;
+        let adopted = self
+            .claim_and_restore(client, term, None, Purpose::Adopt)
+            .await;
         if let Err(code) = &adopted {
             tracing::debug!(%code, "failed to adopt orphaned session; will retry");
         }

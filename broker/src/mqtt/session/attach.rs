@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use mainstem_log::Ends;
+use mainstem_log::{Ends, Qos2Id};
 use mainstem_record::{Offset, PartitionId};
 
 use super::{
     Session, SessionEntry, StartAt, State,
     inbox::{Feed, Mode, QueueLimits},
     store,
+    takeover::Handover,
 };
 use crate::{
     caller::Caller,
@@ -46,10 +47,11 @@ impl Hub {
             ..caller.clone()
         };
         loop {
-            if self.core.is_cluster() {
-                self.acquire(&caller).await?;
-            }
-            let entry = self.entry(&caller)?;
+            let entry = match self.core.is_cluster() {
+                true => Box::pin(self.acquire(&caller)).await?,
+                false => self.entry(&caller)?,
+            };
+            self.drain_connection(&entry).await;
             let control = entry.control.lock().await;
             // It may have ended while we waited for it.
             if entry.state.lock().gone {
@@ -129,6 +131,7 @@ impl Hub {
         QueueLimits {
             messages: config.queue_messages_max,
             bytes: config.queue_bytes_max,
+            lag: config.subscriber_lag_max,
         }
     }
 
@@ -159,12 +162,19 @@ impl Hub {
         let epoch = {
             let mut state = entry.state.lock();
             self.timers.cancel(&mut state.timers);
-            state.epoch = next_epoch(state.epoch);
+            state.raise_epoch();
+            if !session_present && expiry_s == 0 {
+                state.id = Qos2Id::transient_session(state.id);
+            }
             state.publishes = 0;
             state.expiry_s = expiry_s;
             state.caller = caller.clone();
             state.will = request.will.clone();
-            state.is_slow = false;
+            state.is_released = false;
+            state.handover = match request.hands_over {
+                true => Handover::NotAsked,
+                false => Handover::Ready,
+            };
             state.online = true;
             state.epoch
         };
@@ -189,41 +199,13 @@ impl Hub {
         self.attach_feeds(entry);
         self.metrics.inflight.add(outbound.len() as i64);
         Ok(Connected {
-            session: Session::new(self.clone(), entry.clone(), epoch),
+            session: Session::new(self.clone(), entry.clone(), epoch, request.v5),
             session_present,
             client_id: entry.client_id.to_string(),
             session_expiry_s: expiry_s,
             inbound_qos2,
             outbound,
         })
-    }
-
-    /// Ends the connection that has the session now, if one has, and fences it. Returns whether the
-    /// session goes on.
-    async fn take_over(self: &Arc<Self>, entry: &Arc<SessionEntry>, is_clean: bool) -> bool {
-        let (goes_on, was_online) = {
-            let mut state = entry.state.lock();
-            let goes_on = !is_clean && state.is_persistent() && state.epoch > 0;
-            // A will with a delay is not published if the session goes on in time
-            // (MQTT 5.0 section 3.1.3.2.2).
-            if goes_on && state.will.as_ref().is_some_and(|will| will.delay_s > 0) {
-                state.will = None;
-            }
-            (goes_on, state.online)
-        };
-        if was_online {
-            self.detach(entry);
-            let mut state = entry.state.lock();
-            state.epoch = next_epoch(state.epoch);
-            drop(state);
-            entry.notify.notify_one();
-        }
-        let will = entry.state.lock().will.take();
-        if let Some(will) = will {
-            let caller = entry.state.lock().caller.clone();
-            self.spawn_will(caller, will);
-        }
-        goes_on
     }
 
     /// Forgets all that is known of an earlier session.
@@ -311,7 +293,7 @@ impl Hub {
         // After the trie, so that a topic that is made meanwhile is seen here or by the refresh.
         let image = self.core.image();
         for topic in image.topics_by_id.values() {
-            self.add_feeds(entry, &image, topic, StartAt::Left);
+            self.add_feeds(entry, &image, topic, StartAt::Resumed);
         }
         for subscription in subscriptions
             .iter()
@@ -387,18 +369,17 @@ impl Hub {
         };
         let ends = opened.ends();
         let mode = match start {
-            StartAt::Left => Mode::Behind(self.left_off(left, &ends)),
+            StartAt::Left | StartAt::Resumed => Mode::Behind(self.left_off(left, &ends)),
             StartAt::End => Mode::Live(ends.committed_end),
-        };
-        let feed = Feed {
-            mode,
-            position,
-            online_from: ends.committed_end,
-            _interest: Some(interest),
         };
         let mut state = entry.state.lock();
         if state.online {
-            state.cursors.remove(&partition);
+            let feed = Feed {
+                mode,
+                position,
+                online_from: start.online_from(state.cursors.remove(&partition), &ends),
+                _interest: Some(interest),
+            };
             state.inbox.add_feed(partition, feed);
         }
     }
@@ -415,9 +396,4 @@ impl Hub {
             Some(_) => left,
         }
     }
-}
-
-/// The owner epoch after `epoch`. It orders QoS 2 sequences, so it may never go round.
-fn next_epoch(epoch: u32) -> u32 {
-    epoch.saturating_add(1)
 }

@@ -41,6 +41,7 @@ impl Hub {
             state.offline_since_ms = self.core.env.wall_ms();
             (state.inbox.detach(), state.is_persistent(), in_flight)
         };
+        entry.handover.notify_waiters();
         self.metrics.inflight.sub(in_flight as i64);
         // Out of the groups first, so that what it gives back does not come back to it.
         for group in subscriptions
@@ -57,6 +58,11 @@ impl Hub {
     /// As [`Hub::end_connection`]; the caller holds `control`, and the session is online.
     pub(super) async fn go_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
         self.detach(entry);
+        self.leave(entry, end).await;
+    }
+
+    /// What follows when a session is detached from its connection. The caller holds `control`.
+    pub(super) async fn leave(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
         let (epoch, expiry_s, delay_s) = {
             let mut state = entry.state.lock();
             if let Some(expiry_s) = end.session_expiry_s.filter(|_| state.is_persistent()) {
@@ -75,6 +81,7 @@ impl Hub {
             self.end_session(entry).await;
             return;
         }
+        self.wind_up(entry, None);
         let client = entry.client_id.clone();
         let build = move |state: &mut super::State| {
             vec![
@@ -140,14 +147,15 @@ impl Hub {
     /// Publishes the will of an offline session. Its record forgets it only after that: a crash in
     /// between publishes it again, never not.
     fn publish_pending_will(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
-        let (will, caller) = {
-            let mut state = entry.state.lock();
-            (state.will.take(), state.caller.clone())
+        let Some(will) = entry.state.lock().will.take() else {
+            return;
         };
-        let Some(will) = will else { return };
+        let Some(pending) = self.wind_up(entry, Some(will)) else {
+            return;
+        };
         let (hub, entry) = (self.clone(), entry.clone());
         self.core.spawn("mqtt will", async move {
-            hub.publish_will(&caller, will).await;
+            pending.wait().await;
             let client = entry.client_id.clone();
             let forget = move |state: &mut super::State| match state.online {
                 true => Vec::new(),
@@ -158,15 +166,41 @@ impl Hub {
         });
     }
 
-    /// The session is over: nothing of it remains. The caller holds `control`; no connection has it.
+    /// The session is over. The caller holds `control`; no connection has it. It is removed when
+    /// its will is stored; a connection that comes before that starts anew in the same entry.
     pub(super) async fn end_session(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let (keys, claim, will, caller, groups) = {
+        let (epoch, will, is_claimed) = {
             let mut state = entry.state.lock();
             if state.gone {
                 return;
             }
-            state.gone = true;
+            state.expiry_s = 0;
             self.timers.cancel(&mut state.timers);
+            (state.epoch, state.will.take(), state.claim.is_some())
+        };
+        let pending = self.wind_up(entry, will);
+        if pending.is_none() && !is_claimed {
+            return self.remove_session(entry, epoch).await;
+        }
+        let (hub, entry) = (self.clone(), entry.clone());
+        self.core.spawn("mqtt session end", async move {
+            if let Some(pending) = pending {
+                pending.wait().await;
+            }
+            let _control = entry.control.lock().await;
+            hub.remove_session(&entry, epoch).await;
+        });
+    }
+
+    /// Nothing remains of a session that was over at `epoch`, unless a connection has come since or
+    /// its will is left for the next owner. The caller holds `control`.
+    pub(super) async fn remove_session(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
+        let (keys, claim, groups) = {
+            let mut state = entry.state.lock();
+            if state.gone || state.epoch != epoch || state.will.is_some() {
+                return;
+            }
+            state.gone = true;
             let claim = state.claim;
             let keys = state.durable.then(|| {
                 let mut keys = store::all_keys(&entry.client_id, &state);
@@ -179,19 +213,29 @@ impl Hub {
                 .values()
                 .filter_map(|sub| sub.group.clone())
                 .collect();
-            (keys, claim, state.will.take(), state.caller.clone(), groups)
+            (keys, claim, groups)
         };
-        self.sessions
-            .remove_if(&entry.client_id, |_, other| Arc::ptr_eq(other, entry));
+        let _unlist = Unlist { hub: self, entry };
         for group in groups {
             self.leave_group(&group, entry, false);
-        }
-        if let Some(will) = will {
-            self.spawn_will(caller, will);
         }
         if let Some(keys) = keys {
             self.delete_records(&entry.client_id, keys, (claim, true))
                 .await;
         }
+    }
+}
+
+/// Takes an entry out of the table when dropped: after the tombstones of its records, which would
+/// otherwise delete those of the client's next session.
+struct Unlist<'a> {
+    hub: &'a Hub,
+    entry: &'a Arc<SessionEntry>,
+}
+
+impl Drop for Unlist<'_> {
+    fn drop(&mut self) {
+        let is_same = |_: &Arc<str>, other: &Arc<SessionEntry>| Arc::ptr_eq(other, self.entry);
+        self.hub.sessions.remove_if(&self.entry.client_id, is_same);
     }
 }

@@ -3,15 +3,16 @@
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{RwLock, mpsc};
 
 use super::{
-    SessionEntry,
-    inbound::{LaneItem, PublishTicket},
+    PublishTicket, SessionEntry,
+    inbound::LaneItem,
+    order::{Appends, Pending},
 };
 use crate::mqtt::{
     Delivery, Disconnect, Publish, PublishError, QoS, SessionEvent, SubscribeFilter,
-    delivery::OwnFilters, hub::Hub, publish::RouteMemo,
+    delivery::OwnFilters, hub::Hub, limits::APPLY_WAIT, publish::RouteMemo,
 };
 
 /// One connection's handle on its session. Dropped without [`Session::disconnect`], the connection
@@ -21,6 +22,13 @@ pub struct Session {
     pub(crate) entry: Arc<SessionEntry>,
     /// The owner epoch of this connection.
     pub(super) epoch: u32,
+    /// Whether its client can be told of a rejection.
+    pub(super) is_v5: bool,
+    pub(super) appends: Arc<Appends>,
+    /// What earlier connections had left when this one began; stored before any of its publishes.
+    pub(super) earlier: Option<Pending>,
+    /// Shared by its retained publishes until they are in the view.
+    pub(super) retaining: OnceLock<Arc<RwLock<()>>>,
     pub(super) lane: OnceLock<mpsc::Sender<LaneItem>>,
     /// Where the last topic went: a device publishes to few.
     pub(crate) route: Mutex<Option<RouteMemo>>,
@@ -32,11 +40,21 @@ pub struct Session {
 // === impl Session ===
 
 impl Session {
-    pub(super) fn new(hub: Arc<Hub>, entry: Arc<SessionEntry>, epoch: u32) -> Self {
+    pub(super) fn new(hub: Arc<Hub>, entry: Arc<SessionEntry>, epoch: u32, is_v5: bool) -> Self {
+        let appends = Arc::<Appends>::default();
+        let earlier = {
+            let mut state = entry.state.lock();
+            state.appends = Some(appends.clone());
+            state.pending()
+        };
         Self {
+            is_v5,
+            appends,
+            earlier,
             hub,
             entry,
             epoch,
+            retaining: OnceLock::new(),
             lane: OnceLock::new(),
             route: Mutex::new(None),
             filters: tokio::sync::Mutex::default(),
@@ -58,7 +76,7 @@ impl Session {
 
     /// Takes a PUBLISH. The await is back-pressure and takes the publish's place in the order; the
     /// ticket completes when PUBACK or PUBREC may be sent. A repeated QoS 2 packet id that is not
-    /// released is not stored again. QoS 0 is never waited for.
+    /// released is not stored again. The ticket of QoS 0 is complete at once.
     ///
     /// # Errors
     /// Here and from the ticket: see [`PublishError`].
@@ -85,6 +103,16 @@ impl Session {
         &self,
         filters: Vec<SubscribeFilter>,
     ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
+        if let Some(retaining) = self.retaining.get() {
+            // What this connection has published before is among the retained messages.
+            drop(
+                self.hub
+                    .core
+                    .env
+                    .timeout(APPLY_WAIT, retaining.write())
+                    .await,
+            );
+        }
         self.hub.subscribe(&self.entry, self.epoch, filters).await
     }
 
@@ -190,11 +218,7 @@ impl Drop for Session {
         }
         let (hub, entry, epoch) = (self.hub.clone(), self.entry.clone(), self.epoch);
         self.hub.core.spawn("mqtt connection lost", async move {
-            let lost = Disconnect {
-                publish_will: true,
-                session_expiry_s: None,
-            };
-            hub.end_connection(&entry, epoch, lost).await;
+            hub.end_connection(&entry, epoch, Disconnect::LOST).await;
         });
     }
 }

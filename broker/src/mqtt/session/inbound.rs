@@ -6,24 +6,21 @@
 //! finds the intent and appends under the same sequence. Intents are not waited for one by one: the
 //! lane of a connection appends in the order in which the intents were written.
 
-use std::{
-    future::Future,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll, ready},
-};
+use std::sync::Arc;
 
 use mainstem_log::{Append, AppendError, Qos2Id};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    Session, SessionEntry, State,
+    PublishTicket, Session, SessionEntry, State, order,
     records::{Key, encode_intent},
+    ticket::Ticket,
 };
 use crate::{
     coordinator::KeyValue,
     mqtt::{
         Publish, PublishError, QoS, Rejection,
+        drops::Dropped,
         hub::Hub,
         limits::AWAITING_REL_MAX,
         mapping::{Encode, encode},
@@ -43,31 +40,9 @@ pub(crate) struct Inbound {
     pub(crate) is_stored: bool,
 }
 
-/// Completes when the PUBLISH may be acknowledged. Dropping it does not take the publish back.
-#[derive(Debug)]
-#[must_use = "a publish may fail, and only its ticket reports the failure"]
-pub struct PublishTicket(Ticket);
-
-#[derive(Debug)]
-enum Ticket {
-    /// There is nothing to wait for.
-    Done,
-    /// Nothing was appended, and there is nothing to wait for.
-    Nothing,
-    /// Appended; acknowledged when durable.
-    Append(AccessTicket, Option<Stored>),
-    /// A task sees to it.
-    Task(oneshot::Receiver<Result<(), PublishError>>),
-    /// Waits for its turn in the lane.
-    Lane(
-        oneshot::Receiver<Result<Enqueued, PublishError>>,
-        Option<Stored>,
-    ),
-}
-
 /// Whose record is stored.
 #[derive(Debug, Clone)]
-struct Stored {
+pub(super) struct Stored {
     entry: Arc<SessionEntry>,
     packet_id: u16,
     sequence: u64,
@@ -80,6 +55,8 @@ pub(super) struct LaneItem {
     partition: PartitionAccess,
     append: Append,
     retained: Option<Candidate>,
+    /// Held until it is enqueued.
+    _order: order::Turn,
     reply: oneshot::Sender<Result<Enqueued, PublishError>>,
 }
 
@@ -115,52 +92,93 @@ pub(crate) fn append_error(error: &AppendError) -> PublishError {
 impl Session {
     pub(super) async fn publish_inner(
         &self,
-        publish: Publish,
+        mut publish: Publish,
     ) -> Result<PublishTicket, PublishError> {
-        self.hub.metrics.received[publish.qos as usize].inc();
+        let qos = publish.qos;
+        self.hub.metrics.received[qos as usize].inc();
         self.check_owner()?;
         self.hub.check_publish(&publish)?;
         let destination = self.destination(&publish.topic).await?;
+        if let Some(earlier) = &self.earlier {
+            earlier.wait().await;
+        }
+        let order = self.appends.turn(qos).await;
+        // Whoever takes the session from here on waits for this publish.
+        self.check_owner()?;
         let partition = self.hub.partition(&destination, &publish.topic)?;
-        let begun = match publish.qos {
+        let forwarded = match &partition {
+            PartitionAccess::Remote(forwarder) => Some(forwarder.id()),
+            PartitionAccess::Local(_) => None,
+        };
+        let begun = match qos {
             QoS::ExactlyOnce => match self.begin(publish.packet_id)? {
-                Begun::Stored => return Ok(PublishTicket(Ticket::Nothing)),
+                Begun::Stored => {
+                    return Ok(PublishTicket::new(
+                        Ticket::Nothing,
+                        qos,
+                        None,
+                        &self.appends,
+                    ));
+                }
                 Begun::Append(turn) => Some(turn),
             },
             _ => None,
         };
-        let identity = begun.map(|turn| self.identity(turn.sequence));
-        let append = self
-            .encode(&publish, &destination, identity)
-            .inspect_err(|_| {
-                // Refused for good: it must not keep its packet id.
-                if let Some(turn) = begun.filter(|turn| turn.is_first) {
-                    self.forget(publish.packet_id, turn.sequence);
-                }
-            })?;
+        let prepared = self.prepare(&mut publish, &destination, begun).await;
+        let (append, candidate) = prepared.inspect_err(|_| {
+            // Refused for good: it must not keep its packet id.
+            if let Some(turn) = begun.filter(|turn| turn.is_first) {
+                self.forget(publish.packet_id, turn.sequence);
+            }
+        })?;
         if destination.is_overflow {
             self.hub.metrics.overflow.inc();
         }
-        let candidate = publish
-            .retain
-            .then(|| Candidate::of(&publish, &self.entry.client_id));
-        match (publish.qos, begun) {
-            (QoS::AtMostOnce, _) => self.append_unacked(&partition, append, candidate).await,
-            (_, Some(turn)) => {
-                let entry = self.entry.clone();
+        let ticket = match begun {
+            Some(turn) => {
                 let stored = Stored {
-                    entry,
+                    entry: self.entry.clone(),
                     packet_id: publish.packet_id,
                     sequence: turn.sequence,
                 };
-                self.append_once(stored, turn.needs_intent, (partition, append, candidate))
-                    .await
+                let what = (partition, append, candidate);
+                self.append_once(stored, turn.needs_intent, what, order)
+                    .await?
             }
-            _ => {
-                let enqueued = self.hub.enqueue(&partition, append, candidate).await?;
-                Ok(PublishTicket(enqueued.into_ticket(None)))
-            }
+            None => match self.hub.enqueue(&partition, append, candidate).await {
+                Ok(enqueued) => enqueued.into_ticket(None),
+                // A full queue is waited for, so the partition is down.
+                Err(error) if qos == QoS::AtMostOnce => {
+                    let metrics = &self.hub.metrics;
+                    metrics.record_drop(Dropped::Shed, self.client_id(), 1, &error);
+                    Ticket::Nothing
+                }
+                Err(error) => return Err(error),
+            },
+        };
+        Ok(PublishTicket::new(ticket, qos, forwarded, &self.appends))
+    }
+
+    /// The append of a publish, and what is retained of it.
+    async fn prepare(
+        &self,
+        publish: &mut Publish,
+        destination: &Destination,
+        begun: Option<Turn>,
+    ) -> Result<(Append, Option<Candidate>), PublishError> {
+        // A repeat of QoS 2 may be stored already.
+        let may_be_rejected =
+            self.is_v5 && publish.qos > QoS::AtMostOnce && begun.is_none_or(|turn| turn.is_first);
+        let admitted = self
+            .hub
+            .admit_retained(publish, self.client_id(), may_be_rejected);
+        let mut candidate = admitted.await?;
+        if let Some(candidate) = &mut candidate {
+            let retaining = self.retaining.get_or_init(Arc::default);
+            candidate.turn = Some(retaining.clone().read_owned().await);
         }
+        let identity = begun.map(|turn| self.identity(turn.sequence));
+        Ok((self.encode(publish, destination, identity)?, candidate))
     }
 
     /// The record of a publish, if its topic takes it.
@@ -188,23 +206,6 @@ impl Session {
         };
         self.hub
             .append_of(destination, (record, attributes), qos, qos2)
-    }
-
-    /// QoS 0 waits for room, but not for the outcome. It is shed if the partition takes no appends.
-    async fn append_unacked(
-        &self,
-        partition: &PartitionAccess,
-        append: Append,
-        candidate: Option<Candidate>,
-    ) -> Result<PublishTicket, PublishError> {
-        let enqueued = self.hub.enqueue(partition, append, candidate).await;
-        Ok(PublishTicket(match enqueued {
-            Ok(_) => Ticket::Done,
-            Err(_) => {
-                self.hub.metrics.dropped_shed.inc();
-                Ticket::Nothing
-            }
-        }))
     }
 
     fn identity(&self, sequence: u64) -> Qos2Id {
@@ -267,10 +268,11 @@ impl Session {
         stored: Stored,
         needs_intent: bool,
         (partition, append, retained): (PartitionAccess, Append, Option<Candidate>),
-    ) -> Result<PublishTicket, PublishError> {
+        order: order::Turn,
+    ) -> Result<Ticket, PublishError> {
         if !self.entry.state.lock().is_persistent() {
             let enqueued = self.hub.enqueue(&partition, append, retained).await?;
-            return Ok(PublishTicket(enqueued.into_ticket(Some(stored))));
+            return Ok(enqueued.into_ticket(Some(stored)));
         }
         let intent = match needs_intent {
             true => self.write_intent(&stored).await?,
@@ -283,11 +285,12 @@ impl Session {
             partition,
             append,
             retained,
+            _order: order,
             reply,
         };
         let gone = |_| PublishError::Transient("the connection is closing".to_owned());
         self.lane().send(item).await.map_err(gone)?;
-        Ok(PublishTicket(Ticket::Lane(receiver, Some(stored))))
+        Ok(Ticket::Lane(receiver, Some(stored)))
     }
 
     async fn write_intent(&self, stored: &Stored) -> Result<Option<AccessTicket>, PublishError> {
@@ -375,71 +378,11 @@ async fn durable_intent(intent: Option<AccessTicket>, stored: &Stored) -> Result
 // === impl Stored ===
 
 impl Stored {
-    fn update(&self, change: impl FnOnce(&mut Inbound)) {
+    pub(super) fn update(&self, change: impl FnOnce(&mut Inbound)) {
         let mut state = self.entry.state.lock();
         let known = state.inbound.get_mut(&self.packet_id);
         if let Some(known) = known.filter(|known| known.sequence == self.sequence) {
             change(known);
-        }
-    }
-}
-
-// === impl Enqueued ===
-
-impl Enqueued {
-    fn into_ticket(self, stored: Option<Stored>) -> Ticket {
-        match self {
-            Self::Append(ticket) => Ticket::Append(ticket, stored),
-            // The record is retained: the task that sees to it outlives the connection. Not marked as
-            // stored: a repeat is appended again, and is a duplicate.
-            Self::Task(receiver) => Ticket::Task(receiver),
-        }
-    }
-}
-
-// === impl PublishTicket ===
-
-impl PublishTicket {
-    /// Whether there is a record for it, if it does not fail: there is none for QoS 0 that was shed,
-    /// and none for a repeat of what was stored before.
-    pub fn is_appended(&self) -> bool {
-        !matches!(self.0, Ticket::Nothing)
-    }
-}
-
-impl Future for PublishTicket {
-    type Output = Result<(), PublishError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let closing = || PublishError::Transient("the node is shutting down".to_owned());
-        loop {
-            match &mut self.0 {
-                Ticket::Done | Ticket::Nothing => return Poll::Ready(Ok(())),
-                Ticket::Append(ticket, stored) => {
-                    let result = ready!(Pin::new(ticket).poll(context));
-                    if let (Ok(_), Some(stored)) = (&result, &stored) {
-                        stored.update(|known| known.is_stored = true);
-                    }
-                    self.0 = Ticket::Done;
-                    return Poll::Ready(result.map(|_| ()).map_err(|error| append_error(&error)));
-                }
-                Ticket::Task(receiver) => {
-                    let result = ready!(Pin::new(receiver).poll(context));
-                    self.0 = Ticket::Done;
-                    return Poll::Ready(result.unwrap_or_else(|_| Err(closing())));
-                }
-                Ticket::Lane(receiver, stored) => {
-                    let enqueued = ready!(Pin::new(receiver).poll(context));
-                    let stored = stored.take();
-                    match enqueued.unwrap_or_else(|_| Err(closing())) {
-                        Ok(enqueued) => self.0 = enqueued.into_ticket(stored),
-                        Err(error) => {
-                            self.0 = Ticket::Done;
-                            return Poll::Ready(Err(error));
-                        }
-                    }
-                }
-            }
         }
     }
 }

@@ -13,17 +13,22 @@
 mod acquire;
 mod attach;
 mod detach;
+mod feed;
 mod flight;
 mod handle;
 mod inbound;
 pub(crate) mod inbox;
+mod order;
 mod owners;
 pub(crate) mod records;
+mod release;
 mod replay;
 mod retained_job;
 mod step;
 mod store;
 mod subscribe;
+mod takeover;
+mod ticket;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -35,16 +40,18 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use handle::Session;
-pub use inbound::PublishTicket;
 pub(crate) use inbound::append_error;
 pub(crate) use owners::{Admission, Owners};
 pub(crate) use retained_job::RetainedJob;
 pub(crate) use subscribe::StartAt;
+pub use ticket::PublishTicket;
 
 use self::{
     inbound::Inbound,
     inbox::{Inbox, QueueLimits},
+    order::{Appends, Pending},
     records::{Options, OutboundRecord, SessionRecord},
+    takeover::Handover,
 };
 use super::{Will, share::ShareGroup, timers::TimerKey};
 use crate::{caller::Caller, routing::wire::Claim};
@@ -63,6 +70,8 @@ pub(crate) struct SessionEntry {
     pub(crate) state: Mutex<State>,
     /// Wakes [`Session::next`].
     pub(crate) notify: Notify,
+    /// Wakes both sides of a takeover.
+    handover: Notify,
 }
 
 /// The part of a session that changes.
@@ -99,8 +108,14 @@ pub(crate) struct State {
     pub(crate) inbox: Inbox,
     /// Where partitions without a feed go on: all of them while there is no connection.
     pub(crate) cursors: HashMap<PartitionId, Offset>,
-    /// A clean session that is too far behind.
-    pub(crate) is_slow: bool,
+    /// The publishes of the present connection.
+    appends: Option<Arc<Appends>>,
+    /// What earlier connections have left.
+    pending: Option<Pending>,
+    /// Where the present connection is in a takeover.
+    handover: Handover,
+    /// Another node has asked for it, and may have claimed it since.
+    is_released: bool,
     /// Waits for its checkpoint.
     pub(crate) is_dirty: bool,
     /// Running timers.
@@ -151,6 +166,7 @@ impl SessionEntry {
             writes: tokio::sync::Mutex::default(),
             state: Mutex::new(state),
             notify: Notify::new(),
+            handover: Notify::new(),
         }
     }
 }
@@ -184,7 +200,10 @@ impl State {
             publishes: 0,
             inbox: Inbox::new(limits),
             cursors: HashMap::new(),
-            is_slow: false,
+            appends: None,
+            pending: None,
+            handover: Handover::Ready,
+            is_released: false,
             is_dirty: false,
             timers: Vec::new(),
         }
@@ -193,6 +212,11 @@ impl State {
     /// Whether it outlives its connection, and so must outlive the process.
     pub(crate) fn is_persistent(&self) -> bool {
         self.expiry_s > 0
+    }
+
+    /// Fences the connection that has it. The epoch orders QoS 2 sequences, so it never wraps.
+    fn raise_epoch(&mut self) {
+        self.epoch = self.epoch.saturating_add(1);
     }
 
     pub(crate) fn session_record(&self) -> SessionRecord {

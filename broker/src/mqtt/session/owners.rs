@@ -24,7 +24,10 @@ use tokio::sync::watch;
 use super::replay::{Replayed, ReplayedSession};
 use crate::{
     error_code::ErrorCode,
-    mqtt::{hub::Hub, limits::APPLY_WAIT},
+    mqtt::{
+        hub::Hub,
+        limits::{APPLY_WAIT, RELEASES_AT_ONCE},
+    },
     routing::wire::{Claim, Guard, GuardKind},
 };
 
@@ -37,6 +40,8 @@ const RECENT_MAX: usize = 10_000;
 pub(crate) struct Owners {
     partitions: Vec<Part>,
     acquiring: [tokio::sync::Mutex<()>; ACQUIRING_STRIPES],
+    /// Turns to ask another node for a session.
+    pub(super) releases: tokio::sync::Semaphore,
 }
 
 /// One partition of `__mqtt_sessions`.
@@ -75,6 +80,7 @@ impl Owners {
         Self {
             partitions: (0..partitions.max(0)).map(part).collect(),
             acquiring: std::array::from_fn(|_| tokio::sync::Mutex::default()),
+            releases: tokio::sync::Semaphore::new(RELEASES_AT_ONCE),
         }
     }
 
@@ -174,6 +180,12 @@ impl Hub {
             part.reached.send_replace(at);
         };
         self.store.follow(index, &mut each, &reached).await;
+    }
+
+    /// Waits until all is applied that the leader of a partition has committed; not for ever.
+    pub(super) async fn apply_committed(&self, index: PartitionIndex) -> Result<(), ErrorCode> {
+        let end = self.core.leader_end(self.store.partition_id(index)).await?;
+        self.owners.applied_to(self, index, end).await
     }
 
     /// The turn to admit records to a partition that this node leads, once what other leaders have

@@ -8,7 +8,7 @@ use super::{RetainedJob, Session};
 use crate::mqtt::{
     Delivery, SessionEvent,
     delivery::{Origin, Token},
-    limits::CLEAN_SESSION_LAG_MAX,
+    drops::Dropped,
     share::ShareGroup,
 };
 
@@ -53,7 +53,7 @@ impl Session {
                     tokio::task::yield_now().await;
                 }
                 Step::Share(group) => {
-                    let driving = Box::pin(group.drive(&self.hub, self.entry.number));
+                    let driving = Box::pin(group.drive(&self.hub, &self.entry));
                     is_share_idle = !driving.await;
                 }
                 Step::Again => is_share_idle = false,
@@ -74,7 +74,7 @@ impl Session {
         if self.hub.is_closing() {
             return Step::Event(SessionEvent::Shutdown);
         }
-        if !state.is_persistent() && state.inbox.lag() > CLEAN_SESSION_LAG_MAX {
+        if !state.is_persistent() && state.inbox.is_too_slow() {
             self.hub.metrics.dropped_slow.inc();
             return Step::Event(SessionEvent::SlowConsumer);
         }
@@ -103,7 +103,8 @@ impl Session {
         let (deliveries, expired) = state.inbox.take(window, now_ms);
         drop(state);
         if expired > 0 {
-            self.hub.metrics.dropped_expired.inc_by(expired);
+            let metrics = &self.hub.metrics;
+            metrics.record_drop(Dropped::Expired, self.client_id(), expired, &"queued");
         }
         if deliveries.is_empty() {
             return Step::Again;

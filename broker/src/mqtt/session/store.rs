@@ -89,7 +89,8 @@ impl Hub {
     }
 
     /// Forgets all records of a session. The caller holds `control` and has set `gone`.
-    /// With `claim` the session ends for good, and the claim with the last record.
+    /// With `claim` the session ends for good, and the claim with the last record; that is
+    /// waited for, so that the next claim does not find them.
     pub(super) async fn delete_records(
         &self,
         client: &Arc<str>,
@@ -114,9 +115,14 @@ impl Hub {
                     kind,
                 };
                 let batch = std::mem::take(&mut records);
-                let append = self.append_owned(guard, &batch);
-                // Not waited for: what survives a crash now is deleted at the next start.
-                if let Err(error) = append.await {
+                let deleted = match self.append_owned(guard, &batch).await {
+                    Ok(ticket) if kind == GuardKind::Last && claim.is_some() => {
+                        ticket.await.map(drop)
+                    }
+                    // Not waited for: what survives a crash now is deleted at the next start.
+                    enqueued => enqueued.map(drop),
+                };
+                if let Err(error) = deleted {
                     tracing::warn!(%error, "failed to delete session records");
                     return;
                 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mainstem_log::Ends;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
@@ -31,8 +32,21 @@ const QUOTA_EXCEEDED: u8 = 0x97;
 pub(crate) enum StartAt {
     /// Where it left off, or where its subscriptions begin.
     Left,
+    /// The same, after a time without a connection.
+    Resumed,
     /// At the end.
     End,
+}
+
+impl StartAt {
+    /// From where QoS 0 is delivered. A partition that appears while the subscriber is connected,
+    /// and so has no `cursor` of an earlier connection, is delivered whole.
+    pub(crate) fn online_from(self, cursor: Option<Offset>, ends: &Ends) -> Offset {
+        match (self, cursor) {
+            (Self::Left, None) => Offset::ZERO,
+            _ => ends.committed_end,
+        }
+    }
 }
 
 impl Hub {
@@ -204,22 +218,25 @@ impl Hub {
         Ok(starts.into_iter().collect())
     }
 
-    /// Where a subscription begins that is made now. If this node follows the leader closely, its own
-    /// knowledge of the end counts: nothing can come in below it later, and it is not above the leader's.
+    /// Where a subscription begins that is made now: above all that was acknowledged before. An in-sync
+    /// replica has all of that, so the leader is asked only if it has records that it does not know to
+    /// be committed, or if there is no such replica here.
     /// Once a leader has not answered, none is asked any more: a client waits for this.
     async fn present_end(&self, id: PartitionId, reader: &Reader, may_ask: &mut bool) -> Offset {
         let ends = reader.ends();
         // What is retained is known here earlier; or the log has lost its end since.
         let passed = self.retained.passed(id);
+        let is_in_sync = reader.local().is_some() && !reader.is_catching_up();
+        let may_lag = !is_in_sync || (ends.log_end > ends.committed_end && !self.core.leads(id));
         // What is retained and not known here must not be skipped, too.
-        let is_catching_up = reader.is_catching_up() && !self.retained.is_any_silent();
-        if passed <= ends.committed_end && !is_catching_up {
+        let may_lag = may_lag && !self.retained.is_any_silent();
+        if passed <= ends.committed_end && !may_lag {
             return ends.committed_end;
         }
         let mut limit = ends.log_end;
         if *may_ask {
             match self.core.leader_end(id).await {
-                Ok(end) if is_catching_up => return end.max(ends.committed_end),
+                Ok(end) if may_lag => return end.max(ends.committed_end),
                 Ok(end) => limit = end,
                 Err(_) => *may_ask = !matches!(self.core.leader(id), Leader::At(_)),
             }

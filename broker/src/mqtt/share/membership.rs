@@ -92,7 +92,7 @@ impl Hub {
             .write()
             .insert(&group.filter, group.number, Target::Group(group.clone()));
         for topic in image.topics_by_id.values() {
-            self.add_group_feeds(group, image, topic, StartAt::Left);
+            self.add_group_feeds(group, image, topic, StartAt::Resumed);
         }
         group.wake();
     }
@@ -168,14 +168,14 @@ impl Hub {
                 continue;
             }
             let left = inner.cursors.remove(&partition);
+            let online_from = start.online_from(left, &ends);
             let left = left
                 .or_else(|| group.start(partition))
                 .unwrap_or(Offset::ZERO);
             let mode = match start {
-                StartAt::Left => Mode::Behind(self.left_off(left, &ends)),
+                StartAt::Left | StartAt::Resumed => Mode::Behind(self.left_off(left, &ends)),
                 StartAt::End => Mode::Live(ends.committed_end),
             };
-            let online_from = ends.committed_end;
             inner.feeds.insert(
                 partition,
                 Feed {
@@ -185,7 +185,7 @@ impl Hub {
                     _interest: Some(interest),
                 },
             );
-            if start == StartAt::Left {
+            if start != StartAt::End {
                 inner.behind.push_back(partition);
             }
             group.note_work(&inner);

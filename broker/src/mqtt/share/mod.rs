@@ -2,7 +2,7 @@
 //!
 //! A group follows partitions as a session does, and gives each record to one member, in turns. If
 //! no member has room, the group falls behind and whichever member has room again reads the log for
-//! it. What a member did not acknowledge before its connection ended is given to another one; QoS 2
+//! it; QoS 0 is shed only as a session sheds it. What a member did not acknowledge before its connection ended is given to another one; QoS 2
 //! that is in flight stays with its member (MQTT 5.0 section 4.8.2).
 //!
 //! Locks: `inner` comes before the `state` of members; `outstanding` is taken last, for a moment,
@@ -24,13 +24,13 @@ use parking_lot::Mutex;
 
 use super::{
     Delivery, Message, QoS,
-    delivery::{Origin, Reading, Scan, Token, scan},
+    delivery::{Lost, Origin, Reading, Scan, Token, scan},
+    drops::Dropped,
     hub::Hub,
     limits::{CATCH_UP_READ_BYTES, RETRY_PAUSE, SHARE_OUTSTANDING_MAX},
-    metrics::MqttMetrics,
     session::{
         SessionEntry, Subscription,
-        inbox::{Feed, Mode},
+        inbox::{Feed, Mode, Qos0},
     },
     topic,
 };
@@ -191,12 +191,7 @@ impl ShareGroup {
     }
 
     /// What the dispatcher of a partition found, in order.
-    pub(crate) fn push_live(
-        &self,
-        partition: PartitionId,
-        candidates: Vec<Candidate>,
-        metrics: &MqttMetrics,
-    ) {
+    pub(crate) fn push_live(&self, partition: PartitionId, candidates: Vec<Candidate>) {
         let mut inner = self.inner.lock();
         let Some(Feed {
             mode: Mode::Live(from),
@@ -206,21 +201,18 @@ impl ShareGroup {
             return;
         };
         let from = *from;
-        for candidate in candidates
-            .into_iter()
-            .filter(|candidate| candidate.offset >= from)
-        {
-            if self.assign(&mut inner, partition, &candidate) {
-                continue;
-            }
-            if candidate.message.qos == QoS::AtMostOnce {
-                metrics.dropped_queue_full.inc();
-                continue;
-            }
-            self.fall_behind(&mut inner, partition, candidate.offset);
-            break;
-        }
+        let mut candidates = candidates
+            .iter()
+            .filter(|candidate| candidate.offset >= from);
+        let unassigned =
+            candidates.find(|candidate| !self.assign(&mut inner, partition, candidate));
         self.is_dirty.store(true, Ordering::Relaxed);
+        if let Some(candidate) = unassigned {
+            self.fall_behind(&mut inner, partition, candidate.offset);
+            drop(inner);
+            // A member may have emptied its queue meanwhile.
+            self.wake();
+        }
     }
 
     fn fall_behind(&self, inner: &mut Inner, partition: PartitionId, next: Offset) {
@@ -276,33 +268,30 @@ impl ShareGroup {
         given
     }
 
-    /// One step for the group by a member (`number`) that has room. Whether it got anywhere.
-    pub(crate) async fn drive(&self, hub: &Hub, number: u64) -> bool {
+    /// One step for the group by a member that has room. Whether it got anywhere.
+    pub(crate) async fn drive(&self, hub: &Hub, member: &SessionEntry) -> bool {
         let Ok(driving) = self.driving.try_lock() else {
             return false;
         };
-        let moved = self.drive_step(hub).await;
+        let moved = self.drive_step(hub, &member.client_id).await;
         drop(driving);
         // Who found the lock taken looks again.
-        self.wake_others(number);
+        self.wake_others(member.number);
         moved
     }
 
-    async fn drive_step(&self, hub: &Hub) -> bool {
+    async fn drive_step(&self, hub: &Hub, client_id: &str) -> bool {
         let returned = self.inner.lock().returned.front().copied();
         if let Some((partition, offset)) = returned {
-            return self.give_again(hub, partition, offset).await;
+            return self.give_again(hub, client_id, partition, offset).await;
         }
         let Some((partition, from)) = self.next_behind() else {
             return true;
         };
         match hub.read_log(partition, from, CATCH_UP_READ_BYTES).await {
-            Reading::Chunk(chunk) => self.give_chunk(hub, (partition, from), &chunk),
+            Reading::Chunk(chunk) => self.give_chunk(hub, client_id, (partition, from), &chunk),
             Reading::Gap(next, why) => {
-                if next > from {
-                    let lost = next.0.abs_diff(from.0);
-                    hub.metrics.dropped_lost(why).inc_by(lost);
-                }
+                hub.record_gap(client_id, partition, from..next, why);
                 self.fall_behind(&mut self.inner.lock(), partition, next);
                 true
             }
@@ -317,8 +306,14 @@ impl ShareGroup {
         }
     }
 
-    async fn give_again(&self, hub: &Hub, partition: PartitionId, offset: Offset) -> bool {
-        let read = hub.read_message(partition, offset).await;
+    async fn give_again(
+        &self,
+        hub: &Hub,
+        client_id: &str,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> bool {
+        let read = hub.read_message(client_id, partition, offset).await;
         if read.is_err() {
             hub.core.env.sleep(RETRY_PAUSE).await;
             return true;
@@ -338,7 +333,7 @@ impl ShareGroup {
                 given
             }
             _ => {
-                hub.metrics.dropped_retention.inc();
+                hub.record_drops(Dropped::Lost(Lost::Retention), client_id, 1, partition);
                 self.acknowledge(partition, offset);
                 true
             }
@@ -376,6 +371,7 @@ impl ShareGroup {
     fn give_chunk(
         &self,
         hub: &Hub,
+        client_id: &str,
         (partition, from): (PartitionId, Offset),
         chunk: &mainstem_log::Chunk,
     ) -> bool {
@@ -398,7 +394,8 @@ impl ShareGroup {
         if !is_current {
             return true;
         }
-        let mut next = chunk.next;
+        let lag_max = hub.core.config.mqtt.subscriber_lag_max;
+        let (mut next, mut shed, mut expired) = (chunk.next, 0, 0);
         scan(&how, chunk, from, &mut String::new(), |scanned| {
             if !topic::matches(&self.filter, scanned.topic)
                 || self
@@ -407,25 +404,35 @@ impl ShareGroup {
             {
                 return ControlFlow::Continue(());
             }
-            let message = Arc::new(scanned.message());
+            if scanned.view.qos() == QoS::AtMostOnce
+                && let Some(feed) = inner.feeds.get(&partition)
+            {
+                let fate = feed.qos0_at(scanned.offset, lag_max);
+                shed += u64::from(fate == Qos0::Shed);
+                if fate != Qos0::Deliver {
+                    return ControlFlow::Continue(());
+                }
+            }
+            let message = Arc::new(scanned.message(client_id));
             let candidate = Candidate {
                 offset: scanned.offset,
                 message,
             };
             if candidate.message.is_expired(now_ms) {
-                hub.metrics.dropped_expired.inc();
+                expired += 1;
                 return ControlFlow::Continue(());
             }
-            if self.assign(&mut inner, partition, &candidate)
-                || candidate.message.qos == QoS::AtMostOnce
-            {
+            if self.assign(&mut inner, partition, &candidate) {
                 return ControlFlow::Continue(());
             }
             next = scanned.offset;
             ControlFlow::Break(())
         });
         self.fall_behind(&mut inner, partition, next);
+        drop(inner);
         self.is_dirty.store(true, Ordering::Relaxed);
+        hub.record_drops(Dropped::Behind, client_id, shed, partition);
+        hub.record_drops(Dropped::Expired, client_id, expired, partition);
         next > from
     }
 }

@@ -94,6 +94,7 @@ async fn damaged_partition_of_sessions_refuses_its_clients_and_the_rest_is_serve
             clean_start: false,
             session_expiry_s: 3600,
             v5: true,
+            hands_over: false,
             will: None,
             receive_maximum: 100,
         };

@@ -131,6 +131,7 @@ impl Cluster {
             clean_start: expiry_s == 0,
             session_expiry_s: expiry_s,
             v5: true,
+            hands_over: false,
             will: None,
             receive_maximum: 100,
         };

@@ -4,6 +4,7 @@ mod broken;
 mod cluster;
 mod counts;
 mod dictionary;
+mod limits;
 mod remote_read;
 mod waiting;
 
@@ -88,6 +89,7 @@ impl Node {
             clean_start: expiry_s == 0,
             session_expiry_s: expiry_s,
             v5: true,
+            hands_over: false,
             will: None,
             receive_maximum: 100,
         };

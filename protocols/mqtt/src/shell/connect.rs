@@ -171,6 +171,7 @@ async fn enter(
         clean_start: connect.clean_start,
         session_expiry_s: granted.session_expiry_s,
         v5: connect.version.is_v5(),
+        hands_over: true,
         will: connect.will.as_ref().map(convert::will_up),
         receive_maximum: window(context, connect),
     };

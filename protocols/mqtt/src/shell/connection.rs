@@ -4,6 +4,7 @@
 //! source can starve another: what a pass has found is answered with one write at its end.
 
 mod effects;
+mod takeover;
 
 use std::{
     future::{Future, pending, poll_fn},
@@ -16,6 +17,7 @@ use mainstem_config::V3Rejection as ConfiguredRejection;
 use mainstem_env::Stream;
 use tokio_util::sync::CancellationToken;
 
+use self::takeover::Takeover;
 use super::{
     Context,
     connect::Start,
@@ -49,6 +51,7 @@ pub(crate) struct Shell<'s> {
     outbound: Outbound<'s>,
     output: Output,
     deadlines: Deadlines,
+    takeover: Takeover,
     end: Option<End>,
 }
 
@@ -84,6 +87,7 @@ impl<'s> Shell<'s> {
             machine,
             effects,
             input: start.input,
+            takeover: Takeover::None,
             inbound: Inbound::default(),
             outbound: Outbound::default(),
             // A client that takes no CONNACK takes nothing.
@@ -98,8 +102,9 @@ impl<'s> Shell<'s> {
     /// Serves the connection until it ends.
     pub(crate) async fn run(&mut self, drain: &CancellationToken) {
         let mut drained = pin!(drain.cancelled());
+        let session = self.session;
+        let mut superseded = pin!(session.superseded());
         while self.end.is_none() {
-            let session = self.session;
             let wanted = self.wanted();
             let mut next = pin!(async move {
                 match wanted {
@@ -110,6 +115,9 @@ impl<'s> Shell<'s> {
             poll_fn(|task| {
                 if !self.deadlines.is_draining() && drained.as_mut().poll(task).is_ready() {
                     self.deadlines.drain();
+                }
+                if self.takeover == Takeover::None && superseded.as_mut().poll(task).is_ready() {
+                    self.takeover = Takeover::Reading;
                 }
                 match self.passes(task, wanted, next.as_mut()) {
                     Poll::Pending => {
@@ -175,7 +183,7 @@ impl<'s> Shell<'s> {
                 return Poll::Ready(());
             }
             if !progress {
-                return Poll::Pending;
+                return self.poll_takeover(task);
             }
         }
     }
@@ -198,6 +206,7 @@ impl<'s> Shell<'s> {
     /// Whether the next packet may be decoded.
     fn takes_input(&self) -> bool {
         self.end.is_none()
+            && self.takeover != Takeover::Finishing
             && self.inbound.is_open()
             && self.machine.wants_input()
             && self.output.has_room()

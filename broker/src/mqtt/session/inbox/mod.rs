@@ -1,9 +1,10 @@
 //! What waits for one session, and what is in flight to it. Pure: no I/O, no clock.
 //!
 //! For every partition that the session wants there is a *feed*. A live feed is pushed by the
-//! partition's dispatcher. When the queue is full, a message of QoS 1 or 2 is not dropped: the feed
+//! partition's dispatcher. When the queue is full, no message is dropped, whatever its QoS: the feed
 //! falls behind at its offset, nothing more is pushed, and the session itself reads the log from
-//! there once it has room, until it has caught up with the dispatcher and is live again.
+//! there once it has room, until it has caught up with the dispatcher and is live again. Only
+//! QoS 0 that is more than [`QueueLimits::lag`] records behind by then is shed.
 //!
 //! ```text
 //!                queue full                          read up to what the dispatcher handles
@@ -13,7 +14,7 @@
 //! I-MQTT-1: a record of QoS 1 or 2 that matches is in the queue, handed out, in flight, done, or at
 //! or above [`Inbox::positions`] of its partition. The positions are what survives, so nothing is
 //! missed. Becoming live again is safe because a dispatcher announces which records it is about to
-//! handle ([`Position::begin`]) before it matches them, and pushes under the same lock.
+//! handle (`Position::begin`) before it matches them, and pushes under the same lock.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -22,12 +23,15 @@ use std::{
 
 use mainstem_record::{Offset, PartitionId};
 
-pub(crate) use super::flight::{Flight, FlightSource};
 use super::retained_job::RetainedJob;
+pub(crate) use super::{
+    feed::{Feed, Mode, Qos0},
+    flight::{Flight, FlightSource},
+};
 use crate::mqtt::{
     Delivery, Message, QoS,
-    delivery::{Interest, Origin, Position, Token},
-    limits::DELIVERIES_PER_CALL_MAX,
+    delivery::{Origin, Token},
+    limits::{BROADCAST_RESERVE, DELIVERIES_PER_CALL_MAX},
     share::ShareGroup,
 };
 
@@ -36,6 +40,8 @@ use crate::mqtt::{
 pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
+    /// Records by which a feed may be behind without loss.
+    pub(crate) lag: i64,
 }
 
 /// What waits for one session, and what is in flight to it.
@@ -61,33 +67,12 @@ pub(crate) struct Inbox {
     pub(crate) retained_jobs: VecDeque<RetainedJob>,
 }
 
-/// One partition as the session follows it.
-#[derive(Debug)]
-pub(crate) struct Feed {
-    pub(crate) mode: Mode,
-    /// Where the dispatcher is.
-    pub(crate) position: Arc<Position>,
-    /// QoS 0 below it was published while the session had no connection, and is not delivered.
-    pub(crate) online_from: Offset,
-    /// Keeps the dispatcher running.
-    pub(crate) _interest: Option<Interest>,
-}
-
-/// How a feed gets its records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    /// The dispatcher pushes what is at or above.
-    Live(Offset),
-    /// The session reads from here.
-    Behind(Offset),
-}
-
 /// What a push did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Pushed {
     /// The session has something to do.
     pub(crate) wake: bool,
-    /// QoS 0 messages that found no room.
+    /// QoS 0 messages that were too far behind.
     pub(crate) dropped: u64,
     /// Where reading goes on, if what was read counts.
     pub(crate) reached: Option<Offset>,
@@ -160,12 +145,23 @@ impl Inbox {
         Ok(())
     }
 
+    /// Queues QoS 0 that is not in the log, also beyond a full queue; whether it fits even so.
+    pub(crate) fn push_broadcast(&mut self, delivery: Delivery) -> bool {
+        let fits = self.queued() < self.limits.messages + BROADCAST_RESERVE;
+        if fits {
+            self.enqueue(delivery);
+        }
+        fits
+    }
+
     /// Whether the session itself will read the record of a delivery from the log, and not drop it.
     pub(crate) fn will_read(&self, delivery: &Delivery) -> bool {
         let token = &delivery.token;
-        let mode = self.feeds.get(&token.partition).map(|feed| feed.mode);
-        let is_ahead = matches!(mode, Some(Mode::Behind(next)) if next <= token.offset);
-        is_ahead && delivery.qos > QoS::AtMostOnce
+        self.feeds.get(&token.partition).is_some_and(|feed| {
+            let is_kept = delivery.qos > QoS::AtMostOnce
+                || feed.qos0_at(token.offset, self.limits.lag) == Qos0::Deliver;
+            is_kept && matches!(feed.mode, Mode::Behind(next) if next <= token.offset)
+        })
     }
 
     /// What the dispatcher of a partition found, in order.
@@ -192,16 +188,12 @@ impl Inbox {
             if offset < from {
                 continue;
             }
-            if self.has_room_for(&delivery.message) {
-                self.enqueue(delivery);
-                pushed.wake = true;
-            } else if delivery.qos == QoS::AtMostOnce {
-                pushed.dropped += 1;
-            } else {
+            pushed.wake = true;
+            if !self.has_room_for(&delivery.message) {
                 self.set_mode(partition, Mode::Behind(offset));
-                pushed.wake = true;
                 return pushed;
             }
+            self.enqueue(delivery);
             passed = offset.next();
         }
         // The dispatcher says that it has passed them a little later. Until then a position below one
@@ -246,7 +238,7 @@ impl Inbox {
             .retain(|partition| feeds.contains_key(partition));
     }
 
-    /// A feed that is behind, where it must go on, and up to where QoS 0 is skipped. Feeds that
+    /// A feed that is behind, and where it must go on. Feeds that
     /// have caught up become live on the way. They take turns.
     pub(crate) fn next_behind(&mut self) -> Option<(PartitionId, Offset)> {
         for _ in 0..self.behind.len() {
@@ -274,8 +266,15 @@ impl Inbox {
         (self.lag() <= self.limits.messages as i64).then_some(first)
     }
 
+    /// Whether it is too far behind, and dropping QoS 0 does not help.
+    pub(crate) fn is_too_slow(&self) -> bool {
+        self.unacked_queue.is_empty()
+            && !self.acked_queue.is_empty()
+            && self.lag() > self.limits.lag
+    }
+
     /// How far a feed that is behind lags, in records.
-    pub(crate) fn lag(&self) -> i64 {
+    fn lag(&self) -> i64 {
         let behind = self
             .behind
             .iter()
@@ -288,12 +287,11 @@ impl Inbox {
     }
 
     /// What the session read for a feed that was behind at `from`: all that matches up to `next`.
-    /// Returns whether the feed goes on being behind.
     pub(crate) fn push_read(
         &mut self,
         partition: PartitionId,
         (from, next): (Offset, Offset),
-        deliveries: Vec<Delivery>,
+        mut deliveries: Vec<Delivery>,
     ) -> Pushed {
         let mut pushed = Pushed::default();
         let Some(feed) = self.feeds.get(&partition) else {
@@ -302,17 +300,20 @@ impl Inbox {
         if feed.mode != Mode::Behind(from) {
             return pushed;
         }
-        let (online_from, tail) = (feed.online_from, feed.position.begun());
+        let mut shed = Vec::new();
+        deliveries.retain(|delivery| {
+            let offset = delivery.token.offset;
+            let fate = match delivery.qos {
+                QoS::AtMostOnce => feed.qos0_at(offset, self.limits.lag),
+                _ => Qos0::Deliver,
+            };
+            shed.extend((fate == Qos0::Shed).then_some(offset));
+            fate == Qos0::Deliver
+        });
         let mut reached = next;
         for delivery in deliveries {
             let offset = delivery.token.offset;
-            if delivery.qos == QoS::AtMostOnce {
-                let too_far = tail.0.saturating_sub(offset.0) > self.limits.messages as i64;
-                if offset < online_from || too_far || !self.has_room_for(&delivery.message) {
-                    pushed.dropped += u64::from(offset >= online_from);
-                    continue;
-                }
-            } else if !self.has_room_for(&delivery.message) {
+            if !self.has_room_for(&delivery.message) {
                 self.is_full = true;
                 reached = offset;
                 break;
@@ -321,6 +322,8 @@ impl Inbox {
             pushed.wake = true;
         }
         self.set_mode(partition, Mode::Behind(reached));
+        // What lies behind it is read again, and counted then.
+        pushed.dropped = shed.partition_point(|offset| *offset < reached) as u64;
         pushed.reached = Some(reached);
         pushed
     }

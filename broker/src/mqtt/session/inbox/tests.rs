@@ -11,12 +11,14 @@ use uuid::Uuid;
 use super::*;
 use crate::mqtt::{
     MessageProperties,
+    delivery::Position,
     session::records::{Options, OutboundRecord},
 };
 
 const LIMITS: QueueLimits = QueueLimits {
     messages: 4,
     bytes: 10_000,
+    lag: 8,
 };
 
 fn partition() -> PartitionId {

@@ -1,0 +1,139 @@
+//! The order of a client's effects (I-MQTT-5).
+//!
+//! ```text
+//! publishes of a connection ──> its will ──> publishes of the next connection
+//! ```
+//!
+//! Within a connection, a publish holds a [`Turn`] until it is enqueued on its partition. When the
+//! connection ends, a task waits for these, and then publishes the will. Such tasks of one client
+//! run one after the other, and [`State::pending`] completes with the last of them; the next
+//! connection publishes nothing before that. The entry of a session stays for as long, so the next
+//! connection finds it, and a node that it moves to finds the claim (`release.rs`).
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_record::PartitionId;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use tokio_util::sync::CancellationToken;
+
+use super::{SessionEntry, State, ticket::Ticket};
+use crate::mqtt::{QoS, Will, hub::Hub};
+
+/// The publishes of one connection that are on their way to the log.
+#[derive(Debug, Default)]
+pub(crate) struct Appends {
+    turns: Arc<RwLock<()>>,
+    /// The last forwarded one that nobody waits for, by partition and QoS. Another node could
+    /// overtake it.
+    unconfirmed: Mutex<BTreeMap<(PartitionId, QoS), Ticket>>,
+}
+
+/// Held until a publish is enqueued.
+#[derive(Debug)]
+pub(super) enum Turn {
+    /// Of QoS 2, which waits for its intent in the lane; the lane keeps the order.
+    Shared { _guard: OwnedRwLockReadGuard<()> },
+    /// Of QoS 0 and 1, which must not overtake the lane.
+    Exclusive { _guard: OwnedRwLockWriteGuard<()> },
+}
+
+/// Completes when all that earlier connections of a client have left is stored or given up.
+#[derive(Debug, Clone)]
+pub(crate) struct Pending(CancellationToken);
+
+// === impl Appends ===
+
+impl Appends {
+    pub(super) async fn turn(&self, qos: QoS) -> Turn {
+        let turns = self.turns.clone();
+        match qos {
+            QoS::ExactlyOnce => Turn::Shared {
+                _guard: turns.read_owned().await,
+            },
+            _ => Turn::Exclusive {
+                _guard: turns.write_owned().await,
+            },
+        }
+    }
+
+    /// Keeps the ticket of a forwarded publish that nobody waits for.
+    pub(super) fn park(&self, queue: (PartitionId, QoS), ticket: Ticket) {
+        self.unconfirmed.lock().insert(queue, ticket);
+    }
+
+    fn is_settled(&self) -> bool {
+        self.turns.try_write().is_ok() && self.unconfirmed.lock().is_empty()
+    }
+
+    /// Waits until no publish of a connection that has ended can be overtaken any more.
+    async fn settle(&self) {
+        drop(self.turns.write().await);
+        let unconfirmed = std::mem::take(&mut *self.unconfirmed.lock());
+        for ticket in unconfirmed.into_values() {
+            // Not acknowledged: it only must not be stored later.
+            let _ = ticket.await;
+        }
+    }
+}
+
+// === impl Pending ===
+
+impl Pending {
+    pub(super) async fn wait(&self) {
+        self.0.cancelled().await;
+    }
+}
+
+// === impl State ===
+
+impl State {
+    /// What earlier connections have left that is not stored yet.
+    pub(super) fn pending(&mut self) -> Option<Pending> {
+        self.pending.take_if(|pending| pending.0.is_cancelled());
+        self.pending.clone()
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Completes the publishes of the connection that has ended, and then publishes `will`, in the
+    /// background. Returns what has to be waited for, if anything.
+    pub(super) fn wind_up(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        will: Option<Will>,
+    ) -> Option<Pending> {
+        let mut state = entry.state.lock();
+        let earlier = state.pending();
+        let appends = state.appends.take().filter(|appends| !appends.is_settled());
+        if will.is_none() && appends.is_none() {
+            return earlier;
+        }
+        let pending = Pending(CancellationToken::new());
+        state.pending = Some(pending.clone());
+        let (caller, epoch) = (state.caller.clone(), state.epoch);
+        drop(state);
+        let done = pending.0.clone().drop_guard();
+        let (hub, entry, due) = (self.clone(), entry.clone(), self.core.env.now());
+        self.core.spawn("mqtt will", async move {
+            let _done = done;
+            if let Some(earlier) = earlier {
+                earlier.wait().await;
+            }
+            if let Some(appends) = appends {
+                appends.settle().await;
+            }
+            let Some(will) = will else { return };
+            if !hub.publish_will(&entry, &caller, &will, due).await {
+                // Its record stays, so the next owner of the session publishes it.
+                let mut state = entry.state.lock();
+                if state.epoch == epoch && !state.online {
+                    state.will = Some(will);
+                }
+            }
+        });
+        Some(pending)
+    }
+}

@@ -1,0 +1,164 @@
+//! A client connects to another node: that node asks the owner of the session to release it, and
+//! claims it afterwards.
+//!
+//! The owner ends the connection as in a takeover, stores its publishes and its will, and writes the
+//! session's last state. So the new owner finds no will that is due, and nothing of the old
+//! connection is on its way. If the owner does not answer, the new one publishes the will that it
+//! finds in the session's record.
+//!
+//! ```text
+//! MQTT_SESSIONS call   version, client id   -> version
+//! ```
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
+use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+
+use super::{State, acquire::is_cared_for, store};
+use crate::{
+    codec::{Reader, Writer},
+    mqtt::{Disconnect, hub::Hub, limits::RELEASE_TIMEOUT},
+    routing::wire::Claim,
+};
+
+/// The version of both bodies.
+const VERSION: u8 = 1;
+/// The code of a body that cannot be read.
+const MALFORMED: u16 = 1;
+/// The code of a node that is stopping.
+const STOPPING: u16 = 2;
+
+/// Serves [`Service::MQTT_SESSIONS`].
+struct Releases(Weak<Hub>);
+
+// === impl Hub ===
+
+impl Hub {
+    /// Releases sessions to other nodes from now on.
+    pub(crate) fn serve_releases(self: &Arc<Self>) {
+        if let Some(access) = self.core.access() {
+            let releases = Releases(Arc::downgrade(self));
+            access
+                .peers()
+                .serve(Service::MQTT_SESSIONS, Arc::new(releases));
+        }
+    }
+
+    /// Has the node that owns a client's session release it, if that is another one. Returns the
+    /// claim that was found.
+    pub(super) async fn request_release(&self, client: &str) -> Option<Claim> {
+        let index = self.store.partition_of(client.as_bytes());
+        let here = self.sessions.get(client).map(|entry| entry.clone());
+        let may_be_elsewhere = match here {
+            Some(entry) => entry.state.lock().is_released,
+            // A claim that is not applied here yet shows when ours is rejected.
+            None => self.owners.claim(index, client).is_some(),
+        };
+        if !may_be_elsewhere {
+            return None;
+        }
+        // If the leader cannot be asked now, the claim that is applied is the best guess.
+        let _ = self.apply_committed(index).await;
+        let claim = self.owners.claim(index, client)?;
+        let image = self.core.image();
+        if claim.owner != self.core.me()
+            && is_cared_for(&image, Some(claim))
+            && image.feature_level >= FeatureLevel::V2
+        {
+            self.call_owner(claim, client).await;
+        }
+        Some(claim)
+    }
+
+    async fn call_owner(&self, claim: Claim, client: &str) {
+        let Some(access) = self.core.access() else {
+            return;
+        };
+        // It is never closed.
+        let _turn = self.owners.releases.acquire().await;
+        let mut body = Writer::new(VERSION);
+        body.text(client);
+        let (owner, service) = (claim.owner.broker, Service::MQTT_SESSIONS);
+        let call = access
+            .peers()
+            .call(owner, service, body.finish(), RELEASE_TIMEOUT);
+        if let Err(error) = call.await {
+            tracing::debug!(%owner, %error, "session owner did not release the session; claiming it");
+        }
+    }
+
+    /// Returns when all effects of the client's connections to this node are stored.
+    async fn release_session(self: &Arc<Self>, client: &str) {
+        // One that is being acquired here has its entry afterwards.
+        drop(self.owners.acquiring(client).lock().await);
+        let Some(entry) = self.sessions.get(client).map(|entry| entry.clone()) else {
+            return;
+        };
+        self.drain_connection(&entry).await;
+        let control = entry.control.lock().await;
+        if entry.state.lock().gone {
+            return;
+        }
+        if self.fence(&entry) {
+            self.leave(&entry, &Disconnect::LOST).await;
+        }
+        let (epoch, will) = {
+            let mut state = entry.state.lock();
+            state.is_released = true;
+            // Whether one with a delay is published depends on the new connection.
+            (state.epoch, state.will.take_if(|will| will.delay_s == 0))
+        };
+        let pending = self.wind_up(&entry, will);
+        drop(control);
+        if let Some(pending) = pending {
+            pending.wait().await;
+        }
+        if !entry.state.lock().is_persistent() {
+            let _control = entry.control.lock().await;
+            return self.remove_session(&entry, epoch).await;
+        }
+        let last = |state: &mut State| {
+            vec![
+                store::session(client, state),
+                store::outbound(client, state),
+            ]
+        };
+        if let Err(error) = self.write_durable(&entry, epoch, last).await {
+            tracing::debug!(%error, "failed to persist the state of a released session");
+        }
+    }
+}
+
+// === impl Releases ===
+
+impl Releases {
+    async fn release(&self, body: Bytes) -> Result<Bytes, Rejection> {
+        let rejected = |code, text: &str| Rejection {
+            code,
+            text: text.to_owned(),
+        };
+        let mut reader = Reader::new(&body);
+        let client = reader
+            .u8()
+            .filter(|version| *version == VERSION)
+            .and_then(|_| reader.text());
+        let client = client.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
+        let hub = self.0.upgrade();
+        let hub = hub.ok_or_else(|| rejected(STOPPING, "the node is shutting down"))?;
+        hub.release_session(client).await;
+        Ok(Writer::new(VERSION).finish())
+    }
+}
+
+impl Handler for Releases {
+    fn call<'a>(
+        &'a self,
+        _from: &'a PeerIdentity,
+        body: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
+        Box::pin(self.release(body))
+    }
+}

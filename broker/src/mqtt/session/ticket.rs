@@ -1,0 +1,144 @@
+//! What becomes of a PUBLISH that has taken its place.
+
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use mainstem_record::PartitionId;
+use tokio::sync::oneshot;
+
+use super::{append_error, inbound::Stored, order::Appends};
+use crate::{
+    mqtt::{PublishError, QoS, publish::Enqueued},
+    routing::AccessTicket,
+};
+
+/// Completes when the PUBLISH may be acknowledged. Dropping it does not take the publish back.
+#[derive(Debug)]
+#[must_use = "a publish may fail, and only its ticket reports the failure"]
+pub struct PublishTicket {
+    ticket: Ticket,
+    /// Of a forwarded publish: who waits for it if this is dropped, and its queue.
+    forwarded: Option<(Arc<Appends>, (PartitionId, QoS))>,
+}
+
+/// What a [`PublishTicket`] waits for.
+#[derive(Debug)]
+pub(super) enum Ticket {
+    /// There is nothing to wait for.
+    Done,
+    /// Nothing was appended, and there is nothing to wait for.
+    Nothing,
+    /// Appended; acknowledged when durable.
+    Append(AccessTicket, Option<Stored>),
+    /// A task sees to it.
+    Task(oneshot::Receiver<Result<(), PublishError>>),
+    /// Waits for its turn in the lane.
+    Lane(
+        oneshot::Receiver<Result<Enqueued, PublishError>>,
+        Option<Stored>,
+    ),
+}
+
+// === impl Enqueued ===
+
+impl Enqueued {
+    pub(super) fn into_ticket(self, stored: Option<Stored>) -> Ticket {
+        match self {
+            Self::Append(ticket) => Ticket::Append(ticket, stored),
+            // The record is retained: the task that sees to it outlives the connection. Not marked as
+            // stored: a repeat is appended again, and is a duplicate.
+            Self::Task(receiver) => Ticket::Task(receiver),
+        }
+    }
+}
+
+// === impl PublishTicket ===
+
+impl PublishTicket {
+    /// `forwarded`: the partition, if the publish waits in its forwarding queue.
+    pub(super) fn new(
+        ticket: Ticket,
+        qos: QoS,
+        forwarded: Option<PartitionId>,
+        appends: &Arc<Appends>,
+    ) -> Self {
+        let mut new = Self {
+            ticket,
+            forwarded: forwarded.map(|id| (appends.clone(), (id, qos))),
+        };
+        if qos == QoS::AtMostOnce {
+            new.abandon();
+        }
+        new
+    }
+
+    /// Whether there is a record for it, if it does not fail: there is none for QoS 0 that was shed,
+    /// and none for a repeat of what was stored before.
+    pub fn is_appended(&self) -> bool {
+        !matches!(self.ticket, Ticket::Nothing)
+    }
+
+    fn abandon(&mut self) {
+        if matches!(self.ticket, Ticket::Done | Ticket::Nothing) {
+            return;
+        }
+        let ticket = std::mem::replace(&mut self.ticket, Ticket::Done);
+        if let Some((appends, queue)) = self.forwarded.take() {
+            appends.park(queue, ticket);
+        }
+    }
+}
+
+impl Drop for PublishTicket {
+    fn drop(&mut self) {
+        self.abandon();
+    }
+}
+
+impl Future for PublishTicket {
+    type Output = Result<(), PublishError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.ticket).poll(context)
+    }
+}
+
+// === impl Ticket ===
+
+impl Future for Ticket {
+    type Output = Result<(), PublishError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let closing = || PublishError::Transient("the node is shutting down".to_owned());
+        let result = loop {
+            match &mut *self {
+                Self::Done | Self::Nothing => return Poll::Ready(Ok(())),
+                Self::Append(ticket, stored) => {
+                    let result = ready!(Pin::new(ticket).poll(context));
+                    if let (Ok(_), Some(stored)) = (&result, &stored) {
+                        stored.update(|known| known.is_stored = true);
+                    }
+                    break result.map(|_| ()).map_err(|error| append_error(&error));
+                }
+                Self::Task(receiver) => {
+                    let result = ready!(Pin::new(receiver).poll(context));
+                    break result.unwrap_or_else(|_| Err(closing()));
+                }
+                Self::Lane(receiver, stored) => {
+                    let enqueued = ready!(Pin::new(receiver).poll(context));
+                    let stored = stored.take();
+                    match enqueued.unwrap_or_else(|_| Err(closing())) {
+                        Ok(enqueued) => *self = enqueued.into_ticket(stored),
+                        Err(error) => break Err(error),
+                    }
+                }
+            }
+        };
+        *self = Self::Done;
+        Poll::Ready(result)
+    }
+}
