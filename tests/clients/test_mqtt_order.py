@@ -2,11 +2,13 @@
 
 import itertools
 from collections import defaultdict
+from functools import partial
 
 import pytest
 
 from harness.records import Message
-from harness.socket_device import DISCONNECT, PUBACK, SocketDevice, publish
+from harness.socket_device import CONNACK, DISCONNECT, PUBACK, SocketDevice, publish
+from harness.wait import until
 
 DEVICES = 40
 _roots = itertools.count()
@@ -166,3 +168,30 @@ def test_a_subscription_finds_what_its_connection_has_just_retained(nodes, conne
         device.send(publish(topic, b"state", retain=True))
         assert device.subscribe(topic).is_next_retained()
         assert device.messages(1) == [(topic, b"state")]
+
+
+def test_the_will_comes_first_when_the_old_node_is_dead(make_cluster, connect, root):
+    """The new node and the one that adopts the session both find the will in its record."""
+    cluster = make_cluster("mqtt-order-dead", 3)
+    old_node, new_node, other = cluster.nodes.values()
+    cluster.create_topic(root, 1)
+    topics = [f"{root}/{number}" for number in range(DEVICES)]
+
+    def announce(node, topic):
+        birth = publish(topic, b"online", 1, retain=True)
+        return connect(node, topic, False, offline(topic), then=birth)
+
+    for device in [announce(old_node, topic) for topic in topics]:
+        device.accepted().read(PUBACK)
+    old_node.kill()
+
+    def is_back(topic):
+        """A CONNECT may be rejected while the partitions of the dead node fail over."""
+        device = announce(new_node, topic)
+        return device.read(CONNACK)[1] == 0 and device.read(PUBACK)
+
+    for topic in topics:
+        until(partial(is_back, topic), f"{topic} is connected again", 60)
+    retained = by_topic(watch(connect, other, root).messages(DEVICES))
+    assert retained == {topic: [b"online"] for topic in topics}
+    cluster.kill()
