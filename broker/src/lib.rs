@@ -39,7 +39,7 @@ pub use crate::{
         produce::{Acks, ProduceError, ProduceTicket, Produced},
     },
     topics::{
-        CreatedTopic, NewTopicRequest, TopicError, TopicRef,
+        CreatedTopic, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
         configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},
     },
 };

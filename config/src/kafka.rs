@@ -17,6 +17,10 @@ section! {
     pub struct KafkaConfig, at kafka, titled "Kafka clients" {
         /// The default number of partitions of a new topic.
         "num.partitions" => num_partitions: i32 = 1, Int, ints(1, 10_000);
+        /// The maximum number of partitions in the cluster, not counting replicas, internal topics
+        /// and `mqtt.messages`. Creating a topic or partitions beyond it fails with
+        /// POLICY_VIOLATION. Give every node the same value.
+        "mainstem.partitions.max" => partitions_max: usize = 100_000, Int, int_from(1);
         /// Whether a topic is created automatically when a client requests one that does not exist.
         "auto.create.topics.enable" => auto_create_topics: bool = true, Boolean, BOOLEAN;
         /// The default replication factor of a new topic; -1: the number of brokers, up to 3, and

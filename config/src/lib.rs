@@ -19,6 +19,7 @@
 mod check;
 mod cluster;
 mod error;
+mod explicit;
 mod file;
 mod kafka;
 mod listeners;
@@ -33,6 +34,7 @@ mod value;
 
 pub use cluster::{ClusterConfig, ClusterSecret, ProcessRoles};
 pub use error::{ConfigError, ConfigErrors, Place, Problem};
+pub use explicit::ExplicitKeys;
 pub use kafka::{GroupConfig, KafkaConfig};
 pub use listeners::{ByListener, HostPort};
 pub use load::{ENV_PREFIX, FILE_BYTES_MAX, FileSource, Sources, load, load_file, process_env};
@@ -44,6 +46,7 @@ pub use storage::StorageConfig;
 pub use table::{BrokerKey, broker_key, broker_keys};
 pub use topic::{
     BATCH_BYTES_MAX, CleanupPolicy, CompressionType, FlushPolicy, InvalidValue, Isolation,
-    MqttAccess, TopicConfig, TopicDefaults, TopicKey, topic_key, topic_keys, validate_topic,
+    MqttAccess, TopicConfig, TopicDefaults, TopicKey, topic_key, topic_key_of_synonym, topic_keys,
+    validate_topic,
 };
 pub use value::{Allowed, ConfigKind};

@@ -102,6 +102,7 @@ pub fn load(sources: Sources) -> Result<Config, ConfigErrors> {
         ..
     } = loader;
     config.settle();
+    config.explicit.0.extend(places.keys());
     if !places.contains_key(INTERVAL_KEY) && places.contains_key(KAFKA_INTERVAL_KEY) {
         config.topic.take_kafka_interval();
     }

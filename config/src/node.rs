@@ -4,6 +4,7 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use crate::{
     cluster::ClusterConfig,
+    explicit::ExplicitKeys,
     kafka::{GroupConfig, KafkaConfig},
     listeners::{ByListener, HostPort},
     mqtt::MqttConfig,
@@ -77,6 +78,8 @@ section! {
         mqtt: MqttConfig,
         /// What concerns the segment log.
         storage: StorageConfig,
+        /// Which keys were set.
+        explicit: ExplicitKeys,
     }
 }
 

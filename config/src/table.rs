@@ -22,7 +22,7 @@ pub struct BrokerKey {
     pub default: String,
     /// What is accepted.
     pub allowed: Allowed,
-    /// Whether it can change only with a restart: so far, every one.
+    /// Whether it can change only with a restart: all but the defaults of topic configs.
     pub read_only: bool,
     /// The heading in the reference file.
     pub(crate) section: &'static str,
@@ -85,7 +85,7 @@ macro_rules! section {
                     doc: concat!($($doc),*).trim_ascii(),
                     default: get(defaults),
                     allowed: $allowed,
-                    read_only: true,
+                    read_only: $crate::topic::topic_key_of_synonym($key).is_none(),
                     section: $title,
                     set: |config, text| {
                         $crate::value::assign(

@@ -1,11 +1,8 @@
 //! The table of topic configs.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::LazyLock,
-};
+use std::{collections::HashMap, sync::LazyLock};
 
-use mainstem_record::TimestampType;
+use mainstem_record::{Codec, Compression, TimestampType};
 
 use crate::{
     node::Config,
@@ -14,12 +11,17 @@ use crate::{
 };
 
 mod types;
+mod validate;
 
 pub use types::{CleanupPolicy, CompressionType, FlushPolicy, Isolation, MqttAccess};
+pub use validate::{InvalidValue, validate_topic};
 
 /// The largest batch that may be accepted: replicas take it in one message between nodes, of 16 MiB
 /// with what is around it.
 pub const BATCH_BYTES_MAX: usize = (16 << 20) - 4096;
+
+/// The smallest size at which segments roll: every roll is a metadata command.
+const SEGMENT_BYTES_MIN: u64 = 16_384;
 
 /// The broker's defaults of topic configs.
 pub type TopicDefaults = TopicConfig;
@@ -43,18 +45,6 @@ pub struct TopicKey {
     pub(crate) get: fn(&TopicConfig) -> String,
     broker_set: fn(&mut Config, &str) -> Result<(), String>,
     broker_get: fn(&Config) -> String,
-}
-
-/// A topic config that cannot be taken.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid value {value:?} for {key}: {reason}")]
-pub struct InvalidValue {
-    /// The key as given.
-    pub key: String,
-    /// The value as given.
-    pub value: String,
-    /// What is wrong and what is allowed.
-    pub reason: String,
 }
 
 /// Declares the topic configs: the struct, its defaults and its keys.
@@ -99,46 +89,47 @@ macro_rules! topic_table {
     };
 }
 
-const NO_REMOTE: &str = "tiered storage is not implemented yet";
-
 topic_table! {
     /// The cleanup policy: `delete` removes old records by age and size, `compact` keeps the latest
-    /// record of each key; or both.
+    /// record of each key; both; or, if empty, neither.
     "cleanup.policy" / Some("log.cleanup.policy") => cleanup: CleanupPolicy = CleanupPolicy::DELETE,
-        List, Allowed::Any("delete, compact or compact,delete");
+        List, Allowed::Any("delete, compact, both separated by a comma, or empty");
     /// Milliseconds that records are retained; -1: no limit. The broker also accepts Kafka's
     /// `log.retention.minutes` and `log.retention.hours`; the finest unit that is set wins.
     "retention.ms" / Some("log.retention.ms") => retention_ms: i64 = 604_800_000, Long, long_from(-1);
-    /// Bytes retained per partition; -1: no limit.
-    "retention.bytes" / Some("log.retention.bytes") => retention_bytes: i64 = -1, Long, long_from(-1);
+    /// Bytes retained per partition; negative: no limit.
+    "retention.bytes" / Some("log.retention.bytes") => retention_bytes: i64 = -1, Long,
+        long_from(i64::MIN.into());
     /// The size in bytes at which a segment is sealed and a new one is rolled. The default is 256
     /// MiB rather than Kafka's 1 GiB, because a sealed segment is the unit of repair and retention.
     "segment.bytes" / Some("log.segment.bytes") => segment_bytes: u64 = 268_435_456, Int,
-        int_from(16_384);
+        int_from(SEGMENT_BYTES_MIN.into());
+    /// Kafka's setting for tests: if positive, it takes the place of `segment.bytes`. Segments roll
+    /// at 16384 bytes at the earliest.
+    "internal.segment.bytes" / None => internal_segment_bytes: i32 = -1, Int, int_from(i32::MIN.into());
     /// Milliseconds after which a segment is rolled even if it is not full. The broker also accepts
     /// Kafka's `log.roll.hours`.
     "segment.ms" / Some("log.roll.ms") => segment_ms: i64 = 604_800_000, Long, long_from(1);
     /// The maximum random jitter, in milliseconds, subtracted from each segment's roll time
     /// (`segment.ms`). The broker also accepts Kafka's `log.roll.jitter.hours`.
     "segment.jitter.ms" / Some("log.roll.jitter.ms") => segment_jitter_ms: i64 = 0, Long, long_from(0);
-    /// The maximum size of a record batch in bytes, after compression. The upper bound exists
-    /// because a batch is replicated in a single message.
+    /// The maximum size of a record batch in bytes, after compression. A batch above 16773120 bytes
+    /// is rejected even if this is higher, because a batch is replicated in a single message.
     "max.message.bytes" / Some("message.max.bytes") => max_message_bytes: i32 = 1_048_588, Int,
-        ints(0, BATCH_BYTES_MAX as i128);
-    /// The compression of stored batches: `producer` keeps the producer's codec.
+        int_from(0);
+    /// The compression of stored batches: `producer` keeps the producer's codec, and with any other
+    /// value the broker recompresses the batches that have a different one.
     "compression.type" / Some("compression.type") => compression_type: CompressionType =
         CompressionType::Producer, String,
-        Allowed::Only("producer", "recompression by the broker is not implemented yet");
-    /// Accepted for compatibility; has no effect yet because the broker does not compress. The gzip
-    /// compression level; -1: gzip's default.
+        Allowed::OneOf(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]);
+    /// The level at which the broker compresses with gzip; -1: gzip's default.
     "compression.gzip.level" / Some("compression.gzip.level") => compression_gzip_level: i32 = -1, Int,
         Allowed::Matching(is_gzip_level, "an integer from 1 to 9, or -1");
-    /// Accepted for compatibility; has no effect yet because the broker does not compress. The lz4
-    /// compression level.
+    /// The level at which the broker compresses with lz4. As in Kafka, 9 selects the fast
+    /// compressor, and any other level the slower LZ4 HC.
     "compression.lz4.level" / Some("compression.lz4.level") => compression_lz4_level: i32 = 9, Int,
         ints(1, 17);
-    /// Accepted for compatibility; has no effect yet because the broker does not compress. The zstd
-    /// compression level.
+    /// The level at which the broker compresses with zstd.
     "compression.zstd.level" / Some("compression.zstd.level") => compression_zstd_level: i32 = 3, Int,
         ints(-131_072, 22);
     /// Whether a record's timestamp is set by the producer (`CreateTime`) or by the broker
@@ -200,7 +191,7 @@ topic_table! {
     /// `log.index.interval.bytes` applies to all topics. Bytes of log between entries of a
     /// segment's index.
     "index.interval.bytes" / Some("log.index.interval.bytes") => index_interval_bytes: u32 = 4096, Int,
-        int_from(1024);
+        int_from(0);
     /// Accepted for compatibility; has no effect because segment indexes need no size limit.
     "segment.index.bytes" / Some("log.index.size.max.bytes") => segment_index_bytes: i32 = 10_485_760,
         Int, int_from(4);
@@ -218,13 +209,13 @@ topic_table! {
         String::new(), List, THROTTLED;
     /// Whether sealed segments are copied to object storage (tiered storage).
     "remote.storage.enable" / None => remote_storage_enable: bool = false, Boolean,
-        Allowed::Only("false", NO_REMOTE);
-    /// Whether copying segments to object storage is stopped.
-    "remote.log.copy.disable" / None => remote_log_copy_disable: bool = false, Boolean,
-        Allowed::Only("false", NO_REMOTE);
-    /// Whether segments are deleted from object storage when tiered storage is disabled.
+        Allowed::Only("false", "tiered storage is not implemented yet");
+    /// Whether copying segments to object storage is stopped; only with `remote.storage.enable`.
+    "remote.log.copy.disable" / None => remote_log_copy_disable: bool = false, Boolean, BOOLEAN;
+    /// Whether segments are deleted from object storage when `remote.storage.enable` is switched
+    /// off.
     "remote.log.delete.on.disable" / None => remote_log_delete_on_disable: bool = false, Boolean,
-        Allowed::Only("false", NO_REMOTE);
+        BOOLEAN;
     /// Accepted for compatibility; has no effect yet because tiered storage is not implemented.
     /// Milliseconds that tiered records are also retained locally; -2: the same as `retention.ms`.
     "local.retention.ms" / Some("log.local.retention.ms") => local_retention_ms: i64 = -2, Long,
@@ -264,39 +255,10 @@ pub fn topic_key(name: &str) -> Option<&'static TopicKey> {
     BY_NAME.get(name).and_then(|index| KEYS.get(*index))
 }
 
-/// Checks the overrides of a topic, as CreateTopics and IncrementalAlterConfigs need it: every
-/// unknown key and every invalid value, in the order of the keys.
-pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<InvalidValue>> {
-    let mut scratch = TopicConfig::default();
-    let mut invalid = Vec::new();
-    for (key, value) in overrides {
-        let result = match topic_key(key) {
-            Some(known) => (known.set)(&mut scratch, value),
-            None => Err("unknown topic config".to_owned()),
-        };
-        if let Err(reason) = result {
-            invalid.push(InvalidValue {
-                key: key.clone(),
-                value: value.clone(),
-                reason,
-            });
-        }
-    }
-    if invalid.is_empty() && scratch.min_compaction_lag_ms > scratch.max_compaction_lag_ms {
-        invalid.push(InvalidValue {
-            key: "max.compaction.lag.ms".to_owned(),
-            value: scratch.max_compaction_lag_ms.to_string(),
-            reason: format!(
-                "expected at least min.compaction.lag.ms, which is {}",
-                scratch.min_compaction_lag_ms
-            ),
-        });
-    }
-    if invalid.is_empty() {
-        Ok(())
-    } else {
-        Err(invalid)
-    }
+/// The topic config whose default that broker key holds. These are the broker keys that can change
+/// at run time.
+pub fn topic_key_of_synonym(name: &str) -> Option<&'static TopicKey> {
+    KEYS.iter().find(|key| key.broker_synonym == Some(name))
 }
 
 // === impl TopicConfig ===
@@ -329,6 +291,37 @@ impl TopicConfig {
             config.flush = config.kafka_flush();
         }
         config
+    }
+
+    /// The configs as they are enforced: where Kafka accepts a value beyond a hard limit of ours,
+    /// that limit.
+    #[must_use]
+    pub fn enforced(mut self) -> Self {
+        self.max_message_bytes = i32::try_from(self.batch_bytes_max()).unwrap_or(i32::MAX);
+        if let Ok(bytes @ 1..) = u64::try_from(self.internal_segment_bytes) {
+            self.segment_bytes = bytes.max(SEGMENT_BYTES_MIN);
+        }
+        self
+    }
+
+    /// The largest batch that the topic stores.
+    pub fn batch_bytes_max(&self) -> usize {
+        let configured = usize::try_from(self.max_message_bytes).unwrap_or(0);
+        configured.min(BATCH_BYTES_MAX)
+    }
+
+    /// The compression of stored batches; `None` if each keeps its producer's.
+    pub fn compression(&self) -> Option<Compression> {
+        let CompressionType::Codec(codec) = self.compression_type else {
+            return None;
+        };
+        let level = match codec {
+            Codec::None | Codec::Snappy => return Some(codec.into()),
+            Codec::Gzip => self.compression_gzip_level,
+            Codec::Lz4 => self.compression_lz4_level,
+            Codec::Zstd => self.compression_zstd_level,
+        };
+        Some(Compression { codec, level })
     }
 
     /// The value of a topic config as text, for DescribeConfigs; `None` if there is no such key.
@@ -385,7 +378,7 @@ pub(crate) fn synonym_keys(defaults: &Config) -> Vec<BrokerKey> {
             doc: key.doc,
             default: (key.broker_get)(defaults),
             allowed: key.allowed,
-            read_only: true,
+            read_only: false,
             section: "Topic config defaults",
             set: key.broker_set,
             get: key.broker_get,
@@ -400,15 +393,14 @@ fn is_gzip_level(text: &str) -> bool {
         .is_ok_and(|level| level == -1 || (1..=9).contains(&level))
 }
 
-/// Kafka's throttled-replica list: empty, `*`, or `partition:broker` pairs.
+/// Kafka's throttled-replica list: `*`, or `partition:broker` pairs and empty items.
 fn is_throttled_list(text: &str) -> bool {
-    let is_id = |text: &str| text.parse::<i32>().is_ok_and(|id| id >= 0);
-    let is_pair = |pair: &str| {
-        pair.trim()
-            .split_once(':')
-            .is_some_and(|(partition, broker)| is_id(partition) && is_id(broker))
+    let is_id = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_item = |item: &str| {
+        let pair = item.split_once(':');
+        item.is_empty() || pair.is_some_and(|(partition, broker)| is_id(partition) && is_id(broker))
     };
-    text.is_empty() || text == "*" || text.split(',').all(is_pair)
+    text == "*" || text.split(',').map(str::trim).all(is_item)
 }
 
 #[cfg(test)]

@@ -180,6 +180,7 @@ fn settings(flush: Flush) -> PartitionSettings {
         segment_bytes: u64::MAX,
         segment_ms: i64::MAX,
         timestamp_type: TimestampType::CreateTime,
+        compression: mainstem_record::Codec::None.into(),
     }
 }
 

@@ -265,6 +265,15 @@ impl Core {
         self.topic_configs.of(topic)
     }
 
+    /// The configs of a topic with these overrides, as they are described.
+    pub(crate) fn resolve_topic_config(
+        &self,
+        overrides: &BTreeMap<String, String>,
+        is_internal: bool,
+    ) -> TopicConfig {
+        self.topic_configs.resolve(overrides.iter(), is_internal)
+    }
+
     /// The defaults of topic configs: the file's, with what was changed at run time over it.
     pub(crate) fn topic_defaults(&self) -> TopicConfig {
         self.topic_configs.defaults()

@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use dashmap::DashMap;
-use mainstem_config::{CleanupPolicy, Config, FlushPolicy, TopicConfig};
+use mainstem_config::{CleanupPolicy, Config, FlushPolicy, TopicConfig, topic_key_of_synonym};
 use mainstem_log::{Flush, PartitionSettings};
 use mainstem_metadata::{Metadata, SegmentFlush, Topic};
-use mainstem_record::TopicId;
+use mainstem_record::{BrokerId, Codec, TopicId};
 use mainstem_replication::Policies;
 
 /// Resolves the configs of topics.
@@ -37,7 +37,7 @@ impl TopicConfigs {
         }
     }
 
-    /// A topic's configs over the broker's defaults. Resolved once per version of the metadata,
+    /// A topic's configs over the broker's defaults, as they are enforced. Resolved once per version of the metadata,
     /// since every produce asks.
     pub(super) fn of(&self, topic: &Topic) -> Arc<TopicConfig> {
         let image = self.metadata.image();
@@ -48,7 +48,10 @@ impl TopicConfigs {
                 return config.clone();
             }
         }
-        let config = Arc::new(self.resolve(topic));
+        let config = Arc::new(
+            self.resolve(topic.configs.iter(), topic.internal)
+                .enforced(),
+        );
         // A caller with an older image must not leave an older config under a newer version.
         let newest = image.topic_by_id(topic.id);
         if newest.is_some_and(|newest| std::ptr::eq(&**newest, topic)) {
@@ -57,32 +60,32 @@ impl TopicConfigs {
         config
     }
 
-    fn resolve(&self, topic: &Topic) -> TopicConfig {
-        let overrides = topic
-            .configs
-            .iter()
-            .map(|(key, value)| (key.as_str(), value.as_str()));
-        let mut config = TopicConfig::resolve(&self.defaults(), overrides);
-        if topic.internal && !topic.configs.contains_key("cleanup.policy") {
-            config.cleanup = CleanupPolicy {
-                delete: false,
-                compact: true,
-            };
+    /// The configs of a topic with these overrides, as they are described.
+    pub(super) fn resolve<'a>(
+        &self,
+        overrides: impl Iterator<Item = (&'a String, &'a String)>,
+        is_internal: bool,
+    ) -> TopicConfig {
+        let mut defaults = self.defaults();
+        if is_internal {
+            defaults.cleanup = CleanupPolicy::COMPACT;
         }
-        config
+        let overrides = overrides.map(|(key, value)| (key.as_str(), value.as_str()));
+        TopicConfig::resolve(&defaults, overrides)
     }
 
-    /// The defaults of topic configs: the file's, with what was changed at run time over it.
+    /// The defaults of topic configs: the node's configuration, the cluster default over it, and this
+    /// broker's own configs over that.
     pub(super) fn defaults(&self) -> TopicConfig {
         let image = self.metadata.image();
-        let overrides = image.broker_configs.iter().filter_map(|(name, value)| {
-            let key = mainstem_config::topic_keys()
-                .iter()
-                .find(|key| key.broker_synonym == Some(name.as_str()))?;
-            Some((key.name, value.as_str()))
-        });
-        let changed: Vec<(&str, &str)> = overrides.collect();
-        TopicConfig::resolve(&self.config.topic, changed.into_iter())
+        let own = image.per_broker_configs.get(&BrokerId(self.config.node_id));
+        let layers = std::iter::once(&image.broker_configs).chain(own);
+        layers.fold(self.config.topic.clone(), |below, layer| {
+            let overrides = layer.iter().filter_map(|(name, value)| {
+                Some((topic_key_of_synonym(name)?.name, value.as_str()))
+            });
+            TopicConfig::resolve(&below, overrides)
+        })
     }
 
     /// Forgets a topic that is gone.
@@ -107,6 +110,7 @@ impl Policies for TopicConfigs {
             segment_bytes: config.segment_bytes,
             segment_ms: config.segment_ms,
             timestamp_type: config.message_timestamp_type,
+            compression: config.compression().unwrap_or_else(|| Codec::None.into()),
         }
     }
 

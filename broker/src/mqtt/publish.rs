@@ -250,6 +250,7 @@ impl Hub {
             |topic: &&Arc<Topic>| topic.origin == TopicOrigin::Mqtt && topic.name != OVERFLOW_TOPIC;
         let count = image.topics_by_id.values().filter(is_ours).count();
         count < self.core.config.mqtt.created_topics_max
+            && self.core.check_cluster_partitions(image, 1).is_ok()
     }
 
     async fn create(&self, name: &str) -> Result<Arc<Topic>, PublishError> {

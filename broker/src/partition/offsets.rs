@@ -169,7 +169,7 @@ impl Broker {
             return Err(ErrorCode::InvalidTopicException);
         }
         let config = self.core.topic_config(&found);
-        if !config.cleanup.delete {
+        if config.cleanup.compact && !config.cleanup.delete {
             return Err(ErrorCode::PolicyViolation);
         }
         let (partition, _) = self.core.led_partition(topic, index, LeaderEpoch::NONE)?;

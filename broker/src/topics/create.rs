@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_config::TopicConfig;
 use mainstem_metadata::{
     ApplyError, Command, Image, MIN_INSYNC_CONFIG, NewSegment, ProposeError, SegmentFlush, Topic,
     TopicOrigin,
@@ -11,7 +10,7 @@ use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
 use mainstem_replication::NewPartitions;
 use uuid::Uuid;
 
-use super::{TopicError, TopicRef};
+use super::{TopicError, TopicRef, limits};
 use crate::{
     cluster::data_brokers,
     core::{Core, flush_of},
@@ -120,6 +119,22 @@ impl Core {
         ))
     }
 
+    /// Rejects a topic that does not fit into the cluster together with `pending` more partitions.
+    pub(super) fn check_room(
+        &self,
+        image: &Image,
+        new: &NewTopic,
+        pending: usize,
+    ) -> Result<(), TopicError> {
+        let is_counted = limits::is_counted(&new.name, new.origin == TopicOrigin::Internal);
+        // If somebody else was first, the caller must learn that the topic exists.
+        if !is_counted || image.topic(&new.name).is_some() {
+            return Ok(());
+        }
+        let count = usize::try_from(new.partitions).unwrap_or(0);
+        self.check_cluster_partitions(image, pending + count)
+    }
+
     /// The first segments of new partitions.
     fn first_segments(
         &self,
@@ -193,10 +208,10 @@ impl Core {
     async fn create_topic_here(&self, new: NewTopic) -> Result<Arc<Topic>, TopicError> {
         let _guard = self.topics_change.lock().await;
         let id = TopicId(Uuid::from_bytes(self.env.random_uuid()));
-        let overrides = new.configs.iter().map(|(k, v)| (k.as_str(), v.as_str()));
-        let config = TopicConfig::resolve(&self.topic_defaults(), overrides);
+        let config = self.resolve_topic_config(&new.configs, new.origin == TopicOrigin::Internal);
         for attempt in 1.. {
             let image = self.image();
+            self.check_room(&image, &new, 0)?;
             let factor = self.replication_factor(&image, &new.replicas, new.origin);
             let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
             let shape = (new.partitions, factor);
@@ -239,10 +254,7 @@ impl Core {
 
     pub(super) async fn delete_topic_here(&self, id: TopicId) -> Result<Arc<Topic>, TopicError> {
         let _guard = self.topics_change.lock().await;
-        let unknown = |code: ErrorCode| TopicError::new(code, code.text());
-        let topic = self
-            .find_topic(&self.image(), &TopicRef::Id(id))
-            .map_err(unknown)?;
+        let topic = self.find_topic(&self.image(), &TopicRef::Id(id))?;
         self.metadata.propose(Command::DeleteTopic { id }).await?;
         let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
         let gone = partition_ids(topic.id, 0..count);
@@ -263,10 +275,10 @@ impl Core {
         let _guard = self.topics_change.lock().await;
         for attempt in 1.. {
             let image = self.image();
-            let topic = image.topic_by_id(id).ok_or_else(|| {
-                let code = ErrorCode::UnknownTopicOrPartition;
-                TopicError::new(code, code.text())
-            })?;
+            let topic = image
+                .topic_by_id(id)
+                .ok_or(ErrorCode::UnknownTopicOrPartition)?;
+            self.check_cluster_partitions(&image, usize::try_from(total - present).unwrap_or(0))?;
             let shape = (total - present, topic.replication_factor);
             let flush = self.configured_flush(topic);
             let command = Command::CreatePartitions {

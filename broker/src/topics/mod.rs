@@ -2,6 +2,8 @@
 
 pub(crate) mod configs;
 mod create;
+mod grow;
+mod limits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,13 +19,14 @@ use crate::{
     cluster::holds_data,
     core::{Core, is_legal_topic_name},
     error_code::ErrorCode,
-    topics::configs::ConfigEntry,
+    topics::configs::{ConfigEntry, validate},
 };
 
 pub(crate) use self::create::{NewTopic, REPLICAS_USUAL, Replicas, usual_min_insync};
+pub use self::grow::NewPartitionsRequest;
 
-/// The most partitions that one topic may have.
-const PARTITIONS_PER_TOPIC_MAX: i32 = 10_000;
+/// Kafka's metadata log, whose name no topic may have.
+const KRAFT_TOPIC: &str = "__cluster_metadata";
 
 /// A topic as a request names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +55,7 @@ pub struct NewTopicRequest {
 /// A topic that was made, or would be.
 #[derive(Debug, Clone)]
 pub struct CreatedTopic {
-    /// The new id; nil if only validated.
+    /// The new id; as in Kafka, an unused one if only validated.
     pub id: TopicId,
     /// Its partitions.
     pub partitions: i32,
@@ -80,6 +83,12 @@ impl TopicError {
             code,
             message: message.into(),
         }
+    }
+}
+
+impl From<ErrorCode> for TopicError {
+    fn from(code: ErrorCode) -> Self {
+        Self::new(code, code.text())
     }
 }
 
@@ -130,17 +139,38 @@ impl Broker {
         requests: Vec<NewTopicRequest>,
         validate_only: bool,
     ) -> Vec<Result<CreatedTopic, TopicError>> {
+        let counts = requests.iter().map(|it| self.requested_partitions(it));
+        if let Err(error) = limits::check_request(counts.sum()) {
+            return vec![Err(error); requests.len()];
+        }
         let mut results = Vec::with_capacity(requests.len());
+        // What is only validated is not in the image, and counts for the topics after it.
+        let mut validated = 0;
         for request in requests {
-            results.push(self.create_one(request, validate_only).await);
+            let count = self.requested_partitions(&request);
+            let result = self.create_one(request, validate_only, validated).await;
+            if validate_only && result.is_ok() {
+                validated += count;
+            }
+            results.push(result);
         }
         results
+    }
+
+    fn requested_partitions(&self, request: &NewTopicRequest) -> usize {
+        let count = match request.partitions {
+            _ if !request.assignments.is_empty() => return request.assignments.len(),
+            -1 => self.core.config.kafka.num_partitions,
+            count => count,
+        };
+        usize::try_from(count).unwrap_or(0)
     }
 
     async fn create_one(
         &self,
         request: NewTopicRequest,
         validate_only: bool,
+        validated: usize,
     ) -> Result<CreatedTopic, TopicError> {
         let image = self.core.image();
         check_new_name(&image, &request.name)?;
@@ -148,8 +178,8 @@ impl Broker {
             let message = format!("topic '{}' already exists", request.name);
             return Err(TopicError::new(ErrorCode::TopicAlreadyExists, message));
         }
+        let configs = checked_configs(&image, &request.configs)?;
         let (partitions, replicas) = self.check_shape(&image, &request)?;
-        let configs = checked_configs(request.configs)?;
         let new = NewTopic {
             name: request.name,
             partitions,
@@ -157,30 +187,30 @@ impl Broker {
             origin: TopicOrigin::Admin,
             configs,
         };
-        if validate_only {
+        let (id, replication_factor, overrides) = if validate_only {
+            self.core.check_room(&image, &new, validated)?;
             let factor = self
                 .core
                 .replication_factor(&image, &new.replicas, new.origin);
-            return Ok(CreatedTopic {
-                id: TopicId(Uuid::nil()),
-                partitions,
-                replication_factor: factor,
-                configs: self
-                    .core
-                    .topic_config_entries(&self.core.first_configs(&image, &new, factor)),
-            });
+            let id = TopicId(Uuid::from_bytes(self.core.env.random_uuid()));
+            (id, factor, self.core.first_configs(&image, &new, factor))
+        } else {
+            let topic = self.core.create_topic(new).await?;
+            let overrides = topic.configs.clone().into_iter().collect();
+            (topic.id, topic.replication_factor, overrides)
+        };
+        let mut configs = self.core.topic_config_entries(&overrides, false);
+        for entry in &mut configs {
+            // Kafka echoes what was set as it was written.
+            if let Some(written) = overrides.get(&entry.name) {
+                entry.value = Some(written.clone());
+            }
         }
-        let topic = self.core.create_topic(new).await?;
-        let overrides = topic
-            .configs
-            .iter()
-            .map(|(k, v)| (k.clone(), v.clone()))
-            .collect();
         Ok(CreatedTopic {
-            id: topic.id,
+            id,
             partitions,
-            replication_factor: topic.replication_factor,
-            configs: self.core.topic_config_entries(&overrides),
+            replication_factor,
+            configs,
         })
     }
 
@@ -202,7 +232,6 @@ impl Broker {
             -1 => self.core.config.kafka.num_partitions,
             count => count,
         };
-        check_partition_count(partitions)?;
         let replicas = match request.replication_factor {
             -1 => Replicas::Default,
             factor => Replicas::Count(factor),
@@ -211,6 +240,7 @@ impl Broker {
             .core
             .replication_factor(image, &replicas, TopicOrigin::Admin);
         self.core.check_replication_factor(image, factor)?;
+        limits::check_topic(partitions)?;
         Ok((partitions, replicas))
     }
 
@@ -246,10 +276,7 @@ impl Broker {
             let message = "topic deletion is disabled: delete.topic.enable is false";
             return Err(TopicError::new(ErrorCode::TopicDeletionDisabled, message));
         }
-        let topic = self
-            .core
-            .find_topic(&self.core.image(), topic)
-            .map_err(|code| TopicError::new(code, code.text()))?;
+        let topic = self.core.find_topic(&self.core.image(), topic)?;
         if topic.internal {
             let message = format!("cannot delete internal topic '{}'", topic.name);
             return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
@@ -258,69 +285,22 @@ impl Broker {
         let delete = async move { core.delete_topic_here(id).await };
         self.core.to_the_end("delete topic", delete).await
     }
+}
 
-    /// Grows a topic to `total` partitions. It never shrinks.
-    pub async fn create_partitions(
-        &self,
-        _caller: &Caller,
-        name: &str,
-        total: i32,
-        assignments: Option<Vec<Vec<BrokerId>>>,
-        validate_only: bool,
-    ) -> Result<(), TopicError> {
-        let image = self.core.image();
-        let topic = self
-            .core
-            .find_topic(&image, &TopicRef::Name(name))
-            .map_err(|code| TopicError::new(code, code.text()))?;
-        let present = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-        if topic.internal {
-            let message = "cannot change the partition count of an internal topic";
-            return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
-        }
-        if total <= present {
-            let message = format!(
-                "topic already has {present} partitions; the requested count {total} must be higher"
-            );
-            return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
-        }
-        check_partition_count(total)?;
-        let factor = topic.replication_factor;
-        let replicas = match assignments {
-            Some(assigned) => {
-                check_assigned(&image, &assigned, Some(factor))?;
-                if assigned.len() as i64 != i64::from(total - present) {
-                    let message = format!(
-                        "got {} replica assignments for {} new partitions",
-                        assigned.len(),
-                        total - present
-                    );
-                    return Err(TopicError::new(
-                        ErrorCode::InvalidReplicaAssignment,
-                        message,
-                    ));
-                }
-                Replicas::Assigned(assigned)
-            }
-            None => {
-                self.core.check_replication_factor(&image, factor)?;
-                Replicas::Count(factor)
-            }
-        };
-        if validate_only {
-            return Ok(());
-        }
-        let (core, id) = (self.core.clone(), topic.id);
-        let grow = async move { core.grow_topic_here(id, (present, total), replicas).await };
-        self.core.to_the_end("create partitions", grow).await
+fn check_name(name: &str) -> Result<(), TopicError> {
+    if is_legal_topic_name(name) {
+        return Ok(());
     }
+    let message = "invalid topic name: it must consist of 1 to 249 of the characters \
+                   a-z A-Z 0-9 . _ - and must not be '.' or '..'";
+    Err(TopicError::new(ErrorCode::InvalidTopicException, message))
 }
 
 fn check_new_name(image: &Image, name: &str) -> Result<(), TopicError> {
-    if !is_legal_topic_name(name) {
-        let message = "invalid topic name: it must consist of 1 to 249 of the characters \
-                       a-z A-Z 0-9 . _ - and must not be '.' or '..'";
-        return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
+    check_name(name)?;
+    if name == KRAFT_TOPIC {
+        let message = format!("the topic name '{name}' is reserved");
+        return Err(TopicError::new(ErrorCode::InvalidRequest, message));
     }
     // As in Kafka: such names would be one in the metrics of most tools.
     let folded = name.replace('.', "_");
@@ -358,7 +338,7 @@ fn check_numbered(
     let assigned: Vec<Vec<BrokerId>> = sorted.into_iter().map(|(_, replicas)| replicas).collect();
     check_assigned(image, &assigned, None)?;
     let count = i32::try_from(assigned.len()).unwrap_or(i32::MAX);
-    check_partition_count(count)?;
+    limits::check_topic(count)?;
     Ok((count, Replicas::Assigned(assigned)))
 }
 
@@ -397,18 +377,10 @@ fn check_assigned(
     ))
 }
 
-fn check_partition_count(count: i32) -> Result<(), TopicError> {
-    if (1..=PARTITIONS_PER_TOPIC_MAX).contains(&count) {
-        return Ok(());
-    }
-    let message =
-        format!("partition count {count} must be between 1 and {PARTITIONS_PER_TOPIC_MAX}");
-    Err(TopicError::new(ErrorCode::InvalidPartitions, message))
-}
-
 /// Configs of a new topic: no null values, all known and legal.
 fn checked_configs(
-    configs: Vec<(String, Option<String>)>,
+    image: &Image,
+    configs: &[(String, Option<String>)],
 ) -> Result<BTreeMap<String, String>, TopicError> {
     let mut checked = BTreeMap::new();
     for (name, value) in configs {
@@ -416,8 +388,9 @@ fn checked_configs(
             let message = format!("null value is not supported for config {name}");
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         };
-        checked.insert(name, value);
+        checked.insert(name.clone(), value.clone());
     }
-    crate::topics::configs::check_topic_configs(&checked)?;
+    validate::check_values(&checked)?;
+    validate::check_feature_level(image, &checked)?;
     Ok(checked)
 }

@@ -40,6 +40,9 @@ pub struct Image {
     pub next_producer_id: i64,
     /// Broker configs set at runtime for the whole cluster, by Kafka name.
     pub broker_configs: OrdMap<String, String>,
+    /// Broker configs set at runtime for one broker, which override `broker_configs` there. A broker
+    /// without any has no entry.
+    pub per_broker_configs: OrdMap<BrokerId, OrdMap<String, String>>,
     /// What was decided about the first level of MQTT topics.
     pub routes: OrdMap<String, Route>,
 }
@@ -314,6 +317,13 @@ impl Image {
     pub fn partition(&self, id: PartitionId) -> Option<&Arc<PartitionRecord>> {
         let index = usize::try_from(id.index.0).ok()?;
         self.topic_by_id(id.topic)?.partitions.get(index)
+    }
+
+    /// What a broker config was set to at runtime for that broker, or else for the whole cluster.
+    pub fn dynamic_config(&self, broker: BrokerId, name: &str) -> Option<&String> {
+        let own = self.per_broker_configs.get(&broker);
+        own.and_then(|configs| configs.get(name))
+            .or_else(|| self.broker_configs.get(name))
     }
 
     /// A broker in its present life.

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::OrdMap;
-use mainstem_record::{Member, TopicId};
+use mainstem_record::{BrokerId, Member, TopicId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -48,6 +48,8 @@ struct Form {
     feature_level: FeatureLevel,
     #[serde(default, skip_serializing_if = "EpochFloors::is_empty")]
     epoch_floors: EpochFloors,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    per_broker_configs: OrdMap<BrokerId, OrdMap<String, String>>,
 }
 
 /// The bytes of an image.
@@ -63,6 +65,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         topics: image.topics.values().filter_map(topic).collect(),
         next_producer_id: image.next_producer_id,
         broker_configs: image.broker_configs.clone(),
+        per_broker_configs: image.per_broker_configs.clone(),
         routes: image
             .routes
             .iter()
@@ -110,6 +113,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
             .collect(),
         next_producer_id: form.next_producer_id,
         broker_configs: form.broker_configs,
+        per_broker_configs: form.per_broker_configs,
         routes: form.routes.into_iter().collect(),
     })
 }
@@ -168,10 +172,7 @@ mod tests {
         let image = decode(FORMAT_2.as_bytes()).expect("decode");
         let topic = image.topic("t").expect("topic");
         let segments = &topic.partitions[0].segments;
-        let now = Member::new(
-            mainstem_record::BrokerId(1),
-            mainstem_record::Incarnation(3),
-        );
+        let now = Member::new(BrokerId(1), mainstem_record::Incarnation(3));
         let copy = segments[0].complete[0];
         assert_eq!((copy.member(), copy.durable), (now, true));
         assert!(segments[0].isr.is_empty() && segments[1].complete.is_empty());

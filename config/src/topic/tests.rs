@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -20,6 +22,8 @@ const KAFKA: &[(&str, ConfigKind, &str)] = &[
         "",
     ),
     ("index.interval.bytes", ConfigKind::Int, "4096"),
+    // Kafka: null.
+    ("internal.segment.bytes", ConfigKind::Int, "-1"),
     (
         "leader.replication.throttled.replicas",
         ConfigKind::List,
@@ -114,9 +118,6 @@ fn every_key_takes_its_default_and_shows_it_again() {
 #[test]
 fn keys_without_effect_say_so_and_why() {
     let idle = [
-        "compression.gzip.level",
-        "compression.lz4.level",
-        "compression.zstd.level",
         "index.interval.bytes",
         "local.retention.ms",
         "local.retention.bytes",
@@ -150,12 +151,10 @@ fn every_broker_synonym_sets_the_default_of_all_topics() {
         assert_eq!(broker.default, key.default, "{synonym}");
         let other = other_value(key);
         let mut config = Config::default();
-        if (broker.set)(&mut config, &other).is_ok() {
-            config.settle();
-            assert_eq!(config.topic.value_of(key.name), Some(other), "{synonym}");
-        } else {
-            assert!(matches!(key.allowed, Allowed::Only(..)), "{synonym}");
-        }
+        (broker.set)(&mut config, &other).expect(synonym);
+        config.settle();
+        assert_eq!(config.topic.value_of(key.name), Some(other), "{synonym}");
+        assert!(!broker.read_only, "{synonym}");
     }
 }
 
@@ -189,7 +188,7 @@ fn integers_outside_their_bounds_are_refused() {
 fn all_invalid_overrides_are_reported() {
     let invalid = validate_topic(&overrides(&[
         ("cleanup.policy", "shrink"),
-        ("compression.type", "lz4"),
+        ("compression.type", "brotli"),
         ("message.format.version", "2.8"),
         ("min.cleanable.dirty.ratio", "NaN"),
         ("remote.storage.enable", "true"),
@@ -211,7 +210,62 @@ fn all_invalid_overrides_are_reported() {
     );
     assert_eq!(
         invalid[1].to_string(),
-        "invalid value \"lz4\" for compression.type: expected producer (recompression by the broker is not implemented yet)"
+        "invalid value \"brotli\" for compression.type: expected one of producer, uncompressed, gzip, snappy, lz4, zstd"
+    );
+}
+
+/// The verdicts are those of Apache Kafka 4.3.
+#[test]
+fn requests_may_set_what_kafka_accepts_in_its_syntax() {
+    let throttled = "leader.replication.throttled.replicas";
+    let cases: &[(&str, &[&str], &[&str])] = &[
+        (
+            "cleanup.policy",
+            &["", " ", "delete,delete", "compact, delete"],
+            &["compact,", ",", "Compact"],
+        ),
+        (
+            "compression.type",
+            &["uncompressed", " lz4 "],
+            &["none", "GZIP", ""],
+        ),
+        ("index.interval.bytes", &["0", "+5"], &["-1", "1.0"]),
+        ("internal.segment.bytes", &["-1", "1"], &["2147483648"]),
+        ("max.message.bytes", &["0", "2147483647"], &["10MB"]),
+        ("message.timestamp.type", &["CreateTime"], &["createtime"]),
+        ("remote.log.copy.disable", &["TRUE"], &["1", ""]),
+        ("remote.log.delete.on.disable", &["true"], &["0"]),
+        ("retention.bytes", &["-2", "-9223372036854775808"], &[""]),
+        ("retention.ms", &["-1", "0"], &["-2", "7d"]),
+        (
+            throttled,
+            &["*", ",", " 0:1 , 1:2,", "99999999999:1"],
+            &["*,0:1", "1:", "-1:1"],
+        ),
+    ];
+    for (name, accepted, rejected) in cases {
+        let is_valid = |value: &str| validate_topic(&overrides(&[(name, value)])).is_ok();
+        for value in *accepted {
+            assert!(is_valid(value), "{name} = {value:?}");
+        }
+        for value in *rejected {
+            assert!(!is_valid(value), "{name} = {value:?}");
+        }
+    }
+}
+
+#[test]
+fn hard_limits_are_enforced_where_a_config_lies_beyond_them() {
+    let enforced = |name, value| resolved(&TopicConfig::default(), &[(name, value)]).enforced();
+    let batch = |value| enforced("max.message.bytes", value).max_message_bytes;
+    assert_eq!(
+        (batch("5000000"), batch("2147483647")),
+        (5_000_000, 16_773_120)
+    );
+    let segment = |value| enforced("internal.segment.bytes", value).segment_bytes;
+    assert_eq!(
+        ["20000", "1", "0"].map(segment),
+        [20_000, 16_384, 268_435_456]
     );
 }
 

@@ -1,11 +1,11 @@
 //! The types of topic configs that are no numbers.
 
-use mainstem_record::TimestampType;
+use mainstem_record::{Codec, TimestampType};
 use serde::{Deserialize, Serialize};
 
 use crate::value::{Setting, words};
 
-/// What retention does with old records. At least one of the two.
+/// What retention does with old records. With neither, they stay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CleanupPolicy {
     /// Segments go by age and size.
@@ -19,6 +19,8 @@ pub struct CleanupPolicy {
 pub enum CompressionType {
     /// What the producer chose.
     Producer,
+    /// This codec; other batches are recompressed.
+    Codec(Codec),
 }
 
 /// When acknowledged records are on the disk.
@@ -55,7 +57,14 @@ pub enum Isolation {
     ReadUncommitted,
 }
 
-words!(CompressionType { "producer" => CompressionType::Producer });
+words!(CompressionType {
+    "producer" => CompressionType::Producer,
+    "uncompressed" => CompressionType::Codec(Codec::None),
+    "gzip" => CompressionType::Codec(Codec::Gzip),
+    "snappy" => CompressionType::Codec(Codec::Snappy),
+    "lz4" => CompressionType::Codec(Codec::Lz4),
+    "zstd" => CompressionType::Codec(Codec::Zstd),
+});
 words!(Option<FlushPolicy> {
     "auto" => None,
     "os" => Some(FlushPolicy::Os),
@@ -99,8 +108,11 @@ impl Setting for CleanupPolicy {
             delete: false,
             compact: false,
         };
+        if text.is_empty() {
+            return Some(policy);
+        }
         for word in text.split(',') {
-            match word.trim() {
+            match word.trim().to_ascii_lowercase().as_str() {
                 "delete" => policy.delete = true,
                 "compact" => policy.compact = true,
                 _ => return None,
@@ -113,9 +125,19 @@ impl Setting for CleanupPolicy {
         match (self.compact, self.delete) {
             (true, true) => "compact,delete",
             (true, false) => "compact",
-            (false, _) => "delete",
+            (false, true) => "delete",
+            (false, false) => "",
         }
         .to_owned()
+    }
+}
+
+// === impl CompressionType ===
+
+impl CompressionType {
+    /// The word for it in configuration and for people.
+    pub fn name(self) -> String {
+        self.show()
     }
 }
 

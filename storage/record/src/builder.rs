@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::batch::{
     Attributes, BATCH_HEADER_BYTES, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, seal,
 };
-use crate::compression::{Codec, compress_into};
+use crate::compression::{Codec, Compression, compress_into};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs};
 use crate::varint::{
     VARINT_BYTES_MAX, VARLONG_BYTES_MAX, read_varint, varint_bytes, varlong_bytes, write_varint,
@@ -234,7 +234,7 @@ impl BatchBuilder {
     /// # Errors
     /// [`BatchError::Count`] without records, [`BatchError::TooLarge`] beyond what the length field
     /// can express.
-    pub fn finish(self) -> Result<BytesMut, BatchError> {
+    pub fn finish(mut self) -> Result<BytesMut, BatchError> {
         if self.buffer.len() > BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge {
                 bytes_max: BATCH_BYTES_MAX,
@@ -250,7 +250,7 @@ impl BatchBuilder {
         }
         let mut batch = match self.options.codec {
             Codec::None => self.buffer,
-            codec => compressed(codec, &self.buffer)?,
+            codec => compressed(codec.into(), &self.buffer.split_off(BATCH_HEADER_BYTES))?,
         };
         if batch.len() > BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge {
@@ -277,11 +277,10 @@ impl BatchBuilder {
     }
 }
 
-/// A batch with room for the header and the records of `plain`, which has such room too.
-pub(crate) fn compressed(codec: Codec, plain: &[u8]) -> Result<BytesMut, BatchError> {
-    let records = plain.get(BATCH_HEADER_BYTES..).unwrap_or_default();
+/// A batch with room for the header and `records`, compressed.
+pub(crate) fn compressed(compression: Compression, records: &[u8]) -> Result<BytesMut, BatchError> {
     let mut out = vec![0; BATCH_HEADER_BYTES];
-    compress_into(codec, records, &mut out)?;
+    compress_into(compression, records, &mut out)?;
     // Takes the vector over, nothing is copied.
     Ok(BytesMut::from(Bytes::from(out)))
 }

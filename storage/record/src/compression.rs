@@ -29,6 +29,16 @@ pub enum Codec {
     Zstd,
 }
 
+/// A codec and how hard it tries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compression {
+    /// The codec.
+    pub codec: Codec,
+    /// As Kafka's `compression.gzip.level`, `compression.lz4.level` or `compression.zstd.level`;
+    /// the other codecs have no levels.
+    pub level: i32,
+}
+
 /// No codec goes by that name.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("unknown compression codec '{0}'")]
@@ -68,6 +78,15 @@ const SNAPPY_RATIO_MAX: usize = 22;
 
 /// The first bytes of an LZ4 frame, 0x184D2204 little-endian.
 const LZ4_MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
+
+/// Kafka's gzip level that stands for the library's default.
+const GZIP_LEVEL: i32 = -1;
+
+/// Kafka's default lz4 level. It selects the fast compressor, and any other selects LZ4 HC.
+const LZ4_LEVEL: i32 = 9;
+
+/// The lowest level at which the frame API of liblz4 uses LZ4 HC in all its versions.
+const LZ4_HC_LEVEL_MIN: i32 = 3;
 
 /// The zstd level of Kafka's clients.
 const ZSTD_LEVEL: i32 = 3;
@@ -144,37 +163,54 @@ impl FromStr for Codec {
     }
 }
 
-/// Compresses `input`.
+// === impl Compression ===
+
+impl From<Codec> for Compression {
+    /// At Kafka's default level.
+    fn from(codec: Codec) -> Self {
+        let level = match codec {
+            Codec::None | Codec::Snappy => 0,
+            Codec::Gzip => GZIP_LEVEL,
+            Codec::Lz4 => LZ4_LEVEL,
+            Codec::Zstd => ZSTD_LEVEL,
+        };
+        Self { codec, level }
+    }
+}
+
+/// Compresses `input` at the default level.
 ///
 /// Fails only if the codec's library does, which it has no reason to.
 pub fn compress(codec: Codec, input: &[u8]) -> Result<Vec<u8>, CodecError> {
     let mut out = Vec::new();
-    compress_into(codec, input, &mut out)?;
+    compress_into(codec.into(), input, &mut out)?;
     Ok(out)
 }
 
 /// Appends `input`, compressed, to `out`.
 pub(crate) fn compress_into(
-    codec: Codec,
+    Compression { codec, level }: Compression,
     input: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), CodecError> {
     match codec {
         Codec::None => out.extend_from_slice(input),
         Codec::Gzip => {
-            let mut encoder = flate2::write::GzEncoder::new(out, flate2::Compression::default());
+            let level = u32::try_from(level).map(flate2::Compression::new);
+            let mut encoder = flate2::write::GzEncoder::new(out, level.unwrap_or_default());
             encoder
                 .write_all(input)
                 .and_then(|()| encoder.try_finish())
                 .map_err(corrupt(codec))?;
         }
         Codec::Snappy => compress_xerial(input, out)?,
-        Codec::Lz4 => compress_lz4(input, out).map_err(corrupt(codec))?,
+        Codec::Lz4 if level == LZ4_LEVEL => compress_lz4(input, out).map_err(corrupt(codec))?,
+        Codec::Lz4 => compress_lz4_hc(input, level, out).map_err(corrupt(codec))?,
         Codec::Zstd => {
             let start = out.len();
             out.resize(start + zstd::zstd_safe::compress_bound(input.len()), 0);
             let room = out.get_mut(start..).unwrap_or_default();
-            let written = zstd::bulk::compress_to_buffer(input, room, ZSTD_LEVEL);
+            let written = zstd::bulk::compress_to_buffer(input, room, level);
             out.truncate(start + written.map_err(corrupt(codec))?);
         }
     }
@@ -278,6 +314,19 @@ fn compress_lz4(input: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     encoder.write_all(input)?;
     encoder.finish().map_err(io::Error::from)?;
     Ok(())
+}
+
+/// The same frame as [`compress_lz4`] writes, from the slower compressor.
+fn compress_lz4_hc(input: &[u8], level: i32, out: &mut Vec<u8>) -> io::Result<()> {
+    let mut encoder = lz4::EncoderBuilder::new()
+        .block_mode(lz4::BlockMode::Independent)
+        .block_size(lz4::BlockSize::Max64KB)
+        .block_checksum(lz4::liblz4::BlockChecksum::NoBlockChecksum)
+        .checksum(lz4::ContentChecksum::NoChecksum)
+        .level(level.max(LZ4_HC_LEVEL_MIN).unsigned_abs())
+        .build(out)?;
+    encoder.write_all(input)?;
+    encoder.finish().1
 }
 
 fn compress_xerial(input: &[u8], out: &mut Vec<u8>) -> Result<(), CodecError> {

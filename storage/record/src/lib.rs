@@ -4,7 +4,8 @@
 //! A record, at rest and in motion, is only ever part of a Kafka record batch of magic 2: the same
 //! bytes on disk, to followers and to consumers. This crate reads those bytes where they lie and
 //! never rewrites what a producer sent, except for the fields that the broker owns ([`stamp`],
-//! [`stamp_log_append_time`]) and where compaction takes records out ([`RetainedBatch`]).
+//! [`stamp_log_append_time`]), where compaction takes records out ([`RetainedBatch`]) and where a
+//! topic asks for another codec ([`recompress`]).
 //!
 //! What may not live here: I/O, clocks, tasks, tokio, and anything that knows a partition's state
 //! (producer sequences, high watermarks) or a protocol's frames. Every input is hostile: parsers
@@ -17,6 +18,7 @@ pub mod compression;
 pub mod control;
 pub mod ids;
 pub mod partitioner;
+mod recompress;
 pub mod records;
 pub mod retain;
 pub mod varint;
@@ -26,13 +28,14 @@ pub use batch::{
     TimestampType, check_stored, stamp, stamp_log_append_time, stamp_max_timestamp, validate,
 };
 pub use builder::{BatchBuilder, BatchOptions, EncodedRecord};
-pub use compression::{Codec, CodecError, compress, decompress};
+pub use compression::{Codec, CodecError, Compression, compress, decompress};
 pub use control::{ControlType, control_type};
 pub use ids::{
     BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, PartitionName,
     ProducerEpoch, ProducerId, SegmentId, Sequence, TimestampMs, TopicId, UNCLEAN_GAP,
 };
 pub use partitioner::{murmur2, partition_for_key};
+pub use recompress::recompress;
 pub use records::{
     Headers, RecordError, RecordView, Records, RecordsSummary, records, validate_records,
 };

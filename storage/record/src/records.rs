@@ -125,7 +125,7 @@ pub struct Headers<'a> {
 pub struct RecordsSummary {
     /// At least one record has a null key, which a compacted topic refuses.
     pub any_null_key: bool,
-    /// The smallest timestamp of the records ([`TimestampMs::NONE`] if there are none).
+    /// The smallest timestamp of the records that have one ([`TimestampMs::NONE`] if none has).
     pub min_timestamp: TimestampMs,
     /// The largest timestamp of the records ([`TimestampMs::NONE`] if there are none).
     pub max_timestamp: TimestampMs,
@@ -161,18 +161,19 @@ pub fn validate_records(
 ) -> Result<RecordsSummary, BatchError> {
     let records = records(batch, decompressed_bytes_max)?;
     let mut any_null_key = false;
-    let mut range: Option<(TimestampMs, TimestampMs)> = None;
+    let (mut min, mut max): (Option<TimestampMs>, Option<TimestampMs>) = (None, None);
     for record in records.iter() {
         let record = record?;
         any_null_key |= record.key.is_none();
-        let (min, max) = range.unwrap_or((record.timestamp, record.timestamp));
-        range = Some((min.min(record.timestamp), max.max(record.timestamp)));
+        max = max.max(Some(record.timestamp));
+        if record.timestamp != TimestampMs::NONE {
+            min = Some(min.map_or(record.timestamp, |min| min.min(record.timestamp)));
+        }
     }
-    let (min_timestamp, max_timestamp) = range.unwrap_or((TimestampMs::NONE, TimestampMs::NONE));
     Ok(RecordsSummary {
         any_null_key,
-        min_timestamp,
-        max_timestamp,
+        min_timestamp: min.unwrap_or(TimestampMs::NONE),
+        max_timestamp: max.unwrap_or(TimestampMs::NONE),
     })
 }
 

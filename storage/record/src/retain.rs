@@ -117,7 +117,7 @@ impl RetainedBatch {
     /// # Errors
     /// [`BatchError::Codec`] if the original names none, [`BatchError::TooLarge`] beyond what the
     /// length field can express.
-    pub fn finish(self) -> Result<BytesMut, BatchError> {
+    pub fn finish(mut self) -> Result<BytesMut, BatchError> {
         let too_large = BatchError::TooLarge {
             bytes_max: BATCH_BYTES_MAX,
         };
@@ -132,7 +132,7 @@ impl RetainedBatch {
         let attributes = self.original.attributes.with_codec(codec);
         let mut batch = match codec {
             Codec::None => self.buffer,
-            codec => compressed(codec, &self.buffer)?,
+            codec => compressed(codec.into(), &self.buffer.split_off(BATCH_HEADER_BYTES))?,
         };
         if batch.len() > BATCH_BYTES_MAX {
             return Err(too_large);

@@ -12,8 +12,8 @@ from typing import Any
 from unittest.mock import patch
 
 from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource  # type: ignore[attr-defined, unused-ignore]
 
+from harness.admin_wire import BROKER, TOPIC, Wire
 from harness.device import V5, V311, Device
 from harness.kafka_clients import CODECS
 from harness.records import Message, Record, kafka_topic_of
@@ -129,14 +129,14 @@ class Writer:
         admin = self.deployment.admin()
         self.deployment.create_topic("deleted", 1, {})
         admin.delete_topics(["deleted"])["deleted"].result()
+        node = Wire(self.deployment.bootstrap.split(",")[0])
         for kind, name, key, value in [
-            ("topic", "events", "max.message.bytes", "600000"),
-            ("broker", "1", "message.max.bytes", "2000000"),
+            (TOPIC, "events", "max.message.bytes", "600000"),
+            (BROKER, "", "message.max.bytes", "2000000"),
         ]:
-            entry = ConfigEntry(key, value, incremental_operation=AlterConfigOpType.SET)
-            resource = ConfigResource(kind, name, incremental_configs=[entry])
-            admin.incremental_alter_configs([resource])[resource].result()
-            (self.configs[name] if kind == "topic" else self.contents.cluster_configs)[key] = value
+            outcome = node.alter(kind, name, key, value)
+            assert outcome.code == 0, outcome
+            (self.configs[name] if kind == TOPIC else self.contents.cluster_configs)[key] = value
         self.produce("trimmed", [Record(None, b"%d" % n) for n in range(10)])
         for future in admin.delete_records([TopicPartition("trimmed", 0, 4)]).values():
             future.result()

@@ -1,5 +1,6 @@
 //! Produce: what a batch must be to enter a partition's log.
 
+mod compression;
 mod rejections;
 
 use std::{
@@ -241,6 +242,7 @@ impl Broker {
         let partition = self.core.partition_to_produce(id).await?;
         let config = self.core.topic_config(topic);
         let batch = self.core.checked_batch(batch, &config).await?;
+        let batch = self.core.recompressed(batch, &config).await?;
         let earlier = turn.and_then(|turn| self.core.rejections.before(turn, self.core.env.now()));
         if let Some((turn, code)) = turn.zip(earlier)
             && !partition.knows_producer(turn.producer())
@@ -318,22 +320,14 @@ impl Core {
 
     /// What Kafka checks of a batch, in its order: size, shape and checksum, marks that are not the
     /// producer's to set, every record (also compressed ones: what consumers could not read must
-    /// not enter the log), timestamps, keys. Returns the batch as it is to be stored: as it was
+    /// not enter the log), timestamps, keys. Returns the batch as it was
     /// sent, but for a wrong max timestamp, which look-ups and retention rely on.
     pub(crate) async fn checked_batch(
         &self,
         batch: Bytes,
         config: &TopicConfig,
     ) -> Result<Bytes, ProduceError> {
-        if batch.len() as i64 > i64::from(config.max_message_bytes) {
-            let message = format!(
-                "record batch of {} bytes exceeds max.message.bytes ({})",
-                batch.len(),
-                config.max_message_bytes
-            );
-            let code = ErrorCode::MessageTooLarge;
-            return Err(ProduceError::with_message(code, message));
-        }
+        compression::check_size(&batch, config)?;
         let header = validate(&batch)?;
         check_marks(&header)?;
         let summary = self.read_records(&batch).await?;
@@ -379,7 +373,9 @@ impl Core {
         let now = self.env.wall_ms();
         let (min, max) = (summary.min_timestamp.0, summary.max_timestamp.0);
         let is_ahead = max.saturating_sub(now) > config.timestamp_after_max_ms;
-        let is_behind = now.saturating_sub(min) > config.timestamp_before_max_ms;
+        // As in Kafka, a record without a timestamp has no age.
+        let is_behind = summary.min_timestamp != TimestampMs::NONE
+            && now.saturating_sub(min) > config.timestamp_before_max_ms;
         if !is_ahead && !is_behind {
             return Ok(());
         }

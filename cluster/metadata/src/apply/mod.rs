@@ -32,7 +32,7 @@ pub const MIN_INSYNC_CONFIG: &str = "min.insync.replicas";
 pub const TOPIC_NAME_BYTES_MAX: usize = 249;
 /// Partitions of one topic.
 pub const PARTITIONS_PER_TOPIC_MAX: i32 = 10_000;
-/// Configs of one topic, and of all brokers together.
+/// Configs of one topic, of one broker, and of the cluster default.
 pub const CONFIGS_MAX: usize = 256;
 /// Bytes of a config's name.
 pub const CONFIG_NAME_BYTES_MAX: usize = 256;
@@ -90,6 +90,11 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         Command::AlterBrokerConfigs { set, delete } => {
             topics::alter_broker_configs(image, set, delete)
         }
+        Command::AlterPerBrokerConfigs {
+            broker,
+            set,
+            delete,
+        } => topics::alter_per_broker_configs(image, *broker, set, delete),
         Command::SetReplicationFactor {
             topic,
             expected,

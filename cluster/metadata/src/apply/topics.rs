@@ -181,6 +181,25 @@ pub(super) fn alter_broker_configs(
     Ok(Applied::ConfigsAltered)
 }
 
+/// [`Command::AlterPerBrokerConfigs`].
+pub(super) fn alter_per_broker_configs(
+    image: &mut Image,
+    broker: BrokerId,
+    set: &BTreeMap<String, String>,
+    delete: &[String],
+) -> Result<Applied, ApplyError> {
+    if !image.brokers.contains_key(&broker) {
+        return Err(ApplyError::UnknownBroker { broker });
+    }
+    let present = image.per_broker_configs.get(&broker).cloned();
+    let configs = altered(&present.unwrap_or_default(), set, delete)?;
+    match configs.is_empty() {
+        true => image.per_broker_configs.remove(&broker),
+        false => image.per_broker_configs.insert(broker, configs),
+    };
+    Ok(Applied::ConfigsAltered)
+}
+
 /// `configs` without `delete`, with `set`. The names' meaning is the proposer's business.
 fn altered(
     configs: &OrdMap<String, String>,

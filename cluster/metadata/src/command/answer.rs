@@ -38,7 +38,8 @@ pub enum Applied {
         /// How many partitions the topic has now.
         count: i32,
     },
-    /// [`Command::AlterTopicConfigs`] and [`Command::AlterBrokerConfigs`].
+    /// [`Command::AlterTopicConfigs`], [`Command::AlterBrokerConfigs`] and
+    /// [`Command::AlterPerBrokerConfigs`].
     ConfigsAltered,
     /// [`Command::SetReplicationFactor`].
     ReplicationFactorSet,

@@ -165,6 +165,16 @@ pub enum Command {
         /// What to set back to its default; applied first.
         delete: Vec<String>,
     },
+    /// Sets and removes the broker configs of one broker. They never decide a segment's `min_insync`.
+    /// Answers [`Applied::ConfigsAltered`].
+    AlterPerBrokerConfigs {
+        /// Which broker; it must have registered.
+        broker: BrokerId,
+        /// What to set, by Kafka name.
+        set: BTreeMap<String, String>,
+        /// What to set back to the cluster's default; applied first.
+        delete: Vec<String>,
+    },
     /// Changes how many replicas the segments of a topic are meant to have: those that are opened from
     /// now on. Answers [`Applied::ReplicationFactorSet`].
     SetReplicationFactor {
@@ -288,6 +298,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::AlterPerBrokerConfigs { .. } => FeatureLevel::V2,
             _ => FeatureLevel::V1,
         }
     }

@@ -304,7 +304,7 @@ impl Inner {
 
     fn is_unclean_allowed(&self, image: &Image, topic: &Topic) -> bool {
         let text = topic.configs.get(UNCLEAN_CONFIG);
-        let text = text.or_else(|| image.broker_configs.get(UNCLEAN_CONFIG));
+        let text = text.or_else(|| image.dynamic_config(self.parties.me.broker, UNCLEAN_CONFIG));
         text.map_or(self.unclean, |text| {
             text.trim().eq_ignore_ascii_case("true")
         })

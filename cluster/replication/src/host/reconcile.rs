@@ -105,7 +105,8 @@ impl Host {
     /// Looks at what differs between two images.
     pub(super) fn look_at_changes(&self, before: &Image, now: &Image) {
         let mut changed = BTreeSet::new();
-        let defaults_changed = before.broker_configs != now.broker_configs;
+        let defaults_changed = before.broker_configs != now.broker_configs
+            || before.per_broker_configs != now.per_broker_configs;
         for (id, topic) in &now.topics_by_id {
             let known = before.topics_by_id.get(id);
             if !defaults_changed && known.is_some_and(|known| Arc::ptr_eq(known, topic)) {

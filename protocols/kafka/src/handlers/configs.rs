@@ -14,15 +14,17 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use mainstem_broker::{AlterOp, ConfigEntry, ConfigResource, ConfigSource, ErrorCode, TopicError};
+use mainstem_broker::{AlterOp, ConfigEntry, ConfigResource, ErrorCode, TopicError};
 
-use super::{message, owned, text};
+use super::{message, owned, text, topics::repeated};
 use crate::context::Call;
 
 /// Topics, as a resource type.
 const RESOURCE_TOPIC: i8 = 2;
 /// Brokers, as a resource type.
 const RESOURCE_BROKER: i8 = 4;
+/// The loggers of a broker, as a resource type.
+const RESOURCE_BROKER_LOGGER: i8 = 8;
 
 /// A change of one config.
 type Change = (String, AlterOp, Option<String>);
@@ -91,9 +93,7 @@ fn config(
         });
         result.synonyms = synonyms.collect();
     }
-    if with_documentation {
-        result.documentation = Some(text(entry.doc));
-    }
+    result.documentation = with_documentation.then(|| text(entry.doc));
     result
 }
 
@@ -103,8 +103,13 @@ pub(crate) async fn alter_incrementally(
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
     let mut responses = Vec::with_capacity(request.resources.len());
+    let resources = request.resources.iter();
+    let twice = repeated(resources.map(|it| (it.resource_type, it.resource_name.clone())));
     for asked in request.resources {
-        let result = alter_one(call, &asked, request.validate_only).await;
+        let result = match twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
+            true => Err(duplicate_resource()),
+            false => alter_one(call, &asked, request.validate_only).await,
+        };
         let (code, message) = error_fields(call, result);
         responses.push(
             incremental_response::AlterConfigsResourceResponse::default()
@@ -150,8 +155,13 @@ fn operation(number: i8) -> Result<AlterOp, TopicError> {
 /// know no other way.
 pub(crate) async fn alter(call: &Call<'_>, request: AlterConfigsRequest) -> AlterConfigsResponse {
     let mut responses = Vec::with_capacity(request.resources.len());
+    let resources = request.resources.iter();
+    let twice = repeated(resources.map(|it| (it.resource_type, it.resource_name.clone())));
     for asked in request.resources {
-        let result = replace(call, &asked, request.validate_only).await;
+        let result = match twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
+            true => Err(duplicate_resource()),
+            false => replace(call, &asked, request.validate_only).await,
+        };
         let (code, message) = error_fields(call, result);
         responses.push(
             alter_configs_response::AlterConfigsResourceResponse::default()
@@ -170,34 +180,10 @@ async fn replace(
     validate_only: bool,
 ) -> Result<(), TopicError> {
     let resource = resource(asked.resource_type, &asked.resource_name)?;
-    let mut changes: Vec<Change> = asked
-        .configs
-        .iter()
-        .map(|config| {
-            (
-                owned(&config.name),
-                AlterOp::Set,
-                config.value.as_ref().map(owned),
-            )
-        })
-        .collect();
-    let present = call
-        .broker()
-        .describe_configs(call.caller, &resource, None)?;
-    let set = |entry: &ConfigEntry| match &resource {
-        ConfigResource::Topic(_) => entry.source == ConfigSource::DynamicTopic,
-        ConfigResource::Broker(_) => matches!(
-            entry.source,
-            ConfigSource::DynamicBroker | ConfigSource::DynamicDefaultBroker
-        ),
-    };
-    for entry in present.into_iter().filter(set) {
-        if !changes.iter().any(|(name, ..)| *name == entry.name) {
-            changes.push((entry.name, AlterOp::Delete, None));
-        }
-    }
+    let configs = asked.configs.iter();
+    let configs = configs.map(|config| (owned(&config.name), config.value.as_ref().map(owned)));
     call.broker()
-        .alter_configs(call.caller, &resource, changes, validate_only)
+        .replace_configs(call.caller, &resource, configs.collect(), validate_only)
         .await
 }
 
@@ -205,11 +191,16 @@ fn resource(kind: i8, name: &str) -> Result<ConfigResource, TopicError> {
     match kind {
         RESOURCE_TOPIC => Ok(ConfigResource::Topic(name.to_owned())),
         RESOURCE_BROKER => Ok(ConfigResource::Broker(name.to_owned())),
+        RESOURCE_BROKER_LOGGER => Ok(ConfigResource::BrokerLogger(name.to_owned())),
         other => Err(rejection(format!(
-            "unsupported config resource type {other}: expected topic ({RESOURCE_TOPIC}) or \
-             broker ({RESOURCE_BROKER})"
+            "unsupported config resource type {other}: expected topic ({RESOURCE_TOPIC}), \
+             broker ({RESOURCE_BROKER}) or broker logger ({RESOURCE_BROKER_LOGGER})"
         ))),
     }
+}
+
+fn duplicate_resource() -> TopicError {
+    rejection("each resource must appear at most once".to_owned())
 }
 
 fn rejection(message: String) -> TopicError {

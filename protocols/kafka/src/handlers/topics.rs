@@ -1,17 +1,18 @@
 //! CreateTopics, DeleteTopics and CreatePartitions.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 use kafka_protocol::messages::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
     DeleteTopicsRequest, DeleteTopicsResponse, TopicName,
+    create_partitions_request::CreatePartitionsTopic,
     create_partitions_response::CreatePartitionsTopicResult,
     create_topics_request::CreatableTopic,
     create_topics_response::{CreatableTopicConfigs, CreatableTopicResult},
     delete_topics_response::DeletableTopicResult,
 };
-use mainstem_broker::{CreatedTopic, ErrorCode, NewTopicRequest, TopicError};
-use mainstem_record::{BrokerId, PartitionIndex};
+use mainstem_broker::{CreatedTopic, ErrorCode, NewPartitionsRequest, NewTopicRequest, TopicError};
+use mainstem_record::{BrokerId, PartitionIndex, TopicId};
 use uuid::Uuid;
 
 use super::{message, metadata::topic_ref, owned, text};
@@ -20,26 +21,20 @@ use crate::context::Call;
 /// The first version of DeleteTopics that takes ids.
 const DELETE_BY_ID_FROM: i16 = 6;
 
+/// A topic as DeleteTopics names it: by one of the two, if the request is valid.
+type Named = (Option<TopicName>, Uuid);
+
 /// Makes topics; one refusal does not touch the others.
 pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> CreateTopicsResponse {
-    let twice = repeated(request.topics.iter().map(|topic| topic.name.as_str()));
-    let mut topics = Vec::with_capacity(request.topics.len());
-    let mut asked = Vec::with_capacity(request.topics.len());
-    for topic in request.topics {
-        if twice.contains(topic.name.as_str()) {
-            // Kafka answers once for a name that is there twice.
-            if !topics
-                .iter()
-                .any(|done: &CreatableTopicResult| done.name == topic.name)
-            {
-                let error = rejection(ErrorCode::InvalidRequest, "duplicate topic name in request");
-                topics.push(created(call, topic.name, Err(error)));
-            }
-            continue;
-        }
-        asked.push((topic.name.clone(), new_topic(topic)));
-    }
-    let (names, requests): (Vec<_>, Vec<_>) = asked.into_iter().unzip();
+    let (twice, unique) = split_repeated(request.topics, |topic| topic.name.clone());
+    let twice = twice.into_iter();
+    let mut topics: Vec<CreatableTopicResult> = twice
+        .map(|name| created(call, name, Err(duplicate())))
+        .collect();
+    let asked = unique
+        .into_iter()
+        .map(|it| (it.name.clone(), new_topic(it)));
+    let (names, requests): (Vec<_>, Vec<_>) = asked.unzip();
     let results = call
         .broker()
         .create_topics(call.caller, requests, request.validate_only)
@@ -108,7 +103,7 @@ fn created(
 
 /// Deletes topics by name or, from version 6 on, by id.
 pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
-    let asked: Vec<(Option<TopicName>, Uuid)> = match call.version >= DELETE_BY_ID_FROM {
+    let asked: Vec<Named> = match call.version >= DELETE_BY_ID_FROM {
         true => request
             .topics
             .into_iter()
@@ -119,21 +114,20 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
             names.map(|name| (Some(name), Uuid::nil())).collect()
         }
     };
-    let mut responses = Vec::with_capacity(asked.len());
-    for (name, id) in asked {
+    let (mut twice, mut unique) = split_repeated(asked, Clone::clone);
+    twice.extend(take_named_both_ways(call, &mut unique));
+    let twice = twice.into_iter().map(|topic| (topic, true));
+    let mut responses = Vec::with_capacity(twice.len() + unique.len());
+    for ((name, id), is_repeated) in twice.chain(unique.into_iter().map(|topic| (topic, false))) {
         let response = DeletableTopicResult::default();
-        let named = name.as_ref().map_or("", |name| name.as_str());
-        let result = match (named.is_empty(), id.is_nil()) {
-            // Exactly one of the two names a topic.
-            (false, true) | (true, false) => {
-                call.broker()
-                    .delete_topic(call.caller, &topic_ref(named, id))
-                    .await
-            }
-            _ => Err(rejection(
-                ErrorCode::InvalidRequest,
-                "specify exactly one of topic name and topic id",
-            )),
+        let result = if is_repeated {
+            Err(duplicate())
+        } else if name.is_some() == id.is_nil() {
+            let named = name.as_ref().map_or("", |name| name.as_str());
+            let topic = topic_ref(named, id);
+            call.broker().delete_topic(call.caller, &topic).await
+        } else {
+            Err(rejection("specify exactly one of topic name and topic id"))
         };
         responses.push(match result {
             Ok(topic) => response
@@ -150,61 +144,89 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
     DeleteTopicsResponse::default().with_responses(responses)
 }
 
+/// Removes the topics that are there by name and also by id, and returns each once, with both.
+fn take_named_both_ways(call: &Call<'_>, asked: &mut Vec<Named>) -> Vec<Named> {
+    let image = call.broker().image();
+    let resolved = |(name, id): &Named| match name {
+        Some(name) if id.is_nil() => image.topic(name),
+        Some(_) => None,
+        None => image.topic_by_id(TopicId(*id)),
+    };
+    let both = |topic: &Named| resolved(topic).map(|it| (it.name.as_str(), it.id.0));
+    let twice = repeated(asked.iter().filter_map(both));
+    asked.retain(|topic| both(topic).is_none_or(|it| !twice.contains(&it)));
+    let named = |(name, id)| (Some(TopicName(text(name))), id);
+    twice.into_iter().map(named).collect()
+}
+
 /// Grows topics.
 pub(crate) async fn create_partitions(
     call: &Call<'_>,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    let twice = repeated(request.topics.iter().map(|topic| topic.name.as_str()));
-    let mut results: Vec<CreatePartitionsTopicResult> = Vec::with_capacity(request.topics.len());
-    for topic in request.topics {
-        let result = if twice.contains(topic.name.as_str()) {
-            if results.iter().any(|done| done.name == topic.name) {
-                continue;
+    let (twice, unique) = split_repeated(request.topics, |topic| topic.name.clone());
+    let asked = unique
+        .into_iter()
+        .map(|it| (it.name.clone(), new_partitions(it)));
+    let (names, requests): (Vec<_>, Vec<_>) = asked.unzip();
+    let results = call
+        .broker()
+        .create_partitions(call.caller, requests, request.validate_only)
+        .await;
+    let twice = twice.into_iter().map(|name| (name, Err(duplicate())));
+    let results = twice
+        .chain(names.into_iter().zip(results))
+        .map(|(name, result)| {
+            let response = CreatePartitionsTopicResult::default().with_name(name);
+            match result {
+                Ok(()) => response,
+                Err(error) => response
+                    .with_error_code(call.code(error.code))
+                    .with_error_message(Some(message(error.message))),
             }
-            Err(rejection(
-                ErrorCode::InvalidRequest,
-                "duplicate topic name in request",
-            ))
-        } else {
-            let assignments = topic.assignments.map(|assignments| {
-                let replicas = assignments.into_iter().map(|assignment| {
-                    assignment
-                        .broker_ids
-                        .into_iter()
-                        .map(|id| BrokerId(id.0))
-                        .collect()
-                });
-                replicas.collect()
-            });
-            let (total, validate_only) = (topic.count, request.validate_only);
-            call.broker()
-                .create_partitions(call.caller, &topic.name, total, assignments, validate_only)
-                .await
-        };
-        let response = CreatePartitionsTopicResult::default().with_name(topic.name);
-        results.push(match result {
-            Ok(()) => response,
-            Err(error) => response
-                .with_error_code(call.code(error.code))
-                .with_error_message(Some(message(error.message))),
         });
-    }
-    CreatePartitionsResponse::default().with_results(results)
+    CreatePartitionsResponse::default().with_results(results.collect())
 }
 
-fn rejection(code: ErrorCode, message: &str) -> TopicError {
+fn new_partitions(topic: CreatePartitionsTopic) -> NewPartitionsRequest {
+    let assignments = topic.assignments.map(|assignments| {
+        let replicas = assignments.into_iter().map(|assignment| {
+            let ids = assignment.broker_ids.into_iter();
+            ids.map(|id| BrokerId(id.0)).collect()
+        });
+        replicas.collect()
+    });
+    NewPartitionsRequest {
+        name: owned(&topic.name),
+        total: topic.count,
+        assignments,
+    }
+}
+
+fn duplicate() -> TopicError {
+    rejection("duplicate topic in request")
+}
+
+fn rejection(message: &str) -> TopicError {
     TopicError {
-        code,
+        code: ErrorCode::InvalidRequest,
         message: message.to_owned(),
     }
 }
 
-/// The names that are there more than once.
-fn repeated<'a>(names: impl Iterator<Item = &'a str>) -> HashSet<String> {
-    let mut seen = HashSet::new();
-    names
-        .filter(|name| !seen.insert(*name))
-        .map(str::to_owned)
-        .collect()
+/// The keys that are there more than once.
+pub(super) fn repeated<K: Ord + Clone>(keys: impl Iterator<Item = K>) -> BTreeSet<K> {
+    let mut seen = BTreeSet::new();
+    keys.filter(|key| !seen.insert(key.clone())).collect()
+}
+
+/// The keys that are there more than once, and the items with other keys. Kafka rejects a repeated
+/// topic, and answers once for it.
+fn split_repeated<T, K: Ord + Clone>(
+    mut items: Vec<T>,
+    key: impl Fn(&T) -> K,
+) -> (BTreeSet<K>, Vec<T>) {
+    let twice = repeated(items.iter().map(&key));
+    items.retain(|item| !twice.contains(&key(item)));
+    (twice, items)
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mainstem_record::{
-    LeaderEpoch, Offset, PartitionId, PartitionName, ProducerEpoch, ProducerId, SegmentId,
-    Sequence, TimestampMs, TimestampType,
+    Compression, LeaderEpoch, Offset, PartitionId, PartitionName, ProducerEpoch, ProducerId,
+    SegmentId, Sequence, TimestampMs, TimestampType,
 };
 
 /// A partition as metadata knows it.
@@ -92,6 +92,9 @@ pub struct PartitionSettings {
     pub segment_ms: i64,
     /// Whose clock stamps the records.
     pub timestamp_type: TimestampType,
+    /// How the batches that are built from MQTT records are compressed. Other batches are stored as
+    /// they are appended.
+    pub compression: Compression,
 }
 
 /// The offsets of a partition.

@@ -159,6 +159,7 @@ pub(crate) fn settings(flush: Flush) -> PartitionSettings {
         segment_bytes: 1 << 30,
         segment_ms: i64::MAX,
         timestamp_type: TimestampType::CreateTime,
+        compression: Codec::None.into(),
     }
 }
 

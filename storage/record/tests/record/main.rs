@@ -3,4 +3,5 @@
 mod common;
 mod golden;
 mod hostile;
+mod recompress;
 mod roundtrip;

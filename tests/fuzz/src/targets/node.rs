@@ -93,6 +93,7 @@ pub(super) fn spec(segments: Vec<SegmentSpec>) -> PartitionSpec {
             segment_bytes: 1 << 30,
             segment_ms: i64::MAX,
             timestamp_type: TimestampType::CreateTime,
+            compression: mainstem_record::Codec::None.into(),
         },
     }
 }

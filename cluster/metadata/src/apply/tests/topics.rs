@@ -115,6 +115,38 @@ fn configs_are_bounded_and_ask_for_no_more_replicas_than_a_topic_has() {
 }
 
 #[test]
+fn configs_of_one_broker_are_a_layer_of_their_own() {
+    let mut log = Log::with_broker();
+    log.image.feature_level = crate::FeatureLevel::V2;
+    let set = |value: &str| BTreeMap::from([("key".to_owned(), value.to_owned())]);
+    let own = |broker, set| Command::AlterPerBrokerConfigs {
+        broker,
+        set,
+        delete: vec!["key".to_owned()],
+    };
+    let all = Command::AlterBrokerConfigs {
+        set: set("all"),
+        delete: vec![],
+    };
+    let other = BrokerId(99);
+    let unknown = Err(ApplyError::UnknownBroker { broker: other });
+    assert_eq!(log.apply(&own(other, set("own"))), unknown);
+    let command = own(BROKER, set("own"));
+    assert_eq!(command.feature_level(), crate::FeatureLevel::V2);
+    log.apply(&command).expect("set for one");
+    log.apply(&all).expect("set for all");
+    let value = |log: &Log, broker| log.image.dynamic_config(broker, "key").cloned();
+    assert_eq!(value(&log, BROKER).as_deref(), Some("own"));
+    assert_eq!(value(&log, other).as_deref(), Some("all"));
+    let stored = crate::snapshot::encode(&log.image).expect("encode");
+    assert_eq!(crate::snapshot::decode(&stored).expect("decode"), log.image);
+
+    log.apply(&own(BROKER, BTreeMap::new())).expect("deleted");
+    assert_eq!(value(&log, BROKER).as_deref(), Some("all"));
+    assert!(log.image.per_broker_configs.is_empty());
+}
+
+#[test]
 fn producer_ids_are_given_once() {
     let mut log = Log::default();
     let take = |count| Command::AllocateProducerIds { count };

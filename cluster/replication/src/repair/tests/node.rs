@@ -220,6 +220,7 @@ impl Node {
                 segment_bytes: 1 << 30,
                 segment_ms: i64::MAX,
                 timestamp_type: TimestampType::CreateTime,
+                compression: mainstem_record::Codec::None.into(),
             },
             role,
         });

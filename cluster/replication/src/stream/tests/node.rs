@@ -238,6 +238,7 @@ impl Node {
                 segment_bytes: 1 << 30,
                 segment_ms: i64::MAX,
                 timestamp_type: TimestampType::CreateTime,
+                compression: Codec::None.into(),
             },
             role,
         };

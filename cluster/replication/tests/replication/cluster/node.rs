@@ -63,6 +63,7 @@ impl Policies for Written {
             segment_bytes: 1 << 30,
             segment_ms: i64::MAX,
             timestamp_type: TimestampType::CreateTime,
+            compression: mainstem_record::Codec::None.into(),
         }
     }
 

@@ -2,8 +2,8 @@
 
 use bytes::BytesMut;
 use mainstem_record::{
-    Attributes, BatchBuilder, BatchHeader, BatchOptions, EncodedRecord, Offset, Sequence,
-    TimestampMs, TimestampType, stamp, stamp_log_append_time,
+    Attributes, BatchBuilder, BatchHeader, BatchOptions, Codec, EncodedRecord, Offset, Sequence,
+    TimestampMs, TimestampType, recompress, stamp, stamp_log_append_time,
 };
 
 use super::{MQTT_BATCH_BYTES_MAX, OpenBatch, SPARE_PART, StagedTicket, Writer};
@@ -256,14 +256,29 @@ impl Writer {
             .as_ref()
             .expect("appends are staged only while there is an active segment");
         let epoch = active.segment.epoch;
-        let mut batch = open
+        let batch = open
             .builder
             .finish()
             .expect("the batch is not empty, and its size was checked for each record");
+        let mut batch = self.compressed(core, batch);
         stamp(&mut batch, open.base, epoch);
         let mut header = BatchHeader::parse(&batch).expect("the batch was just built");
         self.stamp_time(core, &mut batch, &mut header);
         self.push_batch(batch, header);
+    }
+
+    /// A batch of MQTT records in the partition's codec. Its records have been accepted, so it stays
+    /// uncompressed where compression would take it past a limit: that of decompression, or the
+    /// size that a single large record was checked against.
+    fn compressed(&self, core: &Core, plain: BytesMut) -> BytesMut {
+        let target = self.settings.compression;
+        if target.codec == Codec::None {
+            return plain;
+        }
+        match recompress(&plain, target, core.options.decompressed_bytes_max) {
+            Ok(batch) if batch.len() <= plain.len().max(MQTT_BATCH_BYTES_MAX) => batch,
+            _ => plain,
+        }
     }
 
     fn stamp_time(

@@ -1,0 +1,107 @@
+//! Which values of topic configs may be stored in the metadata.
+
+use std::collections::BTreeMap;
+
+use mainstem_config::{BATCH_BYTES_MAX, validate_topic};
+use mainstem_metadata::{FeatureLevel, Image, apply::CONFIG_VALUE_BYTES_MAX};
+
+use super::INTERNAL_SEGMENT_BYTES;
+use crate::{error_code::ErrorCode, topics::TopicError};
+
+/// Checks configs of a topic as a whole; the message names every fault.
+pub(crate) fn check_values(configs: &BTreeMap<String, String>) -> Result<(), TopicError> {
+    let mut all = configs.iter();
+    if let Some((name, _)) = all.find(|(_, value)| value.len() > CONFIG_VALUE_BYTES_MAX) {
+        let message = format!("the value of {name} exceeds {CONFIG_VALUE_BYTES_MAX} bytes");
+        return Err(TopicError::new(ErrorCode::InvalidConfig, message));
+    }
+    validate_topic(configs).map_err(|faults| {
+        let faults: Vec<String> = faults
+            .iter()
+            .map(|fault| format!("{} = '{}': {}", fault.key, fault.value, fault.reason))
+            .collect();
+        TopicError::new(ErrorCode::InvalidConfig, faults.join("; "))
+    })
+}
+
+/// Rejects valid configs that some node of the cluster cannot read: it would apply the default instead.
+pub(crate) fn check_feature_level(
+    image: &Image,
+    configs: &BTreeMap<String, String>,
+) -> Result<(), TopicError> {
+    let mut all = configs.iter();
+    match all.find(|(name, value)| feature_level(name, value.trim()) > image.feature_level) {
+        Some((name, value)) => Err(TopicError::new(
+            ErrorCode::InvalidConfig,
+            format!("{name} = '{value}' needs all nodes of the cluster to be upgraded"),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The lowest level whose nodes can read a valid value.
+fn feature_level(name: &str, value: &str) -> FeatureLevel {
+    let number = || value.parse::<i64>().unwrap_or_default();
+    let is_pair = |item: &str| {
+        let mut ids = item.trim().split(':');
+        ids.all(|id| id.parse::<i32>().is_ok())
+    };
+    let is_v2 = match name {
+        INTERNAL_SEGMENT_BYTES => true,
+        "cleanup.policy" => value.is_empty(),
+        "compression.type" => value != "producer",
+        "index.interval.bytes" => number() < 1024,
+        "max.message.bytes" => number().unsigned_abs() > BATCH_BYTES_MAX as u64,
+        "retention.bytes" => number() < -1,
+        "remote.log.copy.disable" | "remote.log.delete.on.disable" => {
+            value.eq_ignore_ascii_case("true")
+        }
+        "leader.replication.throttled.replicas" | "follower.replication.throttled.replicas" => {
+            !matches!(value, "" | "*") && !value.split(',').all(is_pair)
+        }
+        _ => false,
+    };
+    match is_v2 {
+        true => FeatureLevel::V2,
+        false => FeatureLevel::V1,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_that_level_1_cannot_read_wait_for_level_2() {
+        let check = |feature_level, name: &str, value: &str| {
+            let image = Image {
+                feature_level,
+                ..Image::default()
+            };
+            let configs = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+            check_values(&configs).expect("valid");
+            check_feature_level(&image, &configs).map_err(|error| error.code)
+        };
+        for (name, old, new) in [
+            ("cleanup.policy", "compact", " "),
+            ("compression.type", " producer ", "lz4"),
+            ("index.interval.bytes", "1024", "1023"),
+            ("max.message.bytes", "16773120", "16773121"),
+            ("retention.bytes", "-1", "-2"),
+            ("remote.log.copy.disable", "false", "TRUE"),
+            ("remote.log.delete.on.disable", "false", "true"),
+            ("leader.replication.throttled.replicas", "0:1, 1:2", "0:1,"),
+            (
+                "follower.replication.throttled.replicas",
+                "*",
+                "99999999999:1",
+            ),
+        ] {
+            assert_eq!(check(FeatureLevel::V1, name, old), Ok(()), "{name}");
+            let rejected = Err(ErrorCode::InvalidConfig);
+            assert_eq!(check(FeatureLevel::V1, name, new), rejected, "{name}");
+            assert_eq!(check(FeatureLevel::V2, name, new), Ok(()), "{name}");
+        }
+        assert!(check(FeatureLevel::V1, INTERNAL_SEGMENT_BYTES, "-1").is_err());
+    }
+}
