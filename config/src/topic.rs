@@ -78,7 +78,10 @@ macro_rules! topic_table {
                 doc: concat!($($doc),*).trim_ascii(),
                 default: crate::value::Setting::show(&defaults.$field),
                 allowed: $allowed,
-                set: |config, text| crate::value::assign(&mut config.$field, text, &$allowed),
+                set: |config, text| {
+                    let text = validate::without_java_suffix(ConfigKind::$kind, text);
+                    crate::value::assign(&mut config.$field, text, &$allowed)
+                },
                 get: |config| crate::value::Setting::show(&config.$field),
                 broker_set: |config, text| {
                     crate::value::assign(&mut config.topic.$field, text, &$allowed)

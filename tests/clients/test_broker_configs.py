@@ -114,6 +114,8 @@ def test_list_operations_start_from_the_value_in_force_in_their_layer(wire):
     ("request_", "code"),
     [
         ((BROKER, "1", RETENTION, "x"), INVALID_REQUEST),
+        ((BROKER, "", RETENTION, "0"), INVALID_REQUEST),
+        ((BROKER, "", RETENTION, "-2"), 0),
         ((BROKER, "2", RETENTION, "1"), INVALID_REQUEST),
         ((BROKER, "1", RETENTION, "1", APPEND), INVALID_CONFIG),
         ((BROKER, "1", "num.partitions", None, DELETE), 0),

@@ -233,6 +233,11 @@ fn requests_may_set_what_kafka_accepts_in_its_syntax() {
         ("internal.segment.bytes", &["-1", "1"], &["2147483648"]),
         ("max.message.bytes", &["0", "2147483647"], &["10MB"]),
         ("message.timestamp.type", &["CreateTime"], &["createtime"]),
+        (
+            "min.cleanable.dirty.ratio",
+            &["5e-1", "0.5d"],
+            &["1.1f", "d"],
+        ),
         ("remote.log.copy.disable", &["TRUE"], &["1", ""]),
         ("remote.log.delete.on.disable", &["true"], &["0"]),
         ("retention.bytes", &["-2", "-9223372036854775808"], &[""]),

@@ -112,7 +112,7 @@ impl Setting for CleanupPolicy {
             return Some(policy);
         }
         for word in text.split(',') {
-            match word.trim().to_ascii_lowercase().as_str() {
+            match word.trim() {
                 "delete" => policy.delete = true,
                 "compact" => policy.compact = true,
                 _ => return None,

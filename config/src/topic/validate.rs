@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{TopicConfig, TopicKey, topic_key};
-use crate::value::{Allowed, ConfigKind};
+use super::{TopicConfig, topic_key};
+use crate::value::ConfigKind;
 
 /// A topic config that cannot be taken.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -24,8 +24,7 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
     let mut invalid = Vec::new();
     for (key, value) in overrides {
         let result = match topic_key(key) {
-            Some(known) if is_kafka_syntax(known, value) => (known.set)(&mut scratch, value),
-            Some(known) => Err(format!("expected {}", known.allowed)),
+            Some(known) => (known.set)(&mut scratch, value),
             None => Err("unknown topic config".to_owned()),
         };
         if let Err(reason) = result {
@@ -53,17 +52,10 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
     }
 }
 
-/// Whether Kafka would parse the value. A configuration file may have units and any letter case;
-/// what a request sets is stored as text, which clients and nodes of other versions read back.
-fn is_kafka_syntax(key: &TopicKey, value: &str) -> bool {
-    let value = value.trim();
-    match (key.kind, key.allowed) {
-        (ConfigKind::Short | ConfigKind::Int | ConfigKind::Long, _) => value.parse::<i64>().is_ok(),
-        (ConfigKind::Boolean, _) => ["true", "false"]
-            .iter()
-            .any(|word| word.eq_ignore_ascii_case(value)),
-        (ConfigKind::List, _) => !value.contains(char::is_uppercase),
-        (_, Allowed::OneOf(words)) => words.contains(&value),
-        _ => true,
-    }
+/// Java, and so Kafka, reads `0.5d` and `0.5f` as numbers.
+pub(super) fn without_java_suffix(kind: ConfigKind, text: &str) -> &str {
+    let number = text.trim_end().strip_suffix(['d', 'D', 'f', 'F']);
+    number
+        .filter(|_| kind == ConfigKind::Double)
+        .unwrap_or(text)
 }

@@ -15,6 +15,8 @@ use crate::{
     topics::{TopicError, check_name},
 };
 
+const RETENTION_MS: &str = "log.retention.ms";
+
 /// A change of one config.
 type Op = (String, AlterOp, Option<String>);
 
@@ -148,6 +150,9 @@ impl Broker {
             };
             dynamic.cloned().or_else(|| self.core.config.value_of(name))
         })?;
+        if let Some(value) = set.get_mut(RETENTION_MS) {
+            normalize_retention(value)?;
+        }
         for (name, value) in &set {
             check_broker_value(image, name, value)?;
         }
@@ -253,6 +258,20 @@ fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), Topi
     let as_topic = BTreeMap::from([(key.name.to_owned(), value.to_owned())]);
     check_values(&as_topic).map_err(|error| invalid(error.message))?;
     check_feature_level(image, &as_topic)
+}
+
+/// Kafka's broker key has another range than `retention.ms`: 0 is invalid, and every negative value
+/// means no limit.
+fn normalize_retention(value: &mut String) -> Result<(), TopicError> {
+    match value.trim().parse::<i64>() {
+        Ok(0) => {
+            let message = format!("{RETENTION_MS} must be at least 1, or -1 for no limit");
+            return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+        }
+        Ok(..0) => "-1".clone_into(value),
+        _ => {}
+    }
+    Ok(())
 }
 
 fn changed_list(present: &str, op: AlterOp, value: &str) -> String {

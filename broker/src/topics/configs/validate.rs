@@ -52,6 +52,7 @@ fn feature_level(name: &str, value: &str) -> FeatureLevel {
         "compression.type" => value != "producer",
         "index.interval.bytes" => number() < 1024,
         "max.message.bytes" => number().unsigned_abs() > BATCH_BYTES_MAX as u64,
+        "min.cleanable.dirty.ratio" => value.parse::<f64>().is_err(),
         "retention.bytes" => number() < -1,
         "remote.log.copy.disable" | "remote.log.delete.on.disable" => {
             value.eq_ignore_ascii_case("true")
@@ -87,6 +88,7 @@ mod tests {
             ("compression.type", " producer ", "lz4"),
             ("index.interval.bytes", "1024", "1023"),
             ("max.message.bytes", "16773120", "16773121"),
+            ("min.cleanable.dirty.ratio", "0.5", "0.5d"),
             ("retention.bytes", "-1", "-2"),
             ("remote.log.copy.disable", "false", "TRUE"),
             ("remote.log.delete.on.disable", "false", "true"),
