@@ -498,4 +498,6 @@ async fn open_store(
 }
 
 #[cfg(test)]
+mod status_tests;
+#[cfg(test)]
 mod tests;

@@ -332,6 +332,9 @@ impl RaftLog {
 
     /// The quorum as this node sees it.
     pub(super) fn quorum_status(&self) -> QuorumStatus {
+        // Before the borrow, since it borrows too. A borrow is a read lock: a second one queues behind
+        // a waiting writer (Raft, publishing its metrics), which waits for the first.
+        let leader = self.heard_leader();
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow();
         let membership = &metrics.membership_config;
@@ -347,7 +350,7 @@ impl RaftLog {
             }
         });
         QuorumStatus {
-            leader: self.heard_leader(),
+            leader,
             term: metrics.current_term,
             applied: metrics.last_applied.map_or(0, |id| id.index),
             members: members.collect(),
