@@ -170,6 +170,16 @@ pub enum StoreError {
         /// The Raft log index.
         index: u64,
     },
+    /// The write-ahead log is readable only up to a point before its last synced write.
+    #[error(
+        "the write-ahead log is corrupt or truncated: it holds {found} of {synced} synced writes"
+    )]
+    SyncedWritesLost {
+        /// Synced writes that were recovered.
+        found: u64,
+        /// Synced writes that had completed.
+        synced: u64,
+    },
     /// A snapshot of a format that this build does not know.
     #[error("unsupported snapshot format {found}; this build reads format {known}")]
     SnapshotFormat {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{ServerState, storage::RaftLogStorage};
+use openraft::{ServerState, error::Fatal, storage::RaftLogStorage};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -37,6 +37,11 @@ impl RaftLog {
         let mut pacemaker = Pacemaker::default();
         loop {
             let now = metrics.borrow_and_update().clone();
+            if let Err(error) = &now.running_state
+                && *error != Fatal::Stopped
+            {
+                tracing::error!(%error, "the metadata log has failed; restart the node");
+            }
             if now.running_state.is_err() || self.is_closing() {
                 self.tell(Leadership {
                     term: now.current_term,

@@ -7,6 +7,8 @@
 mod memory;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+#[cfg(feature = "rocksdb")]
+mod sync_point;
 
 use std::sync::Arc;
 

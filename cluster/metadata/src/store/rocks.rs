@@ -3,21 +3,28 @@
 //! Column families: `log` (big-endian index to entry), `meta` (vote, committed, purged), `snapshot`
 //! (what it covers, and the image). All share one write-ahead log, so a batch over several of them is
 //! atomic, and a synced write makes every earlier one durable.
+//!
+//! A crash may tear the unsynced tail of the write-ahead log, and its last record may as well be a
+//! synced one that has rotted. To tell them apart, synced writes are counted twice: in their own batch,
+//! and afterwards in the [`SyncPoint`]. Recovery stops at the first bad record, and must have reached
+//! that count.
 
 use std::path::Path;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Direction,
     FlushOptions, IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
-use super::{Durability, Key, Store};
+use super::{Durability, Key, Store, sync_point::SyncPoint};
 use crate::error::StoreError;
 
 const LOG: &str = "log";
 const META: &str = "meta";
 const SNAPSHOT: &str = "snapshot";
+/// In [`META`]: the number of synced writes, big-endian.
+const SYNCED_WRITES: &[u8] = b"synced";
 
 /// Bytes of changes kept in memory, per column family. The log is trimmed after snapshots, so it
 /// mostly dies here and never becomes a table file.
@@ -32,7 +39,12 @@ const INFO_LOG_BYTES_MAX: usize = 1024 * 1024;
 const AFTER_ALL: [u8; 9] = [0xff; 9];
 
 /// A RocksDB database, until it is closed.
-pub(crate) struct RocksStore(RwLock<Option<DB>>);
+pub(crate) struct RocksStore {
+    db: RwLock<Option<DB>>,
+    /// Locked for a whole synced write, so that counts reach the write-ahead log in order. `None` in a
+    /// store that is open for reading.
+    sync_point: Option<Mutex<SyncPoint>>,
+}
 
 // === impl RocksStore ===
 
@@ -42,11 +54,16 @@ impl RocksStore {
     /// # Errors
     /// It is not there, damaged, incomplete or open in another process.
     pub(crate) fn open(path: &Path, create: bool) -> Result<Self, StoreError> {
-        let mut options = options();
+        let synced = SyncPoint::read(path)?;
+        let mut options = options(synced);
         options.create_if_missing(create);
         options.create_missing_column_families(create);
         let db = DB::open_cf_descriptors(&options, path, families()).map_err(engine)?;
-        Ok(Self(RwLock::new(Some(db))))
+        let sync_point = SyncPoint::open(path, recovered_writes(&db, synced)?, synced)?;
+        Ok(Self {
+            db: RwLock::new(Some(db)),
+            sync_point: Some(Mutex::new(sync_point)),
+        })
     }
 
     /// Opens the database in `path` for reading: no file with data is written, moved or deleted,
@@ -57,13 +74,20 @@ impl RocksStore {
     pub(crate) fn open_to_read(path: &Path) -> Result<Self, StoreError> {
         /// What the last process wrote is still in the write-ahead log.
         const LOG_FILE_IS_ERROR: bool = false;
-        let db = DB::open_cf_descriptors_read_only(&options(), path, families(), LOG_FILE_IS_ERROR);
-        Ok(Self(RwLock::new(Some(db.map_err(engine)?))))
+        let synced = SyncPoint::read(path)?;
+        let options = options(synced);
+        let db = DB::open_cf_descriptors_read_only(&options, path, families(), LOG_FILE_IS_ERROR)
+            .map_err(engine)?;
+        recovered_writes(&db, synced)?;
+        Ok(Self {
+            db: RwLock::new(Some(db)),
+            sync_point: None,
+        })
     }
 
     fn with<T>(&self, work: impl FnOnce(&DB) -> Result<T, StoreError>) -> Result<T, StoreError> {
         // Shared with other calls; only closing takes it alone, and waits for them.
-        work(self.0.read().as_ref().ok_or(StoreError::Closed)?)
+        work(self.db.read().as_ref().ok_or(StoreError::Closed)?)
     }
 
     fn write(
@@ -74,20 +98,47 @@ impl RocksStore {
         self.with(|db| {
             let mut batch = WriteBatch::default();
             fill(db, &mut batch)?;
+            if durability == Durability::Lazy {
+                return db.write(batch).map_err(engine);
+            }
+            let mut sync_point = self.sync_point.as_ref().ok_or(StoreError::Closed)?.lock();
+            let count = sync_point.count() + 1;
+            batch.put_cf(family(db, META)?, SYNCED_WRITES, count.to_be_bytes());
             let mut options = WriteOptions::default();
-            options.set_sync(durability == Durability::Synced);
-            db.write_opt(batch, &options).map_err(engine)
+            options.set_sync(true);
+            db.write_opt(batch, &options).map_err(engine)?;
+            sync_point.advance(count)
         })
     }
 }
 
-fn options() -> Options {
+/// How many synced writes the database holds.
+///
+/// # Errors
+/// Fewer than `synced`, which had completed.
+fn recovered_writes(db: &DB, synced: Option<u64>) -> Result<u64, StoreError> {
+    let stored = db
+        .get_cf(family(db, META)?, SYNCED_WRITES)
+        .map_err(engine)?;
+    let stored = stored.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
+    let found = stored.map_or(0, u64::from_be_bytes);
+    match synced {
+        Some(synced) if found < synced => Err(StoreError::SyncedWritesLost { found, synced }),
+        _ => Ok(found),
+    }
+}
+
+fn options(synced: Option<u64>) -> Options {
     let mut options = Options::default();
     options.set_paranoid_checks(true);
     options.set_track_and_verify_wals_in_manifest(true);
-    // A torn last record was never acknowledged, but damage before the end must not pass for the
-    // end: RocksDB's default would silently drop every commit after it.
-    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    options.set_wal_recovery_mode(match synced {
+        // Silently drops everything from the first bad record on, which the count then judges.
+        Some(_) => DBRecoveryMode::PointInTime,
+        // Without a count, a bad checksum may be in an acknowledged write. Only a record that is cut
+        // short passes.
+        None => DBRecoveryMode::TolerateCorruptedTailRecords,
+    });
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_keep_log_file_num(INFO_LOGS_MAX);
     options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
@@ -191,7 +242,7 @@ impl Store for RocksStore {
     }
 
     fn close(&self) -> Result<(), StoreError> {
-        let Some(db) = self.0.write().take() else {
+        let Some(db) = self.db.write().take() else {
             return Ok(());
         };
         // Table files are checksummed and named in the manifest; so after a clean stop nothing hangs
@@ -232,3 +283,6 @@ fn index_of(key: &[u8]) -> Result<u64, StoreError> {
 fn engine(error: rocksdb::Error) -> StoreError {
     StoreError::Engine(error.into_string())
 }
+
+#[cfg(test)]
+mod tests;
