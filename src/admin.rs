@@ -212,9 +212,9 @@ async fn status(State(admin): State<Arc<Admin>>) -> Result<Response, Starting> {
             "kafka": kafka.map(|kafka| kafka.address.to_string()),
             "kafka_advertised": kafka.map(|kafka| kafka.advertised.to_string()),
             "kafka_named": named,
-            "mqtt": clients.map(|clients| clients.mqtt.to_string()),
-            "mqtt_ws": clients.map(|clients| clients.mqtt_ws.to_string()),
-            "admin": node.addresses.admin.to_string(),
+            "mqtt": clients.and_then(|clients| clients.mqtt).map(|address| address.to_string()),
+            "mqtt_ws": clients.and_then(|clients| clients.mqtt_ws).map(|address| address.to_string()),
+            "admin": node.addresses.admin.map(|address| address.to_string()),
             "cluster": node.addresses.cluster.map(|address| address.to_string()),
         },
         "topics": image.topics.len(),
@@ -270,7 +270,7 @@ mod tests {
         let addresses = Addresses {
             cluster: None,
             clients: None,
-            admin: SocketAddr::from(([127, 0, 0, 1], 0)),
+            admin: None,
         };
         let process = ProcessMetrics::register(&node.env, &node.registry).expect("metrics");
         let admin = Admin::new(node.registry.clone());

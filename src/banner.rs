@@ -13,7 +13,7 @@ pub(crate) struct Addresses {
     pub(crate) cluster: Option<SocketAddr>,
     /// For clients, if it serves any.
     pub(crate) clients: Option<ClientAddresses>,
-    pub(crate) admin: SocketAddr,
+    pub(crate) admin: Option<SocketAddr>,
 }
 
 fn client_rows(clients: &ClientAddresses) -> Vec<(String, String)> {
@@ -28,26 +28,28 @@ fn client_rows(clients: &ClientAddresses) -> Vec<(String, String)> {
             .named()
             .map(|kafka| (format!("Kafka {}", kafka.listener), row(kafka))),
     );
-    rows.push(("MQTT".to_owned(), clients.mqtt.to_string()));
-    let ws = format!("ws://{}/mqtt", clients.mqtt_ws);
-    rows.push(("MQTT/WebSocket".to_owned(), ws));
+    let mqtt = clients.mqtt.map(|address| address.to_string());
+    rows.extend(mqtt.map(|address| ("MQTT".to_owned(), address)));
+    let ws = clients
+        .mqtt_ws
+        .map(|address| format!("ws://{address}/mqtt"));
+    rows.extend(ws.map(|url| ("MQTT/WebSocket".to_owned(), url)));
     rows
 }
 
-fn examples(clients: &ClientAddresses) -> String {
-    let kafka = clients
-        .kafka(KAFKA_LISTENER)
-        .map(|kafka| kafka.address.to_string());
-    format!(
+/// `None` unless both protocols are served.
+fn examples(clients: &ClientAddresses) -> Option<String> {
+    let (mqtt, kafka) = (clients.mqtt?, clients.kafka(KAFKA_LISTENER)?);
+    Some(format!(
         "\nTry it:\n  \
          mosquitto_pub -h {} -p {} -q 1 -t sensors/kitchen/temp -m 21.5\n  \
          kcat -b {} -C -t sensors -o beginning -e -f '%k %s\\n'\n\n  \
          An MQTT topic is the Kafka topic + '/' + the key. Topics whose first level is empty or\n  \
          not a valid Kafka name go to the Kafka topic 'mqtt.messages', keyed by the full name.\n",
-        clients.mqtt.ip(),
-        clients.mqtt.port(),
-        kafka.unwrap_or_default(),
-    )
+        mqtt.ip(),
+        mqtt.port(),
+        kafka.address,
+    ))
 }
 
 /// How acknowledged data is made safe, in words.
@@ -73,7 +75,6 @@ pub(crate) fn flush_policy(config: &Config) -> String {
 }
 
 pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
-    let admin = addresses.admin;
     let mut rows: Vec<(String, String)> = Vec::new();
     if let Some(address) = addresses.cluster {
         let nodes = format!("{address}  (node {}; inter-node listener)", config.node_id);
@@ -86,11 +87,11 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
             "none: process.roles is controller".to_owned(),
         )),
     }
+    if let Some(admin) = addresses.admin {
+        let routes = format!("http://{admin}/metrics  /healthz  /readyz  /status");
+        rows.push(("Admin".to_owned(), routes));
+    }
     rows.extend([
-        (
-            "Admin".to_owned(),
-            format!("http://{admin}/metrics  /healthz  /readyz  /status"),
-        ),
         ("Data".to_owned(), config.data_dir.display().to_string()),
         ("Flush".to_owned(), flush_policy(config)),
     ]);
@@ -100,8 +101,8 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
     for (name, value) in rows {
         let _ = writeln!(out, "  {name:<15} {value}");
     }
-    if let Some(clients) = &addresses.clients {
-        out.push_str(&examples(clients));
+    if let Some(examples) = addresses.clients.as_ref().and_then(examples) {
+        out.push_str(&examples);
     }
     if config.insecure {
         let _ = writeln!(

@@ -1,9 +1,15 @@
 //! The command line.
 
-use std::path::PathBuf;
+use std::{
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
+};
 
-use clap::{Args, Parser, Subcommand};
-use mainstem_config::{Config, ConfigErrors, Sources};
+use clap::{
+    Args, Parser, Subcommand,
+    builder::{PathBufValueParser, TypedValueParser},
+};
+use mainstem_config::{AddressError, HOME, Sources, expand_home, resolve_address};
 use mainstem_record::PartitionId;
 
 use crate::log_command;
@@ -20,7 +26,7 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run a node until SIGTERM or SIGINT.
     Serve(Box<ServeArguments>),
-    /// Work with configuration files.
+    /// Check a configuration file, or show the effective configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Show the cluster state as a running node sees it.
@@ -60,6 +66,7 @@ pub(crate) enum LogCommand {
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArguments {
     /// A node's data directory, or its log directory.
+    #[arg(value_parser = path())]
     pub(crate) dir: PathBuf,
     /// Print one JSON object per line instead of text.
     #[arg(long)]
@@ -69,6 +76,7 @@ pub(crate) struct VerifyArguments {
 #[derive(Debug, Args)]
 pub(crate) struct DumpArguments {
     /// A node's data directory, or its log directory.
+    #[arg(value_parser = path())]
     pub(crate) dir: PathBuf,
     /// Dump only this partition, given as in its directory path.
     #[arg(long, value_name = "TOPIC-ID/INDEX", value_parser = log_command::parse_partition)]
@@ -104,8 +112,8 @@ pub(crate) enum ClusterCommand {
 #[derive(Debug, Args)]
 pub(crate) struct QueryArguments {
     /// The admin address (`admin.listen`) of any node.
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9404")]
-    pub(crate) admin: std::net::SocketAddr,
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9404", value_parser = admin_address)]
+    pub(crate) admin: SocketAddr,
     /// Print JSON instead of text.
     #[arg(long)]
     pub(crate) json: bool,
@@ -115,17 +123,34 @@ pub(crate) struct QueryArguments {
 pub(crate) enum ConfigCommand {
     /// Validate a configuration file and report every unknown key and invalid value.
     Check {
-        /// The configuration file (TOML).
+        /// The configuration file: TOML, or Kafka's server.properties.
+        #[arg(value_parser = path())]
         file: PathBuf,
     },
+    /// Print every key with its effective value and its source, for the same file, environment and
+    /// flags as `serve` takes. Secrets are hidden.
+    Show(Box<ShowArguments>),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShowArguments {
+    /// The same as --config.
+    #[arg(value_parser = path(), conflicts_with = "config")]
+    pub(crate) file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) serve: ServeArguments,
+    /// Print JSON instead of TOML.
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 /// Flags override environment variables (`MAINSTEM_DATA_DIR` for data.dir and so on), which
 /// override the configuration file.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArguments {
-    /// Configuration file in TOML; every key is described in config/mainstem.toml.
-    #[arg(long, value_name = "FILE")]
+    /// Configuration file: TOML, or Kafka's server.properties. Every key is described in
+    /// config/mainstem.toml.
+    #[arg(long, value_name = "FILE", value_parser = path())]
     config: Option<PathBuf>,
     /// Data directory, created on the first start [default: ./data].
     #[arg(long, value_name = "DIR")]
@@ -141,7 +166,8 @@ pub(crate) struct ServeArguments {
     /// addresses also require cluster.secret.
     #[arg(long, value_name = "HOST:PORT,...")]
     cluster_seeds: Option<String>,
-    /// Kafka listen address; port 0 picks a free port [default: 127.0.0.1:9092].
+    /// Kafka listen address. Every listen address is HOST:PORT, or :PORT for all interfaces; port 0
+    /// picks a free port, and an empty address switches the listener off [default: 127.0.0.1:9092].
     #[arg(long, value_name = "ADDRESS")]
     kafka_listen: Option<String>,
     /// MQTT listen address [default: 127.0.0.1:1883].
@@ -164,15 +190,44 @@ pub(crate) struct ServeArguments {
     set: Vec<String>,
 }
 
+/// A path in which `~` is the home directory, also where the shell leaves it, as in `--config=~/a`.
+fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path| {
+        let home = std::env::var_os(HOME).filter(|home| !home.is_empty() && !path.exists());
+        let expanded = home.and_then(|home| expand_home(&path, Path::new(&home)));
+        expanded.unwrap_or(path)
+    })
+}
+
+/// An address in any form of `admin.listen`, or as a URL.
+fn admin_address(text: &str) -> Result<SocketAddr, AddressError> {
+    let text = text.trim();
+    let text = text.strip_prefix("http://").unwrap_or(text);
+    let mut address = resolve_address(text.trim_end_matches('/'))?;
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    Ok(address)
+}
+
 // === impl ServeArguments ===
 
 impl ServeArguments {
-    /// File, environment and flags together, or everything that is wrong with them.
-    pub(crate) fn load_config(&self) -> Result<Config, ConfigErrors> {
+    pub(crate) fn file(&self) -> Option<&Path> {
+        self.config.as_deref()
+    }
+
+    /// The environment and the flags.
+    pub(crate) fn sources(&self) -> Sources {
         let mut flags: Vec<(String, String)> = Vec::new();
         for pair in &self.set {
-            // Without `=` the key is kept and the empty value is reported with its place.
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+            // Without `=` the value is empty, but a slip must not switch a listener off.
+            let is_listener = pair.ends_with(".listen") && pair != "cluster.listen";
+            let missing = if is_listener { "(missing)" } else { "" };
+            let (key, value) = pair.split_once('=').unwrap_or((pair, missing));
             flags.push((key.trim().to_owned(), value.trim().to_owned()));
         }
         let data_dir = self
@@ -196,15 +251,10 @@ impl ServeArguments {
         if self.insecure {
             flags.push(("insecure".to_owned(), "true".to_owned()));
         }
-        let file = self
-            .config
-            .as_deref()
-            .map(mainstem_config::load_file)
-            .transpose()?;
-        mainstem_config::load(Sources {
-            file,
+        Sources {
+            file: None,
             env: mainstem_config::process_env(),
             flags,
-        })
+        }
     }
 }

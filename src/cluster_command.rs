@@ -6,7 +6,10 @@ use mainstem_env::Env;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::cli::{ClusterCommand, QueryArguments};
+use crate::{
+    cli::{ClusterCommand, QueryArguments},
+    escape,
+};
 
 /// Bytes of the largest answer that is read.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
@@ -38,10 +41,10 @@ pub(crate) fn run(command: &ClusterCommand) -> ExitCode {
         ClusterCommand::Nodes(arguments) => ("/cluster/nodes", arguments),
     };
     match query(arguments, path) {
-        Ok(answer) if arguments.json => println!("{answer:#}"),
+        Ok(answer) if arguments.json => println!("{}", escape::json(&format!("{answer:#}"))),
         Ok(answer) => print!("{}", shown(&answer)),
         Err(error) => {
-            eprintln!("mainstem: {error}");
+            eprintln!("mainstem: {}", escape::line(&error.to_string()));
             return ExitCode::FAILURE;
         }
     }
@@ -96,7 +99,7 @@ async fn get(env: &Env, address: SocketAddr, path: &str) -> std::io::Result<Vec<
 fn shown(answer: &Value) -> String {
     let mut text = String::new();
     let line = |value: &Value| match value {
-        Value::String(text) => text.clone(),
+        Value::String(text) => escape::value(text),
         Value::Null => "-".to_owned(),
         Value::Array(items) => {
             let items: Vec<String> = items.iter().map(ToString::to_string).collect();

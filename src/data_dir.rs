@@ -4,18 +4,30 @@ use std::path::Path;
 
 use mainstem_env::{DirLock, Env};
 
+const LOCK_FILE: &str = "lock";
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataDirError {
     #[error("data directory {dir}: {source}; choose another with --data-dir")]
     Unusable { dir: String, source: std::io::Error },
     #[error("data directory {dir} is in use by another mainstem process (lock file {dir}/lock)")]
     InUse { dir: String },
+    #[error(
+        "data directory {dir} holds Apache Kafka's data (meta.properties), which Mainstem cannot read; choose another with --data-dir"
+    )]
+    OfKafka { dir: String },
 }
 
 /// Creates the directory if needed. It is this process's alone until the lock is dropped.
 pub(crate) fn lock(env: &Env, dir: &Path) -> Result<Box<dyn DirLock>, DataDirError> {
+    // The `log.dirs` of a server.properties. Kafka would not start again with our files in it.
+    let has = |name| env.fs.exists(&dir.join(name)).unwrap_or(false);
+    if has("meta.properties") && !has(LOCK_FILE) {
+        let dir = dir.display().to_string();
+        return Err(DataDirError::OfKafka { dir });
+    }
     let locked = env.fs.create_dir_all(dir);
-    let locked = locked.and_then(|()| env.fs.lock(&dir.join("lock")));
+    let locked = locked.and_then(|()| env.fs.lock(&dir.join(LOCK_FILE)));
     locked.map_err(|source| {
         let dir = dir.display().to_string();
         if source.kind() == std::io::ErrorKind::WouldBlock {

@@ -17,7 +17,10 @@ use mainstem_log::{
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use serde_json::{Map, json};
 
-use crate::cli::{DumpArguments, LogCommand, VerifyArguments};
+use crate::{
+    cli::{DumpArguments, LogCommand, VerifyArguments},
+    escape,
+};
 
 /// Exit code for damage.
 const DAMAGED: u8 = 3;
@@ -56,9 +59,9 @@ fn run_verify(arguments: &VerifyArguments) -> Result<ExitCode, LogError> {
             return;
         }
         printed = if arguments.json {
-            writeln!(out, "{}", finding_json(finding))
+            writeln!(out, "{}", escape::json(&finding_json(finding).to_string()))
         } else {
-            writeln!(out, "{finding}")
+            writeln!(out, "{}", escape::line(&finding.to_string()))
         };
     };
     let summary = verify(&RealFs, &arguments.dir, &mut print)?;
@@ -91,9 +94,9 @@ fn run_dump(arguments: &DumpArguments) -> Result<ExitCode, LogError> {
     };
     let mut print = |item: &Item| {
         if arguments.json {
-            writeln!(out, "{}", item_json(item))
+            writeln!(out, "{}", escape::json(&item_json(item).to_string()))
         } else {
-            writeln!(out, "{item}")
+            writeln!(out, "{}", item_text(item))
         }
     };
     dump(&RealFs, &arguments.dir, &options, &mut print)?;
@@ -167,6 +170,24 @@ fn summary_text(summary: &Summary) -> String {
         summary.unreadable,
         summary.notes,
     )
+}
+
+/// Keys, header names and topics are a client's, and must not pose as another pair or line.
+fn item_text(item: &Item) -> String {
+    let mut line = item.kind.to_owned();
+    for (name, value) in &item.fields {
+        let value = match value {
+            // The dump has escaped backslashes already.
+            Value::Text(text)
+                if text.contains(|c: char| c.is_whitespace() || "\"=".contains(c)) =>
+            {
+                format!("\"{}\"", text.replace('"', "\\\""))
+            }
+            value => value.to_string(),
+        };
+        line.push_str(&format!(" {name}={value}"));
+    }
+    escape::line(&line)
 }
 
 fn item_json(item: &Item) -> serde_json::Value {

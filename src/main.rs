@@ -6,22 +6,27 @@ mod banner;
 mod cli;
 mod cluster_command;
 mod cluster_status;
+mod config_command;
 mod data_dir;
+mod escape;
 mod log_command;
 mod logging;
 mod openmetrics;
 mod process;
 mod serve;
+mod watchdog;
 
-use std::process::ExitCode;
+use std::{io::Write as _, process::ExitCode, time::Duration};
 
 use clap::Parser;
-use mainstem_config::Sources;
+use mainstem_config::Config;
+
+use crate::watchdog::{Limits, Watchdog};
 
 fn main() -> ExitCode {
     match cli::Cli::parse().command {
         cli::Command::Serve(arguments) => serve_command(&arguments),
-        cli::Command::Config(cli::ConfigCommand::Check { file }) => check_config(&file),
+        cli::Command::Config(command) => config_command::run(&command),
         cli::Command::Cluster(command) => cluster_command::run(&command),
         cli::Command::Log(command) => log_command::run(&command),
     }
@@ -30,64 +35,61 @@ fn main() -> ExitCode {
 /// Runs a node until it is told to stop. Exit codes: 0 after a drain, 1 on a failure, 2 on a wrong
 /// configuration.
 fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
-    let config = match arguments.load_config() {
-        Ok(config) => config,
-        Err(errors) => {
-            eprintln!("mainstem: invalid configuration:\n{errors}");
-            return ExitCode::from(2);
-        }
+    let loaded = config_command::load(arguments.file(), arguments.sources());
+    let Ok(config) = &loaded.config else {
+        eprintln!("mainstem: invalid configuration:");
+        config_command::report(&loaded);
+        return ExitCode::from(config_command::INVALID);
     };
-    if let Err(error) = logging::start(&config) {
-        eprintln!("mainstem: {error}");
-        return ExitCode::from(2);
+    if let Err(error) = logging::start(config) {
+        eprintln!("mainstem: {}", escape::line(&error));
+        return ExitCode::from(config_command::INVALID);
+    }
+    for warning in &loaded.warnings {
+        tracing::warn!(%warning, "check the configuration");
     }
     stop_the_process_on_panic();
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("mainstem: failed to start the async runtime: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    match runtime.block_on(serve::serve(config)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!(%error, "fatal error; exiting");
-            eprintln!("mainstem: {error}");
-            ExitCode::FAILURE
-        }
-    }
+    let code = run_node(config.clone()).unwrap_or_else(|error| {
+        eprintln!("mainstem: failed to start the async runtime: {error}");
+        ExitCode::FAILURE
+    });
+    logging::flush();
+    code
 }
 
-fn check_config(file: &std::path::Path) -> ExitCode {
-    let checked = mainstem_config::load_file(file).and_then(|source| {
-        mainstem_config::load(Sources {
-            file: Some(source),
-            ..Sources::default()
-        })
-    });
-    match checked {
-        Ok(_) => {
-            println!("{}: valid", file.display());
-            ExitCode::SUCCESS
-        }
-        Err(errors) => {
-            eprintln!("{errors}");
-            ExitCode::from(2)
-        }
+fn run_node(config: Config) -> std::io::Result<ExitCode> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
+    let signals = {
+        let _context = runtime.enter();
+        // Before the watchdog takes the signals over, so that none is missed.
+        serve::Signals::listen()?
+    };
+    let limits = Limits::new(Duration::from_millis(config.drain_ms));
+    let _watchdog = Watchdog::start(runtime.handle(), limits)?;
+    let Err(error) = runtime.block_on(serve::serve(config, signals)) else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    tracing::error!(%error, "fatal error; exiting");
+    if logging::flush() {
+        eprintln!("mainstem: {}", escape::line(&error.to_string()));
     }
+    Ok(ExitCode::FAILURE)
 }
 
 /// A broken invariant ends the whole process, never one task: what a half-dead broker would
 /// acknowledge nobody knows.
 fn stop_the_process_on_panic() {
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
+    std::panic::set_hook(Box::new(|panic| {
         tracing::error!(%panic, "invariant violated; aborting");
+        // Also where the log is switched off. The message may hold text of a client.
+        if logging::flush() {
+            let thread = std::thread::current();
+            let message = format!("thread {:?} {panic}", thread.name().unwrap_or_default());
+            let backtrace = std::backtrace::Backtrace::capture();
+            let _ = writeln!(std::io::stderr(), "{}\n{backtrace}", escape::line(&message));
+        }
         std::process::abort();
     }));
 }

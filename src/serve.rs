@@ -1,13 +1,13 @@
 //! `mainstem serve`: a node as a process, with its data directory's lock, admin HTTP, the banner and
 //! signals. Admin HTTP starts before the node and stops after it.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{io::Write as _, net::SocketAddr, sync::Arc};
 
 use mainstem::{Listeners, Node, NodeDeps, StartError};
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_metadata::{MetadataError, StoreKind};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -33,14 +33,29 @@ pub(crate) enum ServeError {
     },
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
-    #[error("signals: {0}")]
-    Signals(std::io::Error),
+}
+
+/// The signals that stop a node.
+pub(crate) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+}
+
+impl Signals {
+    pub(crate) fn listen() -> std::io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
+    }
 }
 
 /// Runs a node until SIGTERM or SIGINT, then drains it.
-pub(crate) async fn serve(config: Config) -> Result<(), ServeError> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(ServeError::Signals)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(ServeError::Signals)?;
+pub(crate) async fn serve(config: Config, signals: Signals) -> Result<(), ServeError> {
+    let Signals {
+        mut terminate,
+        mut interrupt,
+    } = signals;
     let env = Env::real();
     let data_dir = data_dir::lock(&env, &config.data_dir)?;
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
@@ -73,7 +88,10 @@ async fn start(mut deps: NodeDeps, admin_stop: CancellationToken) -> Result<Node
     let began = env.now();
     let listeners = Listeners::bind(&env, &config).await?;
     let admin = Arc::new(Admin::new(deps.registry.clone()));
-    let admin_address = serve_admin(&env, config.admin_listen, &admin, admin_stop).await?;
+    let admin_address = match config.admin_listen {
+        Some(address) => Some(serve_admin(&env, address, &admin, admin_stop).await?),
+        None => None,
+    };
     let reported = admin.clone();
     deps.on_step = Box::new(move |step| reported.starts(step));
     deps.advertised = listeners.advertised();
@@ -88,7 +106,8 @@ async fn start(mut deps: NodeDeps, admin_stop: CancellationToken) -> Result<Node
     let process = ProcessMetrics::register(&env, &node.registry)?;
     node.serve(listeners)?;
     admin.started(Started::new(&node, addresses, process));
-    println!("{banner}");
+    // A closed standard output is no reason to stop.
+    let _ = writeln!(std::io::stdout(), "{banner}");
     let took_ms = (env.now() - began).as_millis();
     tracing::info!(took_ms, "ready");
     if config.insecure {

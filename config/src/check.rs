@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::{
+    address::is_loopback_text,
     error::{ConfigError, Place, Problem},
     load::Places,
     node::Config,
@@ -20,16 +21,18 @@ pub(crate) fn check(config: &Config, places: &Places, errors: &mut Vec<ConfigErr
     check_cluster(config, &mut fail);
     let mut listeners = Vec::new();
     if config.cluster.roles.is_broker() {
-        listeners.extend([
+        let clients = [
             ("kafka.listen", config.kafka_listen),
             ("mqtt.listen", config.mqtt_listen),
             ("mqtt.ws.listen", config.mqtt_ws_listen),
-        ]);
+        ];
+        let clients = clients.into_iter();
+        listeners.extend(clients.filter_map(|(key, address)| Some((key, address?))));
         let named = config.kafka_listeners.0.values();
         listeners.extend(named.map(|address| ("kafka.listeners", *address)));
         check_advertised(config, &mut fail);
     }
-    listeners.push(("admin.listen", config.admin_listen));
+    listeners.extend(config.admin_listen.map(|address| ("admin.listen", address)));
     let clients = listeners.len();
     // What protects it is the secret.
     listeners.extend(
@@ -71,12 +74,9 @@ fn check_advertised(config: &Config, fail: &mut impl FnMut(&'static str, Problem
         }
     };
     let is_advertised = config.kafka_advertise.is_some();
-    check(
-        "kafka.listen",
-        config.kafka_listen,
-        "kafka.advertise",
-        is_advertised,
-    );
+    if let Some(address) = config.kafka_listen {
+        check("kafka.listen", address, "kafka.advertise", is_advertised);
+    }
     for (name, address) in &config.kafka_listeners.0 {
         let key = "kafka.advertised.listeners";
         check(
@@ -131,16 +131,6 @@ fn check_cluster(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
         if !is_loopback_text(&address) {
             fail(key, Problem::SecretNeeded { address });
         }
-    }
-}
-
-/// Whether a `host:port` is one of loopback whoever resolves it.
-fn is_loopback_text(text: &str) -> bool {
-    match text.parse() {
-        Ok(address) => is_loopback(&address),
-        Err(_) => text
-            .rsplit_once(':')
-            .is_some_and(|(host, _)| host.eq_ignore_ascii_case("localhost")),
     }
 }
 

@@ -44,7 +44,7 @@ section! {
         /// The address of the inter-node listener, which is not for clients. Empty: 127.0.0.1:9301
         /// if `cluster.seeds` is set, otherwise no listener.
         "cluster.listen" => listen: Option<SocketAddr> = None, String,
-            Allowed::Any("an IP address and a port, for example 10.0.0.1:9301; or empty");
+            Allowed::Any("HOST:PORT such as 10.0.0.1:9301, :PORT for all interfaces, or empty");
         /// The inter-node addresses (`host:port`) of the initial nodes, which may include this one;
         /// use the same list on every node. When all seeds have started for the first time they
         /// bootstrap the cluster and form its metadata quorum; later nodes join through any

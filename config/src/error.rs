@@ -32,6 +32,18 @@ pub enum Problem {
         /// The nearest key, written as it would be in this place.
         suggestion: Option<String>,
     },
+    /// A variable has our prefix and is no key.
+    #[error("unknown variable, ignored{}", suggestion.as_ref().map(|s| format!("; did you mean {s}?")).unwrap_or_default())]
+    UnknownVariable {
+        /// The variable of the nearest key.
+        suggestion: Option<String>,
+    },
+    /// The setting has no effect, for this reason.
+    #[error("ignored: {0}")]
+    Ignored(String),
+    /// Anything else, in words.
+    #[error("{0}")]
+    Other(String),
     /// The value is not allowed.
     #[error("invalid value {value:?}: {reason}")]
     Invalid {
@@ -106,7 +118,7 @@ pub enum Problem {
         /// The value of that key.
         bound: i128,
     },
-    /// The file is no TOML.
+    /// The file is neither TOML nor Java properties.
     #[error("{0}")]
     Syntax(String),
     /// The file cannot be read.
@@ -130,7 +142,39 @@ pub struct ConfigError {
 #[derive(Debug, thiserror::Error)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
+// === impl ConfigError ===
+
+impl ConfigError {
+    pub(crate) fn new(key: &str, place: Place, problem: Problem) -> Self {
+        Self {
+            place,
+            key: key.to_owned(),
+            problem,
+        }
+    }
+}
+
 // === impl Place ===
+
+impl Place {
+    /// A higher layer overrides a lower one.
+    pub(crate) fn layer(&self) -> u8 {
+        match self {
+            Self::Default => 0,
+            Self::File { .. } => 1,
+            Self::Env { .. } => 2,
+            Self::CommandLine => 3,
+        }
+    }
+
+    /// The line of a file; 0 for anything else.
+    pub(crate) fn line(&self) -> usize {
+        match self {
+            Self::File { line, .. } => *line,
+            _ => 0,
+        }
+    }
+}
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

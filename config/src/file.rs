@@ -1,4 +1,4 @@
-//! A TOML file becomes a list of keys with their texts and lines.
+//! A configuration file becomes a list of keys with their texts and lines.
 
 use std::path::Path;
 
@@ -9,12 +9,17 @@ use toml::{
 
 use crate::{
     error::{ConfigError, Place, Problem},
+    properties, server_properties,
+    source::is_properties,
+    suggest::nearest,
     table::broker_key,
     value::{Allowed, ConfigKind},
 };
 
 /// Deeper tables than this hold no keys: the longest key has fewer parts.
 const DEPTH_MAX: usize = 16;
+/// Lines of one assignment, where a document is read statement by statement.
+const STATEMENT_LINES_MAX: usize = 256;
 
 /// A key of a file and its value as text.
 pub(crate) struct Entry {
@@ -24,48 +29,98 @@ pub(crate) struct Entry {
 }
 
 /// All entries of a document, and everything that is wrong with its form.
+#[derive(Default)]
 pub(crate) struct Document {
     pub(crate) entries: Vec<Entry>,
     pub(crate) errors: Vec<ConfigError>,
+    /// A key may be set twice, as in Java properties.
+    pub(crate) last_duplicate_wins: bool,
 }
 
 struct Reader<'a> {
     path: &'a Path,
+    /// The text that spans refer to, and the number of its first line.
     contents: &'a str,
+    first_line: usize,
     document: Document,
 }
 
-/// Reads a document; what parses is read even where something else does not.
+/// Reads TOML, or else Java properties if the name or the text says so.
 pub(crate) fn read(path: &Path, contents: &str) -> Document {
     let mut reader = Reader {
         path,
         contents,
-        document: Document {
-            entries: Vec::new(),
-            errors: Vec::new(),
-        },
+        first_line: 1,
+        document: Document::default(),
     };
     let (table, errors) = DeTable::parse_recoverable(contents);
-    let is_whole = errors.is_empty();
-    for error in errors {
-        let line = error.span().map_or(0, |span| reader.line_of(span.start));
-        reader.fail(line, "", Problem::Syntax(error.message().to_owned()));
-    }
-    // Of a torn document only the syntax is reported: what was recovered may be misleading.
-    if is_whole {
+    let is_toml = path.extension().is_some_and(|it| it == "toml");
+    if errors.is_empty() {
         reader.table(table.get_ref(), "", 0);
+    } else if is_properties(path) || (!is_toml && properties::looks_like(contents)) {
+        return properties::read(path, contents);
+    } else if let Err(broken) = reader.statements() {
+        // Of a torn document only the syntax is reported: what was recovered may be misleading.
+        (reader.contents, reader.first_line) = (contents, 1);
+        reader.document = Document::default();
+        let line_of = |error: &toml::de::Error| {
+            let span = error.span();
+            span.map_or(broken, |span| reader.line_of(span.start))
+        };
+        let mut errors: Vec<_> = errors.iter().map(|it| (line_of(it), it)).collect();
+        // Others may only be about names that are both a value and a table.
+        let first = errors.iter().map(|(line, _)| *line);
+        if let Some(first) = first.filter(|line| *line >= broken).min() {
+            errors.retain(|(line, _)| *line == first);
+        }
+        for (line, error) in errors {
+            reader.fail(line, "", Problem::Syntax(error.message().to_owned()));
+        }
     }
     let mut document = reader.document;
     document.entries.sort_by_key(|entry| entry.line);
     document
 }
 
+/// The key prefix that a table header alone stands for.
+fn prefix_of(mut header: &DeTable<'_>) -> Option<String> {
+    let mut names = Vec::new();
+    while let Some((name, value)) = header.iter().next() {
+        names.push(name.get_ref().to_string());
+        header = value.get_ref().as_table()?;
+    }
+    Some(names.join("."))
+}
+
 // === impl Reader ===
 
 impl Reader<'_> {
+    /// Reads each header and each assignment by itself. TOML forbids a name that is both a value and a
+    /// table, as in `mainstem.flush` beside `mainstem.flush.interval.ms`; our keys are flat.
+    ///
+    /// # Errors
+    /// The line of the first statement that is not valid alone.
+    fn statements(&mut self) -> Result<(), usize> {
+        let (mut rest, mut prefix) = (self.contents, String::new());
+        while !rest.is_empty() {
+            let ends = rest.match_indices('\n').map(|(at, _)| at + 1);
+            let mut ends = ends.chain([rest.len()]).take(STATEMENT_LINES_MAX);
+            let parsed = ends.find_map(|end| Some((end, DeTable::parse(&rest[..end]).ok()?)));
+            let (end, table) = parsed.ok_or(self.first_line)?;
+            (self.contents, rest) = rest.split_at(end);
+            if self.contents.trim_start().starts_with('[') {
+                prefix = prefix_of(table.get_ref()).ok_or(self.first_line)?;
+            } else {
+                self.table(table.get_ref(), &prefix, 0);
+            }
+            self.first_line = self.line_of(end);
+        }
+        Ok(())
+    }
+
     fn line_of(&self, position: usize) -> usize {
         let before = self.contents.as_bytes().iter().take(position);
-        before.filter(|byte| **byte == b'\n').count() + 1
+        before.filter(|byte| **byte == b'\n').count() + self.first_line
     }
 
     fn fail(&mut self, line: usize, key: &str, problem: Problem) {
@@ -94,7 +149,8 @@ impl Reader<'_> {
 
     fn value(&mut self, key: String, value: &Spanned<DeValue<'_>>, line: usize) {
         let known = broker_key(&key);
-        let kind = known.map(|key| key.kind);
+        let of_kafka = || server_properties::treatment(&key).map(|_| ConfigKind::List);
+        let kind = known.map(|key| key.kind).or_else(of_kafka);
         let allowed = known.map(|key| key.allowed);
         match text_of(value.get_ref(), kind) {
             Some(text) => self.document.entries.push(Entry { key, text, line }),
@@ -105,7 +161,7 @@ impl Reader<'_> {
                         reason: wrong_type(&allowed, kind, value.get_ref()),
                     },
                     None => Problem::UnknownKey {
-                        suggestion: crate::load::nearest(&key).map(str::to_owned),
+                        suggestion: nearest(&key).map(str::to_owned),
                     },
                 };
                 self.fail(line, &key, problem);

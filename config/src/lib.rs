@@ -9,39 +9,56 @@
 //! - Each key is written once, in the tables of `node.rs`, `cluster.rs`, `kafka.rs`, `mqtt.rs`, `storage.rs` and
 //!   `topic.rs`. The structs, their defaults, the parsing, the answers to DescribeConfigs and the
 //!   reference file `config/mainstem.toml` all come from there and cannot disagree.
-//! - **Layers**: defaults, then the file (TOML; a table is a dot), then the environment
-//!   (`MAINSTEM_` + upper case, `_` for dots and dashes), then the command line. [`load`] reports
-//!   every unknown key and every invalid value at once, each with its place.
+//! - **Layers**: defaults, then the file (TOML, where a table is a dot, or Java properties), then
+//!   the environment (`MAINSTEM_` + upper case, `_` for dots and dashes), then the command line.
+//!   [`load`] reports every unknown key and every invalid value at once, each with its place.
+//! - The types of keys parse as strictly as Kafka's admin API. The layers also take **other
+//!   spellings** (`64MiB`, `7d`, `:9092`; `spelling.rs`) and Kafka's own keys (`server_properties`).
 //!
 //! No behaviour may live here: nothing that listens, stores or decides at run time, and no I/O
-//! except the reading of the file ([`load_file`]) and of the environment ([`process_env`]).
+//! except the reading of the file ([`load_file`]) and of the environment ([`process_env`]), and the
+//! look-ups for host names and `~`.
 
+mod address;
+mod advertise;
 mod check;
 mod cluster;
+mod env;
 mod error;
 mod explicit;
 mod file;
 mod kafka;
 mod listeners;
 mod load;
+mod log_level;
 mod mqtt;
 mod node;
+mod properties;
 mod reference;
+mod server_properties;
+mod source;
+mod spelling;
 mod storage;
+mod suggest;
 mod table;
 mod topic;
+mod units;
 mod value;
 
+pub use address::{AddressError, resolve_address};
 pub use cluster::{ClusterConfig, ClusterSecret, ProcessRoles};
+pub use env::{ENV_PREFIX, HOME, process_env};
 pub use error::{ConfigError, ConfigErrors, Place, Problem};
 pub use explicit::ExplicitKeys;
 pub use kafka::{GroupConfig, KafkaConfig};
 pub use listeners::{ByListener, HostPort};
-pub use load::{ENV_PREFIX, FILE_BYTES_MAX, FileSource, Sources, load, load_file, process_env};
+pub use load::{Loaded, Sources, load, load_in_detail};
 pub use mainstem_record::TimestampType;
 pub use mqtt::{MqttConfig, OVERFLOW_TOPIC, V3Rejection};
 pub use node::{Config, LogFormat};
-pub use reference::reference_toml;
+pub use reference::{reference_toml, toml_assignment};
+pub use source::{FILE_BYTES_MAX, FileSource, load_file};
+pub use spelling::expand_home;
 pub use storage::StorageConfig;
 pub use table::{BrokerKey, broker_key, broker_keys};
 pub use topic::{

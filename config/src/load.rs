@@ -2,69 +2,42 @@
 
 use std::{
     collections::HashMap,
-    fs,
-    io::{self, Read},
     path::{Path, PathBuf},
 };
 
 use crate::{
-    check,
+    advertise, check,
+    env::HOME,
     error::{ConfigError, ConfigErrors, Place, Problem},
-    file,
+    file, log_level,
     node::Config,
-    table::{broker_key, broker_keys},
+    server_properties::{self, Written},
+    source::FileSource,
+    spelling::{expand_home, respell},
+    suggest::nearest,
+    table::{BrokerKey, broker_key},
+    units::Unit,
     value::ConfigKind,
 };
 
-/// Every variable of the environment that begins so must be a key.
-///
-/// Those are left aside that Kubernetes sets in the pods beside a Service called `mainstem` and that
-/// are nobody's wish: `MAINSTEM_PORT`, `MAINSTEM_PORT_<number>_<TCP|UDP|SCTP>` alone or with `_PROTO`,
-/// `_PORT` or `_ADDR`, `MAINSTEM_SERVICE_HOST`, and `MAINSTEM_SERVICE_PORT` alone or with `_<NAME>`. A
-/// Service whose name only begins with `mainstem-` needs `enableServiceLinks: false` in the pods.
-pub const ENV_PREFIX: &str = "MAINSTEM_";
-/// Bytes of the largest configuration file.
-pub const FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// What Kafka calls some things in other units or another form, and what we call them.
-const KAFKA_NAMES: [(&str, &str); 5] = [
-    ("advertised.listeners", "kafka.advertise"),
-    ("broker.id", "node.id"),
-    ("listeners", "kafka.listen"),
-    ("log.dir", "data.dir"),
-    ("log.dirs", "data.dir"),
-];
-/// Kafka's keys of coarser units, the key that they set, and its milliseconds. The finest unit that is set
-/// counts, wherever it is.
-const KAFKA_UNITS: [(&str, &str, i64); 4] = [
-    ("log.retention.hours", "log.retention.ms", 3_600_000),
-    ("log.retention.minutes", "log.retention.ms", 60_000),
-    ("log.roll.hours", "log.roll.ms", 3_600_000),
-    ("log.roll.jitter.hours", "log.roll.jitter.ms", 3_600_000),
+/// Kafka's keys of coarser units, and the key that they set. The finest unit that is set counts,
+/// wherever it is.
+pub(crate) const KAFKA_UNITS: [(&str, &str); 4] = [
+    ("log.retention.hours", "log.retention.ms"),
+    ("log.retention.minutes", "log.retention.ms"),
+    ("log.roll.hours", "log.roll.ms"),
+    ("log.roll.jitter.hours", "log.roll.jitter.ms"),
 ];
 /// Ours and Kafka's key of the time between syncs: Kafka's counts where ours is not set.
 const INTERVAL_KEY: &str = "mainstem.flush.interval.ms";
 const KAFKA_INTERVAL_KEY: &str = "log.flush.interval.ms";
-/// Names further apart than this are no typing mistakes.
-const SUGGESTION_DISTANCE_MAX: usize = 5;
-/// No suggestion is sought for longer names than this: the work grows with the square.
-const SUGGESTION_BYTES_MAX: usize = 128;
-
-/// A configuration file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileSource {
-    /// The path, for messages.
-    pub path: PathBuf,
-    /// The text.
-    pub contents: String,
-}
 
 /// Where the values come from.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     /// The configuration file, if there is one.
     pub file: Option<FileSource>,
-    /// Variables of the environment (name, value). Those without the prefix are not looked at.
+    /// Variables of the environment (name, value). Only `HOME` and those with the prefix are looked at.
     pub env: Vec<(String, String)>,
     /// Keys and values of the command line, `--set` and dedicated flags alike; later ones win.
     pub flags: Vec<(String, String)>,
@@ -73,13 +46,29 @@ pub struct Sources {
 /// Where each key that is not at its default was set last.
 pub(crate) type Places = HashMap<&'static str, Place>;
 
+/// The layers together.
+#[derive(Debug)]
+pub struct Loaded {
+    /// The configuration, or every unknown key, invalid value and contradiction.
+    pub config: Result<Config, ConfigErrors>,
+    /// What was ignored or taken otherwise than written.
+    pub warnings: Vec<ConfigError>,
+    /// Where each key that is not at its default was set last.
+    pub places: HashMap<&'static str, Place>,
+}
+
 #[derive(Default)]
-struct Loader {
-    config: Config,
-    places: Places,
+pub(crate) struct Loader {
+    pub(crate) config: Config,
+    pub(crate) places: Places,
+    /// Listen addresses as they were written.
+    pub(crate) written: HashMap<&'static str, String>,
+    /// Keys of Kafka that are yet to be translated.
+    pub(crate) kafka: HashMap<&'static str, Written>,
     /// The milliseconds of the unit in which keys were set, of those that have several.
     units: HashMap<&'static str, i64>,
     errors: Vec<ConfigError>,
+    warnings: Vec<ConfigError>,
 }
 
 /// Puts the layers together: defaults, file, environment, command line.
@@ -87,6 +76,11 @@ struct Loader {
 /// # Errors
 /// Every unknown key, every invalid value and every contradiction, at once.
 pub fn load(sources: Sources) -> Result<Config, ConfigErrors> {
+    load_in_detail(sources).config
+}
+
+/// As [`load`], with the warnings and the place of each value.
+pub fn load_in_detail(sources: Sources) -> Loaded {
     let mut loader = Loader::default();
     if let Some(source) = &sources.file {
         loader.file(source);
@@ -95,67 +89,11 @@ pub fn load(sources: Sources) -> Result<Config, ConfigErrors> {
     for (key, value) in &sources.flags {
         loader.set(key.trim(), value, Place::CommandLine);
     }
-    let Loader {
-        mut config,
-        places,
-        mut errors,
-        ..
-    } = loader;
-    config.settle();
-    config.explicit.0.extend(places.keys());
-    if !places.contains_key(INTERVAL_KEY) && places.contains_key(KAFKA_INTERVAL_KEY) {
-        config.topic.take_kafka_interval();
-    }
-    check::check(&config, &places, &mut errors);
-    if errors.is_empty() {
-        Ok(config)
-    } else {
-        Err(ConfigErrors(errors))
-    }
-}
-
-/// Reads a configuration file.
-///
-/// # Errors
-/// It cannot be read, is no UTF-8, or has more than [`FILE_BYTES_MAX`] bytes.
-pub fn load_file(path: &Path) -> Result<FileSource, ConfigErrors> {
-    match read_bounded(path) {
-        Ok(contents) => Ok(FileSource {
-            path: path.to_owned(),
-            contents,
-        }),
-        Err(error) => Err(ConfigErrors(vec![ConfigError {
-            place: Place::File {
-                path: path.to_owned(),
-                line: 0,
-            },
-            key: String::new(),
-            problem: Problem::Unreadable(error),
-        }])),
-    }
-}
-
-/// The variables of this process that [`load`] looks at. Bytes that are no UTF-8 are replaced, so
-/// that the value is refused with its place instead of ending the process.
-pub fn process_env() -> Vec<(String, String)> {
-    std::env::vars_os()
-        .map(|(name, value)| {
-            let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-            (text(name), text(value))
-        })
-        .filter(|(name, _)| name.starts_with(ENV_PREFIX))
-        .collect()
-}
-
-fn read_bounded(path: &Path) -> io::Result<String> {
-    let mut contents = String::new();
-    let file = fs::File::open(path)?;
-    file.take(FILE_BYTES_MAX + 1)
-        .read_to_string(&mut contents)?;
-    if contents.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    Ok(contents)
+    loader.translate_kafka();
+    loader.imply_advertised();
+    let home = sources.env.iter().find(|(name, _)| name == HOME);
+    loader.expand_data_dir(home.map(|(_, home)| home.as_str()));
+    loader.finish()
 }
 
 // === impl Loader ===
@@ -164,85 +102,80 @@ impl Loader {
     fn file(&mut self, source: &FileSource) {
         let document = file::read(&source.path, &source.contents);
         self.errors.extend(document.errors);
-        let mut lines: HashMap<String, usize> = HashMap::new();
-        for entry in document.entries {
-            let place = Place::File {
-                path: source.path.clone(),
-                line: entry.line,
-            };
-            if let Some(first_line) = lines.insert(entry.key.clone(), entry.line) {
-                self.fail(entry.key, place, Problem::Duplicate { first_line });
-                continue;
-            }
-            self.set(&entry.key, &entry.text, place);
-        }
-        self.errors.sort_by_key(|error| match error.place {
-            Place::File { line, .. } => line,
-            _ => 0,
-        });
-    }
-
-    fn env(&mut self, variables: &[(String, String)]) {
-        let coarser = KAFKA_UNITS.iter().map(|(name, ..)| *name);
-        let names = broker_keys().iter().map(|key| key.name).chain(coarser);
-        let by_variable: HashMap<String, &'static str> =
-            names.map(|name| (env_name(name), name)).collect();
-        let mut ours: Vec<&(String, String)> = variables
-            .iter()
-            .filter(|(name, _)| name.starts_with(ENV_PREFIX))
-            .collect();
-        // The environment has no order; messages should.
-        ours.sort();
-        for (name, value) in ours {
-            let place = Place::Env { name: name.clone() };
-            match by_variable.get(name) {
-                Some(key) => self.set(key, value, place),
-                None if is_service_link(name) => {}
-                None => {
-                    let bare = name.strip_prefix(ENV_PREFIX).unwrap_or(name);
-                    let dotted = bare.to_ascii_lowercase().replace('_', ".");
-                    let suggestion = nearest(&dotted).map(env_name);
-                    self.fail(String::new(), place, Problem::UnknownKey { suggestion });
-                }
-            }
-        }
-    }
-
-    fn set(&mut self, name: &str, value: &str, place: Place) {
-        let coarser = KAFKA_UNITS.iter().find(|(theirs, ..)| *theirs == name);
-        let Some((_, ours, unit_ms)) = coarser else {
-            self.set_key(name, value, place);
-            return;
+        let place = |line| Place::File {
+            path: source.path.clone(),
+            line,
         };
-        let finer = self.units.get(ours).is_some_and(|known| known < unit_ms);
-        match value.trim().parse::<i64>() {
-            Err(_) => {
-                let (value, reason) = (value.to_owned(), "expected an integer".to_owned());
-                self.fail(name.to_owned(), place, Problem::Invalid { value, reason });
-            }
-            Ok(_) if finer => {}
-            Ok(count) => {
-                // No limit has no unit.
-                let ms = match count {
-                    ..0 => count,
-                    _ => count.saturating_mul(*unit_ms),
-                };
-                self.set_key(ours, &ms.to_string(), place);
-                self.units.insert(*ours, *unit_ms);
+        let entries = document.entries.iter();
+        let last_lines: HashMap<&str, usize> = entries.map(|it| (&*it.key, it.line)).collect();
+        let mut first_lines: HashMap<&str, usize> = HashMap::new();
+        for file::Entry { key, text, line } in &document.entries {
+            let last_line = last_lines.get(key.as_str()).filter(|last| *last != line);
+            if let Some(last) = last_line.filter(|_| document.last_duplicate_wins) {
+                let problem = Problem::Ignored(format!("set again on line {last}"));
+                self.warn(key, place(*line), problem);
+            } else if let Some(first_line) = first_lines.insert(key, *line) {
+                self.fail(key, place(*line), Problem::Duplicate { first_line });
+            } else {
+                self.set(key, text, place(*line));
             }
         }
+        self.errors.sort_by_key(|error| error.place.line());
     }
 
-    fn set_key(&mut self, name: &str, value: &str, place: Place) {
-        let Some(key) = broker_key(name) else {
+    /// Sets a key of ours or of Kafka.
+    pub(crate) fn set(&mut self, name: &str, value: &str, place: Place) {
+        if let Some(key) = broker_key(name) {
+            self.set_key(key, value, place);
+        } else if let Some((_, ours)) = KAFKA_UNITS.iter().find(|(theirs, _)| *theirs == name) {
+            self.set_coarser(name, ours, value, place);
+        } else if let Some(treatment) = server_properties::treatment(name) {
+            self.set_kafka(name, treatment, value, place);
+        } else {
             let suggestion = nearest(name).map(str::to_owned);
-            self.fail(name.to_owned(), place, Problem::UnknownKey { suggestion });
-            return;
+            self.fail(name, place, Problem::UnknownKey { suggestion });
+        }
+    }
+
+    fn set_coarser(&mut self, name: &str, ours: &'static str, value: &str, place: Place) {
+        let Unit::Time(unit_ms) = Unit::of(name) else {
+            unreachable!("{name} ends with its unit");
         };
-        match (key.set)(&mut self.config, value) {
+        let ms = match value.trim().parse::<i64>() {
+            // No limit has no unit.
+            Ok(count @ ..0) => Ok(Some(count.into())),
+            Ok(count) => Ok(Some(count.saturating_mul(unit_ms).into())),
+            // With a unit of its own it need not be whole hours.
+            Err(_) if value.contains(char::is_alphabetic) => Unit::Time(1).parse(value.trim()),
+            Err(_) => Ok(None),
+        };
+        match ms.and_then(|ms| ms.ok_or("expected an integer")) {
+            Err(reason) => {
+                let (value, reason) = (value.to_owned(), reason.to_owned());
+                self.fail(name, place, Problem::Invalid { value, reason });
+            }
+            Ok(_) if self.units.get(ours).is_some_and(|known| *known < unit_ms) => {}
+            Ok(ms) => {
+                self.set(ours, &ms.to_string(), place);
+                self.units.insert(ours, unit_ms);
+            }
+        }
+    }
+
+    fn set_key(&mut self, key: &BrokerKey, value: &str, place: Place) {
+        let text = value.trim();
+        // What is valid as written is never read in another way.
+        let set = (key.set)(&mut self.config, text).or_else(|reason| {
+            let canonical = respell(key, text)?.ok_or(reason)?;
+            (key.set)(&mut self.config, &canonical)
+        });
+        match set {
             Ok(()) => {
                 self.units.insert(key.name, 1);
                 self.places.insert(key.name, place);
+                if advertise::KEYS.contains(&key.name) {
+                    self.written.insert(key.name, text.to_owned());
+                }
             }
             Err(reason) => {
                 // A secret that is too short is one all the same.
@@ -250,90 +183,77 @@ impl Loader {
                     ConfigKind::Password => "(not shown)".to_owned(),
                     _ => value.to_owned(),
                 };
-                self.fail(name.to_owned(), place, Problem::Invalid { value, reason });
+                self.fail(key.name, place, Problem::Invalid { value, reason });
             }
         }
     }
 
-    fn fail(&mut self, key: String, place: Place, problem: Problem) {
-        self.errors.push(ConfigError {
-            place,
-            key,
-            problem,
-        });
-    }
-}
-
-/// Whether Kubernetes makes a variable of this name for a Service called `mainstem`.
-fn is_service_link(name: &str) -> bool {
-    let Some(rest) = name.strip_prefix(ENV_PREFIX) else {
-        return false;
-    };
-    let is_port_name = |text: &str| {
-        let legal = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
-        !text.is_empty() && text.chars().all(legal)
-    };
-    matches!(rest, "PORT" | "SERVICE_HOST" | "SERVICE_PORT")
-        || rest.strip_prefix("SERVICE_PORT_").is_some_and(is_port_name)
-        || rest.strip_prefix("PORT_").is_some_and(is_linked_port)
-}
-
-/// `<number>_<protocol>`, alone or with a detail.
-fn is_linked_port(text: &str) -> bool {
-    let mut parts = text.split('_');
-    let number = parts.next().is_some_and(|part| part.parse::<u16>().is_ok());
-    let protocol = matches!(parts.next(), Some("TCP" | "UDP" | "SCTP"));
-    let detail = matches!(parts.next(), None | Some("PROTO" | "PORT" | "ADDR"));
-    number && protocol && detail && parts.next().is_none()
-}
-
-/// The variable of the environment that sets a key.
-pub(crate) fn env_name(key: &str) -> String {
-    let upper = key.to_ascii_uppercase();
-    format!("{ENV_PREFIX}{}", upper.replace(['.', '-'], "_"))
-}
-
-/// The key that someone who wrote `name` probably meant: the broker key of a topic config, Kafka's
-/// other name of it, one that ends with it (the first part left out), or the nearest by spelling.
-pub(crate) fn nearest(name: &str) -> Option<&'static str> {
-    if name.is_empty() || name.len() > SUGGESTION_BYTES_MAX {
-        return None;
-    }
-    if let Some(synonym) = crate::topic::topic_key(name).and_then(|key| key.broker_synonym) {
-        return Some(synonym);
-    }
-    if let Some((_, ours)) = KAFKA_NAMES.iter().find(|(theirs, _)| *theirs == name) {
-        return Some(ours);
-    }
-    let names = || broker_keys().iter().map(|key| key.name);
-    let tail = format!(".{name}");
-    names().find(|key| key.ends_with(&tail)).or_else(|| {
-        names()
-            .map(|key| (distance(key, name), key))
-            .min()
-            .filter(|(distance, _)| *distance <= SUGGESTION_DISTANCE_MAX.min(name.len() / 2))
-            .map(|(_, key)| key)
-    })
-}
-
-/// Levenshtein distance in bytes.
-fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, left) in a.bytes().enumerate() {
-        let mut diagonal = i;
-        let mut last = i + 1;
-        for (cell, right) in row.iter_mut().skip(1).zip(b.bytes()) {
-            let changed = diagonal + usize::from(left != right);
-            diagonal = *cell;
-            last = changed.min(last + 1).min(diagonal + 1);
-            *cell = last;
-        }
-        if let Some(first) = row.first_mut() {
-            *first = i + 1;
+    fn expand_data_dir(&mut self, home: Option<&str>) {
+        let home = PathBuf::from(home.unwrap_or_default());
+        let written: &Path = &self.config.data_dir;
+        let Some(expanded) = expand_home(written, &home) else {
+            return;
+        };
+        let place = self.place_of("data.dir");
+        if written.is_dir() {
+            // A node whose data is there must not start empty somewhere else.
+            let note = "`~` is not expanded, because this path exists below the working directory";
+            self.warn("data.dir", place, Problem::Other(note.to_owned()));
+        } else if home.as_os_str().is_empty() {
+            let why = "cannot expand `~`: HOME is not set";
+            self.fail("data.dir", place, Problem::Other(why.to_owned()));
+        } else {
+            self.config.data_dir = expanded;
         }
     }
-    row.last().copied().unwrap_or_default()
+
+    fn finish(mut self) -> Loaded {
+        self.config.settle();
+        self.config.explicit.0.extend(self.places.keys());
+        if !self.places.contains_key(INTERVAL_KEY) && self.places.contains_key(KAFKA_INTERVAL_KEY) {
+            self.config.topic.take_kafka_interval();
+            self.inherit_place(INTERVAL_KEY, KAFKA_INTERVAL_KEY);
+        }
+        if !log_level::has_default(&self.config.log_level) {
+            let key = "mainstem.log.level";
+            let note =
+                "other modules log nothing, not even errors; begin with `info,` to keep them";
+            self.warn(key, self.place_of(key), Problem::Other(note.to_owned()));
+        }
+        check::check(&self.config, &self.places, &mut self.errors);
+        self.warnings
+            .sort_by_key(|warning| (warning.place.layer(), warning.place.line()));
+        Loaded {
+            config: match self.errors.is_empty() {
+                true => Ok(self.config),
+                false => Err(ConfigErrors(self.errors)),
+            },
+            warnings: self.warnings,
+            places: self.places,
+        }
+    }
+
+    pub(crate) fn place_of(&self, key: &str) -> Place {
+        self.places.get(key).cloned().unwrap_or(Place::Default)
+    }
+
+    /// The value of `key` follows from that of `from`.
+    pub(crate) fn inherit_place(&mut self, key: &'static str, from: &str) {
+        self.places.insert(key, self.place_of(from));
+    }
+
+    pub(crate) fn fail(&mut self, key: &str, place: Place, problem: Problem) {
+        self.errors.push(ConfigError::new(key, place, problem));
+    }
+
+    pub(crate) fn warn(&mut self, key: &str, place: Place, problem: Problem) {
+        self.warnings.push(ConfigError::new(key, place, problem));
+    }
 }
 
+#[cfg(test)]
+mod properties_tests;
+#[cfg(test)]
+mod spelling_tests;
 #[cfg(test)]
 mod tests;

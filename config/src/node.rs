@@ -7,11 +7,12 @@ use crate::{
     explicit::ExplicitKeys,
     kafka::{GroupConfig, KafkaConfig},
     listeners::{ByListener, HostPort},
+    log_level,
     mqtt::MqttConfig,
     storage::StorageConfig,
     table::{broker_key, section},
     topic::TopicDefaults,
-    value::{Allowed, BOOLEAN, LISTEN, PATH, TEXT, int_from, ints, loopback, words},
+    value::{Allowed, BOOLEAN, LISTEN, PATH, int_from, ints, loopback, words},
 };
 
 /// How log lines look.
@@ -33,26 +34,30 @@ section! {
         /// The directory for all data of this node. Each node needs its own.
         "data.dir" => data_dir: PathBuf = PathBuf::from("./data"), String, PATH;
         /// The address of the Kafka listener.
-        "kafka.listen" => kafka_listen: SocketAddr = loopback(9092), String, LISTEN;
+        "kafka.listen" => kafka_listen: Option<SocketAddr> = Some(loopback(9092)), String,
+            LISTEN;
         /// The `host:port` advertised to Kafka clients; empty: the listen address.
         "kafka.advertise" => kafka_advertise: Option<HostPort> = None, String,
             Allowed::Any("host:port with a port from 1 to 65535, or empty");
-        /// Additional Kafka listeners as comma-separated `NAME://IP:PORT`, for example
+        /// Additional Kafka listeners as comma-separated `NAME://HOST:PORT`, for example
         /// `external://10.0.0.1:9093`. A client that connects to one receives each node's
         /// advertised address for the listener of the same name.
         "kafka.listeners" => kafka_listeners: ByListener<SocketAddr> = ByListener::default(), List,
-            Allowed::Any("up to 15 NAME://IP:PORT entries with distinct names other than 'kafka', or empty");
+            Allowed::Any("up to 15 NAME://HOST:PORT entries with distinct names other than 'kafka', or empty");
         /// The addresses advertised for `kafka.listeners`, as comma-separated `NAME://HOST:PORT`. A
         /// listener without an entry advertises its listen address.
         "kafka.advertised.listeners" => kafka_advertised_listeners: ByListener<HostPort> =
             ByListener::default(), List,
             Allowed::Any("NAME://HOST:PORT for listeners of kafka.listeners; or empty");
         /// The address of the MQTT listener (TCP).
-        "mqtt.listen" => mqtt_listen: SocketAddr = loopback(1883), String, LISTEN;
+        "mqtt.listen" => mqtt_listen: Option<SocketAddr> = Some(loopback(1883)), String,
+            LISTEN;
         /// The address of the MQTT over WebSocket listener.
-        "mqtt.ws.listen" => mqtt_ws_listen: SocketAddr = loopback(8083), String, LISTEN;
+        "mqtt.ws.listen" => mqtt_ws_listen: Option<SocketAddr> = Some(loopback(8083)), String,
+            LISTEN;
         /// The address of the admin HTTP listener, which serves metrics, health checks and status.
-        "admin.listen" => admin_listen: SocketAddr = loopback(9404), String, LISTEN;
+        "admin.listen" => admin_listen: Option<SocketAddr> = Some(loopback(9404)), String,
+            LISTEN;
         /// Allows listeners on non-loopback addresses, although clients are not authenticated yet.
         "insecure" => insecure: bool = false, Boolean, BOOLEAN;
         /// The log output format: human-readable text, or one JSON object per line.
@@ -60,7 +65,8 @@ section! {
             Allowed::OneOf(&["human", "json"]);
         /// The log level (error, warn, info, debug, trace), optionally per module
         /// (`info,mainstem_log=debug`).
-        "mainstem.log.level" => log_level: String = "info".to_owned(), String, TEXT;
+        "mainstem.log.level" => log_level: String = "info".to_owned(), String,
+            Allowed::Matching(log_level::is_valid, "off, error, warn, info, debug or trace, and MODULE=LEVEL entries, separated by commas");
         /// Milliseconds that connections get to finish in-flight requests during a graceful
         /// shutdown.
         "mainstem.drain.ms" => drain_ms: u64 = 10_000, Long, ints(0, 3_600_000);

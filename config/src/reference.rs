@@ -1,7 +1,7 @@
 //! The reference file, `config/mainstem.toml`.
 
 use crate::{
-    load::env_name,
+    env::env_name,
     table::{BrokerKey, broker_keys},
     value::ConfigKind,
 };
@@ -18,6 +18,7 @@ const HEAD: &str = "\
 #     [mqtt]
 #     listen = \"127.0.0.1:1884\"
 # is the same as mqtt.listen = \"127.0.0.1:1884\". Unknown keys are errors.
+# Sizes and durations may have a unit, in quotes: \"64MiB\", \"10MB\", \"30s\", \"7d\".
 ";
 
 /// The text of the reference file: every broker key with its documentation, what is allowed, the
@@ -38,11 +39,7 @@ pub fn reference_toml() -> String {
             env_name(key.name)
         );
         comment(&mut text, &allowed);
-        text.push_str(&format!(
-            "#{} = {}\n",
-            written_name(key),
-            written_default(key)
-        ));
+        text.push_str(&format!("#{}\n", toml_assignment(key, &key.default)));
     }
     text
 }
@@ -60,15 +57,19 @@ fn written_name(key: &BrokerKey) -> String {
     }
 }
 
-fn written_default(key: &BrokerKey) -> String {
+/// The TOML assignment that gives a key this value.
+pub fn toml_assignment(key: &BrokerKey, value: &str) -> String {
+    format!("{} = {}", written_name(key), toml_value(key, value))
+}
+
+fn toml_value(key: &BrokerKey, value: &str) -> String {
     match key.kind {
         ConfigKind::Boolean
         | ConfigKind::Int
         | ConfigKind::Short
         | ConfigKind::Long
-        | ConfigKind::Double => key.default.clone(),
-        // No default holds a quote or a backslash; the test that parses the file would tell.
-        _ => format!("\"{}\"", key.default),
+        | ConfigKind::Double => value.to_owned(),
+        _ => toml::Value::from(value).to_string(),
     }
 }
 

@@ -280,12 +280,10 @@ pub(crate) use words;
 pub(crate) const BOOLEAN: Allowed = Allowed::Any("true or false");
 /// An address to listen on.
 pub(crate) const LISTEN: Allowed = Allowed::Any(
-    "an IP address and a port, for example 127.0.0.1:9092 or [::1]:9092; port 0 picks a free port",
+    "HOST:PORT such as localhost:9092 or [::1]:9092, :PORT for all interfaces, or empty for no listener",
 );
 /// A path.
 pub(crate) const PATH: Allowed = Allowed::Any("a non-empty path");
-/// Text.
-pub(crate) const TEXT: Allowed = Allowed::Matching(|text| !text.is_empty(), "a non-empty string");
 
 /// An address of loopback, for defaults.
 pub(crate) const fn loopback(port: u16) -> SocketAddr {

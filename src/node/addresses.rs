@@ -10,10 +10,10 @@ use mainstem_config::HostPort;
 pub struct ClientAddresses {
     /// The Kafka listeners.
     pub kafka: Vec<KafkaAddress>,
-    /// MQTT over TCP.
-    pub mqtt: SocketAddr,
-    /// MQTT over WebSocket.
-    pub mqtt_ws: SocketAddr,
+    /// MQTT over TCP, unless it is switched off.
+    pub mqtt: Option<SocketAddr>,
+    /// MQTT over WebSocket, unless it is switched off.
+    pub mqtt_ws: Option<SocketAddr>,
 }
 
 /// A listener for Kafka clients.

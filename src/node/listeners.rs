@@ -21,8 +21,8 @@ pub struct Listeners {
 struct ClientListeners {
     /// By name, each with its advertised address.
     kafka: BTreeMap<String, (Bound, HostPort)>,
-    mqtt: Bound,
-    mqtt_ws: Bound,
+    mqtt: Option<Bound>,
+    mqtt_ws: Option<Bound>,
 }
 
 // === impl Listeners ===
@@ -60,8 +60,8 @@ impl Listeners {
                     advertised: advertised.clone(),
                 })
                 .collect(),
-            mqtt: clients.mqtt.local_addr,
-            mqtt_ws: clients.mqtt_ws.local_addr,
+            mqtt: clients.mqtt.as_ref().map(|bound| bound.local_addr),
+            mqtt_ws: clients.mqtt_ws.as_ref().map(|bound| bound.local_addr),
         })
     }
 
@@ -87,16 +87,15 @@ impl ClientListeners {
         };
         let (kafka_max, mqtt_max) = (config.kafka.connections_max, config.mqtt.connections_max);
         let mut kafka = BTreeMap::new();
-        let first = (
-            KAFKA_LISTENER,
-            config.kafka_listen,
-            config.kafka_advertise.as_ref(),
-        );
+        let advertised = config.kafka_advertise.as_ref();
+        let first = config
+            .kafka_listen
+            .map(|address| (KAFKA_LISTENER, address, advertised));
         let named = config.kafka_listeners.0.iter().map(|(name, address)| {
             let advertised = config.kafka_advertised_listeners.0.get(name);
             (name.as_str(), *address, advertised)
         });
-        for (name, address, advertised) in std::iter::once(first).chain(named) {
+        for (name, address, advertised) in first.into_iter().chain(named) {
             let bound = bind("kafka", address, kafka_max).await?;
             let listening = || HostPort {
                 host: bound.local_addr.ip().to_string(),
@@ -105,10 +104,17 @@ impl ClientListeners {
             let advertised = advertised.cloned().unwrap_or_else(listening);
             kafka.insert(name.to_owned(), (bound, advertised));
         }
+        let (mut mqtt, mut mqtt_ws) = (None, None);
+        if let Some(address) = config.mqtt_listen {
+            mqtt = Some(bind("mqtt", address, mqtt_max).await?);
+        }
+        if let Some(address) = config.mqtt_ws_listen {
+            mqtt_ws = Some(bind("mqtt-ws", address, mqtt_max).await?);
+        }
         Ok(Self {
             kafka,
-            mqtt: bind("mqtt", config.mqtt_listen, mqtt_max).await?,
-            mqtt_ws: bind("mqtt-ws", config.mqtt_ws_listen, mqtt_max).await?,
+            mqtt,
+            mqtt_ws,
         })
     }
 
@@ -127,11 +133,14 @@ impl ClientListeners {
             broker: broker.clone(),
             registry: registry.clone(),
         })?;
-        let mut listening = vec![
-            self.mqtt.serve(env, &net, mqtt.handler(Transport::Tcp)),
-            self.mqtt_ws
-                .serve(env, &net, mqtt.handler(Transport::WebSocket)),
+        let mut listening = Vec::new();
+        let transports = [
+            (self.mqtt, Transport::Tcp),
+            (self.mqtt_ws, Transport::WebSocket),
         ];
+        for (bound, transport) in transports {
+            listening.extend(bound.map(|bound| bound.serve(env, &net, mqtt.handler(transport))));
+        }
         for (name, (bound, _)) in self.kafka {
             listening.push(bound.serve(env, &net, kafka.handler(&name)));
         }

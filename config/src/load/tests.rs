@@ -1,11 +1,13 @@
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{collections::BTreeSet, fs, net::SocketAddr};
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::value::Allowed;
+use crate::{
+    FILE_BYTES_MAX, broker_keys, env::env_name, load_file, suggest::distance, value::Allowed,
+};
 
-fn file(contents: &str) -> Sources {
+pub(super) fn file(contents: &str) -> Sources {
     Sources {
         file: Some(FileSource {
             path: "m.toml".into(),
@@ -15,19 +17,19 @@ fn file(contents: &str) -> Sources {
     }
 }
 
-fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+pub(super) fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
     let pairs = pairs.iter();
     pairs.map(|(k, v)| ((*k).into(), (*v).into())).collect()
 }
 
-fn flags(flags: &[(&str, &str)]) -> Sources {
+pub(super) fn flags(flags: &[(&str, &str)]) -> Sources {
     Sources {
         flags: pairs(flags),
         ..Sources::default()
     }
 }
 
-fn failure(sources: Sources) -> String {
+pub(super) fn failure(sources: Sources) -> String {
     load(sources).expect_err("must be refused").to_string()
 }
 
@@ -39,8 +41,8 @@ fn nothing_set_is_the_default() {
 #[test]
 fn defaults_are_those_that_are_documented() {
     let config = Config::default();
-    assert_eq!(config.kafka_listen, "127.0.0.1:9092".parse().expect("addr"));
-    assert_eq!(config.mqtt_ws_listen.port(), 8083);
+    assert_eq!(config.kafka_listen, "127.0.0.1:9092".parse().ok());
+    assert_eq!(config.mqtt_ws_listen.expect("on").port(), 8083);
     assert_eq!(config.data_dir, PathBuf::from("./data"));
     assert_eq!(config.kafka.request_bytes_max, 100 << 20);
     assert_eq!(
@@ -110,7 +112,9 @@ fn variables_that_kubernetes_makes_of_a_service_are_left_aside() {
             env: pairs(&[(typo, "1")]),
             ..Sources::default()
         };
-        assert!(failure(sources).contains("unknown key"), "{typo}");
+        let loaded = load_in_detail(sources);
+        assert_eq!(loaded.config.expect(typo), Config::default());
+        assert!(loaded.warnings[0].to_string().contains("unknown variable"));
     }
 }
 
@@ -137,7 +141,7 @@ fn tables_dots_and_quoted_dots_are_the_same() {
     ];
     for form in forms {
         let config = load(file(form)).expect(form);
-        assert_eq!(config.mqtt_ws_listen.port(), 1, "{form}");
+        assert_eq!(config.mqtt_ws_listen.expect("on").port(), 1, "{form}");
     }
 }
 
@@ -191,29 +195,24 @@ fn everything_wrong_is_reported_at_once_with_its_place() {
         "num.partitions = 0\n\n[mqtt]\nreceive.maximum = 70000\nrecieve.maximum = 5\n\
          max.queued.bytes = true\n[kafka]\nlisten = 9092\n[[route]]\nfilter = 1\n",
     );
-    sources.env = pairs(&[
-        ("MAINSTEM_TYPO", "1"),
-        ("MAINSTEM_LOG_LEVEL", "debug"),
-        ("MAINSTEM_NODE_ID", "-1"),
-    ]);
+    sources.env = pairs(&[("MAINSTEM_LOG_LEVEL", "loud"), ("MAINSTEM_NODE_ID", "-1")]);
     sources.flags = pairs(&[
-        ("log.dirs", "/a"),
+        ("data.dirs", "/a"),
         ("log.retention.hours", "long"),
-        ("insecure", "yes"),
+        ("insecure", "maybe"),
     ]);
     let expected = "\
 m.toml:1: num.partitions: invalid value \"0\": expected an integer from 1 to 10000
 m.toml:4: mqtt.receive.maximum: invalid value \"70000\": expected an integer from 1 to 65535
 m.toml:5: mqtt.recieve.maximum: unknown key; did you mean mqtt.receive.maximum?
 m.toml:6: mqtt.max.queued.bytes: invalid value \"true\": expected an integer of 1024 or more, up to 9223372036854775807
-m.toml:8: kafka.listen: invalid value \"9092\": expected an IP address and a port, for example 127.0.0.1:9092 or [::1]:9092; port 0 picks a free port, in quotes; this is a TOML integer
+m.toml:8: kafka.listen: invalid value \"9092\": expected HOST:PORT such as localhost:9092 or [::1]:9092, :PORT for all interfaces, or empty for no listener, in quotes; this is a TOML integer
 m.toml:9: route: unknown key
-environment variable MAINSTEM_LOG_LEVEL: unknown key; did you mean MAINSTEM_MAINSTEM_LOG_LEVEL?
+environment variable MAINSTEM_LOG_LEVEL: mainstem.log.level: invalid value \"loud\": expected off, error, warn, info, debug or trace, and MODULE=LEVEL entries, separated by commas
 environment variable MAINSTEM_NODE_ID: node.id: invalid value \"-1\": expected an integer of 0 or more, up to 2147483647
-environment variable MAINSTEM_TYPO: unknown key
-command line: log.dirs: unknown key; did you mean data.dir?
+command line: data.dirs: unknown key; did you mean data.dir?
 command line: log.retention.hours: invalid value \"long\": expected an integer
-command line: insecure: invalid value \"yes\": expected true or false";
+command line: insecure: invalid value \"maybe\": expected true or false";
     assert_eq!(failure(sources), expected);
 }
 
@@ -298,7 +297,7 @@ fn kafka_clients_have_listeners_with_names() {
         "a b://127.0.0.1:1",
     ] {
         let message = failure(flags(&[("kafka.listeners", wrong)]));
-        assert!(message.contains("NAME://IP:PORT"), "{wrong}: {message}");
+        assert!(message.contains("NAME://HOST:PORT"), "{wrong}: {message}");
     }
 }
 
@@ -415,7 +414,7 @@ fn files_that_cannot_be_read_are_refused_with_their_name() {
     let path = dir.path().join("m.toml");
     let refused = |path: &Path| load_file(path).expect_err("refused").to_string();
     assert!(refused(&path).contains("m.toml: failed to read the file: "));
-    fs::write(&path, b"\xff\xfe").expect("write");
+    fs::write(&path, b"\xff\xfe\x00").expect("write");
     assert!(refused(&path).contains("failed to read the file"));
     fs::write(&path, vec![b'#'; FILE_BYTES_MAX as usize + 1]).expect("write");
     assert!(refused(&path).contains("failed to read the file"));
@@ -426,10 +425,7 @@ fn files_that_cannot_be_read_are_refused_with_their_name() {
 
 #[test]
 fn every_hint_is_a_key() {
-    for (theirs, ours) in KAFKA_NAMES {
-        assert!(broker_key(theirs).is_none() && broker_key(ours).is_some());
-        assert_eq!(nearest(theirs), Some(ours));
-    }
+    assert_eq!(nearest("NUM_PARTITIONS"), Some("num.partitions"));
     assert_eq!(nearest("retention.ms"), Some("log.retention.ms"));
     assert_eq!(nearest("max.keepalive"), Some("mqtt.max.keepalive"));
     assert_eq!(nearest("zzzzzzzz"), None);
@@ -474,7 +470,7 @@ proptest! {
             ("mqtt.ws.listen", "127.0.0.1:0"),
             ("admin.listen", "127.0.0.1:0"),
         ]));
-        prop_assert_eq!(result.expect("valid").kafka_listen, address);
+        prop_assert_eq!(result.expect("valid").kafka_listen, Some(address));
     }
 }
 

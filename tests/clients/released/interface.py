@@ -124,7 +124,8 @@ def _serve_accepts(settings: Mapping[str, str], variables: Mapping[str, str]) ->
     flags = [f"--set={key}={value}" for key, value in {**settings, **LISTENERS}.items()]
     done = run("serve", *flags, "--data-dir=/dev/null/data", variables=variables)
     assert done.returncode in (FAILED, REJECTED), f"exit code {done.returncode}\n{done.stderr}"
-    return done.returncode == FAILED
+    # An unknown variable only warns.
+    return done.returncode == FAILED and "unknown variable" not in done.stderr
 
 
 def _toml(value: str) -> str:

@@ -152,8 +152,8 @@ impl Addresses {
     fn new(host: HostId, config: &Config) -> Self {
         let at = |address: SocketAddr| SocketAddr::new(host.ip(), address.port());
         Self {
-            kafka: at(config.kafka_listen),
-            mqtt: at(config.mqtt_listen),
+            kafka: at(config.kafka_listen.expect("a listener")),
+            mqtt: at(config.mqtt_listen.expect("a listener")),
         }
     }
 }
@@ -178,8 +178,8 @@ impl Node {
         let door = Door::new(place, config);
         let at = door.nodes[0];
         let config = Arc::new(Config {
-            kafka_listen: at.kafka,
-            mqtt_listen: at.mqtt,
+            kafka_listen: Some(at.kafka),
+            mqtt_listen: Some(at.mqtt),
             ..Config::clone(config)
         });
         let wired = wire(&place.env, config, metadata).await;

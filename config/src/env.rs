@@ -1,0 +1,113 @@
+//! The environment as a layer: which variable sets which key.
+
+use std::collections::HashMap;
+
+use crate::{
+    error::{Place, Problem},
+    load::{KAFKA_UNITS, Loader},
+    server_properties::TRANSLATED,
+    suggest::nearest,
+    table::broker_keys,
+};
+
+/// What the variable of every key begins with.
+///
+/// One that is no key only warns, since Kubernetes sets such variables in every pod beside a Service
+/// whose name begins with `mainstem`.
+pub const ENV_PREFIX: &str = "MAINSTEM_";
+/// The variable that `~` stands for.
+pub const HOME: &str = "HOME";
+
+/// The variables of this process that [`load`](crate::load) looks at. Bytes that are no UTF-8 are
+/// replaced, so that the value is rejected with its place instead of ending the process.
+pub fn process_env() -> Vec<(String, String)> {
+    std::env::vars_os()
+        .map(|(name, value)| {
+            let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+            (text(name), text(value))
+        })
+        .filter(|(name, _)| name.starts_with(ENV_PREFIX) || name == HOME)
+        .collect()
+}
+
+/// The variable that sets a key. The word `mainstem` is not repeated.
+pub(crate) fn env_name(key: &str) -> String {
+    env_alias(key.strip_prefix("mainstem.").unwrap_or(key))
+}
+
+/// The variable with the whole key after the prefix.
+pub(crate) fn env_alias(key: &str) -> String {
+    let upper = key.to_ascii_uppercase();
+    format!("{ENV_PREFIX}{}", upper.replace(['.', '-'], "_"))
+}
+
+/// Every name that has a variable.
+pub(crate) fn settable_names() -> impl Iterator<Item = &'static str> {
+    let ours = broker_keys().iter().map(|key| key.name);
+    ours.chain(KAFKA_UNITS.map(|(name, _)| name))
+        .chain(TRANSLATED)
+}
+
+// === impl Loader ===
+
+impl Loader {
+    pub(crate) fn env(&mut self, variables: &[(String, String)]) {
+        let by_variable: HashMap<String, &'static str> = settable_names()
+            .flat_map(|name| [(env_name(name), name), (env_alias(name), name)])
+            .collect();
+        let mut ours: Vec<&(String, String)> = variables
+            .iter()
+            .filter(|(name, _)| name.starts_with(ENV_PREFIX))
+            .collect();
+        // The environment has no order; messages should.
+        ours.sort();
+        for (name, value) in &ours {
+            let place = Place::Env { name: name.clone() };
+            let Some(key) = by_variable.get(name) else {
+                self.unknown_variable(name, place);
+                continue;
+            };
+            let primary = env_name(key);
+            if *name != primary && ours.iter().any(|(other, _)| *other == primary) {
+                self.warn(key, place, Problem::Ignored(format!("{primary} is set")));
+            } else {
+                self.set(key, value, place);
+            }
+        }
+    }
+
+    fn unknown_variable(&mut self, name: &str, place: Place) {
+        let bare = name.strip_prefix(ENV_PREFIX).unwrap_or(name);
+        // Those of a Service called just `mainstem` are in every usual deployment.
+        if is_service_link(bare) {
+            return;
+        }
+        let mut endings = bare.match_indices('_').map(|(at, _)| &bare[at + 1..]);
+        let suggestion = match endings.any(is_service_link) {
+            true => None,
+            false => nearest(bare).map(env_name),
+        };
+        self.warn("", place, Problem::UnknownVariable { suggestion });
+    }
+}
+
+/// Whether Kubernetes makes a variable of a Service's name and this ending: `PORT`,
+/// `PORT_<number>_<protocol>` alone or with a detail, `SERVICE_HOST`, or `SERVICE_PORT` alone or with a name.
+pub(crate) fn is_service_link(rest: &str) -> bool {
+    let is_port_name = |text: &str| {
+        let legal = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
+        !text.is_empty() && text.chars().all(legal)
+    };
+    matches!(rest, "PORT" | "SERVICE_HOST" | "SERVICE_PORT")
+        || rest.strip_prefix("SERVICE_PORT_").is_some_and(is_port_name)
+        || rest.strip_prefix("PORT_").is_some_and(is_linked_port)
+}
+
+/// `<number>_<protocol>`, alone or with a detail.
+fn is_linked_port(text: &str) -> bool {
+    let mut parts = text.split('_');
+    let number = parts.next().is_some_and(|part| part.parse::<u16>().is_ok());
+    let protocol = matches!(parts.next(), Some("TCP" | "UDP" | "SCTP"));
+    let detail = matches!(parts.next(), None | Some("PROTO" | "PORT" | "ADDR"));
+    number && protocol && detail && parts.next().is_none()
+}

@@ -1,0 +1,139 @@
+//! The keys of Kafka's `server.properties` that are not also ours.
+//!
+//! A key that says where data is, how nodes are reached or who may connect is translated to our keys,
+//! or is an error. The rest tunes parts that Mainstem does not have, and only warns.
+
+mod keys;
+mod listeners;
+
+pub(crate) use self::keys::{TRANSLATED, Treatment, treatment};
+use crate::{
+    address::is_loopback_text,
+    error::{Place, Problem},
+    load::Loader,
+};
+
+/// The value of a key that is translated once all layers are read.
+#[derive(Debug, Clone)]
+pub(crate) struct Written {
+    name: &'static str,
+    text: String,
+    place: Place,
+}
+
+// === impl Written ===
+
+impl Written {
+    fn items(&self) -> impl Iterator<Item = &str> {
+        let items = self.text.split(',').map(str::trim);
+        items.filter(|item| !item.is_empty())
+    }
+}
+
+// === impl Loader ===
+
+impl Loader {
+    /// Takes a key of Kafka. Values are never shown: some are passwords.
+    pub(crate) fn set_kafka(&mut self, name: &str, how: Treatment, text: &str, place: Place) {
+        let text = text.trim();
+        match how {
+            Treatment::Translated(name) => {
+                let text = text.to_owned();
+                self.kafka.insert(name, Written { name, text, place });
+            }
+            Treatment::Rejected { unless, .. }
+                if text.is_empty() || text.eq_ignore_ascii_case(unless) => {}
+            Treatment::Rejected { why, .. } => {
+                self.fail(name, place, Problem::Other(why.to_owned()));
+            }
+            Treatment::Ignored(why) => self.warn(name, place, Problem::Ignored(why.to_owned())),
+        }
+    }
+
+    /// Sets our keys from Kafka's.
+    pub(crate) fn translate_kafka(&mut self) {
+        if let Some(id) = self.kafka_value("broker.id").filter(|id| id.text != "-1") {
+            self.translate(&id, "node.id", &id.text);
+        }
+        let dirs = self.kafka_value("log.dirs");
+        if let Some(dirs) = dirs.or_else(|| self.kafka_value("log.dir")) {
+            match dirs.items().collect::<Vec<_>>()[..] {
+                [dir] => self.translate(&dirs, "data.dir", dir),
+                _ if self.is_overridden(&dirs, "data.dir") => {}
+                _ => self.reject(&dirs, "a node has one data directory: set data.dir"),
+            }
+        }
+        let own_voter = self.translate_quorum();
+        self.translate_listeners(own_voter);
+        if let Some(zookeeper) = self.kafka_value("zookeeper.connect") {
+            let why = "Mainstem does not use ZooKeeper; nodes find each other by cluster.seeds";
+            let hosts = zookeeper.text.split('/').next().unwrap_or_default();
+            // Otherwise each broker of a real cluster would silently become a cluster of its own.
+            if is_loopback_text(hosts) || self.places.contains_key("cluster.seeds") {
+                self.warn(
+                    zookeeper.name,
+                    zookeeper.place,
+                    Problem::Ignored(why.to_owned()),
+                );
+            } else {
+                self.reject(&zookeeper, why);
+            }
+        }
+    }
+
+    /// The controllers become the seeds. Returns the entry of this node among static voters.
+    fn translate_quorum(&mut self) -> Option<Written> {
+        let voters = self.kafka_value("controller.quorum.voters");
+        let Some(voters) = voters else {
+            let servers = self.kafka_value("controller.quorum.bootstrap.servers")?;
+            self.translate(&servers, "cluster.seeds", &servers.text);
+            return None;
+        };
+        let entries = voters.items().map(|voter| {
+            let (id, address) = voter.split_once('@')?;
+            Some((id.parse::<i32>().ok()?, address))
+        });
+        let Some(entries) = entries.collect::<Option<Vec<_>>>() else {
+            self.reject(
+                &voters,
+                "expected ID@HOST:PORT entries; or set cluster.seeds",
+            );
+            return None;
+        };
+        let seeds: Vec<&str> = entries.iter().map(|(_, address)| *address).collect();
+        self.translate(&voters, "cluster.seeds", &seeds.join(","));
+        let (_, own) = entries.iter().find(|(id, _)| *id == self.config.node_id)?;
+        let is_seed = self.config.cluster.seeds.iter().any(|seed| seed == own);
+        is_seed.then(|| Written {
+            text: (*own).to_owned(),
+            ..voters.clone()
+        })
+    }
+
+    /// A key of Kafka that is set and not empty.
+    fn kafka_value(&self, name: &str) -> Option<Written> {
+        let written = self.kafka.get(name);
+        written.filter(|it| !it.text.is_empty()).cloned()
+    }
+
+    /// Whether our key is set in the layer of Kafka's, or in a later one.
+    fn is_overridden(&self, from: &Written, key: &str) -> bool {
+        self.place_of(key).layer() >= from.place.layer()
+    }
+
+    fn translate(&mut self, from: &Written, key: &'static str, text: &str) {
+        if !self.is_overridden(from, key) {
+            self.set(key, text, from.place.clone());
+        } else if self.place_of(key).layer() == from.place.layer()
+            && self.config.value_of(key).as_deref() != Some(text)
+        {
+            let problem = Problem::Other(format!("overridden by {key}"));
+            self.warn(from.name, from.place.clone(), problem);
+        }
+    }
+
+    fn reject(&mut self, written: &Written, why: impl Into<String>) {
+        let problem = Problem::Other(why.into());
+        self.fail(written.name, written.place.clone(), problem);
+    }
+}

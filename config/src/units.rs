@@ -1,0 +1,154 @@
+//! Sizes and durations with units, such as `64MiB` and `7d`.
+
+/// What the plain number of a key counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unit {
+    Bytes,
+    /// So many milliseconds.
+    Time(i64),
+    Percent,
+    Count,
+}
+
+const SECOND: i64 = 1000;
+const MINUTE: i64 = 60 * SECOND;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
+
+/// The keys whose names do not give their unit.
+const UNNAMED: [(&str, Unit); 6] = [
+    ("log.cleaner.dedupe.buffer.size", Unit::Bytes),
+    ("mqtt.max.keepalive", Unit::Time(SECOND)),
+    ("mqtt.max.packet.size", Unit::Bytes),
+    ("mqtt.max.session.expiry.interval", Unit::Time(SECOND)),
+    ("mqtt.persistent.client.expiration", Unit::Time(SECOND)),
+    ("mqtt.sys.interval", Unit::Time(SECOND)),
+];
+
+// === impl Unit ===
+
+impl Unit {
+    pub(crate) fn of(key: &str) -> Self {
+        if let Some((_, unit)) = UNNAMED.iter().find(|(name, _)| *name == key) {
+            return *unit;
+        }
+        let named = key.split('.').find_map(|word| match word {
+            "bytes" | "throttled" => Some(Self::Bytes),
+            "ms" => Some(Self::Time(1)),
+            "seconds" => Some(Self::Time(SECOND)),
+            "minutes" => Some(Self::Time(MINUTE)),
+            "hours" => Some(Self::Time(HOUR)),
+            "percent" => Some(Self::Percent),
+            _ => None,
+        });
+        named.unwrap_or(Self::Count)
+    }
+
+    /// The plain number that `text` means. `Ok(None)`: it does not begin with a number.
+    ///
+    /// # Errors
+    /// What is wrong with its unit.
+    pub(crate) fn parse(self, text: &str) -> Result<Option<i128>, &'static str> {
+        let Some(terms) = terms(text) else {
+            return Ok(None);
+        };
+        let per = match self {
+            Self::Time(ms) => i128::from(ms),
+            _ => 1,
+        };
+        let mut total: i128 = 0;
+        for term in &terms {
+            let factor = match (self, term.unit) {
+                (_, "") if terms.len() == 1 => per,
+                // Only durations add up, as in `1h30m`.
+                (Self::Time(_), unit) => milliseconds(unit).ok_or(TIME_UNITS)?.into(),
+                _ if terms.len() > 1 => return Ok(None),
+                (Self::Bytes, unit) => bytes(unit).ok_or(SIZE_UNITS)?,
+                (Self::Percent, "%") => 1,
+                (Self::Percent | Self::Count, _) => return Ok(None),
+            };
+            let scaled = term.digits * factor;
+            // `1.000` is a thousand in much of the world.
+            if term.unit.is_empty() && term.divisor > 1 {
+                return Ok(None);
+            }
+            if scaled % term.divisor != 0 {
+                return Err("expected a whole number of bytes or milliseconds");
+            }
+            total += scaled / term.divisor;
+        }
+        if total % per != 0 {
+            return Err("expected a whole number of the key's own unit");
+        }
+        Ok(Some(total / per))
+    }
+}
+
+const TIME_UNITS: &str = "expected a number, or a duration with the units ms, s, m, h, d or w";
+/// `M` alone is a power of 1024 to Java and of 1000 to Kubernetes, so it is not guessed.
+const SIZE_UNITS: &str = "expected bytes, or a size in kB, MB, GB, TB (powers of 1000) or KiB, MiB, \
+                          GiB, TiB (powers of 1024)";
+
+/// A number, `digits / divisor`, and the word after it.
+struct Term<'a> {
+    digits: i128,
+    divisor: i128,
+    unit: &'a str,
+}
+
+fn terms(text: &str) -> Option<Vec<Term<'_>>> {
+    /// With these bounds no product or sum overflows.
+    const DIGITS_MAX: usize = 20;
+    const TERMS_MAX: usize = 6;
+    let mut terms = Vec::new();
+    let mut rest = text;
+    while !rest.is_empty() {
+        let is_number = |c: char| c.is_ascii_digit() || matches!(c, '.' | '_');
+        let after = rest.trim_start_matches(is_number);
+        let number = rest[..rest.len() - after.len()].replace('_', "");
+        if number.len() > DIGITS_MAX || terms.len() == TERMS_MAX {
+            return None;
+        }
+        let (whole, fraction) = number.split_once('.').unwrap_or((&number, ""));
+        let after = after.trim_start();
+        rest = after.trim_start_matches(|c: char| c.is_ascii_alphabetic() || "%/".contains(c));
+        terms.push(Term {
+            digits: format!("{whole}{fraction}").parse().ok()?,
+            divisor: 10_i128.pow(u32::try_from(fraction.len()).ok()?),
+            unit: &after[..after.len() - rest.len()],
+        });
+        rest = rest.trim_start();
+    }
+    (!terms.is_empty()).then_some(terms)
+}
+
+fn milliseconds(unit: &str) -> Option<i64> {
+    // It may mean months.
+    if unit == "M" {
+        return None;
+    }
+    Some(match unit.to_ascii_lowercase().as_str() {
+        "ms" | "millis" | "millisecond" | "milliseconds" => 1,
+        "s" | "sec" | "secs" | "second" | "seconds" => SECOND,
+        "m" | "min" | "mins" | "minute" | "minutes" => MINUTE,
+        "h" | "hr" | "hrs" | "hour" | "hours" => HOUR,
+        "d" | "day" | "days" => DAY,
+        "w" | "week" | "weeks" => 7 * DAY,
+        _ => return None,
+    })
+}
+
+fn bytes(unit: &str) -> Option<i128> {
+    let unit = unit.to_ascii_lowercase();
+    let unit = unit.strip_suffix("/s").unwrap_or(&unit);
+    if matches!(unit, "b" | "byte" | "bytes") {
+        return Some(1);
+    }
+    let (prefix, rest) = unit.split_at_checked(1)?;
+    let power = u32::try_from("kmgt".find(prefix)?).ok()? + 1;
+    match rest {
+        "b" => Some(1000_i128.pow(power)),
+        "ib" | "i" => Some(1024_i128.pow(power)),
+        _ => None,
+    }
+}

@@ -1,0 +1,79 @@
+//! Logs, for people or as JSON lines, on standard error.
+//!
+//! An event is rate-limited if a client caused it (`limit`), becomes one line in which all text is
+//! escaped and bounded (`format`), and is written by a thread of its own (`writer`).
+
+mod format;
+mod limit;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::sync::{Arc, OnceLock};
+
+use mainstem_config::{Config, LogFormat};
+use mainstem_env::{Clock, RealClock};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::{EnvFilter, Layer, layer::Context, prelude::*};
+
+use self::{limit::Limiter, writer::Writer};
+
+static STDERR: OnceLock<Writer> = OnceLock::new();
+
+/// Turns events into lines.
+struct Lines {
+    format: LogFormat,
+    limiter: Limiter,
+    writer: Writer,
+}
+
+/// Installs the process's subscriber.
+pub(crate) fn start(config: &Config) -> Result<(), String> {
+    let filter = filter(config)?;
+    let writer = Writer::start(std::io::stderr(), config.log_format)
+        .map_err(|error| format!("failed to start the log writer: {error}"))?;
+    let writer = STDERR.get_or_init(|| writer).clone();
+    let lines = Lines::new(config.log_format, Arc::new(RealClock::new()), writer);
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .init();
+    Ok(())
+}
+
+/// Which events are logged.
+pub(crate) fn filter(config: &Config) -> Result<EnvFilter, String> {
+    // openraft logs as errors what is routine and handled by its caller: a peer that has not started
+    // yet, a membership change that waits for another, a call during shutdown. The metadata service
+    // logs the real failures. Who wants to read openraft's lines asks for them by name.
+    let level = &config.log_level;
+    EnvFilter::try_new(format!("openraft=off,openraft::replication=off,{level}"))
+        .map_err(|error| format!("mainstem.log.level '{level}': {error}"))
+}
+
+/// Waits briefly until all lines are written. `false`: standard error is blocked, and a direct write
+/// to it would not return.
+pub(crate) fn flush() -> bool {
+    STDERR.get().is_none_or(Writer::flush)
+}
+
+// === impl Lines ===
+
+impl Lines {
+    fn new(format: LogFormat, clock: Arc<dyn Clock>, writer: Writer) -> Self {
+        Self {
+            format,
+            limiter: Limiter::new(clock),
+            writer,
+        }
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Lines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        if let Some(suppressed) = self.limiter.admit(event) {
+            let line = format::event(self.format, event, suppressed);
+            self.writer.write(&line);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+use std::{
+    io::{BufRead, BufReader},
+    os::unix::process::ExitStatusExt,
+    process::{Command, Stdio},
+};
+
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, setrlimit};
+
+use super::*;
+
+/// Set for the process that a test starts as its subject.
+const SUBJECT: &str = "WATCHDOG_TEST_SUBJECT";
+const LIMITS: Limits = Limits {
+    stall: Duration::from_secs(1),
+    shutdown: Duration::from_secs(3),
+};
+const PARKED: Progress = progress(1, 0);
+
+const fn progress(parks_and_wakes: u64, busy_ms: u64) -> Progress {
+    Progress {
+        parks_and_wakes,
+        busy: Duration::from_millis(busy_ms),
+    }
+}
+
+#[test]
+fn idle_and_busy_workers_are_not_stalled_and_a_stall_alone_ends_nothing() {
+    let mut watch = Watch::new(LIMITS);
+    for tick in 1..100 {
+        assert_eq!(watch.tick(&[PARKED, progress(2, tick)]), None);
+        assert_eq!(watch.stalled, 0);
+    }
+    for _ in 0..100 {
+        assert_eq!(watch.tick(&[PARKED, progress(2, 99)]), None);
+    }
+    assert_eq!(watch.stalled, 1);
+    assert_eq!(watch.tick(&[PARKED, progress(3, 99)]), None);
+    assert_eq!(watch.stalled, 0);
+}
+
+#[test]
+fn a_shutdown_gets_its_time_however_many_signals_come() {
+    let mut watch = Watch::new(LIMITS);
+    for _ in 0..LIMITS.shutdown.div_duration_f64(TICK) as u32 {
+        watch.signalled();
+        assert_eq!(watch.tick(&[PARKED]), None);
+    }
+    assert_eq!(watch.tick(&[PARKED]), Some("the shutdown timed out"));
+}
+
+/// Blocks the only worker of a runtime for good, in a process with the real log and watchdog.
+fn stall() {
+    let no_core = Rlimit {
+        current: Some(0),
+        maximum: Some(0),
+    };
+    setrlimit(Resource::Core, no_core).expect("limit");
+    logging::start(&mainstem_config::Config::default()).expect("log");
+    let mut builder = Builder::new_multi_thread();
+    let runtime = builder.worker_threads(1).enable_all().build();
+    let runtime = runtime.expect("runtime");
+    let _watchdog = Watchdog::start(runtime.handle(), LIMITS).expect("watchdog");
+    let blocked = runtime.spawn(async { std::thread::sleep(Duration::from_secs(60)) });
+    runtime.block_on(blocked).expect("slept");
+}
+
+#[test]
+fn a_stalled_runtime_is_logged_and_sigterm_still_ends_the_process() {
+    if std::env::var_os(SUBJECT).is_some() {
+        return stall();
+    }
+    let name = std::thread::current().name().map(str::to_owned);
+    let mut child = Command::new(std::env::current_exe().expect("this program"))
+        .args(["--exact", &name.expect("the test's name")])
+        .env(SUBJECT, "1")
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("it starts");
+    let mut lines = BufReader::new(child.stderr.take().expect("piped")).lines();
+    let mut next = || lines.next().and_then(Result::ok).unwrap_or_default();
+    let stalled = next();
+    kill_process(Pid::from_child(&child), Signal::TERM).expect("signal");
+    let aborting = next();
+    let status = child.wait().expect("it ends");
+    assert!(
+        stalled.contains("ERROR the async runtime is stalled"),
+        "{stalled}"
+    );
+    assert!(stalled.contains("stalled_workers=1 workers=1"), "{stalled}");
+    assert!(aborting.contains("aborting"), "{aborting}");
+    assert_eq!(status.signal(), Some(Signal::ABORT.as_raw()));
+}
