@@ -16,7 +16,7 @@ pub(crate) struct Addresses {
     pub(crate) admin: Option<SocketAddr>,
 }
 
-fn client_rows(clients: &ClientAddresses) -> Vec<(String, String)> {
+fn client_rows(config: &Config, clients: &ClientAddresses) -> Vec<(String, String)> {
     let row =
         |kafka: &KafkaAddress| format!("{}  (advertised as {})", kafka.address, kafka.advertised);
     let first = clients.kafka(KAFKA_LISTENER).into_iter();
@@ -30,9 +30,10 @@ fn client_rows(clients: &ClientAddresses) -> Vec<(String, String)> {
     );
     let mqtt = clients.mqtt.map(|address| address.to_string());
     rows.extend(mqtt.map(|address| ("MQTT".to_owned(), address)));
+    let path = config.mqtt.ws_path.as_deref().unwrap_or("/mqtt");
     let ws = clients
         .mqtt_ws
-        .map(|address| format!("ws://{address}/mqtt"));
+        .map(|address| format!("ws://{address}{path}"));
     rows.extend(ws.map(|url| ("MQTT/WebSocket".to_owned(), url)));
     rows
 }
@@ -81,7 +82,7 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
         rows.push(("Cluster".to_owned(), nodes));
     }
     match &addresses.clients {
-        Some(clients) => rows.extend(client_rows(clients)),
+        Some(clients) => rows.extend(client_rows(config, clients)),
         None => rows.push((
             "Clients".to_owned(),
             "none: process.roles is controller".to_owned(),

@@ -19,24 +19,31 @@ pub enum V3Rejection {
 
 words!(V3Rejection { "disconnect" => V3Rejection::Disconnect, "drop" => V3Rejection::AckAndDrop });
 
+fn is_url_path(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#');
+    text.is_empty() || (text.starts_with('/') && text.bytes().all(is_plain))
+}
+
 section! {
     /// What concerns MQTT clients.
     pub struct MqttConfig, at mqtt, titled "MQTT clients" {
         /// Milliseconds that a new connection has to send a complete CONNECT packet.
         "mqtt.connect.timeout.ms" => connect_timeout_ms: u64 = 10_000, Long, ints(1, 3_600_000);
-        /// The maximum packet size in bytes, in either direction.
+        /// The maximum size in bytes of a packet from a client. A publish of this size is stored,
+        /// unless its topic sets a lower `max.message.bytes`. At most 15000000 takes effect.
         "mqtt.max.packet.size" => packet_bytes_max: usize = 2_000_000, Int, ints(1024, 268_435_455);
         /// The maximum number of levels in a topic name or topic filter.
-        "mqtt.max.topic.levels" => topic_levels_max: usize = 128, Int, ints(1, 65_535);
-        /// The maximum number of topic filters in one SUBSCRIBE or UNSUBSCRIBE packet.
-        "mqtt.max.subscriptions.per.packet" => subscriptions_per_packet_max: usize = 100, Int,
-            ints(1, 100_000);
+        "mqtt.max.topic.levels" => topic_levels_max: usize = 201, Int, ints(1, 65_535);
+        /// The maximum number of topic filters that one SUBSCRIBE packet is granted; the rest are
+        /// rejected in its SUBACK. By default only the packet size limits them.
+        "mqtt.max.subscriptions.per.packet" => subscriptions_per_packet_max: usize = 2_147_483_647,
+            Int, int_from(1);
         /// The maximum number of subscriptions per client.
-        "mqtt.max.subscriptions.per.client" => subscriptions_per_client_max: usize = 1000, Int,
+        "mqtt.max.subscriptions.per.client" => subscriptions_per_client_max: usize = 100_000, Int,
             ints(1, 1_000_000);
         /// The maximum number of unacknowledged QoS 1 and 2 messages from a client (the server's
-        /// Receive Maximum in MQTT 5).
-        "mqtt.receive.maximum" => receive_maximum: u16 = 32, Int, ints(1, 65_535);
+        /// Receive Maximum in MQTT 5). A client that sends more is read more slowly.
+        "mqtt.receive.maximum" => receive_maximum: u16 = 1024, Int, ints(1, 65_535);
         /// The maximum number of in-flight QoS 1 and 2 messages to a client, even if its Receive
         /// Maximum is higher.
         "mqtt.max.inflight" => outgoing_inflight_max: u16 = 1024, Int, ints(1, 65_535);
@@ -53,8 +60,9 @@ section! {
         /// disconnects.
         "mqtt.persistent.client.expiration" => v3_session_expiry_s: u32 = 604_800, Long,
             ints(0, u32::MAX as i128);
-        /// The maximum number of QoS 2 messages per client that await a PUBREL.
-        "mqtt.max.awaiting.rel" => awaiting_rel_max: u16 = 100, Int, ints(1, 65_535);
+        /// The maximum number of QoS 2 messages per client that await a PUBREL; a client that
+        /// exceeds it is disconnected. A value below `mqtt.receive.maximum` counts as that.
+        "mqtt.max.awaiting.rel" => awaiting_rel_max: u16 = 65_535, Int, ints(1, 65_535);
         /// The maximum number of messages queued in memory per connected session.
         "mqtt.max.queued.messages" => queue_messages_max: usize = 1000, Int, ints(1, 10_000_000);
         /// The maximum bytes of messages queued in memory per connected session.
@@ -65,8 +73,9 @@ section! {
         "mqtt.max.subscriber.lag" => subscriber_lag_max: i64 = 1_000_000, Long, long_from(1);
         /// The maximum number of retained messages across all topics.
         "mqtt.retained.max.messages" => retained_messages_max: usize = 1_000_000, Int, int_from(0);
-        /// The maximum payload size of a retained message in bytes.
-        "mqtt.retained.max.payload.bytes" => retained_bytes_max: usize = 1_048_576, Int,
+        /// The maximum payload size of a retained message in bytes. By default only the packet size
+        /// limits it.
+        "mqtt.retained.max.payload.bytes" => retained_bytes_max: usize = 268_435_455, Int,
             ints(0, 268_435_455);
         /// The maximum size of a will message in bytes, including topic, payload and properties.
         "mqtt.will.max.bytes" => will_bytes_max: usize = 262_144, Int, ints(0, 268_435_455);
@@ -99,8 +108,11 @@ section! {
         /// sessions.
         "mqtt.cursor.checkpoint.ms" => cursor_checkpoint_ms: u64 = 1000, Long, ints(1, 3_600_000);
         /// The maximum size of a WebSocket frame in bytes.
-        "mqtt.ws.max.frame.bytes" => ws_frame_bytes_max: usize = 2_097_152, Int,
+        "mqtt.ws.max.frame.bytes" => ws_frame_bytes_max: usize = 16_777_216, Int,
             ints(1024, 268_435_466);
+        /// The only URL path on which WebSocket connections are accepted; empty: any path.
+        "mqtt.ws.path" => ws_path: Option<String> = None, String,
+            Allowed::Matching(is_url_path, "empty, or a URL path such as /mqtt");
     }
     also {}
 }

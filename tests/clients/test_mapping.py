@@ -139,7 +139,7 @@ def test_internal_topics_are_never_shown(broker, devices):
     assert topics == {"internal/x"}
 
 
-def test_dollar_topics_do_not_reach_the_log(devices, admin):
+def test_dollar_topics_get_no_kafka_topic_of_their_own(devices, admin):
     publisher = devices().start()
     publisher.publish("$own/x", b"m", 0)
     publisher.publish("after-dollar/x", b"m", 1)

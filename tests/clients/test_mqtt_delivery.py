@@ -159,7 +159,7 @@ def test_topic_aliases_are_understood(devices):
 def test_connack_tells_the_limits(devices):
     device = devices().start()
     props = device.connack[2]
-    assert props.ReceiveMaximum == 32
+    assert props.ReceiveMaximum == 1024
     assert props.TopicAliasMaximum == 10
     assert props.MaximumPacketSize == 2_000_000
 
@@ -208,12 +208,16 @@ def test_a_packet_above_the_maximum_ends_the_connection(devices):
     assert device.wait_closed() == 0x95
 
 
-def test_a_payload_above_the_topics_limit_is_refused_for_good(devices):
+def test_a_payload_above_the_topics_limit_is_refused_for_good(broker, devices):
+    from confluent_kafka.admin import AdminClient, NewTopic
+
+    admin = AdminClient({"bootstrap.servers": broker.bootstrap})
+    admin.create_topics([NewTopic("limited", 1, 1, config={"max.message.bytes": "1048588"})])["limited"].result(15)
     device = devices().start()
     # Above max.message.bytes of the topic, below the largest packet. Packet too large (0x95) is none
     # of the reasons that a PUBACK may give, quota exceeded is.
-    assert device.publish("big/c", b"x" * 1_500_000) == 0x97
-    assert device.publish("big/c", b"fits") == 0
+    assert device.publish("limited/c", b"x" * 1_500_000) == 0x97
+    assert device.publish("limited/c", b"fits") == 0
 
 
 def test_a_client_without_an_id_is_given_one(devices):

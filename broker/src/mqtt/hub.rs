@@ -55,6 +55,7 @@ pub(crate) struct Hub {
     pub(crate) timers: Timers,
     /// Held while a route is decided.
     pub(crate) deciding: tokio::sync::Mutex<()>,
+    pub(crate) unrecorded: super::routes::Unrecorded,
     pub(crate) will_turns: tokio::sync::Semaphore,
     /// What was said of first levels that cannot have a Kafka topic.
     pub(crate) overflow_notices: OverflowNotices,
@@ -87,6 +88,7 @@ impl Hub {
             store,
             timers: Timers::new(core.env.clone()),
             deciding: tokio::sync::Mutex::default(),
+            unrecorded: Mutex::default(),
             will_turns: tokio::sync::Semaphore::new(WILLS_AT_ONCE),
             overflow_notices: OverflowNotices::default(),
             numbers: AtomicU64::new(1),

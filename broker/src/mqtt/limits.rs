@@ -32,13 +32,30 @@ pub(crate) const RETAINED_STRIPES: usize = 16;
 /// How often expired retained messages are swept.
 pub(crate) const RETAINED_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// First levels whose route is recorded in the metadata. Beyond it, what has no Kafka topic goes to
-/// the overflow topic without a record: a client that invents first levels cannot fill the metadata.
-pub(crate) const ROUTES_MAX: usize = 100_000;
+/// The largest packet whose record is sure to be replicated in one message between nodes: with the
+/// headers that we add, and behind the smaller records of a forwarded batch.
+pub const STORED_PACKET_BYTES_MAX: usize = 15_000_000;
 
-/// QoS 2 publishes of one session that may wait for PUBREL, whatever the configuration says: a
-/// partition remembers this many sequences of a session.
-pub(crate) const AWAITING_REL_MAX: usize = 128;
+/// QoS 2 publishes of one connection that the caller may have unanswered. Half of the sequences that
+/// a partition remembers of a session, so that it knows every one whose intent is not marked as
+/// stored (`session/inbound.rs`).
+pub const QOS2_UNANSWERED_MAX: usize = 64;
+
+/// Unreleased QoS 2 publishes of one session while some node of the cluster cannot read the marks
+/// of intents: all sequences that a partition remembers of a session.
+pub(crate) const UNMARKED_QOS2_MAX: u16 = 128;
+
+/// The estimated memory of one session's subscriptions, in bytes.
+pub(crate) const SUBSCRIPTION_BYTES_MAX: usize = 128 << 20;
+
+/// The estimated memory of one level of a filter: a node of the trie.
+pub(crate) const FILTER_LEVEL_BYTES: usize = 256;
+
+/// Bytes of subscription records that are appended as one batch.
+pub(crate) const SUBSCRIPTION_BATCH_BYTES: usize = 256 << 10;
+
+/// Filters of one packet that are handled in one step; between steps others run.
+pub(crate) const FILTERS_PER_STEP: usize = 256;
 
 /// Messages of QoS 0 that one call of [`super::Session::next`] returns at most.
 pub(crate) const DELIVERIES_PER_CALL_MAX: usize = 512;
@@ -53,8 +70,9 @@ pub(crate) const SHARED_PAYLOAD_PART: usize = 4;
 /// Batches up to this size are always shared.
 pub(crate) const SHARED_BATCH_BYTES_MAX: usize = 16 << 10;
 
-/// User properties of one delivery; more (a Kafka record may have any number) are dropped.
-pub(crate) const USER_PROPERTIES_MAX: usize = 64;
+/// User properties of one packet. An empty one takes ten times as much memory as it does of the
+/// packet, so the packet size alone is no bound. More headers of a Kafka record are dropped.
+pub const USER_PROPERTIES_MAX: usize = 4096;
 
 /// `$SYS` messages that may wait beyond a full queue: the log does not have them.
 pub(crate) const BROADCAST_RESERVE: usize = 64;
@@ -79,7 +97,7 @@ pub(crate) const RELEASES_AT_ONCE: usize = 64;
 /// The pause between two attempts to publish a will, or to read after an error.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// The shortest time between two warnings of first levels that cannot have a Kafka topic.
+/// The shortest time between two warnings of first levels that have no Kafka topic.
 pub(crate) const OVERFLOW_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// First levels that are known to have been warned of; beyond it all are forgotten.

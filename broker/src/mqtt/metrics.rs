@@ -19,7 +19,7 @@ pub(crate) struct MqttMetrics {
     /// Gone from the log before a session came to it.
     pub(crate) dropped_retention: IntCounter,
     pub(crate) dropped_damaged: IntCounter,
-    /// QoS 0 publishes that were shed.
+    /// QoS 0 publishes that could not be stored.
     pub(crate) dropped_shed: IntCounter,
     /// Clean sessions that were too far behind.
     pub(crate) dropped_slow: IntCounter,

@@ -6,7 +6,7 @@
 //! - [`session`]: what is known of a client. Its durable part is the records of `__mqtt_sessions`.
 //! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
 //!   partition, so nothing is copied for those who are away.
-//! - [`publish`]: where a publish goes, and its append.
+//! - [`routes`]: which Kafka topic a publish goes to; [`publish`]: its checks and its append.
 //! - [`append`]: what the leader of a partition does around an append, local or forwarded.
 //! - [`overflow`]: says in the log what a Kafka consumer will not find under its own name.
 //! - [`drops`]: counts and logs what is dropped or skipped.
@@ -35,6 +35,7 @@ mod metrics;
 mod overflow;
 mod publish;
 mod retained;
+mod routes;
 mod session;
 mod share;
 mod timers;
@@ -50,8 +51,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_MAX};
 pub use mapping::forged_header;
 pub use session::{PublishTicket, Session};
+pub use topic::has_control_character;
 pub use types::{
     ConnectError, ConnectRequest, Connected, Delivery, Disconnect, ENCODING_SLOTS, Message,
     MessageProperties, MqttStats, OutboundPhase, Publish, PublishError, QoS, Rejection, Resume,
@@ -87,6 +90,7 @@ impl Mqtt {
     /// sessions durable. New connections are refused.
     pub(crate) async fn close(&self) {
         self.hub.close().await;
+        self.hub.flush_routes().await;
     }
 
     /// A CONNECT that the codec has accepted. A connection that has the session now gets
@@ -106,6 +110,17 @@ impl Mqtt {
     /// QoS 0. It is dropped for those who have stopped reading.
     pub fn broadcast(&self, topic: &str, payload: Bytes) {
         self.hub.broadcast(topic, payload);
+    }
+
+    /// The Receive Maximum to announce now: the configured one, but less during an upgrade.
+    pub fn receive_maximum(&self) -> u16 {
+        let configured = self.hub.core.config.mqtt.receive_maximum;
+        configured.clamp(1, self.hub.unreleased_max())
+    }
+
+    /// Counts and logs a QoS 0 publish that could not be stored.
+    pub fn report_shed(&self, client_id: &str, error: &PublishError) {
+        self.hub.report_shed(client_id, error);
     }
 
     /// Present numbers.

@@ -1,5 +1,5 @@
-//! Warnings of MQTT topics whose first level cannot be the name of a Kafka topic: it is empty, or has
-//! letters that Kafka does not allow. What clients publish there goes to the overflow topic, where a
+//! Warnings of MQTT topics whose first level has no Kafka topic: it is no legal name, its topic is
+//! closed to MQTT, or no more topics may be created. What clients publish there goes to the overflow topic, where a
 //! Kafka consumer will not look for it, so the log says so: once for each first level, and once in
 //! [`OVERFLOW_NOTICE_INTERVAL`] at most, whatever clients invent.
 
@@ -13,6 +13,13 @@ use mainstem_config::OVERFLOW_TOPIC;
 use parking_lot::Mutex;
 
 use super::limits::{OVERFLOW_NOTICE_CHARS_MAX, OVERFLOW_NOTICE_INTERVAL, OVERFLOW_NOTICES_MAX};
+
+/// What a warning says besides the level.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Why<'a> {
+    pub(crate) client_id: &'a str,
+    pub(crate) reason: &'static str,
+}
 
 /// Which warnings were given.
 #[derive(Debug, Default)]
@@ -33,8 +40,8 @@ struct Given {
 // === impl OverflowNotices ===
 
 impl OverflowNotices {
-    /// Something is published below `level` at `now` (monotonic). Whether it was warned of.
-    pub(crate) fn note(&self, level: &str, now: Duration) -> bool {
+    /// A client publishes below `level` at `now` (monotonic). Whether it was warned of.
+    pub(crate) fn note(&self, level: &str, why: Why<'_>, now: Duration) -> bool {
         let hash = self.hasher.hash_one(level);
         let left_out = {
             let mut given = self.given.lock();
@@ -57,11 +64,12 @@ impl OverflowNotices {
         };
         let shown: String = level.chars().take(OVERFLOW_NOTICE_CHARS_MAX).collect();
         tracing::warn!(
+            client_id = %why.client_id,
+            reason = why.reason,
             level = ?shown,
             topic = OVERFLOW_TOPIC,
             left_out,
-            "first topic level is not a valid Kafka topic name; routing its messages to the \
-             overflow topic"
+            "first topic level has no Kafka topic; routing its messages to the overflow topic"
         );
         true
     }
@@ -84,13 +92,16 @@ mod tests {
     fn one_warning_for_each_level_and_one_in_an_interval() {
         let notices = OverflowNotices::default();
         let mut now = Duration::from_secs(5);
-        assert!(notices.note("", now));
-        assert!(!notices.note("", now), "said already");
-        assert!(!notices.note("a b", now), "too soon");
+        assert!(notices.note("", Why::default(), now));
+        assert!(!notices.note("", Why::default(), now), "said already");
+        assert!(!notices.note("a b", Why::default(), now), "too soon");
         now += OVERFLOW_NOTICE_INTERVAL;
-        assert!(!notices.note("", now), "said already, however long ago");
-        assert!(notices.note("a b", now));
-        assert!(!notices.note("c d", now));
+        assert!(
+            !notices.note("", Why::default(), now),
+            "said already, however long ago"
+        );
+        assert!(notices.note("a b", Why::default(), now));
+        assert!(!notices.note("c d", Why::default(), now));
     }
 
     #[test]
@@ -99,7 +110,7 @@ mod tests {
         let mut now = Duration::ZERO;
         for number in 0..3 * OVERFLOW_NOTICES_MAX {
             now += OVERFLOW_NOTICE_INTERVAL;
-            assert!(notices.note(&format!("level {number}"), now));
+            assert!(notices.note(&format!("level {number}"), Why::default(), now));
             assert!(notices.given.lock().levels.len() <= OVERFLOW_NOTICES_MAX);
         }
     }

@@ -1,31 +1,25 @@
-//! Where a publish goes, and its append.
-//!
-//! Which Kafka topic a first level has is decided once and recorded in the metadata before its
-//! first record is appended; nothing moves it afterwards.
+//! The checks of a publish, and its append.
 
-use std::{collections::BTreeMap, fmt::Display, sync::Arc};
+use std::{
+    fmt::Display,
+    sync::{Arc, LazyLock},
+};
 
-use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
-use mainstem_metadata::{Command, Image, RouteTarget, Topic, TopicOrigin};
+use mainstem_metadata::Topic;
 use mainstem_record::{
     BATCH_HEADER_BYTES, EncodedRecord, PartitionId, TimestampMs, partition_for_key,
 };
 use tokio::sync::oneshot;
 
 use super::{
-    Publish, PublishError, QoS, Rejection, Session,
-    hub::Hub,
-    limits::ROUTES_MAX,
-    mapping::{self, Place},
-    retained::Candidate,
-    session::append_error,
-    topic,
+    Publish, PublishError, QoS, Rejection, Session, drops::Dropped, hub::Hub, retained::Candidate,
+    session::append_error, topic,
 };
 use crate::{
     caller::Caller,
     routing::{AccessTicket, Leader, PartitionAccess},
-    topics::{NewTopic, Replicas, TopicError},
 };
 
 /// The most bytes that a record takes besides its encoded part: length, attributes, deltas.
@@ -56,12 +50,17 @@ pub(crate) enum Enqueued {
     Task(oneshot::Receiver<Result<(), PublishError>>),
 }
 
-/// What the metadata says of a first level.
-enum Settled {
-    To(Arc<Topic>, bool),
-    Rejected,
-    /// It is to be decided, or its topic to be made.
-    Open,
+/// The largest batch that a publish may make. Kafka's default `max.message.bytes` lies below what
+/// CONNACK announces, so only a limit that somebody chose counts: the topic's own, or a lower one
+/// for all topics.
+fn batch_bytes_max(topic: &Topic, config: &TopicConfig) -> usize {
+    static DEFAULT: LazyLock<TopicConfig> = LazyLock::new(TopicConfig::default);
+    let is_chosen = topic.configs.contains_key("max.message.bytes")
+        || config.max_message_bytes < DEFAULT.max_message_bytes;
+    match is_chosen {
+        true => usize::try_from(config.max_message_bytes).map_or(0, |max| max.min(BATCH_BYTES_MAX)),
+        false => BATCH_BYTES_MAX,
+    }
 }
 
 // === impl Destination ===
@@ -98,7 +97,7 @@ impl Session {
             level: level.to_owned(),
             destination: destination.clone(),
         };
-        *self.route.lock() = Some(memo);
+        *self.route.lock() = Some(Box::new(memo));
         Ok(destination)
     }
 }
@@ -109,10 +108,10 @@ impl Hub {
     /// What is refused whatever the destination is.
     pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
         let config = &self.core.config.mqtt;
-        if publish.topic.starts_with('$') {
+        if topic::is_reserved(&publish.topic) {
             return Err(Rejection::NotAuthorized.into());
         }
-        if !topic::is_legal_name(&publish.topic)
+        if !topic::is_safe_name(&publish.topic)
             || topic::level_count(&publish.topic) > config.topic_levels_max
         {
             return Err(Rejection::TopicNameInvalid.into());
@@ -130,140 +129,22 @@ impl Hub {
 
     /// Where an MQTT topic goes; decides it if it is open.
     pub(crate) async fn destination(
-        &self,
-        _caller: &Caller,
+        self: &Arc<Self>,
+        caller: &Caller,
         mqtt_topic: &str,
     ) -> Result<Destination, PublishError> {
-        if mapping::place(mqtt_topic) == Place::Overflow {
-            let (level, _) = topic::split_first_level(mqtt_topic);
-            self.overflow_notices.note(level, self.core.env.now());
-        }
-        let settled = match self.settled(&self.core.image(), mqtt_topic) {
-            Settled::Open => self.decide(mqtt_topic).await?,
-            settled => settled,
-        };
-        match settled {
-            Settled::To(topic, is_overflow) => {
-                let max = self.core.topic_config(&topic).max_message_bytes;
-                let max = usize::try_from(max).unwrap_or(0);
-                let record_bytes_max = max.saturating_sub(BATCH_HEADER_BYTES);
-                Ok(Destination {
-                    topic,
-                    is_overflow,
-                    record_bytes_max,
-                })
-            }
-            Settled::Rejected => Err(Rejection::NotAuthorized.into()),
-            Settled::Open => Err(PublishError::Transient(
-                "no Kafka topic is assigned to the first topic level yet".to_owned(),
-            )),
-        }
+        let (topic, is_overflow) = self.route(&caller.client_id, mqtt_topic).await?;
+        let batch_bytes_max = batch_bytes_max(&topic, &self.core.topic_config(&topic));
+        Ok(Destination {
+            topic,
+            is_overflow,
+            record_bytes_max: batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES),
+        })
     }
 
-    fn access(&self, topic: &Topic) -> MqttAccess {
-        mapping::access(topic, &self.core.topic_config(topic))
-    }
-
-    fn settled(&self, image: &Image, mqtt_topic: &str) -> Settled {
-        let overflow = || match image.topic(OVERFLOW_TOPIC) {
-            Some(topic) => Settled::To(topic.clone(), true),
-            None => Settled::Open,
-        };
-        let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
-            return overflow();
-        };
-        let own = image.topic(level);
-        match (image.routes.get(level).map(|route| route.target), own) {
-            (Some(RouteTarget::Overflow), _) => overflow(),
-            (Some(RouteTarget::OwnTopic(_)), Some(own)) => match self.access(own) {
-                MqttAccess::Both | MqttAccess::Write => Settled::To(own.clone(), false),
-                MqttAccess::Read => Settled::Rejected,
-                MqttAccess::None => overflow(),
-            },
-            (None, _) if image.routes.len() >= ROUTES_MAX => match own {
-                Some(own) if self.access(own) != MqttAccess::None => match self.access(own) {
-                    MqttAccess::Read => Settled::Rejected,
-                    _ => Settled::To(own.clone(), false),
-                },
-                _ => overflow(),
-            },
-            _ => Settled::Open,
-        }
-    }
-
-    /// One decision at a time: many clients publish to a new first level at once.
-    async fn decide(&self, mqtt_topic: &str) -> Result<Settled, PublishError> {
-        let _turn = self.deciding.lock().await;
-        let image = self.core.image();
-        let settled = self.settled(&image, mqtt_topic);
-        if !matches!(settled, Settled::Open) {
-            return Ok(settled);
-        }
-        if let Place::Own { level, .. } = mapping::place(mqtt_topic) {
-            self.decide_level(&image, level).await?;
-        }
-        let settled = self.settled(&self.core.image(), mqtt_topic);
-        if matches!(settled, Settled::Open) {
-            self.create(OVERFLOW_TOPIC).await?;
-        }
-        Ok(self.settled(&self.core.image(), mqtt_topic))
-    }
-
-    async fn decide_level(&self, image: &Image, level: &str) -> Result<(), PublishError> {
-        let route = image.routes.get(level).map(|route| route.target);
-        let target = match (route, image.topic(level)) {
-            (Some(RouteTarget::Overflow), _) => return Ok(()),
-            // Its topic was deleted; the decision stands.
-            (Some(RouteTarget::OwnTopic(_)), None) if self.may_create(image) => {
-                self.create(level).await?;
-                return Ok(());
-            }
-            (Some(RouteTarget::OwnTopic(_)), None) => return Err(Rejection::Quota.into()),
-            (Some(RouteTarget::OwnTopic(_)), Some(_)) => return Ok(()),
-            (None, Some(topic)) => match self.access(topic) {
-                MqttAccess::None => RouteTarget::Overflow,
-                _ => RouteTarget::OwnTopic(topic.id),
-            },
-            (None, None) if self.may_create(image) => {
-                RouteTarget::OwnTopic(self.create(level).await?.id)
-            }
-            (None, None) => RouteTarget::Overflow,
-        };
-        if target == RouteTarget::Overflow {
-            tracing::warn!(
-                level,
-                "first topic level has no Kafka topic; routing its messages to mqtt.messages"
-            );
-        }
-        let command = Command::DecideRoute {
-            level: level.to_owned(),
-            target,
-        };
-        let decided = self.core.metadata.propose(command).await;
-        decided
-            .map(|_| ())
-            .map_err(|error| PublishError::Transient(error.to_string()))
-    }
-
-    fn may_create(&self, image: &Image) -> bool {
-        let is_ours =
-            |topic: &&Arc<Topic>| topic.origin == TopicOrigin::Mqtt && topic.name != OVERFLOW_TOPIC;
-        let count = image.topics_by_id.values().filter(is_ours).count();
-        count < self.core.config.mqtt.created_topics_max
-            && self.core.check_cluster_partitions(image, 1).is_ok()
-    }
-
-    async fn create(&self, name: &str) -> Result<Arc<Topic>, PublishError> {
-        let retention_ms = self.core.config.mqtt.created_topic_retention_ms.to_string();
-        let new = NewTopic {
-            name: name.to_owned(),
-            partitions: 1,
-            replicas: Replicas::Default,
-            origin: TopicOrigin::Mqtt,
-            configs: BTreeMap::from([("retention.ms".to_owned(), retention_ms)]),
-        };
-        let transient = |error: TopicError| PublishError::Transient(error.message);
-        self.core.ensure_topic(new).await.map_err(transient)
+    /// A QoS 0 publish could not be stored.
+    pub(crate) fn report_shed(&self, client_id: &str, error: &PublishError) {
+        self.metrics.record_drop(Dropped::Shed, client_id, 1, error);
     }
 
     /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it; no

@@ -6,6 +6,35 @@ pub(crate) const TOPIC_BYTES_MAX: usize = 65_535;
 /// The prefix of a shared subscription (MQTT 5.0 section 4.8.2).
 const SHARE_PREFIX: &str = "$share/";
 
+/// First levels that are the broker's.
+const RESERVED_LEVELS: [&str; 4] = ["$SYS", "$share", "$replay", "$CONTROL"];
+
+/// Whether `text` has a control character or a Unicode noncharacter, or is not UTF-8. A receiver may
+/// treat them as a malformed packet (MQTT 5.0 section 1.5.4), and libmosquitto does.
+pub fn has_control_character(text: &[u8]) -> bool {
+    if text.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+        return false;
+    }
+    let is_disallowed = |character: char| {
+        let code = u32::from(character);
+        character.is_control() || (0xFDD0..=0xFDEF).contains(&code) || code & 0xFFFE == 0xFFFE
+    };
+    std::str::from_utf8(text).map_or(true, |text| text.contains(is_disallowed))
+}
+
+/// Whether only the broker may publish to `topic`. Other `$` topics are applications', and so is the
+/// one on which a bridge reports its state.
+pub(crate) fn is_reserved(topic: &str) -> bool {
+    topic.starts_with('$')
+        && RESERVED_LEVELS.contains(&split_first_level(topic).0)
+        && !matches("$SYS/broker/connection/+/state", topic)
+}
+
+/// Whether `topic` is legal, and may be sent to any client.
+pub(crate) fn is_safe_name(topic: &str) -> bool {
+    is_legal_name(topic) && !has_control_character(topic.as_bytes())
+}
+
 /// Whether `topic` may name a message: not empty, at most 65,535 bytes, no wildcard, no NUL.
 pub(crate) fn is_legal_name(topic: &str) -> bool {
     !topic.is_empty()
@@ -121,6 +150,29 @@ mod tests {
             ("a", "a/b", false),
         ] {
             assert_eq!(matches(filter, topic), expected, "{filter} {topic}");
+        }
+    }
+
+    #[test]
+    fn only_the_brokers_own_dollar_topics_are_reserved() {
+        for topic in [
+            "$SYS",
+            "$SYS/broker/version",
+            "$SYS/broker/connection/a/b/state",
+            "$share/g/t",
+            "$replay/1h/t",
+            "$CONTROL/x",
+        ] {
+            assert!(is_reserved(topic), "{topic}");
+        }
+        for topic in [
+            "$aws/things/x",
+            "$SYSTEM/x",
+            "$",
+            "a/$SYS",
+            "$SYS/broker/connection/edge.up/state",
+        ] {
+            assert!(!is_reserved(topic), "{topic}");
         }
     }
 

@@ -15,12 +15,17 @@ const ROOT: usize = 0;
 /// Above this many values a node keeps an index of them, so that removal needs no search.
 const INDEX_AT_VALUES: usize = 32;
 
+/// With fewer free nodes the slab is not worth shrinking.
+const SHRINK_FREE_MIN: usize = 1024;
+
 /// Topic filters to values; each value has an id that is unique per filter.
 #[derive(Debug)]
 pub(crate) struct Trie<T> {
     nodes: Vec<Node<T>>,
     free: Vec<usize>,
     len: usize,
+    /// So many nodes must be free before the slab is looked at again.
+    shrink_at: usize,
 }
 
 #[derive(Debug)]
@@ -57,6 +62,7 @@ impl<T> Default for Trie<T> {
             nodes: vec![Node::new(ROOT, "")],
             free: Vec::new(),
             len: 0,
+            shrink_at: 0,
         }
     }
 }
@@ -200,9 +206,11 @@ impl<T> Trie<T> {
     }
 
     /// Gives memory back once most of the slab is free. Only a free tail can be cut: indexes of
-    /// living nodes must stay.
+    /// living nodes must stay. That walks the slab, so it waits until half of the rest is free too.
     fn shrink(&mut self) {
-        if self.free.len() < 1024 || self.free.len() * 2 < self.nodes.len() {
+        let free = self.free.len();
+        let is_due = free >= self.shrink_at || self.is_empty();
+        if !is_due || free < SHRINK_FREE_MIN || free * 2 < self.nodes.len() {
             return;
         }
         let mut is_free = vec![false; self.nodes.len()];
@@ -217,6 +225,7 @@ impl<T> Trie<T> {
         let end = self.nodes.len();
         self.free.retain(|index| *index < end);
         self.free.shrink_to_fit();
+        self.shrink_at = self.free.len().midpoint(end);
     }
 
     #[cfg(test)]
@@ -401,6 +410,19 @@ mod tests {
             found(&trie, "a/x"),
             (0..1000).step_by(3).collect::<Vec<u64>>()
         );
+    }
+
+    #[test]
+    fn slab_is_given_back_when_the_filters_go_oldest_first() {
+        let mut trie = Trie::default();
+        let filters: Vec<String> = (0..50_000).map(|number| format!("a/{number}")).collect();
+        for filter in &filters {
+            trie.insert(filter, 1, 1);
+        }
+        for filter in &filters {
+            assert_eq!(trie.remove(filter, 1), Some(1));
+        }
+        assert_eq!(trie.nodes.len(), 1);
     }
 
     #[test]

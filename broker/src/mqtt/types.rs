@@ -310,6 +310,45 @@ impl Disconnect {
     };
 }
 
+// === impl Rejection ===
+
+impl Rejection {
+    /// Every one, so that their counters can be registered at the start.
+    pub const ALL: [Self; 5] = [
+        Self::NotAuthorized,
+        Self::TopicNameInvalid,
+        Self::TooLarge,
+        Self::Quota,
+        Self::PayloadFormat,
+    ];
+
+    /// The reason in metrics and in the log.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::NotAuthorized => "not_authorized",
+            Self::TopicNameInvalid => "topic",
+            Self::TooLarge => "too_large",
+            Self::Quota => "quota",
+            Self::PayloadFormat => "payload_format",
+        }
+    }
+}
+
+// === impl MessageProperties ===
+
+impl MessageProperties {
+    /// The memory that they take outside the struct, in bytes.
+    fn heap_bytes(&self) -> usize {
+        let pair = |(name, value): &(String, String)| {
+            size_of::<(String, String)>() + name.len() + value.len()
+        };
+        self.content_type.as_ref().map_or(0, String::len)
+            + self.response_topic.as_ref().map_or(0, String::len)
+            + self.correlation_data.as_ref().map_or(0, Bytes::len)
+            + self.user.iter().map(pair).sum::<usize>()
+    }
+}
+
 // === impl SubscriptionIds ===
 
 impl SubscriptionIds {
@@ -387,6 +426,9 @@ impl Message {
 
     /// What it costs in a queue, in bytes.
     pub(crate) fn queued_bytes(&self) -> usize {
-        self.payload.len() + self.topic.len() + super::limits::QUEUED_OVERHEAD_BYTES
+        self.payload.len()
+            + self.topic.len()
+            + self.properties.heap_bytes()
+            + super::limits::QUEUED_OVERHEAD_BYTES
     }
 }

@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
-use mainstem_metadata::{Image, RouteTarget, Topic};
+use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
-use crate::mqtt::{hub::Hub, mapping, session::StartAt, topic};
+use crate::mqtt::{hub::Hub, mapping, routes, session::StartAt, topic};
 
 /// What is seen of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,13 +32,12 @@ impl Hub {
         if matches!(first, "+" | "#") || first == kafka_topic.name {
             return true;
         }
-        if kafka_topic.name != OVERFLOW_TOPIC || first.starts_with('$') {
+        if kafka_topic.name != OVERFLOW_TOPIC {
             return false;
         }
         // Records of this first level may be in the overflow topic, unless it is settled that they
         // are in a topic of its own.
-        let route = image.routes.get(first).map(|route| route.target);
-        let is_own = matches!(route, Some(RouteTarget::OwnTopic(_)));
+        let is_own = routes::was_always_own(image, first);
         let is_exposed = image.topic(first).is_some_and(|own| {
             mapping::access(own, &self.core.topic_config(own)) != MqttAccess::None
         });

@@ -105,8 +105,8 @@ impl TopicOf<'_> {
         let key = key.and_then(|key| std::str::from_utf8(key).ok());
         if self.kafka_topic == OVERFLOW_TOPIC
             && let Some(whole) = key
-            && topic::is_legal_name(whole)
-            && (self.is_mqtt || goes_to_overflow(self.image, whole))
+            && self.is_usable(whole)
+            && (self.is_mqtt || routes_back(whole, OVERFLOW_TOPIC, self.image))
         {
             out.push_str(whole);
             return;
@@ -114,10 +114,19 @@ impl TopicOf<'_> {
         out.push_str(self.kafka_topic);
         if let Some(key) = key
             && self.kafka_topic.len() + 1 + key.len() <= topic::TOPIC_BYTES_MAX
-            && (key.is_empty() || topic::is_legal_name(key))
+            && (key.is_empty() || self.is_usable(key))
         {
             out.push('/');
             out.push_str(key);
+        }
+    }
+
+    /// Whether a key can be a part of a topic name. A stored MQTT publish keeps the topic that it was
+    /// published to: with a control character it is not sent, rather than sent under another name.
+    fn is_usable(&self, key: &str) -> bool {
+        match self.is_mqtt {
+            true => topic::is_legal_name(key),
+            false => topic::is_safe_name(key),
         }
     }
 
@@ -141,7 +150,7 @@ impl TopicOf<'_> {
 }
 
 fn routes_back(named: &str, kafka_topic: &str, image: &Image) -> bool {
-    if !topic::is_legal_name(named) || named.starts_with('$') {
+    if !topic::is_safe_name(named) || topic::is_reserved(named) {
         return false;
     }
     if goes_to_overflow(image, named) {

@@ -68,7 +68,7 @@ pub(super) fn binary(properties: &MessageProperties) -> ([u8; 1], [u8; 4]) {
 }
 
 /// Reads properties from headers. Returns how many headers had no place in an MQTT message (not
-/// UTF-8, too long, too many); ours that are malformed count too.
+/// UTF-8, a control character, too long, too many); ours that are malformed count too.
 pub(super) fn read(
     headers: &Headers<'_>,
     payload: &[u8],
@@ -151,8 +151,8 @@ fn take_reserved(
     }
 }
 
-/// An MQTT string: UTF-8 without NUL, of at most 65,535 bytes.
+/// An MQTT string that every client takes: UTF-8 without control characters, of at most 65,535 bytes.
 fn text(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
-    (text.len() <= VALUE_BYTES_MAX && !text.contains('\0')).then_some(text)
+    (text.len() <= VALUE_BYTES_MAX && !topic::has_control_character(bytes)).then_some(text)
 }

@@ -61,7 +61,7 @@ fn level() -> impl Strategy<Value = String> {
         Just("..".to_owned()),
         "[a-c]{1,2}",
         "[a-zA-Z0-9._-]{1,6}",
-        "[^+#/\0]{1,3}",
+        "[^+#/\\p{C}]{1,3}",
     ]
 }
 
@@ -74,7 +74,7 @@ fn mqtt_topic() -> impl Strategy<Value = String> {
 fn text() -> impl Strategy<Value = String> {
     prop_oneof![
         Just(String::new()),
-        "[^\0]{1,8}",
+        "\\PC{1,8}",
         "mqtt\\.[a-z.]{0,8}",
         Just("content-type".into())
     ]
@@ -183,7 +183,14 @@ fn slashless_empty_and_overflow_topics_are_told_apart() {
 #[test]
 fn unreadable_keys_give_the_kafka_topic_alone() {
     let image = Image::default();
-    for key in [&b"\xff\xfe"[..], b"a/+", b"#", b"a\0b", &[b'x'; 65_535]] {
+    for key in [
+        &b"\xff\xfe"[..],
+        b"a/+",
+        b"#",
+        b"a\0b",
+        b"a\nb",
+        &[b'x'; 65_535],
+    ] {
         let record = EncodedRecord::new(Some(key), None, []);
         let name = read_back(&record, 0, false, |view, _| {
             let mut out = String::new();
@@ -208,6 +215,7 @@ fn forged_topic_header_is_ignored_and_named() {
         ("u/other", true),
         ("t/+", true),
         ("/t", true),
+        ("t/a\nb", true),
     ] {
         let headers = [(HEADER_TOPIC.as_bytes(), Some(value.as_bytes()))];
         let record = EncodedRecord::new(Some(b"k"), None, headers);
@@ -251,4 +259,32 @@ fn kafka_headers_become_properties_and_bad_ones_are_counted() {
     assert_eq!(user, [("a", "1"), ("a", "2"), ("null", "")]);
     assert!(message.payload.is_empty());
     assert_eq!(message.expiry_remaining_s(0), None);
+}
+
+#[test]
+fn kafka_key_names_an_applications_dollar_topic_but_not_the_brokers() {
+    assert_eq!(topic_of(OVERFLOW_TOPIC, Some("$aws/x")), "$aws/x");
+    assert_eq!(
+        topic_of(OVERFLOW_TOPIC, Some("$SYS/broker/version")),
+        "mqtt.messages/$SYS/broker/version"
+    );
+    assert_eq!(topic_of(OVERFLOW_TOPIC, Some("/a\nb")), OVERFLOW_TOPIC);
+}
+
+#[test]
+fn headers_with_control_characters_are_dropped_and_counted() {
+    let headers: [(&[u8], Option<&[u8]>); 6] = [
+        (b"content-type", Some(b"text\r")),
+        (b"mqtt.response-topic", Some(b"a\tb")),
+        (b"trace", Some(b"line 1\nline 2")),
+        (b"\x7f", Some(b"name")),
+        (b"noncharacter", Some("\u{FFFF}".as_bytes())),
+        (b"kept", Some("\u{e9}".as_bytes())),
+    ];
+    let (message, dropped) = decode(&EncodedRecord::new(None, None, headers), 0, false);
+    let expected = MessageProperties {
+        user: vec![("kept".to_owned(), "\u{e9}".to_owned())],
+        ..MessageProperties::default()
+    };
+    assert_eq!((message.properties, dropped), (expected, 5));
 }

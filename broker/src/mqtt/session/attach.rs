@@ -83,7 +83,7 @@ impl Hub {
     fn check_will(&self, will: &Will) -> Result<(), ConnectError> {
         let config = &self.core.config.mqtt;
         if !topic::is_legal_name(&will.topic)
-            || will.topic.starts_with('$')
+            || topic::is_reserved(&will.topic)
             || topic::level_count(&will.topic) > config.topic_levels_max
         {
             return Err(ConnectError::WillTopic);

@@ -31,7 +31,7 @@ pub struct Session {
     pub(super) retaining: OnceLock<Arc<RwLock<()>>>,
     pub(super) lane: OnceLock<mpsc::Sender<LaneItem>>,
     /// Where the last topic went: a device publishes to few.
-    pub(crate) route: Mutex<Option<RouteMemo>>,
+    pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
     /// For reading the log when the session is behind. Only [`Session::next`] uses it.
     pub(super) filters: tokio::sync::Mutex<OwnFilters>,
     is_ended: bool,
@@ -76,7 +76,7 @@ impl Session {
 
     /// Takes a PUBLISH. The await is back-pressure and takes the publish's place in the order; the
     /// ticket completes when PUBACK or PUBREC may be sent. A repeated QoS 2 packet id that is not
-    /// released is not stored again. The ticket of QoS 0 is complete at once.
+    /// released is not stored again. The ticket of QoS 0 only reports a loss.
     ///
     /// # Errors
     /// Here and from the ticket: see [`PublishError`].

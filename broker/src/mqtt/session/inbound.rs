@@ -12,33 +12,24 @@ use mainstem_log::{Append, AppendError, Qos2Id};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    PublishTicket, Session, SessionEntry, State, order,
-    records::{Key, encode_intent},
+    PublishTicket, Session, SessionEntry, State,
+    intents::{Inbound, Mark},
+    order,
+    records::Key,
     ticket::Ticket,
 };
 use crate::{
     coordinator::KeyValue,
     mqtt::{
         Publish, PublishError, QoS, Rejection,
-        drops::Dropped,
         hub::Hub,
-        limits::AWAITING_REL_MAX,
+        limits::QOS2_UNANSWERED_MAX,
         mapping::{Encode, encode},
         publish::{Destination, Enqueued},
         retained::Candidate,
     },
     routing::{AccessTicket, PartitionAccess},
 };
-
-/// An inbound QoS 2 publish that is not released.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Inbound {
-    pub(crate) sequence: u64,
-    /// The intent is known to be durable.
-    pub(crate) is_intended: bool,
-    /// The record is known to be durable.
-    pub(crate) is_stored: bool,
-}
 
 /// Whose record is stored.
 #[derive(Debug, Clone)]
@@ -146,11 +137,11 @@ impl Session {
                     .await?
             }
             None => match self.hub.enqueue(&partition, append, candidate).await {
+                Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
                 Ok(enqueued) => enqueued.into_ticket(None),
                 // A full queue is waited for, so the partition is down.
                 Err(error) if qos == QoS::AtMostOnce => {
-                    let metrics = &self.hub.metrics;
-                    metrics.record_drop(Dropped::Shed, self.client_id(), 1, &error);
+                    self.hub.report_shed(self.client_id(), &error);
                     Ticket::Nothing
                 }
                 Err(error) => return Err(error),
@@ -217,7 +208,9 @@ impl Session {
     }
 
     fn begin(&self, packet_id: u16) -> Result<Begun, PublishError> {
-        let limit = usize::from(self.hub.core.config.mqtt.awaiting_rel_max).min(AWAITING_REL_MAX);
+        let config = &self.hub.core.config.mqtt;
+        let limit = config.awaiting_rel_max.max(config.receive_maximum);
+        let limit = usize::from(limit.min(self.hub.unreleased_max()));
         let mut state = self.entry.state.lock();
         if state.epoch != self.epoch {
             return Err(PublishError::Fenced);
@@ -243,6 +236,7 @@ impl Session {
             sequence,
             is_intended: false,
             is_stored: false,
+            mark: Mark::Unwritten,
         };
         state.inbound.insert(packet_id, fresh);
         Ok(Begun::Append(Turn {
@@ -294,22 +288,22 @@ impl Session {
     }
 
     async fn write_intent(&self, stored: &Stored) -> Result<Option<AccessTicket>, PublishError> {
-        let key = Key::Intent {
-            client: &self.entry.client_id,
-            packet_id: stored.packet_id,
+        let has_marks = self.hub.has_intent_marks();
+        let build = |state: &mut State| {
+            let mut records = Vec::new();
+            if has_marks && state.inbound.len() > QOS2_UNANSWERED_MAX {
+                records = self.entry.marks(state);
+            }
+            records.push(self.entry.intent(stored.packet_id, stored.sequence, false));
+            records
         };
-        let record = KeyValue {
-            key: key.encode(),
-            value: Some(encode_intent(stored.sequence)),
-        };
-        self.hub
-            .write(&self.entry, self.epoch, move |_: &mut State| vec![record])
-            .await
+        let written = self.hub.write(&self.entry, self.epoch, build).await;
+        written.inspect_err(|_| self.entry.forget_marks())
     }
 
     fn lane(&self) -> &mpsc::Sender<LaneItem> {
         self.lane.get_or_init(|| {
-            let (sender, receiver) = mpsc::channel(AWAITING_REL_MAX);
+            let (sender, receiver) = mpsc::channel(2 * QOS2_UNANSWERED_MAX);
             self.hub
                 .core
                 .spawn("mqtt qos 2 lane", run_lane(self.hub.clone(), receiver));
@@ -328,6 +322,9 @@ impl Session {
         // the next message under this packet id look like a repeat.
         self.hub
             .write_durable(&self.entry, self.epoch, move |state| {
+                if let Some(known) = state.inbound.get_mut(&packet_id) {
+                    known.mark = Mark::Released;
+                }
                 match state.is_persistent() {
                     true => vec![KeyValue { key, value: None }],
                     false => Vec::new(),
@@ -370,7 +367,8 @@ async fn run_lane(hub: Arc<Hub>, mut items: mpsc::Receiver<LaneItem>) {
 
 async fn durable_intent(intent: Option<AccessTicket>, stored: &Stored) -> Result<(), PublishError> {
     let Some(ticket) = intent else { return Ok(()) };
-    ticket.await.map_err(|error| append_error(&error))?;
+    let written = ticket.await.inspect_err(|_| stored.entry.forget_marks());
+    written.map_err(|error| append_error(&error))?;
     stored.update(|known| known.is_intended = true);
     Ok(())
 }

@@ -18,6 +18,7 @@ mod flight;
 mod handle;
 mod inbound;
 pub(crate) mod inbox;
+mod intents;
 mod order;
 mod owners;
 pub(crate) mod records;
@@ -47,8 +48,8 @@ pub(crate) use subscribe::StartAt;
 pub use ticket::PublishTicket;
 
 use self::{
-    inbound::Inbound,
     inbox::{Inbox, QueueLimits},
+    intents::Inbound,
     order::{Appends, Pending},
     records::{Options, OutboundRecord, SessionRecord},
     takeover::Handover,
@@ -100,6 +101,8 @@ pub(crate) struct State {
     pub(crate) subscriptions: BTreeMap<Arc<str>, Arc<Subscription>>,
     /// Raised when the subscriptions change.
     pub(crate) subscriptions_version: u64,
+    /// Their estimated memory, and the version of which that is true.
+    pub(crate) subscription_bytes: Option<(usize, u64)>,
     /// QoS 2 publishes that are not released, by packet id.
     pub(crate) inbound: HashMap<u16, Inbound>,
     /// QoS 2 publishes of this owner epoch.
@@ -196,6 +199,7 @@ impl State {
             caller,
             subscriptions: BTreeMap::new(),
             subscriptions_version: 0,
+            subscription_bytes: None,
             inbound: HashMap::new(),
             publishes: 0,
             inbox: Inbox::new(limits),

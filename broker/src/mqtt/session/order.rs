@@ -57,9 +57,9 @@ impl Appends {
         }
     }
 
-    /// Keeps the ticket of a forwarded publish that nobody waits for.
-    pub(super) fn park(&self, queue: (PartitionId, QoS), ticket: Ticket) {
-        self.unconfirmed.lock().insert(queue, ticket);
+    /// Keeps the ticket of a forwarded publish that nobody waits for; returns the one before it.
+    pub(super) fn park(&self, queue: (PartitionId, QoS), ticket: Ticket) -> Option<Ticket> {
+        self.unconfirmed.lock().insert(queue, ticket)
     }
 
     fn is_settled(&self) -> bool {
@@ -67,12 +67,14 @@ impl Appends {
     }
 
     /// Waits until no publish of a connection that has ended can be overtaken any more.
-    async fn settle(&self) {
+    async fn settle(&self, hub: &Hub, client_id: &str) {
         drop(self.turns.write().await);
         let unconfirmed = std::mem::take(&mut *self.unconfirmed.lock());
-        for ticket in unconfirmed.into_values() {
-            // Not acknowledged: it only must not be stored later.
-            let _ = ticket.await;
+        for ((_, qos), ticket) in unconfirmed {
+            // The client sends QoS 1 and 2 again; they only must not be stored later.
+            if let (Err(error), QoS::AtMostOnce) = (ticket.await, qos) {
+                hub.report_shed(client_id, &error);
+            }
         }
     }
 }
@@ -123,7 +125,7 @@ impl Hub {
                 earlier.wait().await;
             }
             if let Some(appends) = appends {
-                appends.settle().await;
+                appends.settle(&hub, &entry.client_id).await;
             }
             let Some(will) = will else { return };
             if !hub.publish_will(&entry, &caller, &will, due).await {

@@ -7,7 +7,7 @@
 //! ```text
 //! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will
 //! 1 client, filter     -> a subscription: options, and where it began in each partition
-//! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence
+//! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether stored
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact)
 //! 4 group/filter       -> a shared subscription's positions
@@ -283,15 +283,33 @@ fn read_flight(reader: &mut Reader<'_>) -> Option<FlightRecord> {
     })
 }
 
-/// The value of [`Key::Intent`]: the publish's sequence.
-pub(crate) fn encode_intent(sequence: u64) -> Bytes {
-    let mut writer = Writer::new(FORMAT);
-    writer.u64(sequence);
-    writer.finish()
+/// The value of [`Key::Intent`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Intent {
+    pub(crate) sequence: u64,
+    /// The record is durable: a trailing byte, which readers may ignore.
+    pub(crate) is_stored: bool,
 }
 
-pub(crate) fn decode_intent(bytes: &[u8]) -> Option<u64> {
-    open(bytes)?.u64()
+// === impl Intent ===
+
+impl Intent {
+    pub(crate) fn encode(self) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        writer.u64(self.sequence);
+        if self.is_stored {
+            writer.u8(1);
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = open(bytes)?;
+        Some(Self {
+            sequence: reader.u64()?,
+            is_stored: reader.u8() == Some(1),
+        })
+    }
 }
 
 /// The value of [`Key::Group`].
@@ -436,7 +454,8 @@ mod tests {
             prop_assert_eq!(SubscriptionRecord::decode(&subscription.encode()), Some(subscription));
             let outbound = OutboundRecord { feeds: starts.clone(), inflight };
             prop_assert_eq!(OutboundRecord::decode(&outbound.encode()), Some(outbound));
-            prop_assert_eq!(decode_intent(&encode_intent(sequence)), Some(sequence));
+            let intent = Intent { sequence, is_stored: no_local };
+            prop_assert_eq!(Intent::decode(&intent.encode()), Some(intent));
             let owner = Member::new(BrokerId(3), Incarnation(sequence));
             let claim = Claim { term: epoch, owner };
             prop_assert_eq!(decode_claim(&encode_claim(claim)), Some(claim));

@@ -10,11 +10,10 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     SessionEntry, State, Subscription,
-    inbound::Inbound,
     inbox::Flight,
+    intents::Inbound,
     records::{
-        Key, OutboundRecord, SessionRecord, SubscriptionRecord, decode_claim, decode_group,
-        decode_intent,
+        Intent, Key, OutboundRecord, SessionRecord, SubscriptionRecord, decode_claim, decode_group,
     },
 };
 use crate::{
@@ -42,7 +41,7 @@ pub(super) struct ReplayedSession {
     pub(super) claim: Option<Claim>,
     pub(super) record: Option<SessionRecord>,
     pub(super) subscriptions: BTreeMap<String, SubscriptionRecord>,
-    intents: HashMap<u16, u64>,
+    intents: HashMap<u16, Intent>,
     outbound: OutboundRecord,
 }
 
@@ -96,7 +95,7 @@ impl Replayed {
                 session.subscriptions.remove(filter);
             }
             (Key::Intent { packet_id, .. }, Some(value)) => {
-                session.intents.insert(packet_id, decode_intent(value)?);
+                session.intents.insert(packet_id, Intent::decode(value)?);
             }
             (Key::Intent { packet_id, .. }, None) => {
                 session.intents.remove(&packet_id);
@@ -192,13 +191,8 @@ impl Hub {
             state.offline_since_ms = since_ms.unwrap_or(now_ms);
             state.will = record.will.clone();
         }
-        for (packet_id, sequence) in session.intents {
-            let open = Inbound {
-                sequence,
-                is_intended: true,
-                is_stored: false,
-            };
-            state.inbound.insert(packet_id, open);
+        for (packet_id, intent) in session.intents {
+            state.inbound.insert(packet_id, Inbound::of(intent));
         }
         state.cursors = session.outbound.feeds.iter().copied().collect();
         for record in &session.outbound.inflight {

@@ -1,6 +1,9 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    sync::Arc,
+};
 
 use mainstem_log::Ends;
 use mainstem_metadata::{Image, Topic};
@@ -18,6 +21,9 @@ use crate::{
         PublishError, QoS, SubscribeFilter,
         delivery::{Target, partitions_of},
         hub::Hub,
+        limits::{
+            FILTER_LEVEL_BYTES, FILTERS_PER_STEP, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX,
+        },
         topic::{self, ParsedFilter},
     },
     routing::{Leader, Reader},
@@ -49,6 +55,37 @@ impl StartAt {
     }
 }
 
+/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides it.
+type Starts = HashMap<String, Arc<[(PartitionId, Offset)]>>;
+
+/// The estimated bytes that a subscription takes, in memory and in its session's records.
+fn cost(client_id: &str, filter: &str, starts: &[(PartitionId, Offset)]) -> usize {
+    client_id.len()
+        + 3 * filter.len()
+        + topic::level_count(filter) * FILTER_LEVEL_BYTES
+        + size_of_val(starts)
+}
+
+/// The cost of all subscriptions of a session.
+fn total_cost(client_id: &str, state: &mut State) -> usize {
+    let version = state.subscriptions_version;
+    let known = state.subscription_bytes.filter(|(_, of)| *of == version);
+    let (bytes, _) = known.unwrap_or_else(|| {
+        let all = state.subscriptions.values();
+        let costs = all.map(|each| cost(client_id, &each.full, &each.starts));
+        (costs.sum(), version)
+    });
+    state.subscription_bytes = Some((bytes, version));
+    bytes
+}
+
+/// Lets others run now and then: a packet may have hundreds of thousands of filters.
+async fn pace(handled: usize) {
+    if handled > 0 && handled.is_multiple_of(FILTERS_PER_STEP) {
+        tokio::task::yield_now().await;
+    }
+}
+
 impl Hub {
     /// Adds subscriptions; durable, if the session is, when it returns.
     pub(crate) async fn subscribe(
@@ -65,8 +102,15 @@ impl Hub {
         let image = self.core.image();
         let mut answers = Vec::with_capacity(filters.len());
         let (mut added, mut jobs) = (Vec::new(), Vec::new());
-        for filter in filters {
-            match self.add_subscription(entry, &image, &filter).await? {
+        let mut starts = Starts::new();
+        let asked = filters.len();
+        let granted_max = self.core.config.mqtt.subscriptions_per_packet_max;
+        for filter in filters.into_iter().take(granted_max) {
+            pace(answers.len()).await;
+            match self
+                .add_subscription(entry, &image, &filter, &mut starts)
+                .await?
+            {
                 Ok((subscription, is_new)) => {
                     answers.push(Ok(filter.qos));
                     let wanted = match filter.retain_handling {
@@ -86,24 +130,48 @@ impl Hub {
                 Err(reason) => answers.push(Err(reason)),
             }
         }
-        for subscription in &added {
+        answers.resize(asked, Err(QUOTA_EXCEEDED));
+        for (at, subscription) in added.iter().enumerate() {
+            pace(at).await;
             self.go_live(entry, subscription, &image);
         }
-        // A topic may have been made since the image was taken, before the subscription was seen.
-        let newer = self.core.image();
-        for topic in newer.topics_by_id.values() {
-            self.add_feeds(entry, &newer, topic, StartAt::Left);
-        }
+        self.follow_added(entry, &added);
         self.write_subscriptions(entry, epoch, &added).await?;
+        // The last job of a filter replaces those before it.
+        let mut renewed = HashSet::new();
+        jobs.reverse();
+        jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
         let mut state = entry.state.lock();
-        for new in jobs {
-            let jobs = &mut state.inbox.retained_jobs;
-            jobs.retain(|job| job.subscription.full != new.subscription.full);
-            jobs.push_back(new);
-        }
+        let queued = &mut state.inbox.retained_jobs;
+        queued.retain(|job| !renewed.contains(&job.subscription.full));
+        queued.extend(jobs.into_iter().rev());
         drop(state);
         entry.notify.notify_one();
         Ok(answers)
+    }
+
+    /// Adds the feeds that new subscriptions need: after the trie, see `Position::begin`.
+    fn follow_added(self: &Arc<Self>, entry: &Arc<SessionEntry>, added: &[Arc<Subscription>]) {
+        let own = added.iter().filter(|added| added.group.is_none());
+        let levels: BTreeSet<&str> = own
+            .map(|added| topic::split_first_level(&added.filter).0)
+            .collect();
+        // A topic may have been created since they began, before they were seen.
+        let image = self.core.image();
+        for topic in image.topics_by_id.values() {
+            if !levels
+                .iter()
+                .any(|level| self.is_relevant(&image, level, topic))
+            {
+                continue;
+            }
+            let state = entry.state.lock();
+            let is_followed = partitions_of(topic).all(|id| state.inbox.has_feed(id));
+            drop(state);
+            if !is_followed {
+                self.add_feeds(entry, &image, topic, StartAt::Left);
+            }
+        }
     }
 
     async fn write_subscriptions(
@@ -113,16 +181,40 @@ impl Hub {
         added: &[Arc<Subscription>],
     ) -> Result<(), PublishError> {
         let client = &entry.client_id;
-        let build = |state: &mut State| {
-            if !state.is_persistent() || added.is_empty() {
-                return Vec::new();
-            }
-            let records = added.iter().map(|added| store::subscription(client, added));
-            let mut records: Vec<KeyValue> = records.collect();
-            records.push(store::outbound(client, state));
-            records
-        };
-        self.write_durable(entry, epoch, build).await
+        let records = added.iter().map(|added| store::subscription(client, added));
+        let last = |state: &State| Some(store::outbound(client, state));
+        self.write_in_batches(entry, epoch, records, last).await
+    }
+
+    /// Writes the records of a persistent session durably, in batches of a bounded size. The last
+    /// batch also has the record of `last`.
+    async fn write_in_batches(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        mut records: impl ExactSizeIterator<Item = KeyValue> + Send,
+        last: impl Fn(&State) -> Option<KeyValue> + Sync,
+    ) -> Result<(), PublishError> {
+        let mut is_done = false;
+        while !is_done {
+            let build = |state: &mut State| {
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                while state.is_persistent()
+                    && bytes < SUBSCRIPTION_BATCH_BYTES
+                    && let Some(record) = records.next()
+                {
+                    bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
+                    batch.push(record);
+                }
+                is_done = batch.is_empty() || records.len() == 0;
+                if is_done && !batch.is_empty() {
+                    batch.extend(last(state));
+                }
+                batch
+            };
+            self.write_durable(entry, epoch, build).await?;
+        }
+        Ok(())
     }
 
     /// Puts a subscription into the session's state; a filter that is there is replaced without an
@@ -132,6 +224,7 @@ impl Hub {
         entry: &SessionEntry,
         image: &Image,
         asked: &SubscribeFilter,
+        known_starts: &mut Starts,
     ) -> Result<Result<(Arc<Subscription>, bool), u8>, PublishError> {
         let config = &self.core.config.mqtt;
         let Some(parsed) = topic::parse_filter(&asked.filter) else {
@@ -144,18 +237,30 @@ impl Hub {
         if topic::level_count(plain) > config.topic_levels_max {
             return Ok(Err(TOPIC_FILTER_INVALID));
         }
-        let former = {
-            let state = entry.state.lock();
+        let (former, mut bytes) = {
+            let mut state = entry.state.lock();
             let former = state.subscriptions.get(asked.filter.as_str()).cloned();
             if former.is_none() && state.subscriptions.len() >= config.subscriptions_per_client_max
             {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
-            former
+            (former, total_cost(&entry.client_id, &mut state))
         };
         let starts = match &former {
             Some(former) => former.starts.clone(),
-            None => self.starts(image, plain).await?,
+            None => {
+                let (level, _) = topic::split_first_level(plain);
+                let starts = match known_starts.get(level) {
+                    Some(known) => known.clone(),
+                    None => self.starts(image, plain).await?,
+                };
+                bytes += cost(&entry.client_id, &asked.filter, &starts);
+                if bytes > SUBSCRIPTION_BYTES_MAX {
+                    return Ok(Err(QUOTA_EXCEEDED));
+                }
+                known_starts.insert(level.to_owned(), starts.clone());
+                starts
+            }
         };
         let group = match group {
             Some(group) => match self.group(group, plain, &starts) {
@@ -181,6 +286,7 @@ impl Hub {
             .subscriptions
             .insert(subscription.full.clone(), subscription.clone());
         state.subscriptions_version += 1;
+        state.subscription_bytes = Some((bytes, state.subscriptions_version));
         drop(state);
         if former.is_none() {
             self.metrics.subscriptions.inc();
@@ -244,7 +350,6 @@ impl Hub {
         ends.committed_end.max(passed.min(limit))
     }
 
-    /// First the trie, then the feeds: see `Position::begin`.
     fn go_live(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -259,11 +364,6 @@ impl Hub {
         self.trie
             .write()
             .insert(&subscription.filter, entry.number, target);
-        for topic in image.topics_by_id.values() {
-            if self.is_relevant(image, &subscription.filter, topic) {
-                self.add_feeds(entry, image, topic, StartAt::Left);
-            }
-        }
     }
 
     /// Removes subscriptions; whether each was there.
@@ -279,14 +379,13 @@ impl Hub {
         }
         let mut removed = Vec::new();
         let mut answers = Vec::with_capacity(filters.len());
+        let named: HashSet<&str> = filters.iter().map(String::as_str).collect();
+        let is_kept = |job: &RetainedJob| !named.contains(&*job.subscription.full);
+        entry.state.lock().inbox.retained_jobs.retain(is_kept);
         for filter in &filters {
             let subscription = {
                 let mut state = entry.state.lock();
                 state.subscriptions_version += 1;
-                state
-                    .inbox
-                    .retained_jobs
-                    .retain(|job| *job.subscription.full != **filter);
                 state.subscriptions.remove(filter.as_str())
             };
             answers.push(subscription.is_some());
@@ -304,21 +403,16 @@ impl Hub {
         }
         self.drop_unwanted_feeds(entry);
         let client = &entry.client_id;
-        let build = |state: &mut State| {
-            if !state.is_persistent() || removed.is_empty() {
-                return Vec::new();
+        let forgotten = removed.iter().map(|subscription| KeyValue {
+            key: Key::Subscription {
+                client,
+                filter: &subscription.full,
             }
-            let forget = |subscription: &Arc<Subscription>| KeyValue {
-                key: Key::Subscription {
-                    client,
-                    filter: &subscription.full,
-                }
-                .encode(),
-                value: None,
-            };
-            removed.iter().map(forget).collect()
-        };
-        self.write_durable(entry, epoch, build).await?;
+            .encode(),
+            value: None,
+        });
+        self.write_in_batches(entry, epoch, forgotten, |_| None)
+            .await?;
         Ok(answers)
     }
 
@@ -333,7 +427,7 @@ impl Hub {
         let filters: Vec<Arc<str>> = own
             .map(|subscription| subscription.filter.clone())
             .collect();
-        let mut known = std::collections::HashMap::new();
+        let mut known = HashMap::new();
         let mut is_wanted = |partition: PartitionId| {
             *known.entry(partition.topic).or_insert_with(|| {
                 let topic = image.topic_by_id(partition.topic);

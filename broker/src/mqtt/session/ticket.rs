@@ -7,6 +7,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use mainstem_log::AppendError;
 use mainstem_record::PartitionId;
 use tokio::sync::oneshot;
 
@@ -34,8 +35,10 @@ pub(super) enum Ticket {
     Nothing,
     /// Appended; acknowledged when durable.
     Append(AccessTicket, Option<Stored>),
+    /// Appended; nobody is acknowledged.
+    Unacked(AccessTicket),
     /// A task sees to it.
-    Task(oneshot::Receiver<Result<(), PublishError>>),
+    Task(oneshot::Receiver<Result<(), PublishError>>, Option<Stored>),
     /// Waits for its turn in the lane.
     Lane(
         oneshot::Receiver<Result<Enqueued, PublishError>>,
@@ -49,9 +52,7 @@ impl Enqueued {
     pub(super) fn into_ticket(self, stored: Option<Stored>) -> Ticket {
         match self {
             Self::Append(ticket) => Ticket::Append(ticket, stored),
-            // The record is retained: the task that sees to it outlives the connection. Not marked as
-            // stored: a repeat is appended again, and is a duplicate.
-            Self::Task(receiver) => Ticket::Task(receiver),
+            Self::Task(receiver) => Ticket::Task(receiver, stored),
         }
     }
 }
@@ -70,8 +71,13 @@ impl PublishTicket {
             ticket,
             forwarded: forwarded.map(|id| (appends.clone(), (id, qos))),
         };
-        if qos == QoS::AtMostOnce {
-            new.abandon();
+        // The last one of a queue is parked, and its place is taken by the one that was: so the loss
+        // of each is reported, by the connection or when it is wound up.
+        if qos == QoS::AtMostOnce
+            && new.forwarded.is_some()
+            && let Some(displaced) = new.abandon()
+        {
+            new.ticket = displaced;
         }
         new
     }
@@ -82,14 +88,14 @@ impl PublishTicket {
         !matches!(self.ticket, Ticket::Nothing)
     }
 
-    fn abandon(&mut self) {
+    /// Returns the ticket that it displaces, if it is parked.
+    fn abandon(&mut self) -> Option<Ticket> {
         if matches!(self.ticket, Ticket::Done | Ticket::Nothing) {
-            return;
+            return None;
         }
         let ticket = std::mem::replace(&mut self.ticket, Ticket::Done);
-        if let Some((appends, queue)) = self.forwarded.take() {
-            appends.park(queue, ticket);
-        }
+        let (appends, queue) = self.forwarded.take()?;
+        appends.park(queue, ticket)
     }
 }
 
@@ -124,8 +130,16 @@ impl Future for Ticket {
                     }
                     break result.map(|_| ()).map_err(|error| append_error(&error));
                 }
-                Self::Task(receiver) => {
+                Self::Unacked(ticket) => match ready!(Pin::new(ticket).poll(context)) {
+                    // A forwarding queue hands it to its own log and does not wait for the outcome.
+                    Ok(_) | Err(AppendError::Closed) => break Ok(()),
+                    Err(error) => break Err(append_error(&error)),
+                },
+                Self::Task(receiver, stored) => {
                     let result = ready!(Pin::new(receiver).poll(context));
+                    if let (Ok(Ok(())), Some(stored)) = (&result, &stored) {
+                        stored.update(|known| known.is_stored = true);
+                    }
                     break result.unwrap_or_else(|_| Err(closing()));
                 }
                 Self::Lane(receiver, stored) => {

@@ -1,6 +1,7 @@
 //! What is counted and said of messages that do not go the usual way; and what waiting costs.
 
 use super::*;
+use crate::mqtt::overflow::Why;
 
 fn expiring(topic: &str) -> Publish {
     let mut publish = publish(topic, "late", QoS::AtLeastOnce, 1);
@@ -65,10 +66,10 @@ async fn first_level_that_cannot_have_a_kafka_topic_is_warned_of() {
     let notices = &node.mqtt().hub.overflow_notices;
     assert!(!notices.was_given("plain") && !notices.was_given(""));
     put(&publisher, "/no/level", "x", QoS::AtLeastOnce).await;
-    assert!(notices.was_given("") && !notices.note("", later));
+    assert!(notices.was_given("") && !notices.note("", Why::default(), later));
     // Not at once, but when there is room for it.
     put(&publisher, "a b/c", "x", QoS::AtLeastOnce).await;
-    assert!(!notices.was_given("a b") && notices.note("a b", later));
+    assert!(!notices.was_given("a b") && notices.note("a b", Why::default(), later));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -90,4 +91,31 @@ async fn waiting_for_messages_takes_little_memory() {
     let waiting = session.next(1);
     let bytes = std::mem::size_of_val(&waiting);
     assert!(bytes <= 256, "{bytes} bytes");
+}
+
+/// As after a crash that lost a route which was still to be recorded.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn level_decided_after_the_topic_limit_is_still_read_from_the_overflow_topic() {
+    let mut config = Config::default();
+    config.mqtt.created_topics_max = 1;
+    let node = Node::start_with(config).await;
+    let publisher = node.connect("p", 0).await.session;
+    for topic in ["early/a", "over/a"] {
+        put(&publisher, topic, "x", QoS::AtLeastOnce).await;
+    }
+    let hub = &node.mqtt().hub;
+    let late = crate::topics::NewTopic {
+        name: "late".to_owned(),
+        partitions: 1,
+        replicas: crate::topics::Replicas::Default,
+        origin: mainstem_metadata::TopicOrigin::Mqtt,
+        configs: std::collections::BTreeMap::new(),
+    };
+    hub.core.ensure_topic(late).await.expect("created");
+    put(&publisher, "late/a", "x", QoS::AtLeastOnce).await;
+    assert_eq!(hub.metrics.overflow.get(), 1);
+    let image = hub.core.image();
+    let overflow = image.topic("mqtt.messages").expect("it exists");
+    assert!(hub.is_relevant(&image, "late/#", overflow));
+    assert!(!hub.is_relevant(&image, "early/#", overflow));
 }

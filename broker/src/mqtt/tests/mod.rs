@@ -576,7 +576,7 @@ async fn refusals_are_permanent_ones() {
         rejected(publish("$SYS/x", "", qos, 1)).await,
         Rejection::NotAuthorized
     );
-    let huge = "x".repeat(2_000_000);
+    let huge = "x".repeat(mainstem_config::BATCH_BYTES_MAX);
     assert_eq!(
         rejected(publish("t/a", &huge, qos, 1)).await,
         Rejection::TooLarge

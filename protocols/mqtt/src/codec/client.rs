@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{
     Ack, AckKind, ConnAck, Connect, DecodeError, Disconnect, EncodeError, Frame, Limits, Peer,
     Properties, Publish, QoS, ReasonCode, SubAck, Subscribe, UnsubAck, Unsubscribe, Version,
+    connect::BRIDGE,
     packet::PacketType,
     properties::{Allowed, Budget},
     read::Reader,
@@ -97,9 +98,7 @@ impl ServerPacket {
 fn limits() -> Limits {
     Limits {
         topic_levels_max: usize::MAX,
-        filters_per_packet_max: usize::MAX,
         user_properties_max: usize::MAX,
-        property_bytes_max: usize::MAX,
     }
 }
 
@@ -150,7 +149,7 @@ pub fn encode_connect(connect: &Connect, out: &mut BytesMut) -> Result<(), Encod
     let version = connect.version;
     let mut body = BytesMut::new();
     write::binary(&mut body, version.protocol_name().as_bytes());
-    body.put_u8(version.level());
+    body.put_u8(version.level() | if connect.is_bridge { BRIDGE } else { 0 });
     let mut flags = u8::from(connect.clean_start) << 1;
     if let Some(will) = &connect.will {
         flags |= 0x04 | (will.qos.bits() << 3) | (u8::from(will.retain) << 5);

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use mainstem_broker::has_control_character;
 
 use super::{
     DecodeError, Limits, Peer, Properties, PropertyId, QoS, ReasonCode, TopicName, Utf8Str,
@@ -10,6 +11,9 @@ use super::{
     properties::{Allowed, Budget},
     read::Reader,
 };
+
+/// The top bit of the protocol level, by which Mosquitto and other brokers announce a bridge.
+pub(super) const BRIDGE: u8 = 0x80;
 
 const CLEAN_START: u8 = 0x02;
 const WILL: u8 = 0x04;
@@ -23,6 +27,9 @@ const USER_NAME: u8 = 0x80;
 pub struct Connect {
     /// The version that the client speaks.
     pub version: Version,
+    /// Whether the client is another broker. Never in version 5, whose bridges ask for what they
+    /// need in their subscription options.
+    pub is_bridge: bool,
     /// Clean Start, or Clean Session before version 5.
     pub clean_start: bool,
     /// Keep alive in seconds; 0 turns it off.
@@ -78,6 +85,7 @@ impl fmt::Debug for Connect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connect")
             .field("version", &self.version)
+            .field("is_bridge", &self.is_bridge)
             .field("clean_start", &self.clean_start)
             .field("keep_alive_secs", &self.keep_alive_secs)
             .field("client_id", &self.client_id)
@@ -92,11 +100,12 @@ impl Connect {
     /// Decodes the body of a CONNECT.
     ///
     /// # Errors
-    /// Unsupported protocol version (0x84), client identifier not valid (0x85), malformed (0x81),
-    /// protocol error (0x82), a limit of ours (0x90, 0x97).
+    /// Unsupported protocol version (0x84), client identifier not valid (0x85), bad user name
+    /// (0x86), malformed (0x81), protocol error (0x82), a limit of ours (0x90, 0x97).
     pub fn decode(body: Bytes, limits: &Limits) -> Result<Connect, DecodeError> {
         let mut reader = Reader::new(body);
-        let version = version(&reader.binary()?, reader.u8()?).ok_or(DecodeError::new(
+        let (name, level) = (reader.binary()?, reader.u8()?);
+        let version = version(&name, level).ok_or(DecodeError::new(
             ReasonCode::UNSUPPORTED_PROTOCOL_VERSION,
             "unsupported protocol name or level",
         ))?;
@@ -139,7 +148,7 @@ impl Connect {
             None
         };
         let username = if is_present(flags, USER_NAME, &reader, version) {
-            Some(reader.text()?)
+            Some(user_name(reader.text()?)?)
         } else {
             None
         };
@@ -151,6 +160,7 @@ impl Connect {
         reader.finish()?;
         Ok(Connect {
             version,
+            is_bridge: level & BRIDGE != 0 && !version.is_v5(),
             clean_start,
             keep_alive_secs,
             client_id,
@@ -221,8 +231,21 @@ pub fn answer_version(body: &Bytes) -> Option<Version> {
     })
 }
 
+/// The client identifier of a CONNECT that cannot be decoded, unchecked: for the log only.
+pub fn claimed_client_id(body: &Bytes) -> Option<Bytes> {
+    let mut reader = Reader::new(body.clone());
+    let version = version(&reader.binary().ok()?, reader.u8().ok()?)?;
+    // Flags and keep alive.
+    reader.take(3).ok()?;
+    if version.is_v5() {
+        let properties = reader.varint().ok()?;
+        reader.take(properties as usize).ok()?;
+    }
+    reader.binary().ok()
+}
+
 fn version(name: &[u8], level: u8) -> Option<Version> {
-    match (name, level) {
+    match (name, level & !BRIDGE) {
         (b"MQIsdp", 3) => Some(Version::V31),
         (b"MQTT", 4) => Some(Version::V311),
         (b"MQTT", 5) => Some(Version::V5),
@@ -258,7 +281,23 @@ fn check_client_id(id: &Utf8Str, clean_start: bool, version: Version) -> Result<
             "empty client identifier with a persistent session",
         ));
     }
+    if has_control_character(id.as_bytes()) {
+        return Err(DecodeError::new(
+            ReasonCode::CLIENT_IDENTIFIER_NOT_VALID,
+            "client identifier contains a control character",
+        ));
+    }
     Ok(())
+}
+
+fn user_name(name: Utf8Str) -> Result<Utf8Str, DecodeError> {
+    if has_control_character(name.as_bytes()) {
+        return Err(DecodeError::new(
+            ReasonCode::BAD_USER_NAME_OR_PASSWORD,
+            "user name contains a control character",
+        ));
+    }
+    Ok(name)
 }
 
 /// In MQTT 3.1 the remaining length has the last word over the user name and password flags (3.1

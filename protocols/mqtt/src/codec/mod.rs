@@ -66,18 +66,5 @@ pub const PACKET_BYTES_MAX_DEFAULT: u32 = 2_000_000;
 /// Largest packet that the protocol can express, in bytes and with its fixed header (2.1.4).
 pub const PACKET_BYTES_MAX_WIRE: u32 = varint::VALUE_MAX + 5;
 
-/// Largest CONNECT accepted, in bytes: 64 KiB, and 256 KiB for the will. It is read from a peer of
-/// whom nothing is known yet, so it does not follow the configured packet size.
-pub const CONNECT_BYTES_MAX: u32 = 320 * 1024;
-
-/// User properties that one packet may carry, by default.
-pub const USER_PROPERTIES_MAX: usize = 64;
-
-/// Bytes of properties that one packet may carry, by default (in CONNECT, the will's included).
-pub const PROPERTY_BYTES_MAX: usize = 32 * 1024;
-
-/// Topic filters in one SUBSCRIBE or UNSUBSCRIBE, by default.
-pub const FILTERS_PER_PACKET_MAX: usize = 100;
-
 /// Levels of a topic name or topic filter (a share prefix not counted), by default.
-pub const TOPIC_LEVELS_MAX: usize = 128;
+pub const TOPIC_LEVELS_MAX: usize = 201;

@@ -18,7 +18,7 @@ pub struct Subscribe {
     pub packet_id: PacketId,
     /// User properties and the subscription identifier; empty before version 5.
     pub properties: Properties,
-    /// At least one and at most [`Limits::filters_per_packet_max`] subscriptions, in the order of the packet.
+    /// At least one subscription, in the order of the packet.
     pub subscriptions: Vec<Subscription>,
 }
 
@@ -125,9 +125,6 @@ impl Subscribe {
         };
         let mut subscriptions = Vec::new();
         while !reader.is_empty() {
-            if subscriptions.len() == limits.filters_per_packet_max {
-                return Err(too_many_filters());
-            }
             let filter = limits.topic_filter(reader.text()?)?;
             let options = SubscribeOptions::decode(reader.u8()?, version)?;
             if options.no_local && filter.is_shared() {
@@ -151,13 +148,6 @@ impl Subscribe {
     pub fn subscription_identifier(&self) -> Option<u32> {
         self.properties.u32(PropertyId::SubscriptionIdentifier)
     }
-}
-
-pub(crate) fn too_many_filters() -> DecodeError {
-    DecodeError::new(
-        ReasonCode::QUOTA_EXCEEDED,
-        "too many topic filters in a packet",
-    )
 }
 
 /// The answer to a SUBSCRIBE.

@@ -26,7 +26,8 @@ pub enum TextError {
 }
 
 /// A string of the protocol: UTF-8 without NUL, at most 65,535 bytes, a shared slice of the frame
-/// that it came in. A BOM is kept and control characters are allowed, both as the standard says.
+/// that it came in. A BOM is kept, as the standard says. Control characters are rejected only
+/// in names: topics, filters, client identifiers and user names.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Utf8Str(Bytes);
 

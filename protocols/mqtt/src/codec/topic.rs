@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use mainstem_broker::has_control_character;
+
 use super::{DecodeError, Utf8Str};
 
 /// The first level of a shared subscription.
@@ -13,6 +15,9 @@ pub enum TopicError {
     /// No character at all.
     #[error("topic is empty")]
     Empty,
+    /// See [`has_control_character`].
+    #[error("topic contains a control character")]
+    ControlCharacter,
     /// `+` or `#` in a topic name.
     #[error("topic name contains a wildcard")]
     WildcardInName,
@@ -28,6 +33,7 @@ impl From<TopicError> for DecodeError {
     fn from(error: TopicError) -> Self {
         DecodeError::malformed(match error {
             TopicError::Empty => "topic is empty",
+            TopicError::ControlCharacter => "topic contains a control character",
             TopicError::WildcardInName => "topic name contains a wildcard",
             TopicError::WildcardPlace => "misplaced wildcard in topic filter",
             TopicError::Share => "shared subscription must have the form $share/group/filter",
@@ -35,7 +41,7 @@ impl From<TopicError> for DecodeError {
     }
 }
 
-/// A legal topic name: not empty, no wildcard. `$` topics are legal here.
+/// A legal topic name: not empty, no wildcard, no control character. `$` topics are legal here.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicName(Utf8Str);
 
@@ -177,11 +183,17 @@ pub(crate) fn check_name(bytes: &[u8]) -> Result<(), TopicError> {
     if bytes.iter().any(|&byte| byte == b'+' || byte == b'#') {
         return Err(TopicError::WildcardInName);
     }
+    if has_control_character(bytes) {
+        return Err(TopicError::ControlCharacter);
+    }
     Ok(())
 }
 
 /// The rules of topic filters, on bytes that are a protocol string.
 fn check_filter(bytes: &[u8]) -> Result<(), TopicError> {
+    if has_control_character(bytes) {
+        return Err(TopicError::ControlCharacter);
+    }
     let filter = match split_share(bytes) {
         Some(shared) => {
             let at = shared

@@ -2,10 +2,9 @@
 
 use std::{fmt, num::NonZeroU16};
 
-use super::{
-    DecodeError, FILTERS_PER_PACKET_MAX, PROPERTY_BYTES_MAX, ReasonCode, TOPIC_LEVELS_MAX,
-    TopicFilter, TopicName, USER_PROPERTIES_MAX, Utf8Str,
-};
+use mainstem_broker::USER_PROPERTIES_MAX;
+
+use super::{DecodeError, ReasonCode, TOPIC_LEVELS_MAX, TopicFilter, TopicName, Utf8Str};
 
 /// The protocol version of a connection, fixed by its CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -119,21 +118,15 @@ impl fmt::Display for PacketId {
 pub struct Limits {
     /// Levels of a topic name or topic filter, a share prefix not counted.
     pub topic_levels_max: usize,
-    /// Topic filters in one SUBSCRIBE or UNSUBSCRIBE.
-    pub filters_per_packet_max: usize,
     /// User properties in one packet.
     pub user_properties_max: usize,
-    /// Bytes of properties in one packet.
-    pub property_bytes_max: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             topic_levels_max: TOPIC_LEVELS_MAX,
-            filters_per_packet_max: FILTERS_PER_PACKET_MAX,
             user_properties_max: USER_PROPERTIES_MAX,
-            property_bytes_max: PROPERTY_BYTES_MAX,
         }
     }
 }

@@ -7,7 +7,6 @@ use super::{
     packet::PacketType,
     properties::{Allowed, Budget},
     read::Reader,
-    subscribe::too_many_filters,
     write::{self, Explain},
 };
 
@@ -18,7 +17,7 @@ pub struct Unsubscribe {
     pub packet_id: PacketId,
     /// User properties; empty before version 5.
     pub properties: Properties,
-    /// At least one and at most [`Limits::filters_per_packet_max`] filters, in the order of the packet.
+    /// At least one filter, in the order of the packet.
     pub filters: Vec<TopicFilter>,
 }
 
@@ -41,9 +40,6 @@ impl Unsubscribe {
         };
         let mut filters = Vec::new();
         while !reader.is_empty() {
-            if filters.len() == limits.filters_per_packet_max {
-                return Err(too_many_filters());
-            }
             filters.push(limits.topic_filter(reader.text()?)?);
         }
         if filters.is_empty() {

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Effect, InboundPublish, Options, Receipt, V3Rejection, ack};
+use super::{Effect, InboundPublish, Options, PUBLISH_REJECTED, Receipt, V3Rejection, ack};
 use crate::codec::{
     AckKind, DecodeError, PacketId, PropertyId, Publish, QoS, ReasonCode, TopicName, Version,
 };
 
 /// The most PUBLISHes that may wait for the broker's answer where the client knows no Receive
-/// Maximum and its shell reads on regardless of [`super::Machine::wants_input`].
+/// Maximum and its shell reads on regardless of [`super::Machine::wants_publish`].
 const UNANSWERED_MAX: usize = 65_535;
 
 /// State of a QoS 2 identifier of the client.
@@ -64,6 +64,10 @@ pub(super) struct Inbound {
     exchanges: BTreeMap<PacketId, Exchange>,
     /// In the order of the PUBLISHes.
     waiting: VecDeque<Waiting>,
+    /// Entries of `waiting` that are [`WaitingKind::ExactlyOnce`].
+    waiting_qos2: u32,
+    /// Exchanges in [`Phase::Releasing`].
+    releasing: u32,
     /// The receipt of the first entry of `waiting`.
     first_receipt: u64,
     /// Topics by alias less one; as long as the highest alias used.
@@ -84,14 +88,20 @@ impl Inbound {
             quota_used: 0,
             exchanges: released_not.into_iter().map(|id| (id, resumed())).collect(),
             waiting: VecDeque::new(),
+            waiting_qos2: 0,
+            releasing: 0,
             first_receipt: 0,
             aliases: Vec::new(),
         }
     }
 
-    /// PUBLISHes whose acknowledgement waits for the broker, or behind one that does.
-    pub(super) fn unanswered(&self) -> usize {
-        self.waiting.len()
+    /// Whether a window is full that an answer of the broker may open.
+    pub(super) fn is_waiting_for_broker(&self, options: &Options) -> bool {
+        let is_full = self.waiting.len() >= self.receive_maximum
+            || self.waiting_qos2 as usize >= options.qos2_unanswered_max
+            || self.exchanges.len() >= self.awaiting_rel_max
+            || (self.version.is_v5() && self.quota_used >= self.receive_maximum);
+        is_full && (!self.waiting.is_empty() || self.releasing > 0)
     }
 
     pub(super) fn open(&self) -> usize {
@@ -142,6 +152,7 @@ impl Inbound {
                 counted: true,
             };
             self.exchanges.insert(id, exchange);
+            self.waiting_qos2 += 1;
             WaitingKind::ExactlyOnce
         } else {
             WaitingKind::AtLeastOnce
@@ -289,7 +300,7 @@ impl Inbound {
             {
                 match v3_refusal {
                     V3Rejection::Close => {
-                        return Err(DecodeError::new(reason, "PUBLISH rejected"));
+                        return Err(DecodeError::new(reason, PUBLISH_REJECTED));
                     }
                     V3Rejection::AckAndDrop => outcome = Ok(()),
                 }
@@ -301,6 +312,7 @@ impl Inbound {
                     effects.push(ack(AckKind::PubAck, id, reason));
                 }
                 WaitingKind::ExactlyOnce => {
+                    self.waiting_qos2 -= 1;
                     if outcome.is_err() {
                         self.end(id);
                     } else if let Some(exchange) = self.exchanges.get_mut(&id) {
@@ -351,6 +363,7 @@ impl Inbound {
                 // The client has its PUBREC, of this connection or an earlier one.
                 Phase::Resumed | Phase::Received { .. } => {
                     exchange.phase = Phase::Releasing;
+                    self.releasing += 1;
                     effects.push(Effect::Release(id));
                     Ok(())
                 }
@@ -366,6 +379,7 @@ impl Inbound {
             .get(&id)
             .is_some_and(|exchange| exchange.phase == Phase::Releasing);
         if releasing {
+            self.releasing -= 1;
             self.end(id);
             let reason = if known {
                 ReasonCode::SUCCESS

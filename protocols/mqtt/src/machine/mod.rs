@@ -45,15 +45,20 @@ use crate::codec::{Ack, AckKind, DecodeError, Disconnect, Packet, PacketId, Reas
 use inbound::Inbound;
 use outbound::OutboundHalf;
 
+/// What [`Effect::Close`] says when a client of MQTT 3 is closed for a rejected PUBLISH.
+pub const PUBLISH_REJECTED: &str = "PUBLISH rejected";
+
 /// What a machine must know of its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
     /// The version spoken.
     pub version: Version,
     /// PUBLISHes of QoS 1 and 2 that the client may have unacknowledged: the Receive Maximum that
-    /// CONNACK tells. Clients of older versions are not told; they are read no further instead
-    /// ([`Machine::wants_input`]).
+    /// CONNACK tells. A client that sends more is read no further while that helps
+    /// ([`Machine::wants_publish`]).
     pub receive_maximum: u16,
+    /// Of those, the QoS 2 messages that may wait for their PUBREC; then reading pauses.
+    pub qos2_unanswered_max: usize,
     /// QoS 2 messages of the client that may wait for their PUBREL, those of earlier connections
     /// included. A lower value than `receive_maximum` counts as that.
     pub awaiting_rel_max: usize,
@@ -245,13 +250,11 @@ impl<D> Machine<D> {
         }
     }
 
-    /// Whether the next packet may be read. False is back-pressure for clients that know no Receive
-    /// Maximum; acknowledgements that come behind it wait too, which is why it does not count what
-    /// waits for the client itself.
-    pub fn wants_input(&self) -> bool {
-        !self.closed
-            && (self.options.version.is_v5()
-                || self.inbound.unanswered() < usize::from(self.options.receive_maximum.max(1)))
+    /// Whether a PUBLISH of QoS 1 or 2 may be read next. False is back-pressure, and only ever
+    /// while an answer of the broker is due that ends it: never for a limit that only the client's
+    /// later packets can free.
+    pub fn wants_publish(&self) -> bool {
+        !self.closed && !self.inbound.is_waiting_for_broker(&self.options)
     }
 
     /// Whether the machine has ended.

@@ -3,7 +3,7 @@
 //! Until its CONNECT is there, a stranger is given a time limit, single reads of
 //! [`FIRST_READ_BYTES_MAX`], and no memory for a length that it only claims.
 
-use std::{future::poll_fn, net::SocketAddr, time::Duration};
+use std::{future::poll_fn, io, net::SocketAddr, time::Duration};
 
 use mainstem_broker::{Caller, ConnectError, ConnectRequest, Connected, Session};
 use mainstem_env::Stream;
@@ -18,11 +18,17 @@ use super::{
 };
 use crate::codec::{
     ConnAck, Connect, DecodeError, Packet, Peer, Properties, PropertyId, PropertyWriter,
-    ReasonCode, Utf8Str, Version, connect::answer_version, packet::PacketType,
+    ReasonCode, Utf8Str, Version,
+    connect::{answer_version, claimed_client_id},
+    packet::PacketType,
 };
 
 /// Bytes of one read before the CONNECT is whole.
 const FIRST_READ_BYTES_MAX: usize = 4 << 10;
+
+/// Messages in flight to a bridge of MQTT 3, which cannot name its Receive Maximum: Mosquitto's
+/// default. It acknowledges QoS 2 messages beyond that, and drops them.
+const BRIDGE_WINDOW: u16 = 20;
 
 /// A client that was let in; its CONNACK waits in the output.
 pub(crate) struct Opened {
@@ -38,8 +44,11 @@ pub(crate) struct Start {
     pub(crate) input: Input,
     pub(crate) output: Output,
     pub(crate) peer: Peer,
+    pub(crate) is_bridge: bool,
     /// QoS 1 and 2 messages that may be on their way to the client.
     pub(crate) window: u16,
+    /// And from it, as CONNACK says.
+    pub(crate) receive_maximum: u16,
     /// Of the CONNECT, as the client asked: a DISCONNECT may not raise it from 0.
     pub(crate) session_expiry_s: u32,
     /// One and a half keep alive periods.
@@ -50,10 +59,17 @@ pub(crate) struct Start {
 
 /// Why there is no connection.
 enum Rejected {
-    /// Nothing is said; the label of the metric.
-    Silently(&'static str),
+    /// It ended through no fault of the client, as those of health checks do; the label of the
+    /// metric.
+    Ended(&'static str),
+    /// Nothing is said to the client; the label of the metric, and the cause.
+    Silently(&'static str, String),
     /// With a CONNACK, if the version has a word for it.
-    With(Peer, DecodeError),
+    With {
+        peer: Peer,
+        error: DecodeError,
+        client_id: String,
+    },
 }
 
 /// What was agreed on beside what the client asked for.
@@ -62,6 +78,7 @@ struct Granted {
     keep_alive_s: u16,
     /// If it is not what the client asked for.
     server_keep_alive: Option<u16>,
+    receive_maximum: u16,
     /// Asked for, as the broker is told.
     session_expiry_s: u32,
 }
@@ -75,8 +92,8 @@ pub(crate) async fn open(
     let Connection {
         stream,
         peer: address,
-        id,
         drain,
+        ..
     } = connection;
     let limit = Duration::from_millis(context.config.mqtt.connect_timeout_ms);
     let mut input = Input::default();
@@ -84,22 +101,24 @@ pub(crate) async fn open(
         let mut stream = match transport {
             Transport::Tcp => stream,
             Transport::WebSocket => {
-                let frame_bytes_max = context.config.mqtt.ws_frame_bytes_max;
-                websocket::upgrade(stream, frame_bytes_max)
+                let mqtt = &context.config.mqtt;
+                websocket::upgrade(stream, mqtt.ws_path.as_deref(), mqtt.ws_frame_bytes_max)
                     .await
-                    .map_err(|_: std::io::Error| Rejected::Silently("websocket"))?
+                    .map_err(|error| Rejected::of_stream(&error))?
             }
         };
         let connect = read_connect(context, &mut *stream, &mut input).await;
         Ok::<_, Rejected>((stream, connect))
     });
+    let reject = |stream, rejected| reject(context, address, stream, rejected);
     let (stream, connect) = match drain.run_until_cancelled(began).await {
-        None => return reject(context, None, Rejected::Silently("shutdown")).await,
-        Some(Err(_)) => return reject(context, None, Rejected::Silently("connect_timeout")).await,
-        Some(Ok(Err(rejected))) => return reject(context, None, rejected).await,
-        Some(Ok(Ok((stream, Err(rejected))))) => {
-            return reject(context, Some(stream), rejected).await;
+        None => return reject(None, Rejected::Ended("shutdown")).await,
+        Some(Err(_)) => {
+            let cause = "no CONNECT within mqtt.connect.timeout.ms".to_owned();
+            return reject(None, Rejected::Silently("connect_timeout", cause)).await;
         }
+        Some(Ok(Err(rejected))) => return reject(None, rejected).await,
+        Some(Ok(Ok((stream, Err(rejected))))) => return reject(Some(stream), rejected).await,
         Some(Ok(Ok((stream, Ok(connect))))) => (stream, connect),
     };
     match enter(context, address, &connect).await {
@@ -110,8 +129,12 @@ pub(crate) async fn open(
             (connected, granted),
         )),
         Err(error) => {
-            tracing::debug!(connection = id, peer = %address, %error, "CONNECT rejected");
-            reject(context, Some(stream), Rejected::With(connect.peer(), error)).await
+            let rejected = Rejected::With {
+                peer: connect.peer(),
+                error,
+                client_id: connect.client_id.as_str().to_owned(),
+            };
+            reject(Some(stream), rejected).await
         }
     }
 }
@@ -126,19 +149,27 @@ async fn read_connect(
             Ok(Some(frame)) => break frame,
             Ok(None) => {}
             // Whoever sends this may not even speak MQTT.
-            Err(error) => return Err(Rejected::Silently(protocol_label(error.reason))),
+            Err(error) => return Err(Rejected::of_stranger(error)),
         }
         let read = poll_fn(|task| input.poll_fill(stream, task, FIRST_READ_BYTES_MAX));
         match read.await {
-            Ok(0) | Err(_) => return Err(Rejected::Silently("connection_lost")),
+            Ok(0) => return Err(Rejected::Ended("connection_lost")),
+            Err(error) => return Err(Rejected::of_stream(&error)),
             Ok(_) => {}
         }
     };
     context.metrics.received(frame.first);
     let body = frame.body.clone();
     Packet::decode_first(frame, &context.limits).map_err(|error| match answer_version(&body) {
-        Some(version) => Rejected::With(Peer::new(version), error),
-        None => Rejected::Silently(protocol_label(error.reason)),
+        Some(version) => {
+            let client_id = claimed_client_id(&body).unwrap_or_default();
+            Rejected::With {
+                peer: Peer::new(version),
+                error,
+                client_id: String::from_utf8_lossy(&client_id).into_owned(),
+            }
+        }
+        None => Rejected::of_stranger(error),
     })
 }
 
@@ -202,9 +233,11 @@ fn rejection(error: ConnectError) -> DecodeError {
 }
 
 fn window(context: &Context, connect: &Connect) -> u16 {
-    connect
-        .receive_maximum()
-        .min(context.config.mqtt.outgoing_inflight_max)
+    let taken = match connect.is_bridge {
+        true => BRIDGE_WINDOW,
+        false => connect.receive_maximum(),
+    };
+    taken.min(context.config.mqtt.outgoing_inflight_max)
 }
 
 /// Only a client of version 5 can be told of another keep alive; an older one keeps its own, or it
@@ -217,6 +250,7 @@ fn grant(context: &Context, connect: &Connect) -> Granted {
     Granted {
         keep_alive_s: if capped { max } else { asked },
         server_keep_alive: capped.then_some(max),
+        receive_maximum: context.broker.mqtt().receive_maximum(),
         session_expiry_s: if v3_persistent {
             mqtt.v3_session_expiry_s
         } else {
@@ -255,7 +289,9 @@ fn begin(
             input,
             output,
             peer,
+            is_bridge: connect.is_bridge,
             window: window(context, connect),
+            receive_maximum: granted.receive_maximum,
             session_expiry_s: connect.session_expiry_secs(),
             keep_alive: (keep_alive > 0).then(|| Duration::from_millis(keep_alive)),
             inbound_qos2: connected.inbound_qos2,
@@ -283,7 +319,7 @@ fn agreed(
             connected.session_expiry_s,
         );
     }
-    block.u16(PropertyId::ReceiveMaximum, mqtt.receive_maximum.max(1));
+    block.u16(PropertyId::ReceiveMaximum, granted.receive_maximum);
     block.u32(PropertyId::MaximumPacketSize, context.packet_bytes_max);
     block.u16(PropertyId::TopicAliasMaximum, mqtt.topic_alias_maximum);
     if connect.client_id.is_empty()
@@ -303,20 +339,45 @@ fn agreed(
     block.finish()
 }
 
+// === impl Rejected ===
+
+impl Rejected {
+    fn of_stranger(error: DecodeError) -> Self {
+        Self::Silently(protocol_label(error.reason), error.what.to_owned())
+    }
+
+    fn of_stream(error: &io::Error) -> Self {
+        match websocket::is_violation(error) {
+            true => Self::Silently("websocket", error.to_string()),
+            false => Self::Ended("connection_lost"),
+        }
+    }
+
+    /// Counts it, and logs what the client is to blame for.
+    fn report(&self, context: &Context, peer: SocketAddr) {
+        let (client_id, reason, cause) = match self {
+            Self::Ended(label) => return context.metrics.disconnected(label),
+            Self::Silently(label, cause) => ("", *label, cause.as_str()),
+            Self::With {
+                error, client_id, ..
+            } => (client_id.as_str(), protocol_label(error.reason), error.what),
+        };
+        context.metrics.disconnected(reason);
+        tracing::warn!(client_id, reason, cause, %peer, "rejected mqtt connection");
+    }
+}
+
 /// Says why, where there is a word for it, and closes.
 async fn reject(
     context: &Context,
+    address: SocketAddr,
     stream: Option<Box<dyn Stream>>,
     rejected: Rejected,
 ) -> Option<Opened> {
-    let (peer, error) = match rejected {
-        Rejected::Silently(label) => {
-            context.metrics.disconnected(label);
-            return None;
-        }
-        Rejected::With(peer, error) => (peer, error),
+    rejected.report(context, address);
+    let Rejected::With { peer, error, .. } = rejected else {
+        return None;
     };
-    context.metrics.disconnected(protocol_label(error.reason));
     let mut stream = stream?;
     let mut connack = ConnAck::rejection(error.reason);
     if let Ok(text) = Utf8Str::copy_from(error.what) {

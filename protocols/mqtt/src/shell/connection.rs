@@ -3,6 +3,7 @@
 //! Everything that a connection waits for is polled by one task, all of it in each pass, so that no
 //! source can starve another: what a pass has found is answered with one write at its end.
 
+mod answers;
 mod effects;
 mod takeover;
 
@@ -12,7 +13,7 @@ use std::{
     task::{Context as TaskContext, Poll},
 };
 
-use mainstem_broker::{Delivery, OutboundPhase, PublishError, Rejection, Session, SessionEvent};
+use mainstem_broker::{Delivery, OutboundPhase, QOS2_UNANSWERED_MAX, Session, SessionEvent};
 use mainstem_config::V3Rejection as ConfiguredRejection;
 use mainstem_env::Stream;
 use tokio_util::sync::CancellationToken;
@@ -25,16 +26,17 @@ use super::{
     deadlines::{Deadlines, Passed},
     deliver,
     end::{End, Remains},
-    inbound::{Inbound, Status, Stepped, Ticket},
+    inbound::Inbound,
     input::{Input, READ_BYTES_MAX},
     outbound::Outbound,
-    output::Output,
+    output::{OUTPUT_BYTES_MAX, Output},
+    unacked::Unacked,
+    websocket,
 };
 use crate::{
-    codec::{DecodeError, Packet, PacketId, Peer, ReasonCode},
+    codec::{DecodeError, Packet, PacketId, Peer},
     machine::{
-        Effect, InboundPublish, Machine, Options, Outbound as Deliverable, Resume, ResumePhase,
-        V3Rejection,
+        Effect, Machine, Options, Outbound as Deliverable, Resume, ResumePhase, V3Rejection,
     },
 };
 
@@ -44,15 +46,21 @@ pub(crate) struct Shell<'s> {
     session: &'s Session,
     stream: Box<dyn Stream>,
     peer: Peer,
+    is_bridge: bool,
     machine: Machine<Delivery>,
     effects: Vec<Effect<Delivery>>,
     input: Input,
     inbound: Inbound<'s>,
+    unacked: Unacked,
     outbound: Outbound<'s>,
     output: Output,
+    /// Reading pauses when the output holds this much: its messages, and a full output of replies.
+    reply_limit: usize,
     deadlines: Deadlines,
     takeover: Takeover,
     end: Option<End>,
+    /// The error behind `end`, for the log.
+    cause: Option<Box<str>>,
 }
 
 // === impl Shell ===
@@ -63,7 +71,8 @@ impl<'s> Shell<'s> {
         let mqtt = &context.config.mqtt;
         let options = Options {
             version: start.peer.version,
-            receive_maximum: mqtt.receive_maximum,
+            receive_maximum: start.receive_maximum,
+            qos2_unanswered_max: QOS2_UNANSWERED_MAX,
             awaiting_rel_max: usize::from(mqtt.awaiting_rel_max),
             topic_alias_maximum: mqtt.topic_alias_maximum,
             window: start.window,
@@ -84,15 +93,19 @@ impl<'s> Shell<'s> {
             session,
             stream: start.stream,
             peer: start.peer,
+            is_bridge: start.is_bridge,
             machine,
             effects,
             input: start.input,
             takeover: Takeover::None,
             inbound: Inbound::default(),
+            unacked: Unacked::default(),
             outbound: Outbound::default(),
             // A client that takes no CONNACK takes nothing.
             end: start.output.is_idle().then_some(End::Lost),
+            cause: None,
             output: start.output,
+            reply_limit: OUTPUT_BYTES_MAX,
             deadlines: Deadlines::new(context.env.now(), start.keep_alive, stall),
         };
         shell.carry_out();
@@ -145,6 +158,8 @@ impl<'s> Shell<'s> {
             output: self.output,
             peer: self.peer,
             end: self.end.unwrap_or(End::Internal),
+            cause: self.cause,
+            unacked: self.unacked,
         }
     }
 
@@ -193,6 +208,7 @@ impl<'s> Shell<'s> {
         if self.effects.is_empty() {
             self.effects = Vec::new();
         }
+        self.unacked.check(self.context, self.session.client_id());
         self.inbound.let_go();
         self.outbound.let_go();
     }
@@ -201,15 +217,25 @@ impl<'s> Shell<'s> {
         self.end.get_or_insert(end);
     }
 
+    fn end_because(&mut self, end: End, cause: &dyn std::fmt::Display) {
+        if self.end.is_none() {
+            self.cause = Some(cause.to_string().into());
+        }
+        self.end(end);
+    }
+
     // === sources ===
 
-    /// Whether the next packet may be decoded.
+    /// Whether the next packet may be decoded. A full window holds up only the PUBLISH that would
+    /// exceed it, so a client within its window is heard; and a client that writes before it reads
+    /// is heard while messages wait for it.
     fn takes_input(&self) -> bool {
+        let has_window = self.machine.wants_publish() && self.inbound.has_room();
         self.end.is_none()
             && self.takeover != Takeover::Finishing
             && self.inbound.is_open()
-            && self.machine.wants_input()
-            && self.output.has_room()
+            && (has_window || !self.input.starts_with_acknowledged_publish())
+            && self.output.len() < self.reply_limit
             && !self.deadlines.is_draining()
     }
 
@@ -226,7 +252,6 @@ impl<'s> Shell<'s> {
             }
             match self.next_packet() {
                 Ok(Some(packet)) => {
-                    self.deadlines.heard();
                     self.machine.packet(packet, &mut self.effects);
                     self.carry_out();
                     progress = true;
@@ -325,7 +350,14 @@ impl<'s> Shell<'s> {
             .poll_fill(&mut *self.stream, task, READ_BYTES_MAX)
         {
             Poll::Pending => false,
-            Poll::Ready(Ok(1..)) => true,
+            Poll::Ready(Ok(1..)) => {
+                self.deadlines.heard();
+                true
+            }
+            Poll::Ready(Err(error)) if websocket::is_violation(&error) => {
+                self.end_because(End::WebSocket, &error);
+                true
+            }
             Poll::Ready(Ok(0) | Err(_)) => {
                 self.end(End::Lost);
                 true
@@ -337,14 +369,16 @@ impl<'s> Shell<'s> {
         if self.deadlines.is_draining() && self.inbound.is_idle() && self.outbound.is_settled() {
             self.end(End::Shutdown);
         }
+        // A client may hold its next ping until it has the answer that waits in a full output.
+        let is_listening = self.takes_input()
+            && self.output.has_room()
+            && !self.input.has_frame(self.context.packet_bytes_max);
+        self.deadlines.paused(!is_listening);
         while self.end.is_none()
             && let Some(passed) = self.deadlines.poll(&self.context.env, task)
         {
-            let listening =
-                self.takes_input() && !self.input.has_frame(self.context.packet_bytes_max);
             match passed {
-                Passed::KeepAlive if listening => self.end(End::KeepAlive),
-                // Its packets may be waiting for us to read them.
+                Passed::KeepAlive if is_listening => self.end(End::KeepAlive),
                 Passed::KeepAlive => self.deadlines.heard(),
                 Passed::WriteStall => self.end(End::WriteStall),
                 Passed::Drain => self.end(End::Shutdown),
@@ -378,80 +412,6 @@ impl<'s> Shell<'s> {
             SessionEvent::SlowConsumer => self.end(End::SlowConsumer),
         }
     }
-
-    fn stepped(&mut self, stepped: Stepped) {
-        match stepped {
-            Stepped::Published {
-                publish,
-                began,
-                result,
-            } => match (publish.receipt, result) {
-                (Some(receipt), Ok(ticket)) => self.inbound.wait_for(Ticket {
-                    receipt,
-                    publish,
-                    began,
-                    is_appended: ticket.is_appended(),
-                    status: Status::Pending(ticket),
-                }),
-                (Some(receipt), Err(error @ PublishError::Transient(_))) => {
-                    self.inbound.hold_back(Ticket {
-                        receipt,
-                        publish,
-                        began,
-                        is_appended: true,
-                        status: Status::Done(Err(error)),
-                    });
-                }
-                (Some(receipt), Err(PublishError::Rejected(rejection))) => {
-                    let rejected = Err(rejection_code(rejection));
-                    self.machine.published(receipt, rejected, &mut self.effects);
-                    self.carry_out();
-                }
-                // Nobody waits for the fate of a QoS 0 message; the broker counts it.
-                (None, Ok(ticket)) => self.observe(&publish, began, ticket.is_appended()),
-                (None, Err(PublishError::Rejected(_) | PublishError::Transient(_))) => {}
-                (_, Err(error)) => self.failed(&error),
-            },
-            Stepped::Subscribed(packet_id, Ok(granted)) => self.suback(packet_id, &granted),
-            Stepped::Unsubscribed(packet_id, Ok(existed)) => self.unsuback(packet_id, &existed),
-            Stepped::Subscribed(_, Err(error)) | Stepped::Unsubscribed(_, Err(error)) => {
-                self.failed(&error);
-            }
-        }
-    }
-
-    fn ticket(&mut self, ticket: &Ticket<'_>, result: Result<(), PublishError>) {
-        let outcome = match result {
-            Ok(()) => {
-                self.observe(&ticket.publish, ticket.began, ticket.is_appended);
-                Ok(())
-            }
-            Err(PublishError::Rejected(rejection)) => Err(rejection_code(rejection)),
-            Err(error) => return self.failed(&error),
-        };
-        self.machine
-            .published(ticket.receipt, outcome, &mut self.effects);
-        self.carry_out();
-    }
-
-    fn observe(&self, publish: &InboundPublish, began: std::time::Duration, is_appended: bool) {
-        let elapsed = self.context.env.now().saturating_sub(began);
-        let metrics = &self.context.metrics;
-        metrics.published(convert::qos_up(publish.qos), elapsed);
-        if is_appended {
-            metrics.produced(publish.payload.len());
-        }
-    }
-
-    /// The broker could not do what had to be done.
-    fn failed(&mut self, error: &PublishError) {
-        let end = match error {
-            PublishError::Fenced => End::TakenOver,
-            PublishError::Transient(_) | PublishError::Rejected(_) => End::Unavailable,
-        };
-        tracing::debug!(%error, "closing connection after a broker error");
-        self.end(end);
-    }
 }
 
 /// Whether the broker is to be asked anew. It may be in the middle of reading the log for us, so not
@@ -462,14 +422,6 @@ fn is_outdated(asked: Option<usize>, wanted: Option<usize>) -> bool {
         (Some(0), Some(window)) => window > 0,
         (Some(_), Some(_)) | (None, None) => false,
         (Some(_), None) | (None, Some(_)) => true,
-    }
-}
-
-/// PUBACK and PUBREC have no 0x95 (tables 3-4 and 3-5): a limit is exceeded is what is left to say.
-fn rejection_code(rejection: Rejection) -> ReasonCode {
-    match rejection {
-        Rejection::TooLarge => ReasonCode::QUOTA_EXCEEDED,
-        other => ReasonCode(other as u8),
     }
 }
 

@@ -55,32 +55,38 @@ fn text(bytes: &[u8]) -> String {
     str::from_utf8(bytes).unwrap_or_default().to_owned()
 }
 
-/// The block of a PUBLISH, without what differs between receivers. What is no legal value (a
-/// Kafka record may bring anything) is left out.
+/// The block of a PUBLISH, without what differs between receivers. What is no legal value, or has
+/// a control character, is left out: retained messages do not pass the checks of the log's records.
 pub(crate) fn properties_down(message: &broker::MessageProperties) -> Properties {
     let mut block = PropertyWriter::new();
     if let Some(format) = message.payload_format {
         block.byte(PropertyId::PayloadFormatIndicator, format);
     }
-    if let Some(kind) = &message.content_type {
+    let is_safe = |text: &&String| !broker::has_control_character(text.as_bytes());
+    if let Some(kind) = message.content_type.as_ref().filter(is_safe) {
         // An error has written nothing.
         let _ = block.text_bytes(PropertyId::ContentType, kind.as_bytes());
     }
-    if let Some(topic) = &message.response_topic {
+    if let Some(topic) = message.response_topic.as_ref().filter(is_safe) {
         let _ = block.text_bytes(PropertyId::ResponseTopic, topic.as_bytes());
     }
     if let Some(data) = &message.correlation_data {
         let _ = block.binary(PropertyId::CorrelationData, data);
     }
     for (name, value) in &message.user {
-        let _ = block.user(name.as_bytes(), value.as_bytes());
+        if is_safe(&name) && is_safe(&value) {
+            let _ = block.user(name.as_bytes(), value.as_bytes());
+        }
     }
     block.finish()
 }
 
+/// A bridge gets none of its own messages back and sees retain flags as they were published. Both
+/// are options of the subscription, so a persistent session keeps them.
 pub(crate) fn filter_up(
     subscription: &codec::Subscription,
     subscription_id: Option<u32>,
+    is_bridge: bool,
 ) -> broker::SubscribeFilter {
     let SubscribeOptions {
         qos,
@@ -91,8 +97,8 @@ pub(crate) fn filter_up(
     broker::SubscribeFilter {
         filter: subscription.filter.as_str().to_owned(),
         qos: qos_up(qos),
-        no_local,
-        retain_as_published,
+        no_local: no_local || (is_bridge && !subscription.filter.is_shared()),
+        retain_as_published: retain_as_published || is_bridge,
         retain_handling: match retain_handling {
             codec::RetainHandling::Send => 0,
             codec::RetainHandling::SendIfNew => 1,
@@ -148,12 +154,15 @@ mod tests {
             content_type: Some("nul\0".to_owned()),
             user: vec![
                 ("nul\0".to_owned(), "1".to_owned()),
+                ("line\nfeed".to_owned(), "1".to_owned()),
+                ("value".to_owned(), "\u{85}".to_owned()),
                 ("kept".to_owned(), "2".to_owned()),
             ],
+            response_topic: Some("a\tb".to_owned()),
             ..broker::MessageProperties::default()
         };
         let up = properties_up(&properties_down(&message));
-        assert_eq!(up.content_type, None);
+        assert_eq!((up.content_type, up.response_topic), (None, None));
         assert_eq!(up.user, [("kept".to_owned(), "2".to_owned())]);
     }
 }

@@ -27,6 +27,8 @@ pub(crate) struct Deadlines {
     /// One and a half keep alive periods, if there is a keep alive.
     keep_alive: Option<Duration>,
     last_packet: Duration,
+    /// Whether reading was paused in the last pass.
+    was_paused: bool,
     stall: Duration,
     /// Since when the stream has taken nothing, if something waits for it.
     stalled_since: Option<Duration>,
@@ -42,6 +44,7 @@ impl Deadlines {
             now,
             keep_alive,
             last_packet: now,
+            was_paused: false,
             stall,
             stalled_since: None,
             drain_until: None,
@@ -49,9 +52,18 @@ impl Deadlines {
         }
     }
 
-    /// A packet came, or it is our fault that none did.
+    /// Bytes came. A large packet on a slow link may take longer than the keep alive.
     pub(crate) fn heard(&mut self) {
         self.last_packet = self.now;
+    }
+
+    /// Whether reading is paused now. The client's packets may be waiting meanwhile, so the keep
+    /// alive starts anew when the pause ends.
+    pub(crate) fn paused(&mut self, is_paused: bool) {
+        if is_paused || self.was_paused {
+            self.heard();
+        }
+        self.was_paused = is_paused;
     }
 
     /// What a write did: whether the stream took something, and whether something is left.
@@ -180,6 +192,21 @@ mod tests {
         assert_eq!(*clock.timers.lock(), 2);
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 169),
+            Some(Passed::KeepAlive)
+        );
+    }
+
+    #[test]
+    fn keep_alive_starts_anew_after_a_pause_in_reading() {
+        let (env, clock) = world();
+        let mut deadlines = Deadlines::new(seconds(0), Some(seconds(90)), seconds(30));
+        deadlines.paused(true);
+        assert_eq!(poll_at(&mut deadlines, &env, &clock, 89), None);
+        deadlines.paused(false);
+        assert_eq!(poll_at(&mut deadlines, &env, &clock, 178), None);
+        deadlines.paused(false);
+        assert_eq!(
+            poll_at(&mut deadlines, &env, &clock, 179),
             Some(Passed::KeepAlive)
         );
     }

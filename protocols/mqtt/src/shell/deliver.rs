@@ -6,7 +6,7 @@
 //! expiry or subscription identifiers make a head of its own.
 
 use bytes::{Bytes, BytesMut};
-use mainstem_broker::{Delivery, Message};
+use mainstem_broker::{Delivery, Message, has_control_character};
 
 use super::{convert, output::Output};
 use crate::{
@@ -21,6 +21,8 @@ pub(crate) enum Unsent {
     Expired,
     /// It is larger than the client takes (3.1.2.11.4), or than any packet can be.
     TooLarge,
+    /// Its topic has a control character, which the stored data of a released version may have.
+    ControlCharacter,
 }
 
 /// Where things are in a head.
@@ -40,6 +42,7 @@ impl Unsent {
         match self {
             Self::Expired => "expired",
             Self::TooLarge => "too_large",
+            Self::ControlCharacter => "control_character",
         }
     }
 }
@@ -61,7 +64,12 @@ pub(crate) fn write(
     }
     let v5 = peer.version.is_v5();
     let head = shared_head(message, peer.version, send.packet_id.is_some());
-    let layout = Layout::of(head, message).ok_or(Unsent::TooLarge)?;
+    let Some(layout) = Layout::of(head, message) else {
+        return Err(match has_control_character(message.topic.as_bytes()) {
+            true => Unsent::ControlCharacter,
+            false => Unsent::TooLarge,
+        });
+    };
     let subscription_ids = send.delivery.subscription_ids.as_slice();
     if v5 && (expiry_secs.is_some() || !subscription_ids.is_empty()) {
         let properties = layout
@@ -91,10 +99,13 @@ pub(crate) fn write(
     Ok(())
 }
 
-/// The head for a version; empty if no packet can hold the message.
+/// The head for a version; empty if no packet can or may hold the message.
 fn shared_head(message: &Message, version: Version, with_packet_id: bool) -> &Bytes {
     let slot = usize::from(version.is_v5()) * 2 + usize::from(with_packet_id);
     message.encoding(slot, || {
+        if has_control_character(message.topic.as_bytes()) {
+            return Bytes::new();
+        }
         let properties = if version.is_v5() {
             convert::properties_down(&message.properties)
         } else {

@@ -1,15 +1,18 @@
 //! How a connection ends, and what is said then.
 
-use std::{fmt, future::poll_fn, pin::Pin, task::Poll, time::Duration};
+use std::{fmt, future::poll_fn, net::SocketAddr, pin::Pin, task::Poll, time::Duration};
 
 use mainstem_broker::{Disconnect as Leave, Session};
 use mainstem_env::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Context, output::Output};
-use crate::codec::{
-    DecodeError, Disconnect, Peer, PropertyId, PropertyWriter, ReasonCode, Utf8Str,
-    packet::PacketType,
+use super::{Context, output::Output, unacked::Unacked};
+use crate::{
+    codec::{
+        DecodeError, Disconnect, Peer, PropertyId, PropertyWriter, ReasonCode, Utf8Str,
+        packet::PacketType,
+    },
+    machine::PUBLISH_REJECTED,
 };
 
 /// How long the broker may take to hear the last of the client, then the last packets to be written, and then
@@ -31,6 +34,8 @@ pub(crate) enum End {
     },
     /// The stream ended or broke.
     Lost,
+    /// The client broke a rule of WebSocket.
+    WebSocket,
     /// The client broke a rule, or was refused what MQTT 3 has no answer for.
     Protocol(DecodeError),
     /// Nothing came for one and a half keep alive periods.
@@ -55,6 +60,35 @@ pub(crate) struct Remains {
     pub(crate) output: Output,
     pub(crate) peer: Peer,
     pub(crate) end: End,
+    /// The error behind the end, for the log only.
+    pub(crate) cause: Option<Box<str>>,
+    pub(crate) unacked: Unacked,
+}
+
+// === impl Remains ===
+
+impl Remains {
+    /// Warns of a forced disconnect, unless its cause is logged already: a rejected PUBLISH, or the
+    /// node's shutdown.
+    pub(crate) fn log(&self, client_id: &str, connection: u64, peer: SocketAddr) {
+        let end = &self.end;
+        let is_quiet = match end {
+            End::Client { .. } | End::Lost | End::Shutdown => true,
+            End::Protocol(error) => error.what == PUBLISH_REJECTED,
+            _ => false,
+        };
+        if is_quiet {
+            tracing::debug!(connection, %peer, %end, "mqtt client disconnected");
+            return;
+        }
+        tracing::warn!(
+            client_id = %client_id,
+            reason = end.label(),
+            cause = self.cause.as_deref().or_else(|| end.what()),
+            %peer,
+            "closed mqtt connection"
+        );
+    }
 }
 
 // === impl End ===
@@ -69,6 +103,7 @@ impl End {
             } => "client",
             Self::Client { .. } => "client_with_will",
             Self::Lost => "connection_lost",
+            Self::WebSocket => "websocket",
             Self::Protocol(error) => protocol_label(error.reason),
             Self::KeepAlive => "keep_alive",
             Self::WriteStall => "write_stall",
@@ -83,7 +118,7 @@ impl End {
     /// What a client of version 5 is told, if anything.
     pub(crate) fn reason(&self) -> Option<ReasonCode> {
         Some(match self {
-            Self::Client { .. } | Self::Lost => return None,
+            Self::Client { .. } | Self::Lost | Self::WebSocket => return None,
             Self::Protocol(error) => error.reason,
             Self::KeepAlive => ReasonCode::KEEP_ALIVE_TIMEOUT,
             Self::WriteStall | Self::SlowConsumer => ReasonCode::QUOTA_EXCEEDED,
@@ -147,6 +182,10 @@ pub(crate) fn protocol_label(reason: ReasonCode) -> &'static str {
         ReasonCode::QUOTA_EXCEEDED => "quota",
         ReasonCode::UNSUPPORTED_PROTOCOL_VERSION => "version",
         ReasonCode::CLIENT_IDENTIFIER_NOT_VALID => "client_id",
+        ReasonCode::BAD_USER_NAME_OR_PASSWORD => "user_name",
+        ReasonCode::BAD_AUTHENTICATION_METHOD => "authentication_method",
+        ReasonCode::PAYLOAD_FORMAT_INVALID => "payload_format",
+        ReasonCode::SERVER_UNAVAILABLE => "unavailable",
         _ => "refused",
     }
 }
@@ -169,9 +208,12 @@ pub(crate) async fn finish(context: &Context, session: Session, remains: Box<Rem
         mut output,
         peer,
         end,
+        unacked,
+        ..
     } = *remains;
+    let client_id = session.client_id().to_owned();
     context.metrics.disconnected(end.label());
-    let mut writable = !matches!(end, End::Lost | End::WriteStall);
+    let mut writable = !matches!(end, End::Lost | End::WebSocket | End::WriteStall);
     if writable && !matches!(end, End::Client { .. }) {
         if let Some(packet) = end.packet()
             && packet.encode(&peer, output.tail()).is_ok()
@@ -187,7 +229,10 @@ pub(crate) async fn finish(context: &Context, session: Session, remains: Box<Rem
     }
     if writable {
         close(context, stream).await;
+    } else {
+        drop(stream);
     }
+    unacked.finish(context, &client_id).await;
 }
 
 /// Writes what waits, for as long as a farewell may take; whether it was taken.
@@ -230,12 +275,13 @@ mod tests {
     use super::*;
     use crate::codec::Version;
 
-    const ENDS: [End; 9] = [
+    const ENDS: [End; 10] = [
         End::Client {
             publish_will: true,
             session_expiry_s: None,
         },
         End::Lost,
+        End::WebSocket,
         End::KeepAlive,
         End::WriteStall,
         End::TakenOver,

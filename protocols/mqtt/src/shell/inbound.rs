@@ -35,6 +35,10 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
 /// Releases that are made durable at once; more are not read.
 const RELEASES_MAX: usize = 256;
 
+/// Bytes of PUBLISHes that are kept until the broker has answered; then no more of QoS 1 and 2 are
+/// read.
+const UNANSWERED_BYTES_MAX: usize = 8 << 20;
+
 /// What takes its place now.
 pub(crate) enum Step<'s> {
     Publish {
@@ -73,6 +77,7 @@ type Release<'s> = (PacketId, BoxFuture<'s, Result<bool, PublishError>>);
 pub(crate) struct Inbound<'s> {
     step: Option<Step<'s>>,
     tickets: VecDeque<Ticket<'s>>,
+    ticket_bytes: usize,
     retry_state: RetryState,
     releases: Vec<Release<'s>>,
 }
@@ -85,6 +90,11 @@ impl<'s> Inbound<'s> {
         self.step.is_none()
             && self.releases.len() < RELEASES_MAX
             && self.retry_state == RetryState::Flowing
+    }
+
+    /// Whether another PUBLISH may be kept until its answer.
+    pub(crate) fn has_room(&self) -> bool {
+        self.ticket_bytes < UNANSWERED_BYTES_MAX
     }
 
     /// Whether a SUBSCRIBE is on its way. Its messages are better not sent before its SUBACK.
@@ -111,13 +121,18 @@ impl<'s> Inbound<'s> {
         });
     }
 
-    pub(crate) fn subscribe(&mut self, session: &'s Session, subscribe: &Subscribe) {
+    pub(crate) fn subscribe(
+        &mut self,
+        session: &'s Session,
+        subscribe: &Subscribe,
+        is_bridge: bool,
+    ) {
         debug_assert!(self.step.is_none());
         let id = subscribe.subscription_identifier();
         let filters = subscribe
             .subscriptions
             .iter()
-            .map(|subscription| convert::filter_up(subscription, id))
+            .map(|subscription| convert::filter_up(subscription, id, is_bridge))
             .collect();
         self.step = Some(Step::Subscribe {
             packet_id: subscribe.packet_id,
@@ -144,12 +159,19 @@ impl<'s> Inbound<'s> {
     }
 
     pub(crate) fn wait_for(&mut self, ticket: Ticket<'s>) {
+        self.ticket_bytes += ticket.bytes();
         self.tickets.push_back(ticket);
+    }
+
+    fn pop_ticket(&mut self) -> Option<Ticket<'s>> {
+        let ticket = self.tickets.pop_front()?;
+        self.ticket_bytes -= ticket.bytes();
+        Some(ticket)
     }
 
     /// A PUBLISH got no place, and is tried again in its turn; nothing behind it is read until then.
     pub(crate) fn hold_back(&mut self, ticket: Ticket<'s>) {
-        self.tickets.push_back(ticket);
+        self.wait_for(ticket);
         if self.retry_state == RetryState::Flowing {
             self.retry_state = RetryState::Failing;
         }

@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use crate::codec::{
     DecodeError, Frame,
     frame::{self, Check},
+    packet::PacketType,
 };
 
 /// Bytes that one read takes at most.
@@ -52,6 +53,12 @@ impl Input {
             frame::check(&self.buffer, packet_bytes_max),
             Ok(Check::NeedMore { .. })
         )
+    }
+
+    /// Whether the next packet is a PUBLISH of QoS 1 or 2, as far as it has come.
+    pub(crate) fn starts_with_acknowledged_publish(&self) -> bool {
+        let is_one = |first: &u8| first >> 4 == PacketType::Publish as u8 && first & 0b110 != 0;
+        self.buffer.first().is_some_and(is_one)
     }
 
     /// The next packet, if it is there.

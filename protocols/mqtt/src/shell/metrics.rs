@@ -1,6 +1,6 @@
 //! What is counted.
 
-use mainstem_broker::QoS;
+use mainstem_broker::{QoS, Rejection};
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry,
@@ -41,6 +41,7 @@ pub(crate) struct Metrics {
     disconnects: IntCounterVec,
     publish_seconds: [Histogram; 3],
     unsent: IntCounterVec,
+    rejected: IntCounterVec,
     produced_bytes: IntCounter,
     produced_records: IntCounter,
     fetched_bytes: IntCounter,
@@ -90,6 +91,17 @@ impl Metrics {
             ),
             &["reason"],
         )?;
+        let rejected = IntCounterVec::new(
+            Opts::new(
+                "mainstem_mqtt_rejected_total",
+                "MQTT publishes and subscriptions rejected, by packet type and reason.",
+            ),
+            &["type", "reason"],
+        )?;
+        for rejection in Rejection::ALL {
+            rejected.with_label_values(&["publish", rejection.label()]);
+        }
+        registry.register(Box::new(rejected.clone()))?;
         registry.register(Box::new(connections.clone()))?;
         registry.register(Box::new(disconnects.clone()))?;
         registry.register(Box::new(publish_seconds.clone()))?;
@@ -101,6 +113,7 @@ impl Metrics {
             disconnects,
             publish_seconds: ["0", "1", "2"].map(|qos| publish_seconds.with_label_values(&[qos])),
             unsent,
+            rejected,
             produced_bytes: flow(
                 registry,
                 "mainstem_produced_bytes_total",
@@ -172,6 +185,14 @@ impl Metrics {
     pub(crate) fn fetched(&self, payload_bytes: usize) {
         self.fetched_bytes.inc_by(payload_bytes as u64);
         self.fetched_records.inc();
+    }
+
+    /// So many publishes or filters were rejected; `reason` is one of a fixed set.
+    pub(crate) fn rejected(&self, kind: PacketType, reason: &'static str, count: usize) {
+        if let Some(kind) = TYPES.get(kind as usize) {
+            let counter = self.rejected.with_label_values(&[*kind, reason]);
+            counter.inc_by(count as u64);
+        }
     }
 
     /// A message was not sent; `reason` is one of a fixed set.

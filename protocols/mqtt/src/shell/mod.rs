@@ -12,6 +12,7 @@
 //!   `deadlines` its clock.
 //! - `input`, `output`: bytes in, bytes out; both hold nothing while a connection is idle.
 //! - `deliver`: one PUBLISH to a client, encoded once per message and shared.
+//! - `unacked`: QoS 0 publishes, whose failures nobody is told of.
 //! - `end`: how connections end, and what is said then; `sys`: what the node tells of itself.
 //!
 //! Invariants:
@@ -37,16 +38,17 @@ mod metrics;
 mod outbound;
 mod output;
 mod sys;
+mod unacked;
 mod websocket;
 
 use std::sync::Arc;
 
-use mainstem_broker::Broker;
+use mainstem_broker::{Broker, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_MAX};
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_net::{Connection, Handler};
 
-use crate::codec::{Limits, PROPERTY_BYTES_MAX, USER_PROPERTIES_MAX};
+use crate::codec::Limits;
 use connect::Opened;
 use connection::Shell;
 use metrics::Metrics;
@@ -105,17 +107,23 @@ impl MqttProtocol {
     pub fn new(deps: MqttDeps) -> Result<Self, prometheus::Error> {
         let mqtt = &deps.config.mqtt;
         let connect_bytes_max = CONNECT_BYTES_WITHOUT_WILL + mqtt.will_bytes_max;
+        let packet_bytes_max = mqtt.packet_bytes_max.min(STORED_PACKET_BYTES_MAX);
+        if packet_bytes_max < mqtt.packet_bytes_max {
+            tracing::warn!(
+                configured = mqtt.packet_bytes_max,
+                effective = packet_bytes_max,
+                "mqtt.max.packet.size exceeds the largest packet that can be stored"
+            );
+        }
         let wire = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
         let context = Context {
             metrics: Metrics::register(&deps.registry)?,
             limits: Limits {
                 topic_levels_max: mqtt.topic_levels_max,
-                filters_per_packet_max: mqtt.subscriptions_per_packet_max,
                 user_properties_max: USER_PROPERTIES_MAX,
-                property_bytes_max: PROPERTY_BYTES_MAX,
             },
-            connect_bytes_max: wire(connect_bytes_max.min(mqtt.packet_bytes_max)),
-            packet_bytes_max: wire(mqtt.packet_bytes_max),
+            connect_bytes_max: wire(connect_bytes_max.min(packet_bytes_max)),
+            packet_bytes_max: wire(packet_bytes_max),
             env: deps.env,
             config: deps.config,
             broker: deps.broker,
@@ -159,7 +167,7 @@ async fn serve(context: Arc<Context>, connection: Connection, transport: Transpo
         Box::pin(shell.settle()).await;
         Box::new(shell.into_remains())
     };
-    tracing::debug!(connection = id, peer = %address, end = %remains.end, "mqtt client disconnected");
+    remains.log(session.client_id(), id, address);
     Box::pin(end::finish(&context, session, remains)).await;
     drop(live);
 }

@@ -15,7 +15,7 @@ use mainstem_env::{DirEntry, DirLock, File, Fs, MemFs, OpenMode, Space};
 
 use super::{
     World,
-    client::{Client, publish, text},
+    client::{Client, connect, publish, text},
     world::HASTE,
 };
 
@@ -126,6 +126,38 @@ async fn what_finds_the_disk_full_is_stored_in_order_when_there_is_space() {
     // It goes on as before.
     sender.send(&publish(5, 2, "full/a", (7, b"last"))).await;
     assert_eq!(sender.packet().await, (0x40, vec![0, 7]));
+}
+
+#[tokio::test]
+async fn qos_0_that_finds_the_disk_full_is_counted() {
+    let disk = Arc::new(Disk::default());
+    let world = World::on(disk.clone(), 1, |_| {}).await;
+    let mut sender = world.dial().enter(4, "sender").await;
+    sender.send(&publish(4, 2, "full/a", (1, b"first"))).await;
+    assert_eq!(sender.packet().await, (0x40, vec![0, 1]));
+    fill(&world, &disk, &mut sender).await;
+    sender.send(&publish(4, 0, "full/a", (0, b"lost"))).await;
+    while world.counted("mainstem_mqtt_dropped_total", "shed") < 1.0 {
+        sender.ping().await;
+        world.env.sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[tokio::test]
+async fn keep_alive_waits_while_the_broker_does_not_read() {
+    let disk = Arc::new(Disk::default());
+    let world = World::on(disk.clone(), 1, |_| {}).await;
+    let mut other = world.dial().enter(4, "other").await;
+    other.send(&publish(4, 2, "full/a", (1, b"first"))).await;
+    assert_eq!(other.packet().await, (0x40, vec![0, 1]));
+    fill(&world, &disk, &mut other).await;
+    // Held back for 5 s, with a keep alive of 2 s.
+    let mut sender = world.dial();
+    let mut bytes = connect(5, "sender", (2, 2), &[]);
+    bytes.extend_from_slice(&publish(5, 2, "full/a", (1, b"x")));
+    sender.send(&bytes).await;
+    assert_eq!(sender.packet().await.0, 0x20);
+    assert_eq!(sender.rest().await.get(2), Some(&0x89));
 }
 
 #[tokio::test]

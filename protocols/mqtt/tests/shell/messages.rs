@@ -338,3 +338,17 @@ async fn a_node_tells_of_itself() {
     expected.push(b'1');
     assert_eq!(client.packet().await, (0x30, expected));
 }
+
+#[tokio::test]
+async fn a_topic_with_a_control_character_is_never_sent() {
+    let world = World::new().await;
+    let mut client = world.dial().enter(4, "strict").await;
+    client.subscribe(4, "old/#", 0).await;
+    // No client can publish it, but released data may hold it.
+    for topic in ["old/a\nb", "old/next"] {
+        world.broker.mqtt().broadcast(topic, "".into());
+    }
+    assert_eq!(client.packet().await, (0x30, text("old/next")));
+    let unsent = world.counted("mainstem_mqtt_unsent_total", "control_character");
+    assert_eq!(unsent, 1.0);
+}

@@ -116,8 +116,33 @@ async fn what_follows_the_request_at_once_is_not_lost() {
 }
 
 #[tokio::test]
+async fn any_path_is_accepted_unless_one_is_configured() {
+    let any = World::new().await;
+    let one = World::with(|config| config.mqtt.ws_path = Some("/mqtt".to_owned())).await;
+    for (path, status_of_one) in [
+        ("/mqtt", "101"),
+        ("/mqtt/", "101"),
+        ("/mqtt?token=1", "101"),
+        ("/", "404"),
+        ("/ws", "404"),
+        ("/services/mqtt", "404"),
+    ] {
+        for (world, status) in [(&any, "101"), (&one, status_of_one)] {
+            let mut client = world.dial_over(Transport::WebSocket, 64 << 10);
+            let offer = "Sec-WebSocket-Protocol: mqtt\r\n";
+            client.send(request(path, offer).as_bytes()).await;
+            let head = response(&mut client).await;
+            assert!(
+                head.starts_with(&format!("HTTP/1.1 {status}")),
+                "{path}: {head}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn requests_that_are_none_of_ours_are_refused() {
-    let world = World::new().await;
+    let world = World::with(|config| config.mqtt.ws_path = Some("/mqtt".to_owned())).await;
     let offer = "Sec-WebSocket-Protocol: mqtt\r\n";
     let long = format!("Cookie: {}\r\n", "x".repeat(20_000));
     for (bytes, status) in [
@@ -163,7 +188,7 @@ async fn frames_that_mqtt_does_not_know_end_the_connection() {
         client.send(&bytes).await;
         client.rest().await;
     }
-    let reason = "connection_lost";
+    let reason = "websocket";
     assert_eq!(
         world.counted("mainstem_mqtt_disconnects_total", reason),
         6.0

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mainstem::{Node, NodeDeps};
+use mainstem_broker::Broker;
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs};
 use mainstem_metadata::StoreKind;
@@ -21,6 +22,7 @@ pub(super) const HASTE: u32 = 40;
 
 pub(super) struct World {
     pub(super) env: Env,
+    pub(super) broker: Broker,
     pub(super) protocol: MqttProtocol,
     pub(super) drain: CancellationToken,
     pub(super) registry: Registry,
@@ -93,11 +95,12 @@ impl World {
         let deps = MqttDeps {
             env: env.clone(),
             config,
-            broker,
+            broker: broker.clone(),
             registry: registry.clone(),
         };
         Self {
             env,
+            broker,
             protocol: MqttProtocol::new(deps).expect("metrics"),
             drain: CancellationToken::new(),
             registry,

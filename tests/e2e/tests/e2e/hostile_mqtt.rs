@@ -569,7 +569,7 @@ fn more_than_the_receive_maximum_ends_the_connection() {
     let mut connection = Connection::session(node.mqtt(), "exceeds", 5);
     // QoS 2 without a single PUBREL: each one stays open.
     let mut bytes = Vec::new();
-    for packet_id in 1..=33 {
+    for packet_id in 1..=1025 {
         bytes.extend(publish(5, 0b100, b"exceeds/x", packet_id, b"m"));
     }
     connection.send(&bytes);
@@ -655,7 +655,10 @@ fn within_session_or_ack(node: &Node, bytes: &[u8]) -> Option<u8> {
 
 #[test]
 fn too_many_filters_and_subscriptions_are_refused() {
-    let mut node = Node::start();
+    let mut node = Node::start_set(&[
+        ("mqtt.max.subscriptions.per.packet", "100"),
+        ("mqtt.max.subscriptions.per.client", "1000"),
+    ]);
     let mut bystanders = Bystanders::of(&node);
     let mut body = vec![0, 1, 0];
     for number in 0..10_000 {
@@ -665,8 +668,8 @@ fn too_many_filters_and_subscriptions_are_refused() {
     let mut connection = Connection::session(node.mqtt(), "filters", 5);
     connection.send(&packet(0x82, &body));
     let answer = connection.receive().expect("an answer");
-    let refused = answer.kind() == 14 || answer.body[3..].iter().all(|code| *code >= 0x80);
-    assert!(refused, "type {}", answer.kind());
+    assert_eq!(answer.kind(), 9);
+    assert_eq!(answer.body[3..], [vec![0; 100], vec![0x97; 9_900]].concat());
     let mut connection = Connection::session(node.mqtt(), "subscriptions", 5);
     let mut granted = 0;
     for number in 0..1_100 {

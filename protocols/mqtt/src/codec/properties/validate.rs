@@ -5,16 +5,14 @@ use bytes::Bytes;
 use super::{Allowed, Kind, Properties, Property, PropertyId, PropertyIter, Value};
 use crate::codec::{DecodeError, Limits, ReasonCode, read::Reader, text, topic, varint};
 
-/// What is left of one packet's property limits; a CONNECT has two blocks that share them.
+/// What is left of one packet's user properties; a CONNECT has two blocks that share them.
 pub(crate) struct Budget {
-    bytes: usize,
     user: usize,
 }
 
 impl Budget {
     pub(crate) const fn new(limits: &Limits) -> Self {
         Self {
-            bytes: limits.property_bytes_max,
             user: limits.user_properties_max,
         }
     }
@@ -41,10 +39,6 @@ impl Properties {
         if bytes == 0 {
             return Ok(Properties::EMPTY);
         }
-        budget.bytes = budget.bytes.checked_sub(bytes).ok_or(DecodeError::new(
-            ReasonCode::QUOTA_EXCEEDED,
-            "properties exceed the size limit for a packet",
-        ))?;
         let raw = reader.take(bytes)?;
         let present = walk(&raw, allowed, budget)?;
         Ok(Properties { raw, present })

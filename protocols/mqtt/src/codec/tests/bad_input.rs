@@ -66,7 +66,7 @@ fn protocol_names_and_levels_are_those_of_three_versions() {
     let answers: [(&[u8], u8, Option<Version>); 9] = [
         (b"MQTT", 3, Some(Version::V311)),
         (b"MQTT", 6, Some(Version::V5)),
-        (b"MQTT", 0x84, Some(Version::V311)),
+        (b"MQTT", 0x83, Some(Version::V311)),
         (b"MQTT", 0, Some(Version::V311)),
         (b"MQIsdp", 4, Some(Version::V311)),
         (b"MQIsdp", 5, Some(Version::V311)),
@@ -265,17 +265,17 @@ fn publish_topics_are_checked() {
             "{topic:02x?}"
         );
     }
-    for topic in ["é/1", "😀", "$SYS/x", "/", "\u{1}"] {
+    for topic in ["é/1", "😀", "$SYS/x", "/"] {
         assert!(publish(0x30, topic.as_bytes(), &[0]).is_ok(), "{topic}");
     }
     assert!(publish(0x30, &[b'a'; 65_535], &[0]).is_ok());
     let invalid = ReasonCode::TOPIC_NAME_INVALID.0;
     assert_eq!(reason(publish(0x30, &[b'/'; 65_535], &[0])), invalid);
-    assert!(publish(0x30, &[b'/'; 127], &[0]).is_ok(), "128 levels");
+    assert!(publish(0x30, &[b'/'; 200], &[0]).is_ok(), "201 levels");
     assert_eq!(
-        reason(publish(0x30, &[b'/'; 128], &[0])),
+        reason(publish(0x30, &[b'/'; 201], &[0])),
         invalid,
-        "129 levels"
+        "202 levels"
     );
 }
 
@@ -363,9 +363,9 @@ fn subscriptions_are_checked() {
         "shared No Local"
     );
     assert!(subscribe(Version::V5, b"$share/g/x", 0).is_ok());
-    let deep = reason(subscribe(Version::V5, &[b'/'; 128], 0));
+    let deep = reason(subscribe(Version::V5, &[b'/'; 201], 0));
     assert_eq!(deep, ReasonCode::TOPIC_FILTER_INVALID.0);
-    let shared = [&b"$share/g/"[..], &[b'/'; 127]].concat();
+    let shared = [&b"$share/g/"[..], &[b'/'; 200]].concat();
     assert!(
         subscribe(Version::V5, &shared, 0).is_ok(),
         "the prefix has no depth"
@@ -373,16 +373,12 @@ fn subscriptions_are_checked() {
 }
 
 #[test]
-fn filters_in_a_packet_are_limited() {
+fn filters_are_bounded_by_the_packet_alone() {
     for (first, tail) in [(0x82, &[0u8][..]), (0xA2, &[])] {
         let filter = [&field(b"a"), tail].concat();
         let body = |count: usize| [&[0, 1, 0][..], &filter.repeat(count)].concat();
-        assert!(decode(&packet(first, &body(100)), Version::V5).is_ok());
-        for count in [101, 10_000] {
-            assert_eq!(
-                reason(decode(&packet(first, &body(count)), Version::V5)),
-                QUOTA
-            );
+        for count in [101, 500, 100_000] {
+            assert!(decode(&packet(first, &body(count)), Version::V5).is_ok());
         }
     }
 }

@@ -195,21 +195,17 @@ fn property_values_have_their_ranges() {
 }
 
 #[test]
-fn properties_are_limited_in_count_and_bytes() {
+fn user_properties_are_limited_in_count_and_others_by_the_packet() {
     let user = [&[38][..], &field(b"k"), &field(b"v")].concat();
-    assert!(with_properties("PUBLISH", &user.repeat(64)).is_ok());
-    for count in [65, 1_000, 10_000] {
+    assert!(with_properties("PUBLISH", &user.repeat(4096)).is_ok());
+    for count in [4097, 10_000] {
         let many = with_properties("PUBLISH", &user.repeat(count));
         assert_eq!(reason(many), QUOTA);
     }
     let sized = |bytes: usize| [&[9][..], &field(&vec![0; bytes - 3])].concat();
-    assert!(with_properties("PUBLISH", &sized(32 * 1024)).is_ok());
-    assert_eq!(
-        reason(with_properties("PUBLISH", &sized(32 * 1024 + 1))),
-        QUOTA
-    );
+    assert!(with_properties("PUBLISH", &sized(3 + 65_535)).is_ok());
 
-    let half = user.repeat(40);
+    let half = user.repeat(2049);
     let will = [field(b"id"), block(&half), field(b"w"), field(b"x")].concat();
     let both = RawConnect {
         flags: 0x06,

@@ -3,6 +3,7 @@
 mod bad_input;
 mod bad_properties;
 mod bounds;
+mod ecosystem;
 mod encoding;
 mod round_trip;
 mod topics;

@@ -118,7 +118,7 @@ fn only_v5(version: Version, properties: Properties) -> Properties {
 
 prop_compose! {
     fn connect()(
-        version in version(),
+        (version, is_bridge) in (version(), any::<bool>()),
         clean_start in any::<bool>(),
         keep_alive_secs in any::<u16>(),
         client_id in text(),
@@ -133,6 +133,7 @@ prop_compose! {
         let password = if version.is_v5() { password } else { username.as_ref().and(password) };
         Connect {
             version,
+            is_bridge: is_bridge && !version.is_v5(),
             clean_start: clean_start || client_id.is_empty(),
             keep_alive_secs,
             client_id,

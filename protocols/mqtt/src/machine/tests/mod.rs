@@ -3,6 +3,7 @@
 
 mod inbound_model;
 mod rules;
+mod windows;
 mod world;
 
 use std::num::NonZeroU16;
@@ -20,6 +21,7 @@ fn options(version: Version) -> Options {
     Options {
         version,
         receive_maximum: 3,
+        qos2_unanswered_max: 3,
         awaiting_rel_max: 5,
         topic_alias_maximum: 2,
         window: 2,

@@ -128,9 +128,9 @@ fn older_clients_are_held_back_instead() {
     let receipts: Vec<_> = (1..=3)
         .map(|number| steps.receipt(QoS::AtLeastOnce, number))
         .collect();
-    assert!(!steps.machine.wants_input());
+    assert!(!steps.machine.wants_publish());
     steps.published(receipts[0], Ok(()));
-    assert!(steps.machine.wants_input());
+    assert!(steps.machine.wants_publish());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! What a connection does: effects of the machine, and packets into the output.
 
-use mainstem_broker::Delivery;
+use mainstem_broker::{Delivery, Rejection};
 
 use super::{Shell, convert, deliver};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
         packet::PacketType,
     },
     machine::{Effect, Outgoing, SendPublish},
-    shell::end::End,
+    shell::{end::End, output::OUTPUT_BYTES_MAX},
 };
 
 // === impl Shell ===
@@ -34,11 +34,20 @@ impl Shell<'_> {
                     .publish(self.session, &self.context.env, publish, now);
             }
             Effect::Release(id) => self.inbound.release(self.session, id),
-            Effect::Subscribe(subscribe) => self.inbound.subscribe(self.session, &subscribe),
+            Effect::Subscribe(subscribe) => {
+                self.inbound
+                    .subscribe(self.session, &subscribe, self.is_bridge);
+            }
             Effect::Unsubscribe(unsubscribe) => {
                 self.inbound.unsubscribe(self.session, &unsubscribe);
             }
             Effect::Send(outgoing) => {
+                // The one rejection that the machine makes without asking the broker.
+                if let Outgoing::Ack(_, ack) = &outgoing
+                    && ack.reason == ReasonCode::PAYLOAD_FORMAT_INVALID
+                {
+                    self.rejected(Rejection::PayloadFormat, None);
+                }
                 let encoded = outgoing.encode(&self.peer, self.output.tail());
                 self.written(kind_of(&outgoing), encoded);
             }
@@ -105,12 +114,19 @@ impl Shell<'_> {
         let now_ms = self.context.env.wall_ms();
         match deliver::write(message, &self.peer, now_ms, &mut self.output) {
             Ok(()) => {
+                self.reply_limit = self.output.len() + OUTPUT_BYTES_MAX;
                 let metrics = &self.context.metrics;
                 metrics.sent(PacketType::Publish);
                 metrics.fetched(message.delivery.message.payload.len());
             }
             Err(unsent) => {
                 self.context.metrics.unsent(unsent.label());
+                tracing::warn!(
+                    client_id = %self.session.client_id(),
+                    reason = unsent.label(),
+                    topic = message.delivery.message.topic.as_str(),
+                    "dropped message for mqtt subscriber"
+                );
                 if let Some(id) = message.packet_id {
                     self.machine.abandon(id, &mut self.effects);
                     self.carry_out();

@@ -93,7 +93,7 @@ impl<'s> Inbound<'s> {
                         self.retry_state = RetryState::Failing;
                         continue;
                     }
-                    return self.tickets.pop_front().map(|ticket| (ticket, result));
+                    return self.pop_ticket().map(|ticket| (ticket, result));
                 }
                 RetryState::Failing => self.settle(task)?,
                 RetryState::Settled {
@@ -115,7 +115,7 @@ impl<'s> Inbound<'s> {
                         is_overtaken,
                         is_first: false,
                     };
-                    return self.tickets.pop_front().map(|ticket| (ticket, result));
+                    return self.pop_ticket().map(|ticket| (ticket, result));
                 }
             }
         }
@@ -146,6 +146,16 @@ impl<'s> Inbound<'s> {
             is_first: true,
         };
         Some(())
+    }
+}
+
+// === impl Ticket ===
+
+impl Ticket<'_> {
+    /// The memory that it keeps alive.
+    pub(super) fn bytes(&self) -> usize {
+        let publish = &self.publish;
+        publish.topic.text().len() + publish.properties.raw().len() + publish.payload.len()
     }
 }
 

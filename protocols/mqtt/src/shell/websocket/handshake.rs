@@ -21,30 +21,33 @@ const READ_BYTES: usize = 1024;
 
 /// The names that MQTT goes by, the better one first.
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
-/// Where it is found. Clients that are given no path ask for `/`.
-const PATHS: [&str; 2] = ["/mqtt", "/"];
 
 /// What a request that is none of ours is told.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum Rejection {
-    /// No WebSocket, or none of MQTT.
+    #[error("request is not a WebSocket upgrade")]
     BadRequest,
-    /// Another path.
+    #[error("request offers neither the subprotocol mqtt nor mqttv3.1")]
+    Subprotocol,
+    #[error("request path is not mqtt.ws.path")]
     NotFound,
-    /// Too many bytes of headers.
+    #[error("request headers are too large")]
     TooLarge,
 }
 
 /// Makes a WebSocket of a stream that has just been accepted. The time that this may take is the
 /// caller's to limit. The request's origin is not looked at: authorisation is not by cookies.
+/// Without a `path` any is accepted: libraries and reverse proxies have their own.
 ///
 /// # Errors
-/// The stream broke, or the request was refused, which the client was told.
+/// The stream broke, or the request was rejected ([`io::ErrorKind::InvalidData`]), which the client
+/// was told.
 pub(crate) async fn upgrade(
     mut stream: Box<dyn Stream>,
+    path: Option<&str>,
     frame_bytes_max: usize,
 ) -> io::Result<Box<dyn Stream>> {
-    match read_request(&mut *stream).await? {
+    match read_request(&mut *stream, path).await? {
         Ok((response, ahead)) => {
             let mut bytes = Vec::new();
             write_response(&mut bytes, &response).map_err(io::Error::other)?;
@@ -55,7 +58,7 @@ pub(crate) async fn upgrade(
         Err(rejection) => {
             stream.write_all(rejection.response()).await?;
             stream.shutdown().await?;
-            Err(io::ErrorKind::InvalidData.into())
+            Err(io::Error::new(io::ErrorKind::InvalidData, rejection))
         }
     }
 }
@@ -63,6 +66,7 @@ pub(crate) async fn upgrade(
 /// The response, and the bytes that came after the request.
 async fn read_request(
     stream: &mut dyn Stream,
+    path: Option<&str>,
 ) -> io::Result<Result<(Response, Vec<u8>), Rejection>> {
     let mut bytes = Vec::new();
     let mut scratch = [0; READ_BYTES];
@@ -75,7 +79,7 @@ async fn read_request(
         match Request::try_parse(&bytes) {
             Ok(Some((request_bytes, request))) => {
                 let ahead = bytes.split_off(request_bytes);
-                return Ok(answer(&request).map(|response| (response, ahead)));
+                return Ok(answer(&request, path).map(|response| (response, ahead)));
             }
             Ok(None) if bytes.len() >= REQUEST_BYTES_MAX => return Ok(Err(Rejection::TooLarge)),
             Ok(None) => {}
@@ -84,9 +88,10 @@ async fn read_request(
     }
 }
 
-fn answer(request: &Request) -> Result<Response, Rejection> {
+fn answer(request: &Request, path: Option<&str>) -> Result<Response, Rejection> {
     let mut response = create_response(request).map_err(|_| Rejection::BadRequest)?;
-    if !PATHS.contains(&request.uri().path()) {
+    let asked = request.uri().path().trim_end_matches('/');
+    if path.is_some_and(|path| path.trim_end_matches('/') != asked) {
         return Err(Rejection::NotFound);
     }
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL);
@@ -98,7 +103,7 @@ fn answer(request: &Request) -> Result<Response, Rejection> {
     let chosen = PROTOCOLS
         .into_iter()
         .find(|protocol| offered.contains(protocol))
-        .ok_or(Rejection::BadRequest)?;
+        .ok_or(Rejection::Subprotocol)?;
     response
         .headers_mut()
         .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(chosen));
@@ -110,7 +115,7 @@ fn answer(request: &Request) -> Result<Response, Rejection> {
 impl Rejection {
     fn response(self) -> &'static [u8] {
         match self {
-            Self::BadRequest => {
+            Self::BadRequest | Self::Subprotocol => {
                 b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
             }
             Self::NotFound => {

@@ -45,6 +45,11 @@ struct WebSocket {
     close_sent: bool,
 }
 
+/// Whether an error of a stream is the client's violation of WebSocket, not a broken connection.
+pub(crate) fn is_violation(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData
+}
+
 // === impl WebSocket ===
 
 impl WebSocket {

@@ -1,0 +1,261 @@
+//! Which Kafka topic a first level has.
+//!
+//! That is decided once and recorded in the metadata; nothing moves it afterwards. The decision is
+//! recorded before the level's first record, with one exception: past the limit on created topics a
+//! fleet may bring a new level with every device, so those are recorded in the background. A mark,
+//! recorded before the first of them, tells subscribers that any level decided later may have
+//! records in the overflow topic. See `docs/decisions/0051-mqtt-limits-and-overflow-routes.md`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_metadata::{
+    ApplyError, Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
+    apply::ROUTES_MAX,
+};
+use parking_lot::Mutex;
+
+use super::{
+    PublishError, Rejection,
+    hub::Hub,
+    limits::{APPLY_WAIT, RETRY_PAUSE},
+    mapping::{self, Place},
+    overflow::Why,
+    topic,
+};
+use crate::topics::{NewTopic, Replicas, TopicError};
+
+/// The level whose route is the mark. Its own messages go to the overflow topic by their name alone.
+const MARK: &str = OVERFLOW_TOPIC;
+
+/// First levels that this node sends to the overflow topic, until the metadata says so too. A task
+/// records them while there are any.
+pub(crate) type Unrecorded = Mutex<BTreeSet<String>>;
+
+/// What the metadata says of a first level.
+enum Settled {
+    To(Arc<Topic>, bool),
+    Rejected,
+    /// It is to be decided, or its topic to be made.
+    Open,
+}
+
+/// Whether `level` has a Kafka topic of its own, and no publish went elsewhere before it had.
+pub(crate) fn was_always_own(image: &Image, level: &str) -> bool {
+    image.routes.get(level).is_some_and(|route| {
+        let mark = image.routes.get(MARK);
+        matches!(route.target, RouteTarget::OwnTopic(_))
+            && mark.is_none_or(|mark| route.since_version < mark.since_version)
+    })
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// The Kafka topic of an MQTT topic, and whether that is the overflow topic.
+    pub(super) async fn route(
+        self: &Arc<Self>,
+        client_id: &str,
+        mqtt_topic: &str,
+    ) -> Result<(Arc<Topic>, bool), PublishError> {
+        let settled = match self.settled(&self.core.image(), mqtt_topic) {
+            Settled::Open => self.decide(mqtt_topic).await?,
+            settled => settled,
+        };
+        match settled {
+            Settled::To(topic, is_overflow) => {
+                if is_overflow {
+                    self.note_overflow(client_id, mqtt_topic);
+                }
+                Ok((topic, is_overflow))
+            }
+            Settled::Rejected => Err(Rejection::NotAuthorized.into()),
+            Settled::Open => Err(PublishError::Transient(
+                "no Kafka topic is assigned to the first topic level yet".to_owned(),
+            )),
+        }
+    }
+
+    fn note_overflow(&self, client_id: &str, mqtt_topic: &str) {
+        let (level, _) = topic::split_first_level(mqtt_topic);
+        // Nobody expects a Kafka topic of such a name.
+        if level.starts_with('$') {
+            return;
+        }
+        let reason = match mapping::place(mqtt_topic) {
+            Place::Overflow => "invalid_kafka_topic_name",
+            Place::Own { .. } => match self.core.image().topic(level) {
+                Some(own) if self.access(own) == MqttAccess::None => "topic_closed_to_mqtt",
+                _ => "created_topics_limit",
+            },
+        };
+        let why = Why { client_id, reason };
+        self.overflow_notices.note(level, why, self.core.env.now());
+    }
+
+    fn access(&self, topic: &Topic) -> MqttAccess {
+        mapping::access(topic, &self.core.topic_config(topic))
+    }
+
+    fn settled(&self, image: &Image, mqtt_topic: &str) -> Settled {
+        let overflow = || match image.topic(OVERFLOW_TOPIC) {
+            Some(topic) => Settled::To(topic.clone(), true),
+            None => Settled::Open,
+        };
+        let by_access = |own: &Arc<Topic>| match self.access(own) {
+            MqttAccess::Both | MqttAccess::Write => Settled::To(own.clone(), false),
+            MqttAccess::Read => Settled::Rejected,
+            MqttAccess::None => overflow(),
+        };
+        let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
+            return overflow();
+        };
+        let own = image.topic(level);
+        match (image.routes.get(level).map(|route| route.target), own) {
+            (Some(RouteTarget::Overflow), _) => overflow(),
+            (Some(RouteTarget::OwnTopic(_)), Some(own)) => by_access(own),
+            (None, _) if self.unrecorded.lock().contains(level) => overflow(),
+            // Without a record: a client that invents first levels cannot fill the metadata.
+            (None, _) if self.is_full(image) => own.map_or_else(overflow, by_access),
+            _ => Settled::Open,
+        }
+    }
+
+    fn is_full(&self, image: &Image) -> bool {
+        image.routes.len() + self.unrecorded.lock().len() >= ROUTES_MAX
+    }
+
+    /// One decision at a time: many clients publish to a new first level at once.
+    async fn decide(self: &Arc<Self>, mqtt_topic: &str) -> Result<Settled, PublishError> {
+        let _turn = self.deciding.lock().await;
+        let image = self.core.image();
+        let settled = self.settled(&image, mqtt_topic);
+        if !matches!(settled, Settled::Open) {
+            return Ok(settled);
+        }
+        if let Place::Own { level, .. } = mapping::place(mqtt_topic) {
+            self.decide_level(&image, level).await?;
+        }
+        let settled = self.settled(&self.core.image(), mqtt_topic);
+        if matches!(settled, Settled::Open) {
+            self.create(OVERFLOW_TOPIC).await?;
+        }
+        Ok(self.settled(&self.core.image(), mqtt_topic))
+    }
+
+    async fn decide_level(
+        self: &Arc<Self>,
+        image: &Image,
+        level: &str,
+    ) -> Result<(), PublishError> {
+        let route = image.routes.get(level).map(|route| route.target);
+        let target = match (route, image.topic(level)) {
+            (Some(RouteTarget::Overflow), _) => return Ok(()),
+            // Its topic was deleted; the decision stands.
+            (Some(RouteTarget::OwnTopic(_)), None) if self.may_create(image) => {
+                self.create(level).await?;
+                return Ok(());
+            }
+            (Some(RouteTarget::OwnTopic(_)), None) => return Err(Rejection::Quota.into()),
+            (Some(RouteTarget::OwnTopic(_)), Some(_)) => return Ok(()),
+            (None, _) if self.is_full(image) => return Ok(()),
+            (None, Some(topic)) => match self.access(topic) {
+                MqttAccess::None => RouteTarget::Overflow,
+                _ => RouteTarget::OwnTopic(topic.id),
+            },
+            (None, None) if self.may_create(image) => {
+                RouteTarget::OwnTopic(self.create(level).await?.id)
+            }
+            // A node of an older level does not know the mark.
+            (None, None) if image.feature_level < FeatureLevel::V2 => RouteTarget::Overflow,
+            (None, None) => {
+                if !image.routes.contains_key(MARK) {
+                    self.record_route(MARK, RouteTarget::Overflow).await?;
+                }
+                self.record_later(level);
+                return Ok(());
+            }
+        };
+        self.record_route(level, target).await
+    }
+
+    async fn record_route(&self, level: &str, target: RouteTarget) -> Result<(), PublishError> {
+        let command = Command::DecideRoute {
+            level: level.to_owned(),
+            target,
+        };
+        match self.core.metadata.propose(command).await {
+            // Another node has taken the last place, and the image shows it.
+            Ok(_) | Err(ProposeError::Apply(ApplyError::TooManyRoutes)) => Ok(()),
+            Err(error) => Err(PublishError::Transient(error.to_string())),
+        }
+    }
+
+    fn record_later(self: &Arc<Self>, level: &str) {
+        let mut unrecorded = self.unrecorded.lock();
+        let is_running = !unrecorded.is_empty();
+        unrecorded.insert(level.to_owned());
+        drop(unrecorded);
+        if !is_running {
+            let (hub, first) = (self.clone(), level.to_owned());
+            self.core.spawn("mqtt routes", async move {
+                let recording = hub.record_unrecorded(first);
+                hub.core.stop.run_until_cancelled(recording).await;
+            });
+        }
+    }
+
+    async fn record_unrecorded(&self, first: String) {
+        let mut next = Some(first);
+        while let Some(level) = next {
+            while let Err(error) = self.record_route(&level, RouteTarget::Overflow).await {
+                tracing::debug!(%error, "failed to record an overflow route; retrying");
+                self.core.env.sleep(RETRY_PAUSE).await;
+            }
+            let mut unrecorded = self.unrecorded.lock();
+            unrecorded.remove(&level);
+            next = unrecorded.first().cloned();
+        }
+    }
+
+    /// Records what the background has not, as the node stops.
+    pub(super) async fn flush_routes(&self) {
+        let levels = self.unrecorded.lock().clone();
+        let all = async {
+            // Towards the background task, which goes on meanwhile.
+            for level in levels.iter().rev() {
+                if !self.core.image().routes.contains_key(level) {
+                    self.record_route(level, RouteTarget::Overflow).await?;
+                }
+            }
+            Ok::<(), PublishError>(())
+        };
+        if !matches!(self.core.env.timeout(APPLY_WAIT, all).await, Ok(Ok(()))) {
+            tracing::warn!("failed to record all overflow routes before stopping");
+        }
+    }
+
+    fn may_create(&self, image: &Image) -> bool {
+        let is_ours =
+            |topic: &&Arc<Topic>| topic.origin == TopicOrigin::Mqtt && topic.name != OVERFLOW_TOPIC;
+        let count = image.topics_by_id.values().filter(is_ours).count();
+        count < self.core.config.mqtt.created_topics_max
+            && self.core.check_cluster_partitions(image, 1).is_ok()
+    }
+
+    async fn create(&self, name: &str) -> Result<Arc<Topic>, PublishError> {
+        let retention_ms = self.core.config.mqtt.created_topic_retention_ms.to_string();
+        let new = NewTopic {
+            name: name.to_owned(),
+            partitions: 1,
+            replicas: Replicas::Default,
+            origin: TopicOrigin::Mqtt,
+            configs: BTreeMap::from([("retention.ms".to_owned(), retention_ms)]),
+        };
+        let transient = |error: TopicError| PublishError::Transient(error.message);
+        self.core.ensure_topic(new).await.map_err(transient)
+    }
+}
