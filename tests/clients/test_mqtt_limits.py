@@ -104,6 +104,19 @@ def test_a_cluster_announces_no_more_than_it_can_replicate(cluster, connect):
     carry_largest_packets(connect, cluster, nodes, "largest", announced, [(1, True)])
 
 
+def test_qos_0_waits_for_the_leader_of_a_new_topic(cluster, connect):
+    nodes = list(cluster.nodes.values())
+    devices = [connect(node, f"first-{node.number}") for node in nodes]
+    topics = [f"fresh{number}" for number in range(40)]
+    for topic in topics:
+        for device in devices:
+            device.publish(topic, b"first", qos=0)
+        for device in devices:
+            assert device.publish(topic, b"second") == 0
+    stored = Confluent(cluster, cluster.directory).consume(topics)
+    assert [len(stored[topic]) for topic in topics] == [2 * len(devices)] * len(topics)
+
+
 def test_the_largest_will_is_published(broker, connect):
     topic, payload = "wills/" + "t" * 65_529, os.urandom(65_535)
     reader = connect(broker, "heir")

@@ -5,7 +5,6 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use dashmap::DashMap;
 use mainstem_env::BoxFuture;
-use mainstem_log::AppendError;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::oneshot;
@@ -22,6 +21,8 @@ const MALFORMED: u16 = 1;
 const STOPPING: u16 = 2;
 /// The code of a request that a later one of the same sender has overtaken.
 const LATE: u16 = 3;
+/// The code of a node that does not lead the partition, or has not opened it yet.
+const NOT_LEADER: u16 = 4;
 
 /// The newest request of a sender: the sender's incarnation, and the request's number in it.
 type Newest = Arc<tokio::sync::Mutex<(u64, u64)>>;
@@ -62,8 +63,11 @@ impl Appends {
         let batch = batch.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
         let id = batch.partition;
         if !core.leads(id) {
-            let outcomes = vec![Err(AppendError::NotLeader); batch.items.len()];
-            return Ok(encode_outcomes(&outcomes));
+            // Unlike an outcome, this tells the sender that nothing was appended: it keeps QoS 0 too.
+            return Err(rejected(
+                NOT_LEADER,
+                "this node does not lead the partition",
+            ));
         }
         let newest = self.newest.entry((id, from.node)).or_default().clone();
         let appends = {
