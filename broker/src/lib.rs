@@ -36,7 +36,7 @@ pub use crate::{
     partition::{
         fetch::{FetchError, FetchPartition, Isolation},
         offsets::{FoundOffset, OffsetQuery},
-        produce::{Acks, ProduceError, ProduceTicket, Produced},
+        produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX},
     },
     topics::{
         CreatedTopic, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstem_record::PartitionId;
+use mainstem_record::{PartitionId, murmur2};
 use tokio::sync::oneshot;
 
 use super::{
@@ -20,40 +20,67 @@ const CLASSIC: &str = "classic";
 /// Groups whose lag is computed: each becomes a time series.
 const LAG_GROUPS_MAX: usize = 1000;
 
+/// The longest group id that is its own metric label, in bytes.
+const LABEL_BYTES_MAX: usize = 255;
+
+/// A group id as a metric label. One that is too long or has control characters is escaped and cut,
+/// and ends in a hash that keeps it apart from others.
+fn label(group: &str) -> String {
+    if group.len() <= LABEL_BYTES_MAX && !group.contains(char::is_control) {
+        return group.to_owned();
+    }
+    let hash = format!("#{:08x}", murmur2(group.as_bytes()));
+    let mut label = String::new();
+    for character in group.chars().take(LABEL_BYTES_MAX) {
+        match character.is_control() {
+            true => label.extend(character.escape_default()),
+            false => label.push(character),
+        }
+    }
+    label.truncate(label.floor_char_boundary(LABEL_BYTES_MAX - hash.len()));
+    label + &hash
+}
+
 // === impl Groups ===
 
 impl Groups {
     /// All groups in one of these states and of one of these types; none given = all. Upper and
-    /// lower case are the same.
-    pub fn list(&self, _caller: &Caller, states: &[String], types: &[String]) -> Vec<ListedGroup> {
+    /// lower case are the same. Fails while groups that this node coordinates are not loaded.
+    pub fn list(
+        &self,
+        _caller: &Caller,
+        states: &[String],
+        types: &[String],
+    ) -> Result<Vec<ListedGroup>, ErrorCode> {
         let wanted = |filter: &[String], value: &str| {
-            filter.is_empty() || filter.iter().any(|one| one.eq_ignore_ascii_case(value))
+            let names = |one: &String| one.trim().eq_ignore_ascii_case(value);
+            filter.is_empty() || filter.iter().any(names)
         };
-        if !wanted(types, CLASSIC) {
-            return Vec::new();
+        let terms = self.coordinator.serving_all()?;
+        let groups = self.coordinator.all();
+        // The groups of a term go with it, perhaps before they were collected.
+        if terms.iter().any(|term| term.is_over()) {
+            return Err(ErrorCode::CoordinatorLoadInProgress);
         }
-        let mut listed: Vec<ListedGroup> = self
-            .coordinator
-            .all()
-            .into_iter()
-            .filter_map(|group| {
-                let inside = group.inside.lock();
-                let state = inside.machine.state();
-                let shown = state != GroupState::Dead && wanted(states, state.name());
-                shown.then(|| ListedGroup {
-                    group: group.name.to_string(),
-                    protocol_type: inside
-                        .machine
-                        .protocol_type()
-                        .unwrap_or_default()
-                        .to_owned(),
-                    state: state.name(),
-                    group_type: CLASSIC,
-                })
+        if !wanted(types, CLASSIC) {
+            return Ok(Vec::new());
+        }
+        let listed = groups.into_iter().filter_map(|group| {
+            let inside = group.inside.lock();
+            let state = inside.machine.state();
+            let shown = state != GroupState::Dead && wanted(states, state.name());
+            shown.then(|| ListedGroup {
+                group: group.name.to_string(),
+                protocol_type: inside
+                    .machine
+                    .protocol_type()
+                    .unwrap_or_default()
+                    .to_owned(),
+                state: state.name(),
+                group_type: CLASSIC,
             })
-            .collect();
-        listed.sort_by(|a, b| a.group.cmp(&b.group));
-        listed
+        });
+        Ok(listed.collect())
     }
 
     /// One group with its members.
@@ -121,14 +148,13 @@ impl Groups {
         receiver.await.unwrap_or(ErrorCode::CoordinatorNotAvailable)
     }
 
-    /// How many records each group has not committed yet, summed over its partitions. At most
-    /// 1000 groups; partitions that this node cannot read do not count.
+    /// How many records each group has not committed yet, summed over its partitions, by metric
+    /// label. At most 1000 groups; partitions that this node cannot read do not count.
     pub fn lag(&self) -> Vec<(String, i64)> {
-        let mut groups = self.coordinator.all();
-        groups.sort_by(|a, b| a.name.cmp(&b.name));
+        let groups = self.coordinator.all();
         groups
             .into_iter()
-            .filter_map(|group| Some((group.name.to_string(), self.group_lag(&group)?)))
+            .filter_map(|group| Some((label(&group.name), self.group_lag(&group)?)))
             .take(LAG_GROUPS_MAX)
             .collect()
     }

@@ -35,11 +35,11 @@ struct Accepted<'a> {
 
 impl Groups {
     /// Commits offsets; each partition's answer tells whether its commit is durable.
-    pub async fn commit(&self, _caller: &Caller, request: CommitRequest) -> Vec<CommitTopicAnswer> {
+    pub async fn commit(&self, caller: &Caller, request: CommitRequest) -> Vec<CommitTopicAnswer> {
         let coordinator = &self.coordinator;
-        let group = match coordinator.group_for_commit(&request) {
+        let group = match coordinator.group_for_commit(caller, &request) {
             Ok(group) => group,
-            Err(error) => return answer_all(&request, error),
+            Err(error) => return coordinator.reject_all(&request, error),
         };
         let request = Arc::new(request);
         let (sender, receiver) = oneshot::channel();
@@ -101,7 +101,7 @@ impl Groups {
         topics: Vec<DeleteOffsetsTopic>,
     ) -> Result<Vec<CommitTopicAnswer>, ErrorCode> {
         let coordinator = &self.coordinator;
-        coordinator.check_served(group)?;
+        coordinator.check_request(group)?;
         let group = coordinator.group(group)?;
         let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
         let (sender, receiver) = oneshot::channel();
@@ -122,14 +122,31 @@ impl Groups {
 
 impl Coordinator {
     /// A commit without generation makes the group: its consumer does not want to be a member.
-    fn group_for_commit(&self, request: &CommitRequest) -> Result<Arc<Group>, ErrorCode> {
+    fn group_for_commit(
+        &self,
+        caller: &Caller,
+        request: &CommitRequest,
+    ) -> Result<Arc<Group>, ErrorCode> {
         self.check_served(&request.group)?;
         check_group_id_length(&request.group)?;
         match self.group(&request.group)? {
             Some(group) => Ok(group),
-            None if request.generation < 0 => self.group_or_new(&request.group),
-            None => Err(ErrorCode::IllegalGeneration),
+            None if request.generation < 0 => self.group_or_new(caller, &request.group),
+            None => Err(ErrorCode::GroupIdNotFound),
         }
+    }
+
+    /// The answer to a commit that the group rejects. As in Kafka, a partition that does not exist
+    /// is reported as such.
+    fn reject_all(&self, request: &CommitRequest, error: ErrorCode) -> Vec<CommitTopicAnswer> {
+        let mut answers = answer_all(request, error);
+        for topic in &mut answers {
+            let view = self.world.topic(&topic.name);
+            for (index, code) in &mut topic.partitions {
+                *code = existing(view, *index).err().unwrap_or(error);
+            }
+        }
+        answers
     }
 
     async fn commit(
@@ -146,7 +163,7 @@ impl Coordinator {
                 .check_commit(now, request.generation, member, instance)
         });
         if let Err(error) = checked {
-            return answer_all(request, error);
+            return self.reject_all(request, error);
         }
         let mut answers = answer_all(request, ErrorCode::None);
         let accepted = self.check_partitions(request, &mut answers);
@@ -205,17 +222,11 @@ impl Coordinator {
         view: Option<TopicView>,
         partition: &CommitPartition,
     ) -> Result<TopicView, ErrorCode> {
-        let view = view
-            .filter(|view| (0..view.partitions).contains(&partition.index.0))
-            .ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        let limit = self
-            .config
-            .offset_metadata_bytes_max
-            .min(METADATA_BYTES_MAX);
-        if partition
-            .metadata
-            .as_ref()
-            .is_some_and(|text| text.len() > limit)
+        let view = existing(view, partition.index)?;
+        let text = partition.metadata.as_deref().unwrap_or_default();
+        // Despite its name, Kafka applies offset.metadata.max.bytes to the length of a Java string.
+        if text.len() > METADATA_BYTES_MAX
+            || text.encode_utf16().count() > self.config.offset_metadata_bytes_max
         {
             return Err(ErrorCode::OffsetMetadataTooLarge);
         }
@@ -310,12 +321,13 @@ impl Coordinator {
                     places.extend(found.map(|index| (topic.name.clone(), *index)));
                     ErrorCode::None
                 };
+                let view = self.world.topic(&topic.name);
                 answers.push(CommitTopicAnswer {
                     name: topic.name.clone(),
                     partitions: topic
                         .partitions
                         .iter()
-                        .map(|index| (*index, error))
+                        .map(|index| (*index, existing(view, *index).err().unwrap_or(error)))
                         .collect(),
                 });
             }
@@ -323,6 +335,12 @@ impl Coordinator {
         self.bury(group, places, false).await?;
         Ok(answers)
     }
+}
+
+/// The topic, if it has this partition.
+fn existing(view: Option<TopicView>, index: PartitionIndex) -> Result<TopicView, ErrorCode> {
+    view.filter(|view| (0..view.partitions).contains(&index.0))
+        .ok_or(ErrorCode::UnknownTopicOrPartition)
 }
 
 fn answer_all(request: &CommitRequest, error: ErrorCode) -> Vec<CommitTopicAnswer> {

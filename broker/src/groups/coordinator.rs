@@ -17,7 +17,7 @@ use super::{
     group::{Group, Inside},
     leading::LOADS_AT_ONCE,
     machine::{Effect, Machine, Now, Settings, Snapshot},
-    metrics::Metrics,
+    metrics::{GROUP_LIMIT, Metrics},
     offsets::OffsetTable,
     store,
     terms::{Term, Terms},
@@ -25,7 +25,7 @@ use super::{
     wire::FormatError,
     world::{Enqueued, World},
 };
-use crate::{ErrorCode, coordinator::KeyValue};
+use crate::{Caller, ErrorCode, coordinator::KeyValue};
 
 /// The longest group id that the records can hold: strings have 16-bit lengths.
 const GROUP_ID_BYTES_MAX: usize = i16::MAX as usize;
@@ -44,7 +44,7 @@ pub(crate) struct Coordinator {
     pub(super) timers: Timers,
     pub(super) terms: Terms,
     pub(super) loads: Semaphore,
-    settings: Settings,
+    pub(super) settings: Settings,
     groups: DashMap<Arc<str>, Arc<Group>>,
     closed: AtomicBool,
 }
@@ -137,6 +137,18 @@ impl Coordinator {
         self.terms.serving(self.world.partition_of(group))
     }
 
+    /// The terms of all partitions that this node leads. Fails unless it knows all their groups.
+    pub(super) fn serving_all(&self) -> Result<Vec<Arc<Term>>, ErrorCode> {
+        self.check_open()?;
+        let serving = |(index, _)| match self.terms.serving(index) {
+            Ok(term) if self.world.leads_since(index, term.since) => Ok(term),
+            // Its term has not begun yet.
+            Ok(_) | Err(ErrorCode::NotCoordinator) => Err(ErrorCode::CoordinatorLoadInProgress),
+            Err(error) => Err(error),
+        };
+        self.world.led().into_iter().map(serving).collect()
+    }
+
     /// Checks that requests for this group can be served: everything but commits needs a name.
     pub(super) fn check_request(&self, group: &str) -> Result<(), ErrorCode> {
         self.check_served(group)?;
@@ -158,11 +170,23 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn group_or_new(&self, name: &str) -> Result<Arc<Group>, ErrorCode> {
+    pub(super) fn group_or_new(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<Arc<Group>, ErrorCode> {
         if let Some(group) = self.group(name)? {
             return Ok(group);
         }
         if self.groups.len() >= GROUPS_MAX {
+            self.metrics.rejected.inc();
+            tracing::warn!(
+                client_id = %caller.client_id,
+                reason = GROUP_LIMIT,
+                group = name,
+                limit = GROUPS_MAX,
+                "rejected a new consumer group"
+            );
             return Err(ErrorCode::CoordinatorNotAvailable);
         }
         let term = self.serving(name)?;
@@ -252,12 +276,14 @@ impl Coordinator {
             let generation = inside.machine.generation();
             tracing::debug!(group = %group.name, generation, "rebalance started");
         }
-        if out.expired > 0 {
-            self.metrics.members_expired.inc_by(out.expired);
+        for expired in out.expired {
+            self.metrics.members_expired.inc();
             tracing::info!(
+                client_id = %expired.client_id,
+                reason = expired.reason,
                 group = %group.name,
-                members = out.expired,
-                "removed group members that timed out"
+                member = %expired.member_id,
+                "removed group member that timed out"
             );
         }
         for effect in out.effects {
@@ -327,8 +353,12 @@ impl Coordinator {
         };
         if let Err(error) = result {
             self.metrics.store_failures.inc();
-            let (group, error) = (&group.name, error.name());
-            tracing::warn!(%group, error, "failed to write group record");
+            let (group, name) = (&group.name, error.name());
+            if error == ErrorCode::NotLeaderOrFollower {
+                tracing::debug!(%group, "group record not written: the coordinator has moved");
+            } else {
+                tracing::warn!(%group, error = name, "failed to write group record");
+            }
         }
         if let Err(ErrorCode::NotLeaderOrFollower | ErrorCode::RequestTimedOut) = result {
             self.terms.doubt(&group.term);

@@ -25,13 +25,18 @@ impl Groups {
         let rejected = |error| JoinAnswer::rejected(error, request.member_id.clone());
         let checked = coordinator
             .check_request(&request.group)
+            .and_then(|()| {
+                coordinator
+                    .settings
+                    .check_session_timeout(request.session_timeout_ms)
+            })
             .and_then(|()| check_texts(&request));
         if let Err(error) = checked {
             return rejected(error);
         }
         // Only a first join makes a group: a member id is worth nothing where nobody gave it.
         let found = if request.member_id.is_empty() {
-            coordinator.group_or_new(&request.group)
+            coordinator.group_or_new(caller, &request.group)
         } else {
             coordinator
                 .group(&request.group)
@@ -158,9 +163,8 @@ impl Groups {
 fn check_texts(request: &JoinRequest) -> Result<(), ErrorCode> {
     let instance = request.instance_id.as_deref();
     // The id of a static member is the instance id and a UUID.
-    let instance_fits = instance.is_none_or(|id| {
-        !id.is_empty() && id.len() <= TEXT_BYTES_MAX - "-".len() - uuid::fmt::Hyphenated::LENGTH
-    });
+    let instance_fits = instance
+        .is_none_or(|id| id.len() <= TEXT_BYTES_MAX - "-".len() - uuid::fmt::Hyphenated::LENGTH);
     let protocols_fit = request
         .protocols
         .iter()

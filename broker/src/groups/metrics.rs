@@ -1,6 +1,9 @@
 //! What an operator sees of the coordinator; lag is a gauge of the broker's.
 
-use prometheus::{IntCounter, Registry};
+use prometheus::{IntCounter, Opts, Registry};
+
+/// Why a new group is rejected: the node has as many as it takes.
+pub(super) const GROUP_LIMIT: &str = "group_limit";
 
 /// Counters of the coordinator.
 #[derive(Clone)]
@@ -10,6 +13,7 @@ pub(crate) struct Metrics {
     pub(crate) commits: IntCounter,
     pub(crate) store_failures: IntCounter,
     pub(crate) offsets_expired: IntCounter,
+    pub(crate) rejected: IntCounter,
 }
 
 // === impl Metrics ===
@@ -19,7 +23,13 @@ impl Metrics {
         let counter = |name: &str, help: &str| {
             IntCounter::new(name, help).expect("the names are constants that Prometheus allows")
         };
+        let rejected = Opts::new(
+            "mainstem_consumer_groups_rejected_total",
+            "Requests that were rejected instead of creating a consumer group, by reason.",
+        );
         Self {
+            rejected: IntCounter::with_opts(rejected.const_label("reason", GROUP_LIMIT))
+                .expect("the names are constants that Prometheus allows"),
             rebalances: counter(
                 "mainstem_consumer_group_rebalances_total",
                 "Consumer group rebalances started.",
@@ -50,6 +60,7 @@ impl Metrics {
             &self.commits,
             &self.store_failures,
             &self.offsets_expired,
+            &self.rejected,
         ];
         for counter in counters {
             registry.register(Box::new(counter.clone()))?;

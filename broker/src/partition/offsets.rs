@@ -217,8 +217,8 @@ impl Broker {
         Ok(partition.ends().log_start)
     }
 
-    /// `InitProducerId` for an idempotent producer: a fresh id, or the next epoch of the one that it
-    /// has (KIP-360).
+    /// `InitProducerId` for an idempotent producer: always a fresh id, as in Kafka. Nothing is kept of
+    /// ids that were issued, so the `current` one that a client names cannot be confirmed.
     pub async fn init_producer_id(
         &self,
         _caller: &Caller,
@@ -229,11 +229,11 @@ impl Broker {
             // Transactions are not there yet; fatal, so that the application is told at once.
             return Err(ErrorCode::TransactionalIdAuthorizationFailed);
         }
-        match current {
-            Some((id, epoch)) if id.0 >= 0 && (0..i16::MAX).contains(&epoch.0) => {
-                Ok((id, ProducerEpoch(epoch.0 + 1)))
-            }
-            _ => Ok((self.core.new_producer_id().await?, ProducerEpoch(0))),
+        if current
+            .is_some_and(|(id, epoch)| (id == ProducerId::NONE) != (epoch == ProducerEpoch::NONE))
+        {
+            return Err(ErrorCode::InvalidRequest);
         }
+        Ok((self.core.new_producer_id().await?, ProducerEpoch(0)))
     }
 }

@@ -34,7 +34,7 @@ use crate::{
     frame::{Frame, FrameError, FrameLimits, FrameReader, RequestMemory},
     handlers,
     header::{Header, Prefix},
-    metrics::Closed,
+    rejections::{self, ErrorLog},
     wire::DecodeError,
 };
 
@@ -53,7 +53,7 @@ pub(crate) enum Outcome {
     /// Without one (acks=0).
     Silent,
     /// With the end of the connection (acks=0 and an error).
-    Close,
+    Close(End),
 }
 
 /// A request's end, now or later.
@@ -87,6 +87,12 @@ pub(crate) enum End {
     /// A response could not be encoded: our fault.
     #[error("failed to encode response: {0}")]
     Encode(String),
+    /// The client does not read its responses.
+    #[error("timed out writing a response")]
+    Unread,
+    /// With acks=0, closing is the only way to report an error.
+    #[error("rejected a batch for {partition} with acks=0: {cause}")]
+    Unacknowledged { partition: String, cause: String },
 }
 
 /// A place in the queue of responses.
@@ -135,38 +141,21 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
     };
     let env = shared.context.env.clone();
     let frames = FrameReader::new(env, input, limits, shared.context.requests.clone());
-    let caller = Caller::anonymous(peer, "");
-    let mut reading = Box::pin(read_requests(&shared, frames, answers, caller));
+    let mut caller = Caller::anonymous(peer, "");
     let mut writing = Box::pin(write_responses(&shared, output, queue));
     // The writer first: what is ready goes out before more is taken in.
-    let end = tokio::select! {
+    let (end, is_writing) = tokio::select! {
         biased;
-        () = &mut writing => return,
-        end = &mut reading => end,
+        written = &mut writing => (written.err(), false),
+        end = Box::pin(read_requests(&shared, frames, answers, &mut caller)) => (Some(end), true),
     };
-    report(&shared, &end, id);
-    // What was accepted is still answered; the queue is closed, so this ends.
-    writing.await;
-}
-
-fn report(shared: &Shared, end: &End, connection: u64) {
-    let reason = match end {
-        End::Drain | End::Frame(FrameError::Closed | FrameError::Truncated | FrameError::Io(_)) => {
-            None
-        }
-        End::Frame(FrameError::Idle) => Some(Closed::Idle),
-        End::Frame(FrameError::Stalled) => Some(Closed::Stalled),
-        End::Frame(FrameError::Length(_)) => Some(Closed::Malformed),
-        End::Decode(DecodeError::Unsupported { .. }) => Some(Closed::Unsupported),
-        End::Decode(_) => Some(Closed::Malformed),
-        End::Encode(_) => Some(Closed::Internal),
-    };
-    match reason {
-        Some(Closed::Internal) => tracing::error!(connection, %end, "kafka connection closed"),
-        _ => tracing::debug!(connection, %end, "kafka connection closed"),
+    let report = |end| rejections::closed(&shared.context.metrics, &caller, id, &end);
+    if let Some(end) = end {
+        report(end);
     }
-    if let Some(reason) = reason {
-        shared.context.metrics.closed(reason);
+    // What was accepted is still answered; the queue is closed, so this ends.
+    if is_writing && let Err(end) = writing.await {
+        report(end);
     }
 }
 
@@ -176,7 +165,7 @@ async fn read_requests<R: AsyncRead + Unpin>(
     shared: &Shared,
     mut frames: FrameReader<R>,
     answers: mpsc::Sender<Waiting>,
-    mut caller: Caller,
+    caller: &mut Caller,
 ) -> End {
     loop {
         let frame = tokio::select! {
@@ -192,7 +181,7 @@ async fn read_requests<R: AsyncRead + Unpin>(
         let Ok(place) = answers.reserve().await else {
             return End::Drain;
         };
-        match serve_request(shared, frame, &mut caller).await {
+        match serve_request(shared, frame, caller).await {
             Ok(waiting) => {
                 shared.in_flight.add();
                 place.send(waiting);
@@ -212,6 +201,14 @@ async fn serve_request(shared: &Shared, frame: Frame, caller: &mut Caller) -> Re
         version,
         correlation,
     } = prefix;
+    // First, so that the log names the client of a request that is not served.
+    if let Ok(client_id) = Header::client_id(&bytes) {
+        let client_id = &client_id[..client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)];
+        if *caller.client_id != *client_id {
+            // A copy: the caller outlives the frame.
+            caller.client_id = Arc::from(client_id);
+        }
+    }
     let unsupported = DecodeError::Unsupported { key, version };
     let (api, entry) = api::find(key).ok_or_else(|| unsupported.clone())?;
     context.metrics.began(api);
@@ -233,12 +230,6 @@ async fn serve_request(shared: &Shared, frame: Frame, caller: &mut Caller) -> Re
         return Ok(waiting(Served::ready(Outcome::Send(chain)), memory));
     }
     let header = Header::parse(entry, version, &bytes)?;
-    let client_id = header.client_id;
-    let client_id = &client_id[..client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)];
-    if *caller.client_id != *client_id {
-        // A copy: the caller outlives the frame.
-        caller.client_id = Arc::from(client_id);
-    }
     tracing::debug!(api = entry.name, version, client = %caller.client_id, "kafka request");
     let body = bytes.slice(header.body);
     let cost = crate::bounded::check(entry, version, &body)?;
@@ -250,6 +241,7 @@ async fn serve_request(shared: &Shared, frame: Frame, caller: &mut Caller) -> Re
         api,
         version,
         drain: &shared.drain,
+        errors: ErrorLog::default(),
     };
     let served = if produce {
         let frame_bytes = bytes.len();
@@ -264,16 +256,17 @@ async fn serve_request(shared: &Shared, frame: Frame, caller: &mut Caller) -> Re
 
 // === the writing half ===
 
+/// Returns why it ended before the reading half, if it did.
 async fn write_responses<W: AsyncWrite + Unpin>(
     shared: &Shared,
     mut output: W,
     mut queue: mpsc::Receiver<Waiting>,
-) {
+) -> Result<(), End> {
     let env = &shared.context.env;
     let mut gathered = Gathered::default();
     while let Some(first) = queue.recv().await {
         let mut next = Some(first);
-        let mut open = true;
+        let mut end = None;
         while let Some(waiting) = next.take() {
             let outcome = match waiting.served.answer {
                 Answer::Ready(outcome) => outcome,
@@ -282,9 +275,7 @@ async fn write_responses<W: AsyncWrite + Unpin>(
                     match poll_once(&mut future).await {
                         Some(outcome) => outcome,
                         None => {
-                            if gathered.flush(shared, &mut output).await.is_err() {
-                                return;
-                            }
+                            gathered.flush(shared, &mut output).await?;
                             future.await
                         }
                     }
@@ -296,21 +287,18 @@ async fn write_responses<W: AsyncWrite + Unpin>(
             match outcome {
                 Outcome::Send(chain) => gathered.chain.append(chain),
                 Outcome::Silent => {}
-                Outcome::Close => {
-                    shared.context.metrics.closed(Closed::Rejected);
-                    open = false;
-                }
+                Outcome::Close(why) => end = Some(why),
             }
-            if open && gathered.chain.len() < GATHER_BYTES_MAX {
+            if end.is_none() && gathered.chain.len() < GATHER_BYTES_MAX {
                 next = queue.try_recv().ok();
             }
         }
-        if gathered.flush(shared, &mut output).await.is_err() || !open {
-            return;
-        }
+        let flushed = gathered.flush(shared, &mut output).await;
+        end.map_or(flushed, Err)?;
     }
     // The reader is done and everything is written. The peer may be gone already.
     let _ = output.shutdown().await;
+    Ok(())
 }
 
 /// Responses that are ready, with what holds their memory.
@@ -325,17 +313,14 @@ impl Gathered {
         &mut self,
         shared: &Shared,
         output: &mut W,
-    ) -> std::io::Result<()> {
+    ) -> Result<(), End> {
         let written = self.chain.write(&shared.context.env, output).await;
-        if written
-            .as_ref()
-            .is_err_and(|error| error.kind() == std::io::ErrorKind::TimedOut)
-        {
-            shared.context.metrics.closed(Closed::Stalled);
-        }
         shared.in_flight.remove(self.held.len());
         self.held.clear();
-        written
+        written.map_err(|error| match error.kind() {
+            std::io::ErrorKind::TimedOut => End::Unread,
+            _ => FrameError::Io(error).into(),
+        })
     }
 }
 

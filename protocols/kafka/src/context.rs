@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstem_broker::{Broker, Caller, ErrorCode};
+use mainstem_broker::{Broker, Caller, ErrorCode, TopicError};
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_net::ByteBudget;
@@ -13,6 +13,7 @@ use crate::{
     fetch::session::FetchSessions,
     frame::MemoryPool,
     metrics::Metrics,
+    rejections::{ErrorLog, Rejection},
 };
 
 /// What all connections share.
@@ -39,6 +40,7 @@ pub(crate) struct Call<'a> {
     pub(crate) version: i16,
     /// Cancelled when the node drains: whoever waits answers at once.
     pub(crate) drain: &'a CancellationToken,
+    pub(crate) errors: ErrorLog,
 }
 
 // === impl Call ===
@@ -54,10 +56,30 @@ impl Call<'_> {
         &APIS[self.api]
     }
 
-    /// The number of an error code for the response; errors are counted on the way.
+    /// The number of an error code for the response; errors are counted and logged on the way.
     pub(crate) fn code(&self, code: ErrorCode) -> i16 {
+        self.report(code, None, code.text())
+    }
+
+    /// As [`Call::code`], for an error that concerns this group or topic.
+    pub(crate) fn code_for(&self, resource: &str, code: ErrorCode) -> i16 {
+        self.report(code, Some(resource), code.text())
+    }
+
+    /// As [`Call::code`], for an error that explains itself.
+    pub(crate) fn code_of(&self, error: &TopicError) -> i16 {
+        self.report(error.code, None, &error.message)
+    }
+
+    fn report(&self, code: ErrorCode, resource: Option<&str>, cause: &str) -> i16 {
         if !code.is_ok() {
             self.context.metrics.error(self.api, code);
+            let rejection = Rejection {
+                code,
+                resource,
+                cause,
+            };
+            self.errors.log(self.caller, self.api(), rejection);
         }
         code.code()
     }

@@ -65,7 +65,7 @@ pub(crate) enum FrameError {
     #[error("connection closed in the middle of a request")]
     Truncated,
     /// Not a length of a request.
-    #[error("invalid request size: {0} bytes")]
+    #[error("invalid request size: {0} bytes is too short or exceeds socket.request.max.bytes")]
     Length(i32),
     /// No request for as long as a connection may be idle.
     #[error("connection idle timeout")]

@@ -1,6 +1,6 @@
 //! Request headers (versions 1 and 2) and response headers (0 and 1).
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use crate::{
     api::Api,
@@ -20,9 +20,7 @@ pub(crate) struct Prefix {
 
 /// The rest of a request header.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Header<'a> {
-    /// What the client calls itself; empty if it says nothing.
-    pub(crate) client_id: &'a str,
+pub(crate) struct Header {
     /// Where the body is in the frame.
     pub(crate) body: Range<usize>,
 }
@@ -43,19 +41,28 @@ impl Prefix {
 
 // === impl Header ===
 
-impl<'a> Header<'a> {
-    /// Reads the header of a request of `api`.
-    pub(crate) fn parse(api: &Api, version: i16, frame: &'a [u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(frame);
+impl Header {
+    /// What the client calls itself; empty if it says nothing. Needs no API and no version: the client
+    /// id keeps its old form in flexible headers, so that a broker of any age can read it (KIP-482).
+    pub(crate) fn client_id(frame: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
+        // As in Kafka, bytes that are not UTF-8 are replaced: C clients send what they were given.
+        Self::read_client_id(&mut Reader::new(frame)).map(String::from_utf8_lossy)
+    }
+
+    fn read_client_id<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
         reader.take(8)?;
-        // The client id keeps its old form in flexible headers, so that a broker of any age can
-        // read it (KIP-482).
-        let client_id = reader.string(false)?.unwrap_or("");
+        let length = reader.string_length(false)?;
+        reader.take(length.unwrap_or(0))
+    }
+
+    /// Reads the header of a request of `api`.
+    pub(crate) fn parse(api: &Api, version: i16, frame: &[u8]) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(frame);
+        Self::read_client_id(&mut reader)?;
         if version >= api.flexible_from {
             reader.skip_tags()?;
         }
         Ok(Self {
-            client_id,
             body: reader.position()..frame.len(),
         })
     }
@@ -92,7 +99,7 @@ mod tests {
                 assert_eq!((prefix.key, prefix.version), (api.key as i16, version));
                 assert_eq!(prefix.correlation, 77);
                 let parsed = Header::parse(api, version, &frame).expect("header");
-                assert_eq!(parsed.client_id, "device-7");
+                assert_eq!(Header::client_id(&frame).as_deref(), Ok("device-7"));
                 assert_eq!(parsed.body, start..start + 4);
             }
         }

@@ -27,6 +27,7 @@ mod handlers;
 mod header;
 mod metrics;
 mod produce;
+mod rejections;
 mod wire;
 
 use std::sync::Arc;

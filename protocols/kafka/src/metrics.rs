@@ -57,7 +57,7 @@ pub(crate) struct Metrics {
 // === impl Closed ===
 
 impl Closed {
-    const fn label(self) -> &'static str {
+    pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
             Self::Unsupported => "unsupported",

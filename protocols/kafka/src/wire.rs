@@ -180,16 +180,6 @@ impl<'a> Reader<'a> {
         Ok(start..self.at)
     }
 
-    /// A nullable string, UTF-8 checked.
-    pub(crate) fn string(&mut self, compact: bool) -> Result<Option<&'a str>, DecodeError> {
-        let Some(length) = self.string_length(compact)? else {
-            return Ok(None);
-        };
-        std::str::from_utf8(self.take(length)?)
-            .map(Some)
-            .map_err(|_| DecodeError::Utf8)
-    }
-
     /// Steps over the tagged fields of a struct whatever they are.
     pub(crate) fn skip_tags(&mut self) -> Result<(), DecodeError> {
         let count = self.varint()? as usize;

@@ -86,8 +86,6 @@ struct Acceptor {
     handler: Handler,
     /// The next pause after an error.
     backoff: Duration,
-    /// Whether the last one was refused by the limit: one warning for each time it is reached.
-    is_full: bool,
     _accepting: TaskTrackerToken,
 }
 
@@ -137,7 +135,6 @@ impl Bound {
             shared: Arc::clone(&shared),
             handler,
             backoff: BACKOFF_MIN,
-            is_full: false,
             _accepting: shared.accepting.token(),
         };
         env.spawn(name, acceptor.run());
@@ -259,23 +256,22 @@ impl Acceptor {
         );
     }
 
-    fn accepted(&mut self, stream: Box<dyn Stream>, peer: SocketAddr) {
+    fn accepted(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
         let shared = &self.shared;
         let (listener, limit) = (shared.options.name, shared.options.connections_max);
         if shared.connections.len() >= limit {
             shared.metrics.refused_limit.inc();
-            if !self.is_full {
-                tracing::warn!(
-                    listener,
-                    limit,
-                    %peer,
-                    "connection limit reached; rejecting new connections"
-                );
-            }
-            self.is_full = true;
+            // The client id is not known before the first request, but makes the log rate-limit the line.
+            tracing::warn!(
+                client_id = "",
+                reason = "limit",
+                listener,
+                limit,
+                %peer,
+                "rejected connection: the listener's connection limit is reached"
+            );
             return;
         }
-        self.is_full = false;
         shared.metrics.accepted.inc();
         let connection = Connection {
             stream: Box::new(Counted {

@@ -27,6 +27,8 @@ pub(super) struct Bench {
     pub(super) syncs: HashMap<Token, SyncAnswer>,
     /// Asked for and not done yet, oldest first.
     pub(super) stores: Vec<(StoreId, Snapshot)>,
+    /// Why members timed out, in order.
+    pub(super) expired: Vec<&'static str>,
 }
 
 /// A consumer that subscribes to `topics` and speaks `range`.
@@ -76,6 +78,7 @@ impl Bench {
             joins: HashMap::new(),
             syncs: HashMap::new(),
             stores: Vec::new(),
+            expired: Vec::new(),
         }
     }
 
@@ -88,7 +91,10 @@ impl Bench {
 
     /// Notes what the machine gives out; an answer to an answered request is a failure.
     pub(super) fn drain(&mut self) {
-        for effect in self.machine.take_output().effects {
+        let out = self.machine.take_output();
+        self.expired
+            .extend(out.expired.iter().map(|member| member.reason));
+        for effect in out.effects {
             match effect {
                 Effect::Join(token, answer) => {
                     assert!(token < self.next_token, "an answer that nobody asked for");

@@ -41,10 +41,9 @@ impl Machine {
         new_member_id: String,
     ) -> Result<(), Rejected> {
         let rejected = |error| Rejected(error, request.member_id.clone());
-        let timeouts = self.settings.session_timeout_ms_min..=self.settings.session_timeout_ms_max;
-        if !timeouts.contains(&request.session_timeout_ms) {
-            return Err(rejected(ErrorCode::InvalidSessionTimeout));
-        }
+        self.settings
+            .check_session_timeout(request.session_timeout_ms)
+            .map_err(rejected)?;
         if request.protocols.len() > MEMBER_PROTOCOLS_MAX {
             return Err(rejected(ErrorCode::InvalidRequest));
         }

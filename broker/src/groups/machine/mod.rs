@@ -284,11 +284,7 @@ impl Machine {
                 } else {
                     Bytes::new()
                 },
-                assignment: if stable {
-                    member.assignment.clone()
-                } else {
-                    Bytes::new()
-                },
+                assignment: member.assignment.clone(),
             })
             .collect();
         (protocol, members)

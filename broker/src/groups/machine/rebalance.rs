@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{GroupState, JoinPhase, Machine, Member, Now, REARM_MIN, StorePurpose};
+use super::{GroupState, JoinPhase, Machine, Member, Now, REARM_MIN, StorePurpose, types::Expired};
 use crate::{
     ErrorCode,
     groups::requests::{JoinAnswer, SyncAnswer},
@@ -24,9 +24,8 @@ impl Machine {
             .collect();
         for id in &dead {
             // A client whose first join timed out is told to join anew, if it is still there.
-            self.remove_member(id, ErrorCode::UnknownMemberId);
+            self.expire(id, "session_timeout");
         }
-        self.out.expired += dead.len() as u64;
         if dead.is_empty() {
             // Perhaps the rebalance waited only for a pending member.
             self.try_complete(now);
@@ -147,7 +146,7 @@ impl Machine {
             .map(|member| member.id.clone())
             .collect();
         for id in absent {
-            self.remove_member(&id, ErrorCode::UnknownMemberId);
+            self.expire(&id, "rebalance_timeout");
         }
         if self.members.is_empty() {
             self.become_empty(now);
@@ -259,12 +258,22 @@ impl Machine {
             .map(|member| member.id.clone())
             .collect();
         for id in &late {
-            self.remove_member(id, ErrorCode::UnknownMemberId);
+            self.expire(id, "sync_timeout");
         }
-        self.out.expired += late.len() as u64;
         if !late.is_empty() {
             self.settle(now);
         }
+    }
+
+    fn expire(&mut self, id: &str, reason: &'static str) {
+        if let Some(member) = self.members.get(id) {
+            self.out.expired.push(Expired {
+                member_id: member.id.clone(),
+                client_id: member.client_id.clone(),
+                reason,
+            });
+        }
+        self.remove_member(id, ErrorCode::UnknownMemberId);
     }
 
     /// Takes a member out and answers what it waits for. The caller then [settles](Self::settle).

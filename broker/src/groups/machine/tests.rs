@@ -266,6 +266,7 @@ fn who_does_not_join_again_in_time_is_left_behind() {
     }
     assert_eq!(bench.joined(newcomer).members.len(), 1);
     assert_eq!(bench.heartbeat(&ids[0], 1), ErrorCode::UnknownMemberId);
+    assert_eq!(bench.expired, ["rebalance_timeout"]);
 }
 
 #[test]

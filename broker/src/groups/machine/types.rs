@@ -5,7 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{StoreId, Token};
-use crate::groups::requests::{JoinAnswer, SyncAnswer};
+use crate::{
+    ErrorCode,
+    groups::requests::{JoinAnswer, SyncAnswer},
+};
 
 /// The two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,8 +97,28 @@ pub(crate) struct Outbox {
     pub(crate) wake: Option<Duration>,
     /// Rebalances begun since the last look.
     pub(crate) rebalances: u64,
-    /// Members that were found dead since the last look.
-    pub(crate) expired: u64,
+    /// Members that were removed for a timeout since the last look.
+    pub(crate) expired: Vec<Expired>,
+}
+
+/// A member that was removed because it did not send a request in time.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Expired {
+    pub(crate) member_id: String,
+    pub(crate) client_id: String,
+    /// Which timeout it was, for the log.
+    pub(crate) reason: &'static str,
+}
+
+// === impl Settings ===
+
+impl Settings {
+    pub(crate) fn check_session_timeout(&self, timeout_ms: i32) -> Result<(), ErrorCode> {
+        match (self.session_timeout_ms_min..=self.session_timeout_ms_max).contains(&timeout_ms) {
+            true => Ok(()),
+            false => Err(ErrorCode::InvalidSessionTimeout),
+        }
+    }
 }
 
 // === impl GroupState ===

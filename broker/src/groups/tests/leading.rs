@@ -181,3 +181,36 @@ async fn a_commit_of_unknown_outcome_is_retriable_and_read_back() {
         assert_eq!(fetch(&groups, HERE).await.offset, Offset(2), "{lost:?}");
     }
 }
+
+#[tokio::test]
+async fn groups_are_not_listed_while_some_are_missing() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    for group in [HERE, THERE] {
+        commit(&groups, commit_request(group, 7)).await;
+    }
+    let listed = || groups.list(&caller(), &[], &[]).map(|listed| listed.len());
+    let loading = Err(ErrorCode::CoordinatorLoadInProgress);
+    world.lead(HERE, false);
+    settle().await;
+    assert_eq!(listed(), Ok(1), "the other one is another broker's to list");
+
+    *world.unreadable.lock() = Some(ErrorCode::NotEnoughReplicas);
+    world.lead(HERE, true);
+    assert_eq!(listed(), loading, "before the coordinator has noticed");
+    settle().await;
+    assert_eq!(listed(), loading);
+    *world.unreadable.lock() = None;
+    world.advance(Duration::from_secs(1)).await;
+    assert_eq!(listed(), Ok(2));
+
+    world.lead(HERE, false);
+    world.lead(HERE, true);
+    assert_eq!(listed(), loading, "another broker may have led in between");
+    settle().await;
+    assert_eq!(listed(), Ok(2));
+
+    let terms = &groups.coordinator.terms;
+    terms.broken(&terms.serving(world.partition_of(HERE)).expect("served"));
+    assert_eq!(listed(), Err(ErrorCode::CoordinatorNotAvailable));
+}

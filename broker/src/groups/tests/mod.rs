@@ -140,7 +140,7 @@ async fn commits_are_checked_partition_by_partition() {
         generation: 1,
         ..commit_request("unknown", 1)
     };
-    assert_eq!(commit(&groups, member).await, ErrorCode::IllegalGeneration);
+    assert_eq!(commit(&groups, member).await, ErrorCode::GroupIdNotFound);
     assert_eq!(
         commit(&groups, commit_request(&"x".repeat(40_000), 1)).await,
         ErrorCode::InvalidGroupId
@@ -438,7 +438,7 @@ async fn members_that_never_come_back_leave_nothing_behind() {
         ErrorCode::UnknownMemberId
     );
     let bad = JoinRequest {
-        instance_id: Some(String::new()),
+        instance_id: Some("i".repeat(i16::MAX as usize)),
         ..join_request("g", "")
     };
     assert_eq!(
@@ -511,6 +511,7 @@ async fn groups_are_listed_by_state_and_type() {
         };
         let listed = groups.list(&caller(), &owned(states), &owned(types));
         listed
+            .expect("all groups are loaded")
             .into_iter()
             .map(|group| group.group)
             .collect::<Vec<_>>()

@@ -1,6 +1,7 @@
 //! Produce: what a batch must be to enter a partition's log.
 
 mod compression;
+mod record_errors;
 mod rejections;
 
 use std::{
@@ -16,10 +17,12 @@ use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendTicket};
 use mainstem_metadata::Topic;
 use mainstem_record::{
-    BatchError, BatchHeader, LeaderEpoch, Offset, PartitionId, PartitionIndex, RecordsSummary,
-    TimestampMs, TimestampType, stamp_max_timestamp, validate, validate_records,
+    BatchError, BatchHeader, LeaderEpoch, Offset, PartitionId, PartitionIndex, TimestampMs,
+    TimestampType, stamp_max_timestamp, validate, validate_records,
 };
 
+pub use record_errors::RECORD_ERRORS_MAX;
+use record_errors::RecordRules;
 pub(crate) use rejections::Rejections;
 use rejections::Turn;
 
@@ -54,7 +57,9 @@ pub struct ProduceError {
     /// For people.
     pub message: Option<String>,
     /// Index in the batch and reason, where single records are at fault (KIP-467).
-    pub record_errors: Vec<(i32, String)>,
+    pub record_errors: Vec<(i32, &'static str)>,
+    /// The first offset that the partition still has, or -1.
+    pub log_start: Offset,
 }
 
 /// Where a batch landed.
@@ -86,12 +91,27 @@ pub struct ProduceTicket {
 // === impl ProduceError ===
 
 impl ProduceError {
-    fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
+    /// A rejection of the whole batch.
+    pub fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
-            code,
             message: Some(message.into()),
-            record_errors: Vec::new(),
+            ..code.into()
         }
+    }
+
+    /// Kafka reports the log start offset with the rejections of records and sequences (KIP-360).
+    fn with_log_start(mut self, core: &Core, id: PartitionId) -> Self {
+        if matches!(
+            self.code,
+            ErrorCode::InvalidRecord
+                | ErrorCode::InvalidTimestamp
+                | ErrorCode::OutOfOrderSequenceNumber
+                | ErrorCode::InvalidProducerEpoch
+        ) && let Ok(partition) = core.partition(id)
+        {
+            self.log_start = partition.ends().log_start;
+        }
+        self
     }
 }
 
@@ -101,6 +121,7 @@ impl From<ErrorCode> for ProduceError {
             code,
             message: None,
             record_errors: Vec::new(),
+            log_start: Offset(-1),
         }
     }
 }
@@ -162,7 +183,8 @@ impl Future for ProduceTicket {
             Err(error) => {
                 let name = self.core.partition_name(self.partition);
                 let message = format!("partition {name}: {error}");
-                let error = ProduceError::with_message(code_of(&error), message);
+                let error = ProduceError::with_message(code_of(&error), message)
+                    .with_log_start(&self.core, self.partition);
                 if error.code == ErrorCode::OutOfOrderSequenceNumber
                     && let Some(code) = self.earlier
                 {
@@ -229,7 +251,7 @@ impl Broker {
             let now = self.core.env.now();
             self.core.rejections.note(turn, rejected, now);
         }
-        enqueued
+        enqueued.map_err(|error| error.with_log_start(&self.core, id))
     }
 
     async fn enqueue(
@@ -330,19 +352,17 @@ impl Core {
         compression::check_size(&batch, config)?;
         let header = validate(&batch)?;
         check_marks(&header)?;
-        let summary = self.read_records(&batch).await?;
-        if config.cleanup.compact && summary.any_null_key {
-            let message = "compacted topic cannot accept a record without a key".to_owned();
-            return Err(ProduceError {
-                code: ErrorCode::InvalidRecord,
-                message: Some("one or more records have been rejected".to_owned()),
-                record_errors: vec![(0, message)],
-            });
+        let summary = self.read_records(&batch, validate_records).await?;
+        let rules = RecordRules::of(config, self.env.wall_ms());
+        if !rules.are_met(&summary) {
+            let blame = move |batch: &[u8], limit| rules.blame(batch, limit);
+            if let Some(error) = self.read_records(&batch, blame).await? {
+                return Err(error);
+            }
         }
         if config.message_timestamp_type == TimestampType::LogAppendTime {
             return Ok(batch);
         }
-        self.check_timestamps(&summary, config)?;
         if summary.max_timestamp == header.max_timestamp {
             return Ok(batch);
         }
@@ -353,46 +373,29 @@ impl Core {
 
     /// Walks all records. What unpacks to more than [`INLINE_DECOMPRESSED_BYTES`] does so off the
     /// async workers: a few KiB can hold a hundred MiB.
-    async fn read_records(&self, batch: &Bytes) -> Result<RecordsSummary, ProduceError> {
-        match validate_records(batch, INLINE_DECOMPRESSED_BYTES) {
+    async fn read_records<T: Send + 'static>(
+        &self,
+        batch: &Bytes,
+        walk: impl Fn(&[u8], usize) -> Result<T, BatchError> + Send + 'static,
+    ) -> Result<T, ProduceError> {
+        match walk(batch, INLINE_DECOMPRESSED_BYTES) {
             Err(BatchError::TooLarge { .. }) => {}
-            summary => return Ok(summary?),
+            found => return Ok(found?),
         }
         let limit = self.config.storage.decompressed_batch_bytes_max;
         let batch = batch.clone();
-        let work = move || validate_records(&batch, limit);
-        let summary = self.env.blocking("decompress", work).await;
-        Ok(summary.ok_or(ErrorCode::NotLeaderOrFollower)??)
-    }
-
-    fn check_timestamps(
-        &self,
-        summary: &RecordsSummary,
-        config: &TopicConfig,
-    ) -> Result<(), ProduceError> {
-        let now = self.env.wall_ms();
-        let (min, max) = (summary.min_timestamp.0, summary.max_timestamp.0);
-        let is_ahead = max.saturating_sub(now) > config.timestamp_after_max_ms;
-        // As in Kafka, a record without a timestamp has no age.
-        let is_behind = summary.min_timestamp != TimestampMs::NONE
-            && now.saturating_sub(min) > config.timestamp_before_max_ms;
-        if !is_ahead && !is_behind {
-            return Ok(());
-        }
-        let message = format!(
-            "timestamp {} is out of the range allowed by the topic's \
-             message.timestamp.before.max.ms and message.timestamp.after.max.ms",
-            if is_ahead { max } else { min }
-        );
-        let code = ErrorCode::InvalidTimestamp;
-        Err(ProduceError::with_message(code, message))
+        let work = move || walk(&batch, limit);
+        let found = self.env.blocking("decompress", work).await;
+        Ok(found.ok_or(ErrorCode::NotLeaderOrFollower)??)
     }
 }
 
 /// Marks that only the broker may set.
 fn check_marks(header: &BatchHeader) -> Result<(), ProduceError> {
     let attributes = header.attributes;
-    let reason = if attributes.is_mqtt() {
+    let reason = if header.base_offset != Offset::ZERO {
+        "the base offset of a produced batch must be 0"
+    } else if attributes.is_mqtt() {
         "batch attribute bit 14 is reserved for the broker"
     } else if attributes.is_control() {
         "clients are not allowed to write control batches"

@@ -131,3 +131,32 @@ async fn compacted_topic_takes_no_record_without_a_key() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_of_a_large_batch_are_blamed_up_to_the_limit() {
+    let (core, ..) = start().await;
+    let config = TopicConfig {
+        cleanup: CleanupPolicy {
+            delete: false,
+            compact: true,
+        },
+        ..TopicConfig::default()
+    };
+    let mut builder = BatchBuilder::new(BatchOptions {
+        codec: Codec::Zstd,
+        ..BatchOptions::default()
+    });
+    // Too large to be decompressed on the connection's task.
+    let now = TimestampMs(core.env.wall_ms());
+    for index in 0..3 * super::RECORD_ERRORS_MAX {
+        let key = (index % 2 == 0).then_some(&b"k"[..]);
+        builder.push_record(0, now, key, Some(&[0; 100]), []);
+    }
+    let batch = builder.finish().expect("a batch").freeze();
+    let error = core
+        .checked_batch(batch, &config)
+        .await
+        .expect_err("no keys");
+    let blamed = error.record_errors.iter().map(|(index, _)| *index);
+    assert!(blamed.eq((1..).step_by(2).take(super::RECORD_ERRORS_MAX)));
+}

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Decoded, a request may take this many times its encoded size,
-const COST_FACTOR_MAX: usize = 16;
+const COST_FACTOR_MAX: usize = 32;
 /// or this much, whichever is more (small requests of short strings are legitimate),
 const COST_BYTES_FLOOR: usize = 1 << 20;
 /// but never more than this.

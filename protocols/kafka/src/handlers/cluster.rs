@@ -147,7 +147,7 @@ pub(crate) async fn unregister(
     match call.broker().unregister(call.caller, id).await {
         Ok(()) => response,
         Err(error) => response
-            .with_error_code(call.code(error.code))
+            .with_error_code(call.code_of(&error))
             .with_error_message(Some(text(error.message))),
     }
 }
@@ -157,7 +157,7 @@ pub(crate) async fn init_producer_id(
     call: &Call<'_>,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let current = (request.producer_id.0 >= 0).then_some((
+    let current = Some((
         record::ProducerId(request.producer_id.0),
         record::ProducerEpoch(request.producer_epoch),
     ));

@@ -48,7 +48,7 @@ pub(crate) async fn describe(
                 response.with_configs(configs.collect())
             }
             Err(error) => response
-                .with_error_code(call.code(error.code))
+                .with_error_code(call.code_of(&error))
                 .with_error_message(Some(message(error.message))),
         }
     });
@@ -213,6 +213,6 @@ fn rejection(message: String) -> TopicError {
 fn error_fields(call: &Call<'_>, result: Result<(), TopicError>) -> (i16, Option<StrBytes>) {
     match result {
         Ok(()) => (0, None),
-        Err(error) => (call.code(error.code), Some(message(error.message))),
+        Err(error) => (call.code_of(&error), Some(message(error.message))),
     }
 }

@@ -1,6 +1,8 @@
 //! Metadata: brokers, topics and who leads what. The first request of every client, and the one
 //! that makes topics on the way (`auto.create.topics.enable`).
 
+use std::collections::BTreeSet;
+
 use kafka_protocol::messages::{
     BrokerId, MetadataRequest, MetadataResponse, TopicName,
     metadata_response::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
@@ -28,10 +30,11 @@ const TOPIC_NAME_CHARS_MAX: usize = 249;
 const TOPIC_OPERATIONS: i32 = 0b1101_1111_1000;
 
 /// A topic as the request names it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Asked {
     Name(String),
     Id(TopicId),
-    /// Neither, or an id in a version that has none.
+    /// Neither.
     Nothing,
 }
 
@@ -55,6 +58,9 @@ struct PartitionFacts {
 
 /// Answers with the brokers, and with the topics that are asked for.
 pub(crate) async fn handle(call: &Call<'_>, request: MetadataRequest) -> MetadataResponse {
+    if let Some(response) = too_early_by_id(call, &request) {
+        return response;
+    }
     let may_create = call.version < MAY_CREATE_FROM || request.allow_auto_topic_creation;
     let topic_operations = request.include_topic_authorized_operations;
     let cluster_operations =
@@ -75,17 +81,16 @@ pub(crate) async fn handle(call: &Call<'_>, request: MetadataRequest) -> Metadat
             found = find(call, &asked);
         }
         match found {
-            Some(topic) => {
-                let mut described = described(call, topic);
-                if topic_operations {
-                    described.topic_authorized_operations = TOPIC_OPERATIONS;
-                }
-                topics.push(described);
-            }
+            Some(topic) => topics.push(described(call, topic)),
             // Deleted between the list and the look: not one of all topics.
             None if all => {}
             None if code.is_ok() => topics.push(absent(call, asked, ErrorCode::LeaderNotAvailable)),
             None => topics.push(absent(call, asked, code)),
+        }
+    }
+    if topic_operations {
+        for topic in topics.iter_mut().filter(|topic| topic.name.is_some()) {
+            topic.topic_authorized_operations = TOPIC_OPERATIONS;
         }
     }
 
@@ -106,6 +111,27 @@ pub(crate) async fn handle(call: &Call<'_>, request: MetadataRequest) -> Metadat
         response.cluster_authorized_operations = cluster::CLUSTER_OPERATIONS;
     }
     response
+}
+
+/// Versions 10 and 11 have a field for topic ids, but a request that uses it is rejected as a whole.
+fn too_early_by_id(call: &Call<'_>, request: &MetadataRequest) -> Option<MetadataResponse> {
+    let topics = request
+        .topics
+        .as_ref()
+        .filter(|_| call.version < BY_ID_FROM)?;
+    if topics
+        .iter()
+        .all(|topic| topic.name.is_some() && topic.topic_id.is_nil())
+    {
+        return None;
+    }
+    let rejected = topics.iter().map(|topic| {
+        MetadataResponseTopic::default()
+            .with_error_code(call.code(ErrorCode::InvalidRequest))
+            .with_name(Some(topic.name.clone().unwrap_or_default()))
+            .with_topic_id(topic.topic_id)
+    });
+    Some(MetadataResponse::default().with_topics(rejected.collect()))
 }
 
 /// A topic as the metadata has it now.
@@ -188,14 +214,15 @@ fn asked(call: &Call<'_>, request: MetadataRequest) -> Option<Vec<Asked>> {
     if topics.is_empty() && call.version < NULL_IS_ALL_FROM {
         return None;
     }
-    let asked = topics.into_iter().map(|topic| match topic.name {
-        Some(name) => Asked::Name(owned(&name)),
-        None if call.version >= BY_ID_FROM && !topic.topic_id.is_nil() => {
-            Asked::Id(TopicId(topic.topic_id))
-        }
-        None => Asked::Nothing,
+    // As in Kafka, ids make names void: the Java admin client sends an empty name with each id.
+    let by_id = topics.iter().any(|topic| !topic.topic_id.is_nil());
+    let asked = topics.into_iter().filter_map(|topic| match topic.name {
+        _ if by_id => (!topic.topic_id.is_nil()).then_some(Asked::Id(TopicId(topic.topic_id))),
+        Some(name) => Some(Asked::Name(owned(&name))),
+        None => Some(Asked::Nothing),
     });
-    Some(asked.collect())
+    let mut seen = BTreeSet::new();
+    Some(asked.filter(|asked| seen.insert(asked.clone())).collect())
 }
 
 /// Makes a topic that was asked for by a name that is not there, if that is allowed.
@@ -225,13 +252,16 @@ async fn make(call: &Call<'_>, asked: &Asked, may_create: bool) -> ErrorCode {
 }
 
 fn absent(call: &Call<'_>, asked: Asked, code: ErrorCode) -> MetadataResponseTopic {
-    let topic = MetadataResponseTopic::default().with_error_code(call.code(code));
+    let code = match &asked {
+        Asked::Name(name) => call.code_for(name, code),
+        _ => call.code(code),
+    };
+    let topic = MetadataResponseTopic::default().with_error_code(code);
     match asked {
         Asked::Name(name) => topic.with_name(Some(TopicName(text(name)))),
         // The name is nullable from version 12 on.
         Asked::Id(id) => topic.with_name(None).with_topic_id(id.0),
-        Asked::Nothing if call.version >= BY_ID_FROM => topic.with_name(None),
-        Asked::Nothing => topic,
+        Asked::Nothing => topic.with_name(None),
     }
 }
 

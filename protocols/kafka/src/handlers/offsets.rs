@@ -1,5 +1,7 @@
 //! ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
+use std::collections::BTreeMap;
+
 use kafka_protocol::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, ListOffsetsRequest, ListOffsetsResponse,
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
@@ -8,7 +10,7 @@ use kafka_protocol::messages::{
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
     offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult},
 };
-use mainstem_broker::{ErrorCode, Isolation, OffsetQuery, TopicRef};
+use mainstem_broker::{ErrorCode, FoundOffset, Isolation, OffsetQuery, TopicRef};
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, TimestampMs};
 
 use crate::context::Call;
@@ -22,15 +24,28 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
         1 => Isolation::ReadCommitted,
         _ => Isolation::ReadUncommitted,
     };
+    let mut times_asked: BTreeMap<(&str, i32), usize> = BTreeMap::new();
+    for topic in &request.topics {
+        for asked in &topic.partitions {
+            *times_asked
+                .entry((&topic.name, asked.partition_index))
+                .or_default() += 1;
+        }
+    }
     let mut topics = Vec::with_capacity(request.topics.len());
-    for topic in request.topics {
+    for topic in &request.topics {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for asked in &topic.partitions {
-            let topic = TopicRef::Name(&topic.name);
-            partitions.push(list_one(call, &topic, asked, isolation).await);
+            // A partition that is named twice gets one answer.
+            let result = match times_asked.remove(&(topic.name.as_str(), asked.partition_index)) {
+                None => continue,
+                Some(1) => list_one(call, &topic.name, asked, isolation).await,
+                Some(_) => Err(ErrorCode::InvalidRequest),
+            };
+            partitions.push(listed(call, (&topic.name, asked.partition_index), result));
         }
         let response = ListOffsetsTopicResponse::default()
-            .with_name(topic.name)
+            .with_name(topic.name.clone())
             .with_partitions(partitions);
         topics.push(response);
     }
@@ -39,22 +54,27 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
 
 async fn list_one(
     call: &Call<'_>,
-    topic: &TopicRef<'_>,
+    topic: &str,
     asked: &ListOffsetsPartition,
     isolation: Isolation,
-) -> ListOffsetsPartitionResponse {
-    let place = (topic, PartitionIndex(asked.partition_index));
+) -> Result<FoundOffset, ErrorCode> {
+    let place = (
+        &TopicRef::Name(topic),
+        PartitionIndex(asked.partition_index),
+    );
     let epoch = LeaderEpoch(asked.current_leader_epoch);
-    let result = match query(call.version, asked.timestamp) {
-        Some(query) => {
-            call.broker()
-                .list_offset(call.caller, place, epoch, isolation, query)
-                .await
-        }
-        None => Err(ErrorCode::UnsupportedVersion),
-    };
-    let response =
-        ListOffsetsPartitionResponse::default().with_partition_index(asked.partition_index);
+    let query = query(call.version, asked.timestamp).ok_or(ErrorCode::UnsupportedVersion)?;
+    call.broker()
+        .list_offset(call.caller, place, epoch, isolation, query)
+        .await
+}
+
+fn listed(
+    call: &Call<'_>,
+    (topic, index): (&str, i32),
+    result: Result<FoundOffset, ErrorCode>,
+) -> ListOffsetsPartitionResponse {
+    let response = ListOffsetsPartitionResponse::default().with_partition_index(index);
     match result {
         Ok(found) => {
             let response = response
@@ -66,7 +86,7 @@ async fn list_one(
             }
         }
         Err(code) => response
-            .with_error_code(call.code(code))
+            .with_error_code(call.code_for(topic, code))
             .with_timestamp(-1)
             .with_offset(-1),
     }
@@ -135,7 +155,7 @@ pub(crate) async fn delete_records(
             partitions.push(match result {
                 Ok(low) => response.with_low_watermark(low.0),
                 Err(code) => response
-                    .with_error_code(call.code(code))
+                    .with_error_code(call.code_for(&topic.name, code))
                     .with_low_watermark(-1),
             });
         }

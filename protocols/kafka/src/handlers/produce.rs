@@ -13,14 +13,18 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use mainstem_broker::{Acks, ErrorCode, ProduceError, ProduceTicket, Produced, TopicRef};
-use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader, Codec, PartitionIndex};
+use mainstem_broker::{
+    Acks, Caller, ErrorCode, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, TopicRef,
+};
+use mainstem_record::{BatchError, BatchHeader, Codec, PartitionIndex};
 
 use super::{hints::Hints, message, text};
 use crate::{
+    api::APIS,
     connection::{Answer, End, Outcome, Served},
     context::{Call, Context},
     produce::{PartitionData, ProduceRequest},
+    rejections::{ErrorLog, Rejection},
 };
 
 /// The first version that knows zstd (KIP-110).
@@ -42,6 +46,10 @@ struct Begun {
 /// What the response needs when the tickets are done.
 struct Pending {
     context: Arc<Context>,
+    caller: Caller,
+    errors: ErrorLog,
+    /// With acks=0: the first rejection, which ends the connection.
+    end: Option<End>,
     api: usize,
     version: i16,
     correlation: i32,
@@ -81,16 +89,26 @@ pub(crate) async fn begin(
         _ => Err(ErrorCode::InvalidRequiredAcks),
     };
     let mut topics = Vec::with_capacity(request.topics.len());
+    let mut record_errors_left = RECORD_ERRORS_MAX;
     for topic in request.topics {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for data in topic.partitions {
-            partitions.push(append(call, &topic.name, (data, frame_bytes), acks).await);
+            let mut begun = append(call, &topic.name, (data, frame_bytes), acks).await;
+            if let Err(error) = &mut begun.ticket {
+                error.record_errors.truncate(record_errors_left);
+                error.record_errors.shrink_to_fit();
+                record_errors_left -= error.record_errors.len();
+            }
+            partitions.push(begun);
         }
         topics.push((topic.name, partitions));
     }
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
     let pending = Pending {
         context: context.clone(),
+        caller: call.caller.clone(),
+        errors: ErrorLog::default(),
+        end: None,
         api: call.api,
         version: call.version,
         correlation,
@@ -119,20 +137,12 @@ async fn append(
     let index = data.index;
     let batch = data.take_batch(frame_bytes).unwrap_or_default();
     let bytes = batch.len();
-    let header = batch.get(..BATCH_HEADER_BYTES).map(BatchHeader::parse);
-    let records = match &header {
-        Some(Ok(header)) => header.record_count,
-        _ => 0,
-    };
-    let zstd = matches!(&header, Some(Ok(header))
-        if header.attributes.codec().is_ok_and(|codec| codec == Codec::Zstd));
-    let ticket = match acks {
-        Err(code) => Err(code.into()),
-        Ok(_) if bytes == 0 => Err(ErrorCode::InvalidRecord.into()),
-        Ok(_) if zstd && call.version < ZSTD_FROM => {
-            Err(ErrorCode::UnsupportedCompressionType.into())
-        }
-        Ok(acks) => {
+    let header = check_framing(call.version, &batch);
+    let records = header.as_ref().map_or(0, |header| header.record_count);
+    let ticket = match (acks, header) {
+        (Err(code), _) => Err(code.into()),
+        (_, Err(error)) => Err(error),
+        (Ok(acks), Ok(_)) => {
             let topic = TopicRef::Name(topic);
             let index = PartitionIndex(index);
             call.broker()
@@ -148,13 +158,42 @@ async fn append(
     }
 }
 
+/// What Kafka checks before it looks at the partition: exactly one batch, which fits the request.
+fn check_framing(version: i16, batch: &[u8]) -> Result<BatchHeader, ProduceError> {
+    let header = BatchHeader::parse(batch).map_err(|error| {
+        let code = match error {
+            BatchError::Truncated { .. } | BatchError::Magic(0 | 1) => ErrorCode::InvalidRecord,
+            _ => ErrorCode::CorruptMessage,
+        };
+        ProduceError::with_message(code, error.to_string())
+    })?;
+    let (code, why) = if header.size_bytes() != batch.len() {
+        (
+            ErrorCode::InvalidRecord,
+            "the records of a partition must be exactly one batch",
+        )
+    } else if version < ZSTD_FROM && header.attributes.codec() == Ok(Codec::Zstd) {
+        (
+            ErrorCode::UnsupportedCompressionType,
+            "zstd needs Produce version 7 or later",
+        )
+    } else if header.attributes.is_transactional() {
+        (
+            ErrorCode::TransactionalIdAuthorizationFailed,
+            "transactions are not supported yet",
+        )
+    } else {
+        return Ok(header);
+    };
+    Err(ProduceError::with_message(code, why))
+}
+
 // === impl Pending ===
 
 impl Pending {
     async fn finish(mut self) -> Outcome {
         let mut late = self.context.env.sleep(self.timeout);
         let mut timed_out = false;
-        let mut failed = false;
         let mut responses = Vec::with_capacity(self.topics.len());
         for (name, partitions) in std::mem::take(&mut self.topics) {
             let mut answers = Vec::with_capacity(partitions.len());
@@ -184,7 +223,6 @@ impl Pending {
                     }
                     Err(error) => Err(error),
                 };
-                failed |= result.is_err();
                 if result.is_ok() {
                     self.count(bytes, records);
                 }
@@ -195,7 +233,7 @@ impl Pending {
                 .with_partition_responses(answers);
             responses.push(response);
         }
-        self.outcome(responses, failed)
+        self.outcome(responses)
     }
 
     fn count(&self, bytes: usize, records: i32) {
@@ -204,6 +242,24 @@ impl Pending {
         metrics
             .produced_records
             .inc_by(u64::try_from(records).unwrap_or(0));
+    }
+
+    /// Counts and logs a rejection. With acks=0 it is logged with the end of the connection.
+    fn report(&mut self, partition: String, error: &ProduceError) {
+        self.context.metrics.error(self.api, error.code);
+        let cause = error.message.as_deref().unwrap_or(error.code.text());
+        if self.acks == Acks::None {
+            let cause = cause.to_owned();
+            self.end
+                .get_or_insert(End::Unacknowledged { partition, cause });
+            return;
+        }
+        let rejection = Rejection {
+            code: error.code,
+            resource: Some(&partition),
+            cause,
+        };
+        self.errors.log(&self.caller, &APIS[self.api], rejection);
     }
 
     fn partition(
@@ -218,7 +274,7 @@ impl Pending {
                 .with_log_append_time_ms(produced.log_append_time.0)
                 .with_log_start_offset(produced.log_start.0),
             Err(error) => {
-                self.context.metrics.error(self.api, error.code);
+                self.report(format!("{topic}-{index}"), &error);
                 let record_errors = error.record_errors.into_iter().map(|(index, message)| {
                     BatchIndexAndErrorMessage::default()
                         .with_batch_index(index)
@@ -241,16 +297,16 @@ impl Pending {
                     .with_error_code(error.code.code())
                     .with_base_offset(-1)
                     .with_log_append_time_ms(-1)
+                    .with_log_start_offset(error.log_start.0)
                     .with_record_errors(record_errors.collect())
                     .with_error_message(error.message.map(message))
             }
         }
     }
 
-    fn outcome(self, responses: Vec<TopicProduceResponse>, failed: bool) -> Outcome {
+    fn outcome(self, responses: Vec<TopicProduceResponse>) -> Outcome {
         match self.acks {
-            Acks::None if failed => return Outcome::Close,
-            Acks::None => return Outcome::Silent,
+            Acks::None => return self.end.map_or(Outcome::Silent, Outcome::Close),
             Acks::All => {
                 let elapsed = self.context.env.now().saturating_sub(self.began);
                 self.context
@@ -271,10 +327,7 @@ impl Pending {
             .with_node_endpoints(nodes.collect());
         match super::encode(self.version, self.correlation, &response) {
             Ok(chain) => Outcome::Send(chain),
-            Err(error) => {
-                tracing::error!(%error, "failed to encode produce response");
-                Outcome::Close
-            }
+            Err(end) => Outcome::Close(end),
         }
     }
 }

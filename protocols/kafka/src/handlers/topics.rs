@@ -93,7 +93,7 @@ fn created(
                 .with_configs(Some(configs.collect()))
         }
         Err(error) => response
-            .with_error_code(call.code(error.code))
+            .with_error_code(call.code_of(&error))
             .with_error_message(Some(message(error.message)))
             .with_num_partitions(-1)
             .with_replication_factor(-1)
@@ -137,7 +137,7 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
                 // The name is nullable from version 6 on, where ids are.
                 .with_name(name)
                 .with_topic_id(id)
-                .with_error_code(call.code(error.code))
+                .with_error_code(call.code_of(&error))
                 .with_error_message(Some(message(error.message))),
         });
     }
@@ -181,7 +181,7 @@ pub(crate) async fn create_partitions(
             match result {
                 Ok(()) => response,
                 Err(error) => response
-                    .with_error_code(call.code(error.code))
+                    .with_error_code(call.code_of(&error))
                     .with_error_message(Some(message(error.message))),
             }
         });

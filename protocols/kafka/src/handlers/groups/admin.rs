@@ -1,5 +1,7 @@
 //! ListGroups, DescribeGroups and DeleteGroups.
 
+use std::collections::BTreeSet;
+
 use kafka_protocol::messages::{
     DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
     GroupId, ListGroupsRequest, ListGroupsResponse,
@@ -18,14 +20,17 @@ const NOT_FOUND_FROM: i16 = 6;
 const INSTANCE_IDS_FROM: i16 = 4;
 /// The first version of DescribeGroups that may ask for the operations that are allowed.
 const OPERATIONS_FROM: i16 = 3;
-/// READ, DELETE and DESCRIBE, as bits.
-const GROUP_OPERATIONS: i32 = 0b1_0100_1000;
+/// READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS and ALTER_CONFIGS, as bits.
+const GROUP_OPERATIONS: i32 = 0b1101_0100_1000;
 
 /// Lists groups, by state and type if asked.
 pub(crate) async fn list(call: &Call<'_>, request: ListGroupsRequest) -> ListGroupsResponse {
     let states: Vec<String> = request.states_filter.iter().map(owned).collect();
     let types: Vec<String> = request.types_filter.iter().map(owned).collect();
-    let groups = call.broker().groups().list(call.caller, &states, &types);
+    let groups = match call.broker().groups().list(call.caller, &states, &types) {
+        Ok(groups) => groups,
+        Err(code) => return ListGroupsResponse::default().with_error_code(call.code(code)),
+    };
     let groups = groups.into_iter().map(|group| {
         ListedGroup::default()
             .with_group_id(GroupId(text(group.group)))
@@ -53,7 +58,7 @@ pub(crate) async fn describe(
         if !code.is_ok() && call.version >= NOT_FOUND_FROM {
             response.error_message = Some(text(code.text()));
         }
-        if with_operations {
+        if with_operations && code.is_ok() {
             response.authorized_operations = GROUP_OPERATIONS;
         }
         let members = described.members.into_iter().map(|member| {
@@ -81,11 +86,15 @@ pub(crate) async fn describe(
 /// Deletes groups without members, with their offsets.
 pub(crate) async fn delete(call: &Call<'_>, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let mut results = Vec::with_capacity(request.groups_names.len());
-    for group in request.groups_names {
-        let code = call.broker().groups().delete(call.caller, &group).await;
+    let mut seen = BTreeSet::new();
+    for group in &request.groups_names {
+        if !seen.insert(group) {
+            continue;
+        }
+        let code = call.broker().groups().delete(call.caller, group).await;
         let result = DeletableGroupResult::default()
-            .with_group_id(group)
-            .with_error_code(call.code(code));
+            .with_group_id(group.clone())
+            .with_error_code(call.code_for(group, code));
         results.push(result);
     }
     DeleteGroupsResponse::default().with_results(results)
@@ -97,8 +106,10 @@ mod tests {
 
     #[test]
     fn operations_are_the_bits_of_kafkas_acl_operations() {
-        // READ 3, DELETE 6, DESCRIBE 8.
-        let bits = [3, 6, 8].iter().fold(0, |all, bit| all | (1 << bit));
+        // READ 3, DELETE 6, DESCRIBE 8, DESCRIBE_CONFIGS 10, ALTER_CONFIGS 11.
+        let bits = [3, 6, 8, 10, 11]
+            .iter()
+            .fold(0, |all, bit| all | (1 << bit));
         assert_eq!(GROUP_OPERATIONS, bits);
     }
 }

@@ -12,7 +12,7 @@ use kafka_protocol::messages::{
     },
 };
 use mainstem_broker::{
-    CommitPartition, CommitRequest, CommitTopic, DeleteOffsetsTopic, OffsetTopic,
+    CommitPartition, CommitRequest, CommitTopic, DeleteOffsetsTopic, ErrorCode, OffsetTopic,
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 
@@ -25,6 +25,9 @@ const FETCH_GROUPS_FROM: i16 = 8;
 const FETCH_ERROR_FROM: i16 = 2;
 /// The first version of OffsetFetch that says who asks.
 const FETCH_MEMBER_FROM: i16 = 9;
+
+/// The first version of OffsetCommit that can say that a group does not exist.
+const COMMIT_NOT_FOUND_FROM: i16 = 9;
 
 /// What is asked of one group: topics with partitions; `None` is all that is committed.
 type Asked = Option<Vec<(String, Vec<PartitionIndex>)>>;
@@ -54,9 +57,15 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
     let answers = call.broker().groups().commit(call.caller, commit).await;
     let topics = answers.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(index, code)| {
+            let code = match code {
+                ErrorCode::GroupIdNotFound if call.version < COMMIT_NOT_FOUND_FROM => {
+                    ErrorCode::IllegalGeneration
+                }
+                code => code,
+            };
             OffsetCommitResponsePartition::default()
                 .with_partition_index(index.0)
-                .with_error_code(call.code(code))
+                .with_error_code(call.code_for(&request.group_id, code))
         });
         OffsetCommitResponseTopic::default()
             .with_name(TopicName(text(topic.name)))
@@ -218,7 +227,7 @@ pub(crate) async fn delete_offsets(
                 let partitions = topic.partitions.into_iter().map(|(index, code)| {
                     OffsetDeleteResponsePartition::default()
                         .with_partition_index(index.0)
-                        .with_error_code(call.code(code))
+                        .with_error_code(call.code_for(&request.group_id, code))
                 });
                 OffsetDeleteResponseTopic::default()
                     .with_name(TopicName(text(topic.name)))
@@ -226,6 +235,8 @@ pub(crate) async fn delete_offsets(
             });
             OffsetDeleteResponse::default().with_topics(topics.collect())
         }
-        Err(code) => OffsetDeleteResponse::default().with_error_code(call.code(code)),
+        Err(code) => {
+            OffsetDeleteResponse::default().with_error_code(call.code_for(&request.group_id, code))
+        }
     }
 }

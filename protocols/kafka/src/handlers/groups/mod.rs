@@ -27,12 +27,15 @@ const MEMBER_ID_REQUIRED_FROM: i16 = 4;
 const NULL_PROTOCOL_FROM: i16 = 7;
 /// The first version of JoinGroup that knows `skip_assignment` (KIP-814).
 const SKIP_ASSIGNMENT_FROM: i16 = 9;
+/// The first version of SyncGroup that must name the protocol (KIP-559).
+const SYNC_PROTOCOL_FROM: i16 = 5;
 /// The first version of LeaveGroup that names many members (KIP-345).
 const LEAVE_MANY_FROM: i16 = 3;
 
 /// Joins a group. Waits for the rebalance.
 pub(crate) async fn join(call: &Call<'_>, request: JoinGroupRequest) -> JoinGroupResponse {
     let member_id = owned(&request.member_id);
+    let group = request.group_id.clone();
     let request = JoinRequest {
         group: owned(&request.group_id),
         member_id: member_id.clone(),
@@ -78,7 +81,7 @@ pub(crate) async fn join(call: &Call<'_>, request: JoinGroupRequest) -> JoinGrou
         protocol => protocol.map(text),
     };
     JoinGroupResponse::default()
-        .with_error_code(call.code(answer.error))
+        .with_error_code(call.code_for(&group, answer.error))
         .with_generation_id(answer.generation)
         .with_protocol_type(answer.protocol_type.map(text))
         .with_protocol_name(protocol)
@@ -90,6 +93,13 @@ pub(crate) async fn join(call: &Call<'_>, request: JoinGroupRequest) -> JoinGrou
 
 /// Fetches a member's assignment; the leader brings everybody's. Waits for the leader.
 pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGroupResponse {
+    let group = request.group_id.clone();
+    if call.version >= SYNC_PROTOCOL_FROM
+        && (request.protocol_type.is_none() || request.protocol_name.is_none())
+    {
+        let code = call.code_for(&group, ErrorCode::InconsistentGroupProtocol);
+        return SyncGroupResponse::default().with_error_code(code);
+    }
     let request = SyncRequest {
         group: owned(&request.group_id),
         generation: request.generation_id,
@@ -114,7 +124,7 @@ pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGrou
         },
     };
     SyncGroupResponse::default()
-        .with_error_code(call.code(answer.error))
+        .with_error_code(call.code_for(&group, answer.error))
         .with_protocol_type(answer.protocol_type.map(text))
         .with_protocol_name(answer.protocol.map(text))
         .with_assignment(answer.assignment)
@@ -134,7 +144,7 @@ pub(crate) async fn heartbeat(call: &Call<'_>, request: HeartbeatRequest) -> Hea
             instance_id,
         )
         .await;
-    HeartbeatResponse::default().with_error_code(call.code(code))
+    HeartbeatResponse::default().with_error_code(call.code_for(&request.group_id, code))
 }
 
 /// Takes members out of a group.
@@ -160,17 +170,17 @@ pub(crate) async fn leave(call: &Call<'_>, request: LeaveGroupRequest) -> LeaveG
         .await;
     let response = LeaveGroupResponse::default();
     match result {
-        Err(code) => response.with_error_code(call.code(code)),
+        Err(code) => response.with_error_code(call.code_for(&request.group_id, code)),
         Ok(left) if call.version < LEAVE_MANY_FROM => {
             let code = left.first().map_or(ErrorCode::None, |(_, code)| *code);
-            response.with_error_code(call.code(code))
+            response.with_error_code(call.code_for(&request.group_id, code))
         }
         Ok(left) => {
             let members = left.into_iter().map(|(member, code)| {
                 MemberResponse::default()
                     .with_member_id(text(member.member_id))
                     .with_group_instance_id(member.instance_id.map(text))
-                    .with_error_code(call.code(code))
+                    .with_error_code(call.code_for(&request.group_id, code))
             });
             response.with_members(members.collect())
         }
