@@ -1,0 +1,18 @@
+"""The requests. Each public function of a module here is a scenario, with topics and groups of its own.
+
+To add a case, add a `k.ask("Api vN: what it is about", field=...)` and run scripts/record-kafka. Fields have the names
+of Kafka's message schemas, in snake case.
+"""
+
+from collections.abc import Callable
+from inspect import isfunction
+
+from ..session import Session
+from . import cluster, configs, groups, offsets, produce, reads, topics
+
+SCENARIOS: dict[str, Callable[[Session], None]] = {
+    name: function
+    for module in (cluster, produce, reads, groups, offsets, topics, configs)
+    for name, function in vars(module).items()
+    if isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
+}
