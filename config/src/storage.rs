@@ -34,6 +34,10 @@ section! {
         /// `mainstem.low.space.bytes`.
         "mainstem.journal.bytes" => journal_bytes: u64 = 67_108_864, Long,
             Allowed::Matching(is_journal_size, "0, or 131072 to 4294967296");
+        /// The maximum bytes of the journals of all I/O shards together. A shard whose equal share is
+        /// less than `mainstem.journal.bytes` gets a journal of that share, and none below 131072.
+        "mainstem.journal.total.bytes" => journal_total_bytes_max: u64 = 268_435_456, Long,
+            long_from(0);
         /// Bytes of log between entries of a segment's index, for all topics.
         "log.index.interval.bytes" => index_interval_bytes: u32 = 4096, Int, int_from(1024);
         /// Milliseconds between checks for segments that retention can delete.

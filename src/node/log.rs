@@ -19,6 +19,14 @@ pub(super) async fn start_log(
     // Another directory under the same id belongs to a node that was replaced.
     let is_known = known.is_some_and(|known| known.directory_id == deps.identity.directory_id);
     let (env, options) = (deps.env.clone(), log_options(deps));
+    if options.journal_bytes.saturating_mul(options.shards as u64) > options.journal_total_bytes_max
+    {
+        tracing::info!(
+            shards = options.shards,
+            bytes_per_shard = options.ring_bytes(),
+            "mainstem.journal.total.bytes limits the journals to less than mainstem.journal.bytes"
+        );
+    }
     if is_known {
         Log::start_existing(env, options, &deps.registry).await
     } else {
@@ -39,6 +47,7 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
         tail_cache_bytes: storage.tail_cache_bytes,
         shard_inflight_bytes_max: storage.shard_inflight_bytes_max,
         journal_bytes: storage.journal_bytes,
+        journal_total_bytes_max: storage.journal_total_bytes_max,
         index_interval_bytes: storage.index_interval_bytes,
         low_space_bytes: storage.low_space_bytes,
         producer_expiry: Duration::from_millis(

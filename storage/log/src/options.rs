@@ -2,6 +2,8 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use crate::journal::{BLOCK_BYTES, RING_BYTES_MIN};
+
 /// How the log of a node is set up. [`LogOptions::new`] gives the defaults.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
@@ -18,6 +20,8 @@ pub struct LogOptions {
     /// Bytes of the journal of one shard, which makes small appends under [`crate::Flush::Always`]
     /// durable; 0 for none: they are then synced in their segments' files.
     pub journal_bytes: u64,
+    /// Bytes of the journals of all shards together; see [`LogOptions::ring_bytes`].
+    pub journal_total_bytes_max: u64,
     /// One index entry is made per this many bytes of a segment.
     pub index_interval_bytes: u32,
     /// Below this much free space appends are refused; internal topics go on to a quarter of it.
@@ -53,6 +57,7 @@ impl LogOptions {
             shard_inflight_bytes_max: 64 << 20,
             shard_inflight_count_max: 65_536,
             journal_bytes: 64 << 20,
+            journal_total_bytes_max: 256 << 20,
             index_interval_bytes: 4096,
             low_space_bytes: 256 << 20,
             producer_expiry: Duration::from_secs(24 * 60 * 60),
@@ -63,6 +68,16 @@ impl LogOptions {
             dictionary_segment_bytes_min: 1 << 20,
             scrub_bytes_per_second: 0,
             scrub_interval: Duration::from_secs(7 * 24 * 60 * 60),
+        }
+    }
+
+    /// The length of each shard's journal file: `journal_bytes`, or the shard's share of the total if
+    /// that is less, in whole blocks. 0 if there is no journal, also if the share is too small for one.
+    pub fn ring_bytes(&self) -> u64 {
+        let share = self.journal_total_bytes_max / self.shards.max(1) as u64;
+        match self.journal_bytes.min(share) {
+            ..RING_BYTES_MIN => 0,
+            bytes => bytes - bytes % BLOCK_BYTES as u64,
         }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<
     let (fs, dir) = (&*env.fs, &*options.dir);
     let (journal, path) = (paths::journal(dir), paths::ring(dir, shard));
     let id = u128::from_le_bytes(env.random_uuid());
-    let bytes = options.journal_bytes / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+    let bytes = options.ring_bytes();
     let ring = match take_over(fs, &path, id, bytes)? {
         Some(ring) => ring,
         None => {
@@ -83,7 +83,7 @@ fn take_over(fs: &dyn Fs, path: &Path, ring: u128, bytes: u64) -> io::Result<Opt
 /// Whether the rings of all shards, which may be made at the same time, leave as much free again
 /// as must be free for appends to be taken.
 fn check_room(fs: &dyn Fs, options: &LogOptions) -> io::Result<()> {
-    let rings = options.journal_bytes.saturating_mul(options.shards as u64);
+    let rings = options.ring_bytes().saturating_mul(options.shards as u64);
     let needed = rings.saturating_add(options.low_space_bytes.saturating_mul(2));
     if fs.space(&options.dir)?.available < needed {
         return Err(io::ErrorKind::StorageFull.into());

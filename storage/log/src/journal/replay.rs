@@ -28,6 +28,7 @@ use super::{
 use crate::{
     directory::{paths, trash},
     error::{JournalDamage, LogError},
+    options::LogOptions,
     planted::{Bug, planted},
     recovery::checkpoint::{Checkpoint, SyncedPoint},
     segment::open_files::is_lost,
@@ -63,7 +64,7 @@ pub(crate) struct Plan {
 struct Rings {
     /// To be emptied.
     open: Vec<RingFile>,
-    /// Of shards that are not there any more.
+    /// To be removed: of shards that are not there any more, or of another length than is set now.
     leftover: Vec<PathBuf>,
 }
 
@@ -71,24 +72,25 @@ struct Rings {
 #[derive(Default)]
 struct RingSet(Vec<Arc<dyn File>>);
 
-/// Replays all rings in `dir`, whatever shards they were of, and leaves them empty.
+/// Replays all rings of the log, whatever their shard and length, and leaves them empty. Those that no
+/// shard can take over are removed, so that the rest is within the limit of the total.
 ///
 /// # Errors
 /// [`LogError::Journal`]: a ring is damaged so that it cannot be told what is lost. Nothing was
 /// changed. [`LogError::Io`].
 pub(crate) async fn replay(
     env: &Env,
-    dir: &Path,
-    shards: usize,
+    options: &LogOptions,
     checkpoint: &Arc<Checkpoint>,
 ) -> Result<(), LogError> {
+    let (dir, shards, ring_bytes) = (&*options.dir, options.shards, options.ring_bytes());
     let (fs, root) = (env.fs.clone(), dir.to_owned());
     let in_use = checkpoint.take_rings();
     let plan = env.blocking("log-replay", move || {
         for shard in in_use {
             report_if_missing(&*fs, &paths::ring(&root, shard))?;
         }
-        look(&*fs, &root, shards)
+        look(&*fs, &root, shards, ring_bytes)
     });
     let mut plan = plan.await.ok_or(LogError::Closed)??;
     if planted(Bug::NoReplay) {
@@ -136,7 +138,7 @@ fn report_if_missing(fs: &dyn Fs, path: &Path) -> Result<(), LogError> {
     Ok(())
 }
 
-fn look(fs: &dyn Fs, dir: &Path, shards: usize) -> Result<Plan, LogError> {
+fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan, LogError> {
     let mut plan = Plan::default();
     let journal = paths::journal(dir);
     if !fs.exists(&journal).map_err(LogError::io(&journal))? {
@@ -153,7 +155,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize) -> Result<Plan, LogError> {
             tracing::warn!(path = %path.display(), "ignoring an unknown file in the log directory");
             continue;
         };
-        if shard >= shards {
+        if shard >= shards || entry.len != ring_bytes {
             plan.rings.leftover.push(path.clone());
         }
         let file = fs

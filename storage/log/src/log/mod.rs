@@ -129,7 +129,7 @@ impl Log {
         let options = Arc::new(options);
         let (clean_run, checkpoint) = prepare(&env, options.dir.clone(), must_exist).await?;
         let checkpoint = Arc::new(checkpoint);
-        replay(&env, &options.dir, options.shards, &checkpoint).await?;
+        replay(&env, &options, &checkpoint).await?;
         let files = Arc::new(Files::new(
             (env.fs.clone(), env.clock.clone()),
             // The other half is for active segments.

@@ -16,6 +16,7 @@ mod golden;
 mod interval;
 mod isolation;
 mod journal;
+mod journal_space;
 mod kept;
 mod labels;
 mod lifecycle;

@@ -27,7 +27,7 @@ impl Shard {
     pub(super) fn make_journal(&mut self) {
         let core = &mut self.core;
         let rounds = &mut self.rounds;
-        let wanted = core.journal_wanted && core.options.journal_bytes > 0;
+        let wanted = core.journal_wanted && core.options.ring_bytes() > 0;
         let busy = core.journal.is_some() || rounds.making.is_some() || self.closing.is_some();
         if !wanted || busy || core.now < rounds.make_after {
             return;
