@@ -189,7 +189,7 @@ impl Reader {
     /// As [`Core::read_replica`].
     pub(crate) async fn read(&self, read: Read) -> Result<Chunk, ReadError> {
         if let Some(tail) = &self.tail
-            && let Some(chunk) = tail.read(read.from)
+            && let Some(chunk) = tail.read(&self.core.image(), read.from)
         {
             return Ok(chunk);
         }

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_log::{Chunk, Ends};
+use mainstem_metadata::{Image, PartitionRecord};
 use mainstem_peers::{PeerStream, Service};
 use mainstem_record::{BrokerId, Offset, PartitionId};
 use parking_lot::Mutex;
@@ -223,10 +224,13 @@ impl Tail {
     }
 
     /// What is remembered from `from` on; `None` if it must be read elsewhere.
-    pub(super) fn read(&self, from: Offset) -> Option<Chunk> {
+    pub(super) fn read(&self, image: &Image, from: Offset) -> Option<Chunk> {
         let state = self.state.lock();
         if state.ends.is_some_and(|ends| ends.committed_end <= from) {
             return Some(Chunk::empty(from));
+        }
+        if !is_as_appended(image.partition(self.id)?, from) {
+            return None;
         }
         let (_, next, batches) = state
             .chunks
@@ -281,6 +285,14 @@ impl Tail {
             notify.notify_one();
         }
     }
+}
+
+/// Whether the log still has from `from` on what was appended: nothing is deleted, compacted or lost.
+fn is_as_appended(record: &PartitionRecord, from: Offset) -> bool {
+    // Most readers are near the end.
+    let newest_first = record.segments.iter().rev();
+    let mut unchanged = newest_first.take_while(|s| s.compaction.is_none() && !s.lossy);
+    from >= record.log_start && unchanged.any(|segment| segment.base <= from)
 }
 
 impl Drop for TailSubscription {

@@ -127,11 +127,7 @@ async fn dirty_partition_is_compacted_and_merged_and_metadata_knows() {
         (4, "a".to_owned(), value("4")),
         (5, "c".to_owned(), value("5")),
     ];
-    // What is in the tail cache may still be there as it was.
-    let newest: BTreeMap<_, _> = left.iter().map(|(o, k, v)| (k, (o, v))).collect();
-    for (offset, key, value) in &expected {
-        assert_eq!(newest.get(key), Some(&(offset, value)));
-    }
+    assert_eq!(left, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,8 +244,7 @@ const KEYS_AT_ONCE: usize = 1000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compacted_internal_topic_replays_each_key_once() {
-    // What is in the tail cache is read as it was appended.
-    let (core, _, _) = start_with_cache(0).await;
+    let (core, _, _) = start_with_cache(64 << 20).await;
     let keys: u32 = std::env::var("BROKER_KEYS").map_or(KEYS, |n| n.parse().expect("a number"));
     let topic = InternalTopic::open(&core, "__keys", 1).await.expect("made");
     let id = PartitionId {

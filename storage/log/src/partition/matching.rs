@@ -8,7 +8,7 @@ use mainstem_record::Offset;
 
 use super::{
     Tools,
-    reader::{blocking, in_range, io_error},
+    reader::{blocking, in_range, io_error, not_held},
 };
 use crate::{
     directory::paths,
@@ -153,6 +153,10 @@ pub(super) async fn read_hits(
     bytes_max: usize,
 ) -> Result<Chunk, ReadError> {
     in_range(shared, from)?;
+    if !shared.has_segment(hits.segment.id) {
+        // Compaction has replaced it. Its file may still be there, with the overwritten records.
+        return Err(not_held(&hits.segment));
+    }
     let (files, hits) = (tools.files.clone(), hits.clone());
     let result = blocking(tools, move || hits.read(&files, from, bytes_max)).await;
     match result {

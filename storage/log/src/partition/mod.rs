@@ -183,7 +183,7 @@ impl Partition {
     /// and up to [`Chunk::next`], has no record with a label that was looked for.
     ///
     /// # Errors
-    /// As [`Partition::read`].
+    /// As [`Partition::read`]; [`ReadError::NotHeld`] if their segment has been compacted since.
     pub async fn read_hits(
         &self,
         hits: &Hits,

@@ -142,9 +142,9 @@ fn splice(
     let same = run.iter().map(|segment| &segment.id).eq(old);
     let covers = run.first().is_some_and(|first| first.base == new.base)
         && run.last().is_some_and(|last| last.end() == new.end());
-    if !same || !covers || new.end().is_none() {
-        return Err(rejected);
-    }
+    let end = new.end().filter(|_| same && covers).ok_or(rejected)?;
+    // The cache has the batches as they were appended, with what compaction has removed.
+    inner.shared.cache.lock().pop(end);
     Ok(chain.splice(range, [new]).collect())
 }
 

@@ -60,7 +60,7 @@ impl TailCache {
     }
 
     /// Lets go what begins below `end`.
-    fn pop(&mut self, end: Offset) {
+    pub(crate) fn pop(&mut self, end: Offset) {
         let count = self.batches.partition_point(|cached| cached.base < end);
         self.batches.drain(..count);
         // Idle partitions must cost nothing.
