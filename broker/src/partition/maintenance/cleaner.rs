@@ -11,7 +11,7 @@ use mainstem_log::{CompactError, CompactOptions, Compaction, Partition, Replacem
 use mainstem_metadata::{Command, PartitionRecord, ProposeError, ReplacementSegment};
 use mainstem_record::{Member, Offset, PartitionId};
 
-use super::metrics::CleanerMetrics;
+use super::{age_ms, dated, metrics::CleanerMetrics};
 use crate::core::Core;
 
 /// How long a partition is left alone after a compaction that came to nothing: the first time, and at
@@ -169,7 +169,7 @@ impl Cleaner {
                 continue;
             }
             let now = self.core.env.wall_ms();
-            let mut segments = partition.segments();
+            let mut segments = dated(partition.segments());
             let Some(all) = dirty(&segments, record, &config, now) else {
                 continue;
             };
@@ -269,7 +269,7 @@ fn dirty(
             continue;
         }
         if config.min_compaction_lag_ms > 0
-            && now_ms.saturating_sub(newest_ms(segment)) < config.min_compaction_lag_ms
+            && age_ms(segment, now_ms) < config.min_compaction_lag_ms
         {
             break;
         }
@@ -298,14 +298,6 @@ pub(super) fn first_dirty(record: &PartitionRecord) -> Option<Offset> {
         }
     }
     record.segments.last()?.end
-}
-
-/// Records without a timestamp are as old as their segment.
-pub(super) fn newest_ms(segment: &SegmentInfo) -> i64 {
-    match segment.max_timestamp.0 {
-        timestamp if timestamp >= 0 => timestamp,
-        _ => segment.created_wall_ms,
-    }
 }
 
 // === impl Core ===

@@ -16,10 +16,7 @@ use mainstem_log::{Partition, SegmentInfo};
 use mainstem_metadata::{Command, Topic, TopicOrigin};
 use mainstem_record::{Offset, SegmentId};
 
-use self::{
-    cleaner::{Cleaner, newest_ms},
-    metrics::CleanerMetrics,
-};
+use self::{cleaner::Cleaner, metrics::CleanerMetrics};
 use crate::core::Core;
 
 /// How often segments are looked at for their age; retention has its own, configured interval.
@@ -94,11 +91,29 @@ async fn wait(core: &Core, interval: Duration) -> bool {
     }
 }
 
+/// A chain with a time for the segments of which the log knows none, such as those that this node has
+/// not copied yet: their records were written before the next segment that it holds was created.
+fn dated(mut segments: Vec<SegmentInfo>) -> Vec<SegmentInfo> {
+    let mut next_created_ms = None;
+    for segment in segments.iter_mut().rev() {
+        segment.newest_ms = segment.newest_ms.or(next_created_ms);
+        if segment.held {
+            next_created_ms = Some(segment.created_wall_ms);
+        }
+    }
+    segments
+}
+
+/// The age of the newest record of a segment; 0 if it is unknown.
+fn age_ms(segment: &SegmentInfo, now_ms: i64) -> i64 {
+    now_ms.saturating_sub(segment.newest_ms.unwrap_or(now_ms))
+}
+
 /// Whether time has passed all records of a segment.
 fn is_too_old(config: &TopicConfig, segment: &SegmentInfo, now_ms: i64) -> bool {
     config.cleanup.delete
         && config.retention_ms >= 0
-        && now_ms.saturating_sub(newest_ms(segment)) > config.retention_ms
+        && age_ms(segment, now_ms) > config.retention_ms
 }
 
 // === impl Core ===
@@ -122,7 +137,7 @@ impl Core {
     fn expired(&self, topic: &Topic, partition: &Partition) -> Vec<SegmentInfo> {
         let config = self.topic_config(topic);
         let log_start = partition.ends().log_start;
-        let segments = partition.segments();
+        let segments = dated(partition.segments());
         let now = self.env.wall_ms();
         let mut excess = match config.retention_bytes {
             limit if limit >= 0 && config.cleanup.delete => {
@@ -148,7 +163,7 @@ impl Core {
     async fn roll_expired(&self, topic: &Topic, partition: &Partition) {
         let config = self.topic_config(topic);
         let now = self.env.wall_ms();
-        let segments = partition.segments();
+        let segments = dated(partition.segments());
         let old = segments.iter().all(|s| is_too_old(&config, s, now));
         let active = segments.last().filter(|s| s.end.is_none() && s.bytes > 0);
         if let Some(active) = active.filter(|_| old) {
@@ -217,9 +232,9 @@ impl Core {
             let oldest = partitions
                 .iter()
                 .filter_map(|partition| {
-                    let first = partition.segments().into_iter().next()?;
+                    let first = dated(partition.segments()).into_iter().next()?;
                     let may_go = first.end.is_some() || first.bytes > 0;
-                    may_go.then_some((first.max_timestamp, partition, first))
+                    may_go.then_some((first.newest_ms, partition, first))
                 })
                 .min_by_key(|(timestamp, ..)| *timestamp);
             let Some((_, partition, segment)) = oldest else {

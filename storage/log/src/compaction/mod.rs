@@ -310,12 +310,18 @@ impl Compaction {
     ) -> Result<Replacement, CompactError> {
         let tools = self.tools.clone();
         let last = group.last().cloned();
-        let Rewrite { filter, output, .. } = rewrite;
+        let Rewrite {
+            filter, mut output, ..
+        } = rewrite;
         let new = output.spec;
+        if output.index.max_timestamp() == TimestampMs::NONE {
+            // Its records go on aging from their last write, not from this one.
+            let written = group.iter().map(|source| source.written_wall_ms);
+            output.created_wall_ms = written.max().unwrap_or(output.created_wall_ms);
+        }
         let (max_timestamp, created_wall_ms) =
             (output.index.max_timestamp(), output.created_wall_ms);
         let finished = run(&self.shared, &self.tools, move || {
-            let mut output = output;
             let dedupe = last.and_then(|last| dedupe_after(&tools, &last));
             output.finish(&tools, dedupe).map_err(|error| {
                 output.abandon();

@@ -22,6 +22,7 @@ pub(super) struct Source {
     pub(super) end: Offset,
     pub(super) bytes: u64,
     pub(super) created_wall_ms: i64,
+    pub(super) written_wall_ms: i64,
     partition: PartitionName,
     path: PathBuf,
 }
@@ -70,6 +71,7 @@ impl Source {
             end,
             bytes: info.bytes,
             created_wall_ms: info.created_wall_ms,
+            written_wall_ms: segment.written_wall_ms(),
             partition: segment.partition.clone(),
             path: segment.path.clone(),
         })

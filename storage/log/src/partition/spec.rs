@@ -135,8 +135,12 @@ pub struct SegmentInfo {
     pub max_timestamp: TimestampMs,
     /// Whether its records are to be had here.
     pub held: bool,
-    /// When it was made here, in milliseconds since the Unix epoch.
+    /// When it was created, in milliseconds since the Unix epoch. For a segment without timestamps that
+    /// was reopened, copied or compacted, when it was last written to.
     pub created_wall_ms: i64,
+    /// The time from which its records age: the highest timestamp, or the last write if no record has
+    /// one (Kafka's `largestTimestamp`). `None` if it is empty, or not held and neither is known.
+    pub newest_ms: Option<i64>,
 }
 
 /// A frozen, synced segment that is about to be sealed.

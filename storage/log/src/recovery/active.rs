@@ -363,6 +363,10 @@ impl Opening<'_> {
             (file.clone(), scan.index),
             scan.position,
         );
+        if scan.position > saved_position {
+            // Written some time after the recovery point. Too late a guess deletes nothing early.
+            segment.note_write(self.options.wall_ms);
+        }
         let at = (scan.next, scan.position);
         let mut active = Active::new(segment.clone(), file, at, scan.digest);
         active.saved_position = saved_position;

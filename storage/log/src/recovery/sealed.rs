@@ -266,6 +266,11 @@ fn rebuild(
         Err(error) => return Err(LogError::io(path)(error)),
     };
     let point = last_point(options, dir, spec)?;
+    let whole_point = point.as_ref().map(|point| point.header);
+    let whole_point = whole_point.filter(|header| Some(header.end) == spec.end);
+    let created_wall_ms = sealed
+        .or(whole_point)
+        .map_or(options.wall_ms, |header| header.created_wall_ms);
     let scan = scan_sealed(options, &*file, (spec, point), dedupe).map_err(LogError::io(&path))?;
     state.max_timestamp = scan.index.max_timestamp();
     // Everything was read, so nothing of it is missing.
@@ -304,13 +309,13 @@ fn rebuild(
         bytes: scan.position,
         min_timestamp,
         max_timestamp,
-        created_wall_ms: sealed.map_or(options.wall_ms, |sealed| sealed.created_wall_ms),
+        created_wall_ms,
         digest,
     };
     let bytes = index_file::encode(&header, &chunks, &scan.index, dedupe);
     let index_path = path.with_extension(paths::INDEX);
     fs.write_atomic(&index_path, &bytes)
         .map_err(LogError::io(&index_path))?;
-    let segment = Segment::new(&options.partition, dir, spec, options.wall_ms, state);
+    let segment = Segment::new(&options.partition, dir, spec, created_wall_ms, state);
     Ok((Arc::new(segment), None))
 }

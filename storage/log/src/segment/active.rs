@@ -174,7 +174,7 @@ impl Frozen {
             bytes: self.bytes,
             min_timestamp,
             max_timestamp,
-            created_wall_ms: self.segment.created_wall_ms,
+            created_wall_ms: self.segment.header_wall_ms(max_timestamp),
             digest: digest_of_chunks(&chunks),
         };
         Some(index_file::encode(&header, &chunks, index, dedupe))

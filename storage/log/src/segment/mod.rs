@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU8, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering},
     },
 };
 
@@ -47,6 +47,9 @@ pub(crate) struct Segment {
     /// The file with the batches.
     pub(crate) path: PathBuf,
     pub(crate) created_wall_ms: i64,
+    /// When it was last written to. Survives a restart only in a segment without timestamps: see
+    /// [`Segment::header_wall_ms`].
+    written_wall_ms: AtomicI64,
     /// Its records are to be had here.
     pub(crate) held: bool,
     /// Its file is gone or about to go: it must not stay open.
@@ -117,6 +120,7 @@ impl Segment {
             rule: BatchRule::of(spec),
             path: paths::segment(dir, spec.base, spec.id),
             created_wall_ms,
+            written_wall_ms: AtomicI64::new(created_wall_ms),
             held: spec.held,
             dropped: AtomicBool::new(false),
             names: Mutex::new(()),
@@ -141,6 +145,10 @@ impl Segment {
 
     pub(crate) fn info(&self) -> SegmentInfo {
         let state = self.state.read();
+        let newest_ms = match state.max_timestamp.0 {
+            timestamp if timestamp >= 0 => Some(timestamp),
+            _ => (state.bytes > 0).then(|| self.written_wall_ms()),
+        };
         SegmentInfo {
             id: self.id,
             base: self.base,
@@ -151,6 +159,24 @@ impl Segment {
             max_timestamp: state.max_timestamp,
             held: self.held,
             created_wall_ms: self.created_wall_ms,
+            newest_ms,
+        }
+    }
+
+    pub(crate) fn written_wall_ms(&self) -> i64 {
+        self.written_wall_ms.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_write(&self, wall_ms: i64) {
+        self.written_wall_ms.store(wall_ms, Ordering::Relaxed);
+    }
+
+    /// The time for the header of its index file or recovery point, which copies take over too: its
+    /// creation, or its last write if no record has a timestamp to age from.
+    pub(crate) fn header_wall_ms(&self, max_timestamp: i64) -> i64 {
+        match max_timestamp {
+            0.. => self.created_wall_ms,
+            _ => self.written_wall_ms(),
         }
     }
 

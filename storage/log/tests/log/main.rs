@@ -5,6 +5,7 @@
     reason = "helpers of tests fail the test, as the tests themselves do"
 )]
 
+mod aging;
 mod backpressure;
 mod clock;
 mod compaction;

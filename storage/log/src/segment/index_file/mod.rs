@@ -92,6 +92,7 @@ pub(crate) struct Header {
     pub(crate) bytes: u64,
     pub(crate) min_timestamp: i64,
     pub(crate) max_timestamp: i64,
+    /// The last write instead, if no record has a timestamp.
     pub(crate) created_wall_ms: i64,
     /// Of the chunks' digests; see [`crate::integrity::digest`].
     pub(crate) digest: u128,

@@ -145,6 +145,7 @@ impl Writer {
             .as_mut()
             .expect("appends are staged only while there is an active segment");
         let batches = &self.staged.batches;
+        active.segment.note_write(core.wall_ms);
         {
             let mut state = active.segment.state.write();
             let state = &mut *state;
