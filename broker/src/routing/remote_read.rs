@@ -6,8 +6,8 @@
 //! times by [`Core::find_timestamp`] and [`Core::max_timestamp`].
 
 use mainstem_log::{Chunk, Partition, Read, ReadError, Sought, TimeFound};
-use mainstem_metadata::SegmentState;
-use mainstem_peers::Service;
+use mainstem_metadata::{Image, SegmentState};
+use mainstem_peers::{CallError, Service};
 use mainstem_record::{Batches, BrokerId, Offset, PartitionId, SegmentId, TimestampMs};
 
 use super::{
@@ -15,6 +15,9 @@ use super::{
     wire::{Answer, Question},
 };
 use crate::core::Core;
+
+/// Other brokers have the records, or may have them, and have not sent them.
+const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
 
 // === impl Core ===
 
@@ -78,24 +81,25 @@ impl Core {
         let segment = newest_first
             .take_while(|segment| segment.end.is_none_or(|end| read.from < end))
             .last();
-        let Some(segment) = segment.filter(|segment| segment.state == SegmentState::Sealed) else {
-            return self.read_open(id, read).await;
-        };
+        if segment.is_none_or(|segment| segment.state != SegmentState::Sealed) {
+            return self.read_open(&image, id, read).await;
+        }
         let (from, bytes_max) = (read.from, read.bytes_max);
         match self.replication.read_remote(id, from, bytes_max).await {
             Ok(chunk) => Ok(within(chunk, &read)),
             // Another image has been newer.
-            Err(ReadError::OutOfRange { .. }) => Err(ReadError::NotHeld {
-                segment: segment.id,
-                end: segment.end,
-            }),
+            Err(ReadError::OutOfRange { .. }) => Err(UNANSWERED),
             Err(error) => Err(error),
         }
     }
 
     /// Reads what is open, of which this node may know less than others.
-    async fn read_open(&self, id: PartitionId, read: Read) -> Result<Chunk, ReadError> {
-        let image = self.image();
+    async fn read_open(
+        &self,
+        image: &Image,
+        id: PartitionId,
+        read: Read,
+    ) -> Result<Chunk, ReadError> {
         let record = image.partition(id).ok_or(ReadError::Removed)?;
         let segment = record.segments.last().ok_or(ReadError::Removed)?;
         let me = self.node_id();
@@ -103,15 +107,22 @@ impl Core {
         let others = others.filter(|node| *node != segment.leader);
         // The leader knows most.
         let nodes = std::iter::once(segment.leader).chain(others);
-        let nodes = nodes.filter(|node| *node != me && is_reachable(&image, *node));
+        let nodes = nodes.filter(|node| *node != me);
         let bytes_max = u32::try_from(read.bytes_max).unwrap_or(u32::MAX);
         let question = Question::Read {
             partition: id,
             from: read.from,
             bytes_max: bytes_max.min(serve_reads::READ_BYTES_MAX),
         };
+        // Replicas that are offline, silent or behind may have it later.
+        let mut may_come = false;
         for node in nodes {
-            let Some(answer) = self.ask(node, question).await else {
+            let answer = match is_reachable(image, node) {
+                true => self.try_ask(node, question).await,
+                false => Err(NoAnswer::Other),
+            };
+            may_come |= !matches!(answer, Err(NoAnswer::Corrupt));
+            let Ok(answer) = answer else {
                 continue;
             };
             let log_start = answer.ends.log_start;
@@ -123,6 +134,9 @@ impl Core {
             if answer.next > read.from {
                 return Ok(answer.into_chunk());
             }
+        }
+        if may_come {
+            return Err(UNANSWERED);
         }
         Err(ReadError::NotHeld {
             segment: segment.id,
@@ -214,21 +228,37 @@ impl Core {
 
     /// `None` if there is no answer, or none that helps.
     pub(super) async fn ask(&self, node: BrokerId, question: Question) -> Option<Answer> {
-        let peers = self.access()?.peers();
-        let call = peers.call(node, Service::FETCH, question.encode(), CALL_TIMEOUT);
-        match call.await {
-            Ok(body) => Answer::decode(&body),
-            Err(error) => {
-                tracing::debug!(
-                    %node,
-                    partition = %self.partition_name(question.partition()),
-                    %error,
-                    "remote read failed"
-                );
-                None
-            }
-        }
+        self.try_ask(node, question).await.ok()
     }
+
+    async fn try_ask(&self, node: BrokerId, question: Question) -> Result<Answer, NoAnswer> {
+        let peers = self.access().ok_or(NoAnswer::Other)?.peers();
+        let call = peers.call_when_free(node, Service::FETCH, question.encode(), CALL_TIMEOUT);
+        let body = call.await.map_err(|error| {
+            tracing::debug!(
+                %node,
+                partition = %self.partition_name(question.partition()),
+                %error,
+                "remote read failed"
+            );
+            match error {
+                CallError::Rejected {
+                    code: serve_reads::CORRUPT,
+                    ..
+                } => NoAnswer::Corrupt,
+                _ => NoAnswer::Other,
+            }
+        })?;
+        Answer::decode(&body).ok_or(NoAnswer::Other)
+    }
+}
+
+/// Why another node has not answered a question.
+enum NoAnswer {
+    /// Its replica is corrupt there.
+    Corrupt,
+    /// It may answer later.
+    Other,
 }
 
 /// A sealed segment that is not here.

@@ -20,13 +20,12 @@ use crate::core::Core;
 
 /// Bytes of records in one answer; a longer batch comes alone.
 pub(super) const READ_BYTES_MAX: u32 = 1 << 20;
-/// Partitions that one node may follow over one stream.
-const PENDING_REQUESTS_MAX: usize = 100_000;
 
 /// The codes of rejections.
 const MALFORMED: u16 = 1;
 const NOT_HERE: u16 = 2;
 const FAILED: u16 = 3;
+pub(super) const CORRUPT: u16 = 4;
 
 /// Serves [`mainstem_peers::Service::FETCH`].
 pub(super) struct Reads {
@@ -79,7 +78,10 @@ impl Reads {
                 answer
                     .map(|answer| answer.encode())
                     .map_err(|error| Rejection {
-                        code: FAILED,
+                        code: match error {
+                            ReadError::Damaged { .. } => CORRUPT,
+                            _ => FAILED,
+                        },
                         text: error.to_string(),
                     })
             }
@@ -93,6 +95,7 @@ impl Reads {
         let (sender, mut receiver) = stream.split();
         let notify = Arc::new(Notify::new());
         let mut changes = core.metadata.changes();
+        // At most one for each partition that is led here.
         let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
         loop {
             tokio::select! {
@@ -103,9 +106,6 @@ impl Reads {
                     let Some((id, from)) = request else {
                         return;
                     };
-                    if requests.len() >= PENDING_REQUESTS_MAX {
-                        return;
-                    }
                     match core.leader(id) {
                         Leader::Here(partition) => {
                             let subscription = partition.subscribe(&notify);

@@ -2,6 +2,7 @@
 //! what is read is on other brokers.
 
 mod compaction;
+mod consumers;
 mod min_insync;
 mod node;
 mod publishes;

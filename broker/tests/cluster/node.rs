@@ -47,7 +47,7 @@ pub(crate) fn caller() -> Caller {
 }
 
 /// Keys of the configuration of all nodes.
-type Flags = &'static [(&'static str, &'static str)];
+pub(crate) type Flags = &'static [(&'static str, &'static str)];
 
 fn config(id: i32, more: Flags) -> Config {
     let seeds: Vec<_> = (1..=NODES).map(address).collect();

@@ -123,7 +123,7 @@ impl Written {
 }
 
 /// Makes others lead the partition: nothing is placed on `leader` any more, and its segment is sealed.
-async fn move_away(cluster: &Cluster, leader: i32) -> SegmentRecord {
+pub(crate) async fn move_away(cluster: &Cluster, leader: i32) -> SegmentRecord {
     let node = &cluster.nodes[&leader];
     let image = node.broker.image();
     let topic = image.topic("t").expect("known");
@@ -159,7 +159,7 @@ async fn move_away(cluster: &Cluster, leader: i32) -> SegmentRecord {
 }
 
 /// A topic of one partition with one replica.
-async fn create_single(cluster: &Cluster) {
+pub(crate) async fn create_single(cluster: &Cluster) {
     let new = NewTopicRequest {
         name: "t".to_owned(),
         partitions: 1,

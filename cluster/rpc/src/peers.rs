@@ -138,6 +138,30 @@ impl Peers {
         result
     }
 
+    /// As [`Peers::call`], but while `to` is busy the call waits and is sent again, within `timeout`.
+    /// Later calls may overtake it.
+    ///
+    /// # Errors
+    /// As [`Peers::call`].
+    pub async fn call_when_free(
+        &self,
+        to: BrokerId,
+        service: Service,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, CallError> {
+        const PAUSE: Duration = Duration::from_millis(10);
+        let env = &self.shared.env;
+        let deadline = env.now().saturating_add(timeout);
+        loop {
+            let left = deadline.saturating_sub(env.now());
+            match self.call(to, service, body.clone(), left).await {
+                Err(CallError::Busy) if left > PAUSE => env.sleep(PAUSE).await,
+                result => return result,
+            }
+        }
+    }
+
     /// Asks whoever listens at `address` over a connection of its own, and tells who it was.
     ///
     /// # Errors

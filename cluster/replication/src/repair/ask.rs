@@ -55,7 +55,7 @@ impl Asker {
         limit: Duration,
     ) -> Result<CopyAnswer, AskError> {
         let peers = self.peers.as_ref().ok_or(AskError::Alone)?;
-        let answer = peers.call(to, Service::COPY, question.encode(), limit);
+        let answer = peers.call_when_free(to, Service::COPY, question.encode(), limit);
         let answer = answer.await?;
         Ok(CopyAnswer::decode(answer)?)
     }
