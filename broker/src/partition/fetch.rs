@@ -11,6 +11,7 @@ use crate::{
     Broker, Caller, TopicRef,
     core::{Core, leads_since},
     error_code::ErrorCode,
+    partition::gap::bridged,
     routing::is_missing_locally,
 };
 
@@ -179,7 +180,14 @@ impl FetchPartition {
         }
     }
 
-    /// An estimate of the bytes from `from` on, for `fetch.min.bytes`; 0 only if there are none.
+    /// Whether `from` lies before the open segment, as that is now.
+    pub fn is_before_open_segment(&self, from: Offset) -> bool {
+        let image = self.core.image();
+        let open = image.partition(self.id()).and_then(|r| r.segments.last());
+        open.is_some_and(|open| from < open.base)
+    }
+
+    /// An estimate of the bytes from `from` on; 0 only if there are none.
     pub fn available_bytes(&self, from: Offset) -> u64 {
         let here = self.partition.estimate_bytes(from, self.readable_end());
         // Of a segment that is not here the log knows no size.
@@ -190,7 +198,8 @@ impl FetchPartition {
         here.max(sealed.map_or(0, |segment| bytes_left(segment, from)))
     }
 
-    /// Whole batches from the one that holds `from`. An empty chunk at the end of what may be read.
+    /// Whole batches from the one that holds `from`, or a control batch that leads past offsets without
+    /// records. An empty chunk at the end of what may be read.
     /// `None` if they are not all here: [`FetchPartition::read_remote`] may have them, later than
     /// other partitions of the same request should wait.
     pub async fn read(
@@ -217,7 +226,7 @@ impl FetchPartition {
         match self.partition.read(read).await {
             Ok(chunk) if chunk.next < end && chunk.is_without_records() => Ok(None),
             Err(local_error) if is_missing_locally(&local_error) => Ok(None),
-            read => Ok(Some(read?)),
+            found => Ok(Some(bridged(found?, &read))),
         }
     }
 
@@ -233,9 +242,9 @@ impl FetchPartition {
             at_least_one_batch: true,
             end: self.readable_end(),
         };
-        let read = self.core.read_replica(&self.partition, read);
-        match self.core.env.timeout(REMOTE_READ_LIMIT, read).await {
-            Ok(read) => Ok(read?),
+        let reading = self.core.read_replica(&self.partition, read);
+        match self.core.env.timeout(REMOTE_READ_LIMIT, reading).await {
+            Ok(found) => Ok(bridged(found?, &read)),
             Err(_) => Err(FetchError::from(ErrorCode::NotLeaderOrFollower)),
         }
     }

@@ -2,6 +2,7 @@
 //! leader.
 
 pub(crate) mod fetch;
+mod gap;
 pub(crate) mod maintenance;
 pub(crate) mod offsets;
 pub(crate) mod produce;

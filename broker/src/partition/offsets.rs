@@ -1,6 +1,6 @@
 //! Offsets: what is at a time, at an epoch, at the ends; deleting records; producer ids.
 
-use mainstem_metadata::{Applied, Command, ProposeError};
+use mainstem_metadata::{Applied, Command, PartitionRecord, ProposeError};
 use mainstem_record::{
     LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId, TimestampMs,
 };
@@ -46,6 +46,23 @@ pub struct FoundOffset {
 pub(crate) struct ProducerIds {
     next: i64,
     end: i64,
+}
+
+/// `offset`, or the next segment's base if it lies in the gap of an unclean recovery.
+fn past_gap(record: &PartitionRecord, offset: Offset) -> Offset {
+    let mut segments = record.segments.iter();
+    let segment = segments.find(|segment| segment.end.is_none_or(|end| offset < end));
+    segment.map_or(offset, |segment| segment.base.max(offset))
+}
+
+/// Whether the open segment begins at `offset`, behind such a gap.
+fn ends_gap(record: &PartitionRecord, offset: Offset) -> bool {
+    let mut newest_first = record.segments.iter().rev();
+    let begins_there = newest_first.next().is_some_and(|open| open.base == offset);
+    begins_there
+        && newest_first
+            .next()
+            .is_some_and(|before| before.end != Some(offset))
 }
 
 // === impl Core ===
@@ -107,7 +124,11 @@ impl Broker {
         let plain = |offset: Offset| FoundOffset {
             offset,
             timestamp: TimestampMs::NONE,
-            epoch: epoch_of(offset),
+            // As in the marker of a gap: an epoch that stays empty would later be said to end before it.
+            epoch: match offset == ends.committed_end && ends_gap(&record, offset) {
+                true => LeaderEpoch::NONE,
+                false => epoch_of(offset),
+            },
         };
         let record_at = |found: Option<(Offset, TimestampMs)>| match found {
             Some((offset, timestamp)) => FoundOffset {
@@ -124,7 +145,10 @@ impl Broker {
         match query {
             // Without transactions the last stable offset is the high watermark.
             OffsetQuery::Latest => Ok(plain(ends.committed_end)),
-            OffsetQuery::Earliest | OffsetQuery::EarliestLocal => Ok(plain(ends.log_start)),
+            OffsetQuery::Earliest | OffsetQuery::EarliestLocal => {
+                let first = past_gap(&record, ends.log_start);
+                Ok(plain(first.min(ends.committed_end)))
+            }
             OffsetQuery::LatestTiered => Ok(record_at(None)),
             OffsetQuery::MaxTimestamp => {
                 let found = self.core.max_timestamp(&partition).await;

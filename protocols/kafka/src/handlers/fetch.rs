@@ -67,6 +67,8 @@ struct Reading {
     source: Result<FetchPartition, ErrorCode>,
     /// The high watermark before the last read.
     seen: Offset,
+    /// The offset after the records in the response.
+    next: Offset,
     remote: RemoteRead,
     response: PartitionResponse,
 }
@@ -89,14 +91,12 @@ pub(crate) async fn handle(
         epoch: request.session_epoch,
         by_id: call.version >= TOPIC_IDS_FROM,
     };
+    let bytes_max = request
+        .max_bytes
+        .min(call.context.config.kafka.fetch_bytes_max);
     let limits = Limits {
-        bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
-        bytes_max: usize::try_from(
-            request
-                .max_bytes
-                .min(call.context.config.kafka.fetch_bytes_max),
-        )
-        .unwrap_or(0),
+        bytes_min: usize::try_from(request.min_bytes.min(bytes_max)).unwrap_or(0),
+        bytes_max: usize::try_from(bytes_max).unwrap_or(0),
         wait: Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0)).min(WAIT_MAX),
         isolation: match request.isolation_level {
             1 => Isolation::ReadCommitted,
@@ -198,13 +198,15 @@ fn response(
     }
 }
 
-/// The records that batch headers claim.
+/// The records that batch headers claim; markers are none.
 fn count_records(runs: &[Bytes]) -> u64 {
     let mut count = 0;
     for run in runs {
         let mut rest = &run[..];
         while let Some(Ok(header)) = rest.get(..BATCH_HEADER_BYTES).map(BatchHeader::parse) {
-            count += u64::try_from(header.record_count).unwrap_or(0);
+            if !header.attributes.is_control() {
+                count += u64::try_from(header.record_count).unwrap_or(0);
+            }
             rest = rest.get(header.size_bytes()..).unwrap_or_default();
         }
     }
@@ -224,6 +226,7 @@ impl Reading {
             wanted: wanted.clone(),
             source: Err(ErrorCode::UnknownServerError),
             seen: Offset(-1),
+            next: Offset(wanted.offset),
             remote: RemoteRead::No,
             response: PartitionResponse::failed(wanted.index, 0),
         };
@@ -258,6 +261,23 @@ impl Reading {
             .min(self.partition_bytes_max())
     }
 
+    /// What it counts for `fetch.min.bytes`: the bytes available, up to the partition's limit. A read
+    /// of whole batches stops short of that limit, however much more there is.
+    fn counted(&self) -> usize {
+        let bytes = self.response.bytes();
+        match self.response.error == 0 && self.next < self.seen {
+            true => bytes.max(self.partition_bytes_max()),
+            false => bytes,
+        }
+    }
+
+    /// Whether it reads a sealed segment, to which waiting adds nothing. Kafka does not wait either.
+    fn is_behind(&self) -> bool {
+        let from = Offset(self.wanted.offset);
+        let source = self.source.as_ref();
+        self.response.error == 0 && source.is_ok_and(|source| source.is_before_open_segment(from))
+    }
+
     fn moved(&self) -> bool {
         self.source
             .as_ref()
@@ -278,11 +298,12 @@ impl Reading {
         }
         self.remote = RemoteRead::No;
         let mut response = PartitionResponse::failed(self.wanted.index, 0);
+        let from = Offset(self.wanted.offset);
+        self.next = from;
         if bytes_max > 0 || first {
-            let from = Offset(self.wanted.offset);
             let last_epoch = LeaderEpoch(self.wanted.last_epoch);
             match source.read(from, last_epoch, bytes_max, first).await {
-                Ok(Some(chunk)) => response.records = chunk.batches,
+                Ok(Some(chunk)) => (response.records, self.next) = (chunk.batches, chunk.next),
                 Ok(None) => self.remote = RemoteRead::Wanted { bytes_max, first },
                 Err(error) if error.code.is_ok() => {
                     response.diverging = error.diverging.map(|(epoch, end)| (epoch.0, end.0));
@@ -306,13 +327,13 @@ impl Reading {
     }
 
     /// Takes what another broker gave, if it fits.
-    fn take(&mut self, call: &Call<'_>, read: Result<Vec<Bytes>, FetchError>) {
+    fn take(&mut self, call: &Call<'_>, read: Result<(Vec<Bytes>, Offset), FetchError>) {
         let RemoteRead::Wanted { bytes_max, first } = self.remote else {
             return;
         };
         match read {
-            Ok(records) if first || length(&records) <= bytes_max => {
-                self.response.records = records;
+            Ok((records, next)) if first || length(&records) <= bytes_max => {
+                (self.response.records, self.next) = (records, next);
                 self.remote = RemoteRead::Read;
             }
             // The next fetch asks for it again.
@@ -392,6 +413,7 @@ impl<'a> Poll<'a> {
         }
         let available = self.readings.iter().map(Reading::available);
         available.fold(0, usize::saturating_add) >= self.limits.bytes_min
+            || self.readings.iter().any(Reading::is_behind)
     }
 
     fn is_enough(&self) -> bool {
@@ -403,14 +425,15 @@ impl<'a> Poll<'a> {
                 && error == ErrorCode::NotLeaderOrFollower.code();
             (error != 0 && !passes) || reading.response.diverging.is_some()
         };
-        let bytes: usize = self
-            .readings
-            .iter()
-            .map(|reading| reading.response.bytes())
-            .sum();
-        self.readings.is_empty()
-            || bytes >= self.limits.bytes_min
-            || self.readings.iter().any(failed)
+        let readings = || self.readings.iter();
+        if self.readings.is_empty() || self.limits.bytes_min == 0 || readings().any(failed) {
+            return true;
+        }
+        let counted = readings()
+            .map(Reading::counted)
+            .fold(0, usize::saturating_add);
+        readings().any(|reading| reading.response.bytes() > 0)
+            && (counted >= self.limits.bytes_min || readings().any(Reading::is_behind))
     }
 
     /// Reads every partition in order, within the limits. The first batch of the first partition
@@ -461,7 +484,7 @@ impl<'a> Poll<'a> {
             let (source, from) = (source.clone(), Offset(reading.wanted.offset));
             let read = async move {
                 let read = source.read_remote(from, bytes_max).await;
-                read.map(|chunk| chunk.batches)
+                read.map(|chunk| (chunk.batches, chunk.next))
             };
             asked.push_back(env.start("remote read", read));
         }

@@ -3,6 +3,7 @@
 
 mod groups;
 mod harness;
+mod min_bytes;
 mod records;
 mod remote_read;
 mod robustness;

@@ -336,18 +336,16 @@ impl Kafka {
             let (records, end) = fetched.expect("a readable partition");
             assert!(next <= end, "{topic}: the log ends at {end}, before {next}");
             let before = next;
-            for (offset, value) in records_of(records) {
+            for (offset, value) in records_of(records.clone()) {
                 if offset >= before {
                     let last = all.insert(offset, value);
                     assert_eq!(last, None, "{topic}: offset {offset} is there twice");
-                    next = offset + 1;
                 }
             }
-            if next >= end {
-                return Ok(all);
+            if let Some((last, _)) = Batches::new(records).flatten().last() {
+                next = last.next_offset().0;
             }
-            if next == before && end - next >= UNCLEAN_GAP / 2 {
-                // An unclean recovery left a hole, and nothing is written after it yet.
+            if next >= end {
                 return Ok(all);
             }
             assert!(
@@ -363,7 +361,10 @@ pub(crate) fn records_of(bytes: Bytes) -> Vec<(i64, String)> {
     let mut found = Vec::new();
     for batch in Batches::new(bytes) {
         // The last one may be cut.
-        let Ok((_, batch)) = batch else { break };
+        let Ok((header, batch)) = batch else { break };
+        if header.attributes.is_control() {
+            continue;
+        }
         let records = mainstem_record::records(&batch, 1 << 20).expect("records");
         for record in records.iter() {
             let record = record.expect("record");

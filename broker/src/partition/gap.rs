@@ -1,0 +1,154 @@
+//! Gaps: offsets without records, which an unclean recovery or compaction has left (decision 0054).
+//!
+//! A consumer's position moves only by the batches that it is sent. Where no record follows a gap, a
+//! Fetch is therefore answered with a control batch at the gap's last offset: clients pass over it and
+//! commit behind it, as they do after a transaction. It is stored nowhere, and only Kafka clients get it.
+
+use bytes::Bytes;
+use mainstem_log::{Chunk, Read};
+use mainstem_record::{
+    Attributes, BatchBuilder, BatchHeader, BatchOptions, LeaderEpoch, Offset, TimestampMs, stamp,
+};
+
+/// The key of a commit marker: version 0, type 1 (KIP-98).
+const COMMIT_KEY: [u8; 4] = [0, 0, 0, 1];
+/// Its value: version 0, coordinator epoch 0.
+const COMMIT_VALUE: [u8; 6] = [0; 6];
+
+/// What a consumer gets for the `chunk` that `read` has found: a marker if it has passed offsets and
+/// holds no record.
+pub(super) fn bridged(chunk: Chunk, read: &Read) -> Chunk {
+    // Only compaction empties batches, and what it has written is not cached.
+    if chunk.next <= read.from || chunk.from_cache && chunk.bytes > 0 {
+        return chunk;
+    }
+    if let Some(records) = up_to_last_record(&chunk) {
+        return records;
+    }
+    let marker = marker(chunk.next.plus(-1));
+    if marker.len() > read.bytes_max && !read.at_least_one_batch {
+        return Chunk::empty(read.from);
+    }
+    Chunk {
+        bytes: marker.len(),
+        batches: vec![marker],
+        ..chunk
+    }
+}
+
+/// `chunk` without the empty batches at its end; `None` if it has no others. librdkafka would fetch
+/// on behind them, but not commit there.
+fn up_to_last_record(chunk: &Chunk) -> Option<Chunk> {
+    chunk
+        .batches
+        .iter()
+        .enumerate()
+        .rev()
+        .find_map(|(at, run)| {
+            let (mut position, mut last) = (0, None);
+            while let Some(Ok(header)) = run.get(position..).map(BatchHeader::parse) {
+                position += header.size_bytes();
+                if header.record_count > 0 {
+                    last = Some((position, header.next_offset()));
+                }
+            }
+            let (length, next) = last?;
+            let mut batches = chunk.batches.get(..=at)?.to_vec();
+            batches.last_mut()?.truncate(length);
+            Some(Chunk {
+                bytes: batches.iter().map(Bytes::len).sum(),
+                batches,
+                next,
+                from_cache: chunk.from_cache,
+            })
+        })
+}
+
+/// A commit marker of no producer, so that it ends no transaction.
+fn marker(offset: Offset) -> Bytes {
+    let mut builder = BatchBuilder::new(BatchOptions {
+        attributes: Attributes::default().with_control(true),
+        ..BatchOptions::default()
+    });
+    let (key, value) = (Some(&COMMIT_KEY[..]), Some(&COMMIT_VALUE[..]));
+    builder.push_record(0, TimestampMs::NONE, key, value, []);
+    let mut batch = builder.finish().expect("one small record makes a batch");
+    // A client checks its position against the end of the epoch that it saw last (KIP-320). Every epoch
+    // before a gap ends where the gap begins, and the one after it is forgotten if it stays empty.
+    stamp(&mut batch, offset, LeaderEpoch::NONE);
+    batch.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{ControlType, RetainedBatch, UNCLEAN_GAP, check_stored, control_type};
+
+    use super::*;
+
+    fn read(from: i64, bytes_max: usize, at_least_one_batch: bool) -> Read {
+        Read {
+            from: Offset(from),
+            bytes_max,
+            at_least_one_batch,
+            end: Offset(UNCLEAN_GAP),
+        }
+    }
+
+    /// One run, as it is read from a file.
+    fn chunk_of(batches: &[&Bytes]) -> Chunk {
+        let last = BatchHeader::parse(batches[batches.len() - 1]).expect("a header");
+        let run: Bytes = batches.iter().copied().flatten().copied().collect();
+        Chunk {
+            bytes: run.len(),
+            batches: vec![run],
+            next: last.next_offset(),
+            from_cache: false,
+        }
+    }
+
+    #[test]
+    fn gap_is_answered_with_a_marker_at_its_last_offset_if_there_is_room() {
+        let gap = || Chunk::empty(Offset(UNCLEAN_GAP));
+        let chunk = bridged(gap(), &read(7, 0, true));
+        let batch = &chunk.batches[0];
+        check_stored(batch).expect("a valid batch");
+        let header = BatchHeader::parse(batch).expect("a header");
+        assert_eq!(header.base_offset, Offset(UNCLEAN_GAP - 1));
+        assert_eq!(header.leader_epoch, LeaderEpoch::NONE);
+        assert!(header.attributes.is_control() && !header.has_producer());
+        assert_eq!(control_type(batch, 1 << 10), Ok(Some(ControlType::Commit)));
+        assert_eq!(
+            (chunk.bytes, chunk.next),
+            (batch.len(), Offset(UNCLEAN_GAP))
+        );
+        assert_eq!(bridged(gap(), &read(7, chunk.bytes, false)), chunk);
+        let without_room = bridged(gap(), &read(7, chunk.bytes - 1, false));
+        assert_eq!(without_room, Chunk::empty(Offset(7)));
+        assert_eq!(bridged(gap(), &read(UNCLEAN_GAP, 1000, true)), gap());
+    }
+
+    #[test]
+    fn empty_batches_at_the_end_are_left_for_a_marker() {
+        // Three records from `base` on, and what compaction leaves if it removes them.
+        let batches = |base| {
+            let mut builder = BatchBuilder::default();
+            for _ in 0..3 {
+                builder.push_record(0, TimestampMs(1), None, Some(b"v"), []);
+            }
+            let mut whole = builder.finish().expect("a batch");
+            stamp(&mut whole, Offset(base), LeaderEpoch(0));
+            let header = BatchHeader::parse(&whole).expect("a header");
+            let emptied = RetainedBatch::new(&header, None, 0).finish();
+            (whole.freeze(), emptied.expect("a batch").freeze())
+        };
+        let ((first, _), (_, second), (third, emptied)) = (batches(0), batches(3), batches(6));
+        let fetched = |batches: &[&Bytes]| bridged(chunk_of(batches), &read(0, 1000, true));
+        let all = [&first, &second, &third];
+        assert_eq!(fetched(&all), chunk_of(&all));
+        assert_eq!(fetched(&[&first, &second, &emptied]), chunk_of(&[&first]));
+        assert_eq!(
+            fetched(&[&second, &emptied]),
+            chunk_of(&[&marker(Offset(8))])
+        );
+    }
+}
