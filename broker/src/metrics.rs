@@ -1,12 +1,7 @@
 //! What an operator sees of the log and of the groups: gauges that are refreshed periodically, so
 //! that a scrape never walks partitions.
 
-use std::{
-    collections::HashSet,
-    hash::{DefaultHasher, Hasher},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
 
@@ -17,9 +12,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most topics that get a label of their own; the rest count in the totals only.
 const TOPIC_LABELS_MAX: usize = 200;
-
-/// Bytes of a group id that its label shows.
-const GROUP_LABEL_BYTES_MAX: usize = 255;
 
 struct Gauges {
     partitions: IntGauge,
@@ -164,9 +156,7 @@ impl Gauges {
         self.groups.set(count(groups.map_or(0, Groups::count)));
         self.group_lag.reset();
         for (group, lag) in lags {
-            self.group_lag
-                .with_label_values(&[group_label(&group)])
-                .set(lag);
+            self.group_lag.with_label_values(&[group.as_str()]).set(lag);
         }
         let (health, quorum) = (core.metadata.health(), core.metadata.status());
         self.metadata_leader.set(i64::from(quorum.leader.is_some()));
@@ -186,19 +176,6 @@ impl Gauges {
             self.lag_seconds.with_label_values(&label).set(seconds);
         }
     }
-}
-
-/// A group id is any text of up to 32 KiB. One that is long or has a control character is cut there, and
-/// gets a hash that keeps its series apart.
-fn group_label(id: &str) -> String {
-    let end = id.floor_char_boundary(GROUP_LABEL_BYTES_MAX);
-    let end = id[..end].find(char::is_control).unwrap_or(end);
-    if end == id.len() {
-        return id.to_owned();
-    }
-    let mut hasher = DefaultHasher::new();
-    hasher.write(id.as_bytes());
-    format!("{}...{:016x}", &id[..end], hasher.finish())
 }
 
 /// As a gauge has it.

@@ -1,7 +1,6 @@
 """The binary with configuration as people write it, and with client text in its output."""
 
 import json
-import re
 import subprocess
 import tomllib
 
@@ -139,26 +138,15 @@ def test_a_record_key_forges_nothing_in_a_dump(node):
     assert run("log", "dump", "--records", "--json", node.data_dir).stdout.isascii()
 
 
-def test_a_group_id_forges_no_log_line_and_is_bounded_in_labels(node):
+def test_a_group_id_forges_no_log_line(node):
     node.settings["mainstem.log.level"] = "debug"
     produce(node.start(), "read")
-    groups = ["plain", "a\n2000-01-01T00:00:00Z ERROR forged", "g" * 5000 + "1", "g" * 5000 + "2"]
+    groups = ["a\n2000-01-01T00:00:00Z ERROR forged", "g" * 5000]
     for group in groups:
         consumer = Consumer({"bootstrap.servers": node.bootstrap, "group.id": group, "auto.offset.reset": "earliest"})
         consumer.subscribe(["read"])
         consumer.commit(consumer.poll(LIMIT_S), asynchronous=False)
         consumer.close()
 
-    def labels():
-        page = node.get("/metrics")[2].decode()
-        found = re.findall(r'^mainstem_consumer_group_lag_records\{group="(.*)"', page, re.M)
-        return len(found) == len(groups) and sorted(found)
-
-    assert [re.sub(r"[0-9a-f]{16}$", "", label) for label in until(labels, "a series for each group", LIMIT_S)] == [
-        "a...",
-        "g" * 255 + "...",
-        "g" * 255 + "...",
-        "plain",
-    ]
     log = node.log_path.read_text()
     assert r"a\n2000-01-01T00:00:00Z ERROR forged" in log and "\n2000" not in log and "g" * 1025 not in log
