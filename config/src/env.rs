@@ -45,7 +45,8 @@ pub(crate) fn env_alias(key: &str) -> String {
 pub(crate) fn settable_names() -> impl Iterator<Item = &'static str> {
     let ours = broker_keys().iter().map(|key| key.name);
     ours.chain(KAFKA_UNITS.map(|(name, _)| name))
-        .chain(TRANSLATED)
+        // `MAINSTEM_LOG_DIR` would read as the place of log files, and move the data.
+        .chain(TRANSLATED.into_iter().filter(|name| *name != "log.dir"))
 }
 
 // === impl Loader ===

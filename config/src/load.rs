@@ -96,6 +96,9 @@ pub fn load_in_detail(sources: Sources) -> Loaded {
     loader.finish()
 }
 
+/// Stands for Kafka's -1, which means never.
+const A_CENTURY_MS: &str = "3153600000000";
+
 // === impl Loader ===
 
 impl Loader {
@@ -125,7 +128,13 @@ impl Loader {
 
     /// Sets a key of ours or of Kafka.
     pub(crate) fn set(&mut self, name: &str, value: &str, place: Place) {
-        if let Some(key) = broker_key(name) {
+        let is_unlimited = value.trim() == "-1";
+        if is_unlimited && name == "queued.max.request.bytes" {
+            let why = "the memory of requests is always limited, so the default applies";
+            self.warn(name, place, Problem::Ignored(why.to_owned()));
+        } else if is_unlimited && name == "connections.max.idle.ms" {
+            self.set(name, A_CENTURY_MS, place);
+        } else if let Some(key) = broker_key(name) {
             self.set_key(key, value, place);
         } else if let Some((_, ours)) = KAFKA_UNITS.iter().find(|(theirs, _)| *theirs == name) {
             self.set_coarser(name, ours, value, place);

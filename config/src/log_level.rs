@@ -21,7 +21,7 @@ fn split(directive: &str) -> (&str, &str) {
 
 /// A module without a level has all of them.
 fn is_module(word: &str) -> bool {
-    word.starts_with("mainstem") || word.starts_with("openraft") || word.contains("::")
+    matches!(word, "mainstem" | "openraft") || word.starts_with("mainstem_") || word.contains("::")
 }
 
 pub(crate) fn is_valid(text: &str) -> bool {

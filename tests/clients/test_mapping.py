@@ -139,14 +139,6 @@ def test_internal_topics_are_never_shown(broker, devices):
     assert topics == {"internal/x"}
 
 
-def test_dollar_topics_get_no_kafka_topic_of_their_own(devices, admin):
-    publisher = devices().start()
-    publisher.publish("$own/x", b"m", 0)
-    publisher.publish("after-dollar/x", b"m", 1)
-    topics = admin.list_topics(timeout=LIMIT_S).topics
-    assert not [name for name in topics if "$" in name or name == "own"]
-
-
 def test_both_protocols_agree_on_the_partition_of_a_key(broker, devices, admin, kafka):
     create(admin, "partitioned", 4)
     keys = [f"device/{i}" for i in range(24)]

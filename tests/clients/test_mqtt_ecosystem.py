@@ -7,6 +7,7 @@ import socket
 import subprocess
 
 import pytest
+from confluent_kafka.admin import AdminClient
 
 from harness.broker import free_ports
 from harness.kafka_clients import Confluent
@@ -164,6 +165,8 @@ def test_an_applications_dollar_topic_is_an_ordinary_one_that_wildcards_skip(bro
     assert everything.message().topic == "/fence"
     stored = Confluent(broker, broker.directory).consume([OVERFLOW])[OVERFLOW]
     assert [record.value for record in stored if record.key == topic.encode()] == [b"on", b"gone"]
+    topics = AdminClient({"bootstrap.servers": broker.bootstrap}).list_topics(timeout=30).topics
+    assert not [name for name in topics if "$" in name or name == "aws"]
 
 
 @pytest.mark.parametrize("topic", ("$SYS/broker/version", "$share/g/t", "$replay/1h/t", "$CONTROL/x"))

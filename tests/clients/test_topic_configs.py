@@ -129,7 +129,9 @@ def test_max_message_bytes_holds_before_and_after_recompression(wire):
 def test_hard_limit_of_a_batch_is_enforced_and_named(wire):
     topic = create(wire, "huge", {"max.message.bytes": "2147483647"})
     assert wire.produce(topic, batch([random.Random(1).randbytes(3 << 20)]))[0].code == 0
-    outcome, _ = wire.produce(topic, bytes(16_773_121))
+    # The size is checked before the checksum, which would take Python half a minute.
+    small, size = batch([b"v"]), 16_773_121
+    outcome, _ = wire.produce(topic, (small[:8] + (size - 12).to_bytes(4, "big") + small[12:]).ljust(size, b"\0"))
     assert outcome.code == MESSAGE_TOO_LARGE and "hard limit of 16773120 bytes" in outcome.message
 
 

@@ -140,6 +140,10 @@ impl Coordinator {
     /// The terms of all partitions that this node leads. Fails unless it knows all their groups.
     pub(super) fn serving_all(&self) -> Result<Vec<Arc<Term>>, ErrorCode> {
         self.check_open()?;
+        // No node would report the groups of that partition.
+        if self.world.awaits_leader() {
+            return Err(ErrorCode::CoordinatorLoadInProgress);
+        }
         let serving = |(index, _)| match self.terms.serving(index) {
             Ok(term) if self.world.leads_since(index, term.since) => Ok(term),
             // Its term has not begun yet.

@@ -41,6 +41,8 @@ pub(crate) trait World: Send + Sync + 'static {
     fn partition_of(&self, group: &str) -> PartitionIndex;
     /// The partitions of the group log that this node leads, with their leader epochs.
     fn led(&self) -> Vec<(PartitionIndex, LeaderEpoch)>;
+    /// Whether a partition of the group log that has a replica here is between two leaders.
+    fn awaits_leader(&self) -> bool;
     /// Whether this node leads the partition without a break since then.
     fn leads_since(&self, index: PartitionIndex, since: LeaderEpoch) -> bool;
     /// Moves when that may have changed.
@@ -91,6 +93,16 @@ impl World for CoreWorld {
 
     fn led(&self) -> Vec<(PartitionIndex, LeaderEpoch)> {
         self.log.led()
+    }
+
+    fn awaits_leader(&self) -> bool {
+        let (image, me) = (self.core.image(), self.core.me().broker);
+        let indexes = (0..self.log.partition_count()).map(PartitionIndex);
+        let mut open =
+            indexes.filter_map(|index| image.partition(self.log.partition_id(index))?.active());
+        open.any(|open| {
+            open.state == mainstem_metadata::SegmentState::Sealing && open.replicas.contains(&me)
+        })
     }
 
     fn leads_since(&self, index: PartitionIndex, since: LeaderEpoch) -> bool {

@@ -23,6 +23,8 @@ pub(crate) enum Dropped {
     RetainedLimit,
     /// A will that could not be stored.
     Will,
+    /// What a connection had not processed when another took its session; counted once.
+    Takeover,
 }
 
 impl MqttMetrics {
@@ -73,6 +75,11 @@ impl MqttMetrics {
                 "stored and delivered, but not retained: the retained messages are at their limit",
             ),
             Dropped::Will => (&self.dropped_will, "will", "the will could not be stored"),
+            Dropped::Takeover => (
+                &self.dropped_takeover,
+                "takeover_timeout",
+                "the session was taken over before its connection had processed all packets",
+            ),
         };
         counter.inc_by(count);
         tracing::warn!(%client_id, reason, count, cause, %detail, "mqtt data dropped");

@@ -57,6 +57,9 @@ pub(crate) struct Hub {
     pub(crate) deciding: tokio::sync::Mutex<()>,
     pub(crate) unrecorded: super::routes::Unrecorded,
     pub(crate) will_turns: tokio::sync::Semaphore,
+    /// The tasks that follow the end of a connection.
+    pub(crate) endings: tokio_util::task::TaskTracker,
+    pub(crate) stalls: super::session::Stalls,
     /// What was said of first levels that cannot have a Kafka topic.
     pub(crate) overflow_notices: OverflowNotices,
     numbers: AtomicU64,
@@ -90,6 +93,8 @@ impl Hub {
             deciding: tokio::sync::Mutex::default(),
             unrecorded: Mutex::default(),
             will_turns: tokio::sync::Semaphore::new(WILLS_AT_ONCE),
+            endings: tokio_util::task::TaskTracker::new(),
+            stalls: super::session::Stalls::default(),
             overflow_notices: OverflowNotices::default(),
             numbers: AtomicU64::new(1),
             dirty: Mutex::default(),
@@ -104,6 +109,7 @@ impl Hub {
         }
         if core.access().is_some() {
             hub.serve_releases();
+            core.spawn("mqtt stalls", hub.clone().watch_for_stalls());
             core.spawn("mqtt owners", hub.clone().own_sessions());
         }
         hub.warn_of_short_retention();
@@ -226,6 +232,15 @@ impl Hub {
 
     /// Tells every connection that the node is ending, and writes what is not yet written.
     pub(crate) async fn close(&self) {
+        // First, while this node still takes the appends that others forward to it.
+        self.endings.close();
+        let ended = self.endings.wait();
+        // What is left stays in the sessions' records, for their next owners.
+        let _ = self
+            .core
+            .env
+            .timeout(super::limits::ENDINGS_WAIT, ended)
+            .await;
         self.closing.store(true, Ordering::SeqCst);
         let online = self.all_online();
         for entry in &online {

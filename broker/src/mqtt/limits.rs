@@ -88,6 +88,12 @@ pub(crate) const WILL_RETRY_FOR: Duration = Duration::from_secs(30);
 /// CONNACK for the old will.
 pub(crate) const TAKEOVER_WAIT: Duration = Duration::from_secs(3);
 
+/// How long a stopping node waits for the wills of the connections that it has closed.
+pub(crate) const ENDINGS_WAIT: Duration = Duration::from_secs(3);
+
+/// Levels of the MQTT topic of a Kafka record. Mosquitto disconnects on more.
+pub(crate) const SENT_TOPIC_LEVELS_MAX: usize = 201;
+
 /// How long a node waits for another one to release a session, before it claims it all the same.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
 

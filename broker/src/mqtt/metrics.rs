@@ -31,6 +31,8 @@ pub(crate) struct MqttMetrics {
     pub(crate) dropped_retained: IntCounter,
     /// Wills that could not be published.
     pub(crate) dropped_will: IntCounter,
+    /// Connections that were taken over with packets left.
+    pub(crate) dropped_takeover: IntCounter,
 }
 
 // === impl MqttMetrics ===
@@ -105,6 +107,7 @@ impl MqttMetrics {
             dropped_properties: reason("header"),
             dropped_retained: reason("retained_limit"),
             dropped_will: reason("will"),
+            dropped_takeover: reason("takeover_timeout"),
         })
     }
 }

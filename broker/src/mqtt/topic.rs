@@ -25,9 +25,14 @@ pub fn has_control_character(text: &[u8]) -> bool {
 /// Whether only the broker may publish to `topic`. Other `$` topics are applications', and so is the
 /// one on which a bridge reports its state.
 pub(crate) fn is_reserved(topic: &str) -> bool {
+    // The client id in between may have slashes.
+    let is_bridge_state = || {
+        let rest = topic.strip_prefix("$SYS/broker/connection/");
+        rest.is_some_and(|rest| rest.ends_with("/state"))
+    };
     topic.starts_with('$')
         && RESERVED_LEVELS.contains(&split_first_level(topic).0)
-        && !matches("$SYS/broker/connection/+/state", topic)
+        && !is_bridge_state()
 }
 
 /// Whether `topic` is legal, and may be sent to any client.
@@ -158,7 +163,7 @@ mod tests {
         for topic in [
             "$SYS",
             "$SYS/broker/version",
-            "$SYS/broker/connection/a/b/state",
+            "$SYS/broker/connection/state",
             "$share/g/t",
             "$replay/1h/t",
             "$CONTROL/x",
@@ -171,6 +176,7 @@ mod tests {
             "$",
             "a/$SYS",
             "$SYS/broker/connection/edge.up/state",
+            "$SYS/broker/connection/site/edge/state",
         ] {
             assert!(!is_reserved(topic), "{topic}");
         }

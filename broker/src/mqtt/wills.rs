@@ -19,7 +19,7 @@ impl Hub {
     /// stopping or has lost the session.
     pub(crate) async fn publish_will(
         self: &Arc<Self>,
-        entry: &SessionEntry,
+        entry: &Arc<SessionEntry>,
         caller: &Caller,
         will: &Will,
         due: Duration,
@@ -38,8 +38,18 @@ impl Hub {
             if entry.state.lock().gone {
                 return false;
             }
-            match self.publish_for(caller, publish.clone()).await {
+            let attempt = async {
+                // The client may be back at another node, which has published the will before its "online".
+                self.confirm_claim(entry).await?;
+                self.publish_for(caller, publish.clone()).await
+            };
+            let attempted = self.core.env.timeout(WILL_RETRY_FOR, attempt).await;
+            let Ok(attempted) = attempted else {
+                break PublishError::Transient("timed out waiting for replicas".to_owned());
+            };
+            match attempted {
                 Ok(()) => return true,
+                Err(PublishError::Fenced) => return false,
                 Err(PublishError::Transient(_)) if self.core.env.now() < due + WILL_RETRY_FOR => {}
                 Err(error) => break error,
             }

@@ -327,3 +327,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn kafkas_minus_one_for_no_limit_is_accepted() {
+    assert_eq!(value("queued.max.request.bytes", "-1"), "268435456");
+    assert_eq!(value("connections.max.idle.ms", "-1"), A_CENTURY_MS);
+}
+
+#[test]
+fn a_variable_for_a_log_directory_does_not_move_the_data() {
+    let loaded = env(&[("MAINSTEM_LOG_DIR", "/var/log/mainstem")]);
+    assert_eq!(warnings(&loaded).len(), 1);
+    let data_dir = load(Sources::default()).expect("defaults").data_dir;
+    let with_variable = Sources {
+        env: pairs(&[("MAINSTEM_LOG_DIR", "/var/log/mainstem")]),
+        ..Sources::default()
+    };
+    assert_eq!(load(with_variable).expect("valid").data_dir, data_dir);
+}

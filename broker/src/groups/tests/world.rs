@@ -241,6 +241,10 @@ impl World for TestWorld {
             .collect()
     }
 
+    fn awaits_leader(&self) -> bool {
+        false
+    }
+
     fn leads_since(&self, index: PartitionIndex, since: LeaderEpoch) -> bool {
         self.led.lock().get(&index) == Some(&Some(since))
     }

@@ -14,7 +14,7 @@ use mainstem_record::Headers;
 
 pub(crate) use record::{Encode, Source, View, encode, is_retained};
 
-use super::topic;
+use super::{limits::SENT_TOPIC_LEVELS_MAX, topic};
 use crate::core::is_legal_topic_name;
 
 /// Header: the MQTT topic, where the key is something else.
@@ -115,6 +115,7 @@ impl TopicOf<'_> {
         if let Some(key) = key
             && self.kafka_topic.len() + 1 + key.len() <= topic::TOPIC_BYTES_MAX
             && (key.is_empty() || self.is_usable(key))
+            && (self.is_mqtt || topic::level_count(key) < SENT_TOPIC_LEVELS_MAX)
         {
             out.push('/');
             out.push_str(key);
@@ -150,7 +151,8 @@ impl TopicOf<'_> {
 }
 
 fn routes_back(named: &str, kafka_topic: &str, image: &Image) -> bool {
-    if !topic::is_safe_name(named) || topic::is_reserved(named) {
+    let is_too_deep = topic::level_count(named) > SENT_TOPIC_LEVELS_MAX;
+    if !topic::is_safe_name(named) || topic::is_reserved(named) || is_too_deep {
         return false;
     }
     if goes_to_overflow(image, named) {

@@ -288,3 +288,12 @@ fn headers_with_control_characters_are_dropped_and_counted() {
     };
     assert_eq!((message.properties, dropped), (expected, 5));
 }
+
+#[test]
+fn a_key_makes_no_topic_that_is_too_deep_for_mosquitto() {
+    let deepest = format!("{}k", "k/".repeat(199));
+    assert_eq!(topic_of("t", Some(&deepest)), format!("t/{deepest}"));
+    assert_eq!(topic_of("t", Some(&format!("k/{deepest}"))), "t");
+    let whole = format!("/k/{deepest}");
+    assert_eq!(topic_of(OVERFLOW_TOPIC, Some(&whole)), OVERFLOW_TOPIC);
+}

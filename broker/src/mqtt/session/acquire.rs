@@ -7,7 +7,7 @@ use mainstem_metadata::Image;
 use mainstem_record::{Member, Offset, PartitionIndex};
 
 use super::{
-    SessionEntry, State,
+    SessionEntry, State, append_error,
     records::{Key, encode_claim},
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     coordinator::KeyValue,
     error_code::ErrorCode,
     mqtt::{
-        ConnectError,
+        ConnectError, PublishError,
         hub::Hub,
         limits::{ADOPT_INTERVAL, CLAIM_ATTEMPTS_MAX, CLAIM_PAUSE},
         share::ShareGroup,
@@ -163,7 +163,7 @@ impl Hub {
 
     /// Claims a session; returns the offset of the claim's record.
     async fn claim(&self, client: &str, claim: Claim) -> Result<Offset, ErrorCode> {
-        let appended = match self.append_claim(client, claim).await {
+        let appended = match self.append_claim(client, claim, GuardKind::New).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
         };
@@ -175,7 +175,12 @@ impl Hub {
         }
     }
 
-    async fn append_claim(&self, client: &str, claim: Claim) -> Result<AccessTicket, AppendError> {
+    async fn append_claim(
+        &self,
+        client: &str,
+        claim: Claim,
+        kind: GuardKind,
+    ) -> Result<AccessTicket, AppendError> {
         let record = KeyValue {
             key: Key::Claim { client }.encode(),
             value: Some(encode_claim(claim)),
@@ -183,9 +188,26 @@ impl Hub {
         let guard = Guard {
             client: client.to_owned(),
             claim: Some(claim),
-            kind: GuardKind::New,
+            kind,
         };
         self.append_owned(guard, &[record]).await
+    }
+
+    /// Proves that this node still owns a session, by writing its claim again: the partition's leader
+    /// admits that only from the owner. What is applied here may be out of date.
+    pub(crate) async fn confirm_claim(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+    ) -> Result<(), PublishError> {
+        let Some(claim) = entry.state.lock().claim else {
+            return Ok(());
+        };
+        let appended = self.append_claim(&entry.client_id, claim, GuardKind::Present);
+        let confirmed = async { appended.await?.await }.await;
+        if confirmed == Err(AppendError::InvalidProducerEpoch) {
+            self.lose(entry);
+        }
+        confirmed.map(drop).map_err(|error| append_error(&error))
     }
 
     /// Claims a session that is here from before there were other nodes.
@@ -199,7 +221,10 @@ impl Hub {
             term: 1,
             owner: self.core.me(),
         };
-        match self.append_claim(&entry.client_id, claim).await {
+        match self
+            .append_claim(&entry.client_id, claim, GuardKind::New)
+            .await
+        {
             Ok(ticket) => {
                 {
                     let mut state = entry.state.lock();

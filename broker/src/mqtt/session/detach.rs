@@ -93,6 +93,10 @@ impl Hub {
         if let Err(error) = self.write(entry, epoch, build).await {
             tracing::warn!(%error, "failed to persist offline session state");
         }
+        if delay_s == Some(0) {
+            self.publish_pending_will(entry, epoch);
+        }
+        let delay_s = delay_s.filter(|delay_s| *delay_s > 0);
         self.start_timers(entry, epoch, (expiry_s, delay_s), 0);
     }
 
@@ -154,7 +158,7 @@ impl Hub {
             return;
         };
         let (hub, entry) = (self.clone(), entry.clone());
-        self.core.spawn("mqtt will", async move {
+        self.spawn_ending("mqtt will", async move {
             pending.wait().await;
             let client = entry.client_id.clone();
             let forget = move |state: &mut super::State| match state.online {
@@ -162,7 +166,7 @@ impl Hub {
                 false => vec![store::session(&client, state)],
             };
             // Fenced: a new connection has replaced the will already.
-            let _ = hub.write(&entry, epoch, forget).await;
+            let _ = hub.write_durable(&entry, epoch, forget).await;
         });
     }
 
@@ -183,7 +187,7 @@ impl Hub {
             return self.remove_session(entry, epoch).await;
         }
         let (hub, entry) = (self.clone(), entry.clone());
-        self.core.spawn("mqtt session end", async move {
+        self.spawn_ending("mqtt session end", async move {
             if let Some(pending) = pending {
                 pending.wait().await;
             }

@@ -1,6 +1,6 @@
 //! One connection's handle on its session.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, atomic::AtomicU64};
 
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc};
@@ -29,6 +29,8 @@ pub struct Session {
     pub(super) earlier: Option<Pending>,
     /// Shared by its retained publishes until they are in the view.
     pub(super) retaining: OnceLock<Arc<RwLock<()>>>,
+    /// The last stall of the node after which this connection is known to have its session.
+    pub(super) confirmed_stall: AtomicU64,
     pub(super) lane: OnceLock<mpsc::Sender<LaneItem>>,
     /// Where the last topic went: a device publishes to few.
     pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
@@ -51,6 +53,7 @@ impl Session {
             is_v5,
             appends,
             earlier,
+            confirmed_stall: AtomicU64::new(hub.last_stall()),
             hub,
             entry,
             epoch,

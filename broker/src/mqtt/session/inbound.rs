@@ -93,6 +93,7 @@ impl Session {
         if let Some(earlier) = &self.earlier {
             earlier.wait().await;
         }
+        self.confirm_after_stall().await?;
         let order = self.appends.turn(qos).await;
         // Whoever takes the session from here on waits for this publish.
         self.check_owner()?;

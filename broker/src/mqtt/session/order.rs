@@ -18,7 +18,7 @@ use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use super::{SessionEntry, State, ticket::Ticket};
-use crate::mqtt::{QoS, Will, hub::Hub};
+use crate::mqtt::{QoS, Will, hub::Hub, limits::WILL_RETRY_FOR};
 
 /// The publishes of one connection that are on their way to the log.
 #[derive(Debug, Default)]
@@ -100,6 +100,16 @@ impl State {
 // === impl Hub ===
 
 impl Hub {
+    /// Starts what follows the end of a connection. A stopping node waits for it: a will that is stored
+    /// but still in its session's record would be published again by the next owner.
+    pub(super) fn spawn_ending(
+        &self,
+        name: &'static str,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.core.spawn(name, self.endings.track_future(future));
+    }
+
     /// Completes the publishes of the connection that has ended, and then publishes `will`, in the
     /// background. Returns what has to be waited for, if anything.
     pub(super) fn wind_up(
@@ -119,13 +129,15 @@ impl Hub {
         drop(state);
         let done = pending.0.clone().drop_guard();
         let (hub, entry, due) = (self.clone(), entry.clone(), self.core.env.now());
-        self.core.spawn("mqtt will", async move {
+        self.spawn_ending("mqtt will", async move {
             let _done = done;
             if let Some(earlier) = earlier {
                 earlier.wait().await;
             }
             if let Some(appends) = appends {
-                appends.settle(&hub, &entry.client_id).await;
+                // What waits longer waits for replicas, and has its place in the log.
+                let settled = appends.settle(&hub, &entry.client_id);
+                let _ = hub.core.env.timeout(WILL_RETRY_FOR, settled).await;
             }
             let Some(will) = will else { return };
             if !hub.publish_will(&entry, &caller, &will, due).await {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::{Session, SessionEntry, State};
-use crate::mqtt::{hub::Hub, limits::TAKEOVER_WAIT};
+use crate::mqtt::{drops::Dropped, hub::Hub, limits::TAKEOVER_WAIT};
 
 /// Where the present connection is in a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,10 @@ impl Hub {
             state.epoch != epoch || !state.online || state.handover == Handover::Ready
         });
         // What it has not processed by then was not acknowledged.
-        let _ = self.core.env.timeout(TAKEOVER_WAIT, drained).await;
+        if let Err(late) = self.core.env.timeout(TAKEOVER_WAIT, drained).await {
+            self.metrics
+                .record_drop(Dropped::Takeover, &entry.client_id, 1, &late);
+        }
     }
 
     /// Takes the session from its connection; whether it had one. The caller holds `control`.

@@ -51,21 +51,23 @@ impl RecordRules {
         batch: &[u8],
         decompressed_bytes_max: usize,
     ) -> Result<Option<ProduceError>, BatchError> {
-        let mut code = ErrorCode::InvalidRecord;
+        let mut decisive: Option<(ErrorCode, i32, &str)> = None;
         let mut blamed = Vec::new();
         for (index, record) in (0..).zip(&records(batch, decompressed_bytes_max)?) {
             let Some((broken, why)) = self.broken_by(&record?) else {
                 continue;
             };
             // As in Kafka, one invalid timestamp decides the code of the batch.
-            if broken == ErrorCode::InvalidTimestamp {
-                code = broken;
+            if decisive
+                .is_none_or(|(code, ..)| code != broken && broken == ErrorCode::InvalidTimestamp)
+            {
+                decisive = Some((broken, index, why));
             }
             if blamed.len() < RECORD_ERRORS_MAX {
                 blamed.push((index, why));
             }
         }
-        let Some((first, why)) = blamed.first() else {
+        let Some((code, first, why)) = decisive else {
             return Ok(None);
         };
         let message = format!("record {first} of the batch was rejected: {why}");

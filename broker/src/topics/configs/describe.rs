@@ -17,8 +17,9 @@ use crate::{
 };
 
 /// Kafka's names of our keys, which its tools read: the name, our key and Kafka's type.
-const ALIASES: [(&str, &str, ConfigKind); 2] = [
+const ALIASES: [(&str, &str, ConfigKind); 3] = [
     ("broker.id", "node.id", ConfigKind::Int),
+    ("log.dir", "data.dir", ConfigKind::List),
     ("log.dirs", "data.dir", ConfigKind::List),
 ];
 

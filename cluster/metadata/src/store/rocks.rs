@@ -251,7 +251,9 @@ impl Store for RocksStore {
         let families = families.into_iter().collect::<Result<Vec<_>, _>>()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        db.flush_cfs_opt(&families, &options).map_err(engine)
+        db.flush_cfs_opt(&families, &options).map_err(engine)?;
+        let sync_point = self.sync_point.as_ref();
+        sync_point.map_or(Ok(()), |sync_point| sync_point.lock().remove())
     }
 }
 

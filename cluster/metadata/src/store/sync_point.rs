@@ -63,6 +63,13 @@ impl SyncPoint {
         self.count
     }
 
+    /// Removes the file of a store whose write-ahead log is no longer needed. The first release may
+    /// run on it next, which would leave the count behind the synced writes.
+    pub(super) fn remove(&self) -> Result<(), StoreError> {
+        let removed = RealFs.remove_file(&self.path);
+        removed.map_err(|error| failed(&self.path, &error))
+    }
+
     /// Records durably that write number `count` is on stable storage.
     pub(super) fn advance(&mut self, count: u64) -> Result<(), StoreError> {
         self.count = count;

@@ -312,10 +312,13 @@ impl Host {
             self.look_at(id);
             return;
         };
-        tracing::warn!(
-            partition = %self.partition_name(id), %error,
-            "metadata rejected segment seal"
-        );
+        let partition = self.partition_name(id);
+        // A seal that is slow to commit is proposed again, and the repeat finds it done.
+        if matches!(error, ApplyError::StaleSegment { .. }) {
+            tracing::debug!(%partition, %error, "segment is sealed already");
+        } else {
+            tracing::warn!(%partition, %error, "metadata rejected segment seal");
+        }
         // The same end under the same version may go on in another segment: only one of the two
         // commands can be applied.
         let Some(hosted) = self.hosted(id) else {

@@ -1,7 +1,8 @@
 //! QoS 0 publishes that are enqueued. Nobody is told if one fails, so it is counted and logged here.
 //!
 //! Their tickets are looked at when the connection is awake anyway, and when it ends: a wake-up for
-//! each message would cost as much as the message. The queue is bounded by those of the log.
+//! each message would cost as much as the message. One that waits for replicas holds up those behind it,
+//! so a growing queue is swept as a whole. What is left is bounded by the queues of the log.
 
 use std::{
     collections::VecDeque,
@@ -18,39 +19,60 @@ use super::{Context, end::FAREWELL};
 #[derive(Default)]
 pub(crate) struct Unacked(Option<Box<Tickets>>);
 
-/// Oldest first.
-struct Tickets(VecDeque<PublishTicket>);
+struct Tickets {
+    /// Oldest first.
+    queue: VecDeque<PublishTicket>,
+    /// The length at which the whole queue is looked at.
+    sweep_at: usize,
+}
+
+/// Tickets that may wait behind the oldest before the first sweep.
+const SWEEP_AT_MIN: usize = 1024;
 
 // === impl Unacked ===
 
 impl Unacked {
     pub(crate) fn push(&mut self, ticket: PublishTicket) {
         // A device that sleeps after a publish keeps that one.
-        let one = || Box::new(Tickets(VecDeque::with_capacity(1)));
-        self.0.get_or_insert_with(one).0.push_back(ticket);
+        let one = || {
+            Box::new(Tickets {
+                queue: VecDeque::with_capacity(1),
+                sweep_at: SWEEP_AT_MIN,
+            })
+        };
+        self.0.get_or_insert_with(one).queue.push_back(ticket);
     }
 
     /// Reports the failures that are known by now.
     pub(crate) fn check(&mut self, context: &Context, client_id: &str) {
         let Some(tickets) = &mut self.0 else { return };
         let mut task = TaskContext::from_waker(Waker::noop());
-        while let Some(oldest) = tickets.0.front_mut() {
+        let mut is_done = |ticket: &mut PublishTicket| {
             // Outside the task's budget, which is for the socket.
-            let mut oldest = tokio::task::unconstrained(oldest);
-            let Poll::Ready(result) = Pin::new(&mut oldest).poll(&mut task) else {
-                return;
+            let mut ticket = tokio::task::unconstrained(ticket);
+            let Poll::Ready(result) = Pin::new(&mut ticket).poll(&mut task) else {
+                return false;
             };
-            tickets.0.pop_front();
             report(context, client_id, result);
+            true
+        };
+        while tickets.queue.front_mut().is_some_and(&mut is_done) {
+            tickets.queue.pop_front();
         }
-        self.0 = None;
+        if tickets.queue.len() >= tickets.sweep_at {
+            tickets.queue.retain_mut(|ticket| !is_done(ticket));
+            tickets.sweep_at = SWEEP_AT_MIN.max(2 * tickets.queue.len());
+        }
+        if tickets.queue.is_empty() {
+            self.0 = None;
+        }
     }
 
     /// Waits a little for the rest.
     pub(crate) async fn finish(self, context: &Context, client_id: &str) {
         let Some(tickets) = self.0 else { return };
         let all = async {
-            for ticket in tickets.0 {
+            for ticket in tickets.queue {
                 report(context, client_id, ticket.await);
             }
         };

@@ -23,6 +23,10 @@ use crate::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
+/// The highest level that a shard compresses at. Higher ones take seconds for a large batch, while the
+/// shard's other partitions wait.
+const COMPRESSION_LEVEL_MAX: i32 = 9;
+
 /// Whom to tell.
 pub(super) struct Caller {
     pub(super) ticket: TicketSender,
@@ -271,7 +275,8 @@ impl Writer {
     /// uncompressed where compression would take it past a limit: that of decompression, or the
     /// size that a single large record was checked against.
     fn compressed(&self, core: &Core, plain: BytesMut) -> BytesMut {
-        let target = self.settings.compression;
+        let mut target = self.settings.compression;
+        target.level = target.level.min(COMPRESSION_LEVEL_MAX);
         if target.codec == Codec::None {
             return plain;
         }

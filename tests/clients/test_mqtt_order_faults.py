@@ -1,0 +1,89 @@
+"""The order of a client's effects when its node stalls or stops, or its will cannot be stored."""
+
+import contextlib
+from functools import partial
+
+import pytest
+
+from harness.records import Message
+from harness.socket_device import CONNACK, PUBACK, SocketDevice, publish
+from harness.wait import let_pass, until
+
+TOPICS = [f"plugs/{number}" for number in range(12)]
+
+
+@pytest.fixture
+def cluster(request, make_cluster):
+    cluster = make_cluster(request.node.name, 3)
+    cluster.create_topic("plugs", 1)
+    yield cluster
+    cluster.kill()
+    request.session.clusters.remove(cluster)
+
+
+def announce(node, topic, state):
+    """A connection that has published its state; every other session is persistent."""
+    clean = TOPICS.index(topic) % 2 == 0
+    birth = publish(topic, state, 1, retain=True)
+    device = SocketDevice(node, topic, clean, Message(topic, b"off", 1, True), then=birth)
+    # A CONNECT may be rejected while partitions fail over.
+    with contextlib.suppress(OSError, AssertionError):
+        if device.read(CONNACK)[1] == 0 and device.read(PUBACK):
+            return device
+    device.close()
+    return None
+
+
+def announce_all(node, state):
+    return [until(partial(announce, node, topic, state), f"{topic} is connected", 60) for topic in TOPICS]
+
+
+def states_until_marker(watcher, publisher):
+    publisher.send(publish("plugs/marker", b"", 1))
+    states = {topic: [] for topic in TOPICS}
+    while (message := watcher.messages(1)[0])[0] != "plugs/marker":
+        states[message[0]].append(message[1])
+    return states
+
+
+def test_a_node_that_stalled_stores_nothing_for_clients_that_have_moved(cluster):
+    old_node, new_node, other = cluster.nodes.values()
+    old = announce_all(old_node, b"on")
+    old_node.pause()
+    for device, topic in zip(old, TOPICS, strict=True):
+        if TOPICS.index(topic) % 3 == 0:
+            device.send(publish(topic, b"stale", 1, retain=True, mid=2))
+        device.close()
+    new = announce_all(new_node, b"back")
+    watcher = SocketDevice(other, "watcher").accepted().subscribe("plugs/#")
+    old_node.resume()
+    cluster.wait_formed()
+    until(lambda: old_node.metric("mainstem_mqtt_sessions") == 0, "the old node has let the sessions go", 60)
+    let_pass(2, "what the old node might still forward")
+    assert states_until_marker(watcher, new[0]) == {topic: [b"back"] for topic in TOPICS}
+
+
+def test_a_node_that_stops_publishes_each_will_once(cluster):
+    old_node, new_node, other = cluster.nodes.values()
+    watcher = SocketDevice(other, "watcher").accepted().subscribe("plugs/#")
+    old = announce_all(old_node, b"on")
+    old_node.stop()
+    for device in old:
+        device.close()
+    new = announce_all(new_node, b"back")
+    assert states_until_marker(watcher, new[0]) == {topic: [b"on", b"off", b"back"] for topic in TOPICS}
+
+
+@pytest.mark.long
+def test_a_will_that_cannot_commit_does_not_block_its_client_for_ever(cluster):
+    cluster.create_topic("strict", 1, config={"min.insync.replicas": "3"})
+    cluster.wait_whole("strict")
+    node = cluster.nodes[cluster.topic("strict")[0].leader]
+    will = Message("strict/state", b"off", 1, False)
+    old = SocketDevice(node, "device", True, will, then=publish(will.topic, b"on", 1)).accepted()
+    old.read(PUBACK)
+    next(other for other in cluster.nodes.values() if other is not node).stop()
+    old.close()
+    new = SocketDevice(node, "device", then=publish("plugs/0", b"back", 1)).accepted()
+    until(lambda: node.metric("mainstem_mqtt_dropped_total", reason="will") == 1, "the will is given up", 90)
+    new.read(PUBACK)
