@@ -194,6 +194,7 @@ def test_without_a_majority_what_changes_metadata_is_to_be_tried_again(make_clus
     for number in (2, 3):
         cluster.nodes[number].kill()
     assert round_trip(cluster.nodes[1].bootstrap, "before", here) == b"data"
+    until(lambda: cluster.nodes[1].cluster_status()["leader"] == "-", "node 1 misses the majority")
     with pytest.raises(KafkaException) as refused:
         cluster.create_topic("meanwhile", 1, 1)
     code = refused.value.args[0].code()

@@ -48,8 +48,9 @@ def test_nobody_is_told_that_a_group_has_no_offsets_while_they_are_read(make_clu
         wanted = [ConsumerGroupTopicPartitions(GROUP, offsets)]
         return admin.alter_consumer_group_offsets(wanted, request_timeout=LIMIT_S)[GROUP]
 
-    for answered in [commit(offset) for offset in range(1, COMMITS)]:
-        answered.result(LIMIT_S)
+    for first in range(1, COMMITS, 50):
+        for answered in [commit(offset) for offset in range(first, min(first + 50, COMMITS))]:
+            answered.result(LIMIT_S)
     commit(COMMITS).result(LIMIT_S)
 
     asker = Asker(cluster)
