@@ -43,7 +43,11 @@ impl Hub {
                 self.confirm_claim(entry).await?;
                 self.publish_for(caller, publish.clone()).await
             };
-            let attempted = self.core.env.timeout(WILL_RETRY_FOR, attempt).await;
+            let attempted = self
+                .core
+                .env
+                .timeout(WILL_RETRY_FOR, Box::pin(attempt))
+                .await;
             let Ok(attempted) = attempted else {
                 break PublishError::Transient("timed out waiting for replicas".to_owned());
             };
