@@ -1,13 +1,13 @@
 """Producers at full speed over segment rolls: no error, no drop, no change of order."""
 
 import os
-import socket
 import struct
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from harness.socket_device import SocketDevice, publish
 from harness.wait import until
 
 MIB = 1 << 20
@@ -99,27 +99,19 @@ def test_producer_without_idempotence_or_retries(deploy, nodes, settings, segmen
     assert_in_order_over_rolls(node, send, count)
 
 
-def packet(kind, body):
-    length, rest = b"", len(body)
-    while rest > 127:
-        length, rest = length + bytes([rest & 127 | 128]), rest >> 7
-    return bytes([kind]) + length + bytes([rest]) + body
-
-
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_qos_0_burst_is_slowed_down_and_not_shed(deploy, nodes):
     node = deploy(nodes, SMALL_INBOX, MIB)[0]
     filler = os.urandom(20_000)
     count = (ROLLS + 2) * MIB * 9 // 8 // len(filler)
-    with socket.create_connection((node.host, node.mqtt_port), timeout=120) as client:
-        client.sendall(packet(0x10, b"\0\4MQTT\4\2\0\0\0\5burst"))
-        assert client.recv(4) == b"\x20\2\0\0"
+    device = SocketDevice(node, "burst").accepted()
 
-        def send(numbers):
-            for number in numbers:
-                client.sendall(packet(0x30, b"\0\6fast/k" + struct.pack(">I", number) + filler))
+    def send(numbers):
+        for number in numbers:
+            device.send(publish("fast/k", struct.pack(">I", number) + filler))
 
-        assert_in_order_over_rolls(node, send, count)
+    assert_in_order_over_rolls(node, send, count)
+    device.close()
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

@@ -5,6 +5,7 @@ import struct
 from collections.abc import Sequence
 
 from .broker import Broker
+from .packet_client import field, packet
 from .records import Message
 
 LIMIT_S = 30.0
@@ -12,23 +13,10 @@ DISCONNECT = b"\xe0\x00"
 CONNACK, PUBLISH, PUBACK, PUBREC, SUBACK, PINGRESP = 2, 3, 4, 5, 9, 13
 
 
-def _field(value: bytes) -> bytes:
-    return struct.pack(">H", len(value)) + value
-
-
-def _packet(first: int, body: bytes) -> bytes:
-    length, rest = bytearray(), len(body)
-    while True:
-        rest, digit = divmod(rest, 128)
-        length.append(digit | (128 if rest else 0))
-        if not rest:
-            return bytes([first]) + bytes(length) + body
-
-
 def publish(topic: str, payload: bytes, qos: int = 0, retain: bool = False, mid: int = 1) -> bytes:
     """A PUBLISH packet."""
-    head = _field(topic.encode()) + (struct.pack(">H", mid) if qos else b"")
-    return _packet(0x30 | qos << 1 | retain, head + payload)
+    head = field(topic.encode()) + (struct.pack(">H", mid) if qos else b"")
+    return packet(0x30 | qos << 1 | retain, head + payload)
 
 
 class SocketDevice:
@@ -45,12 +33,12 @@ class SocketDevice:
         flags, tail = (2 if clean else 0), b""
         if will is not None:
             flags |= 4 | will.qos << 3 | will.retain << 5
-            tail = _field(will.topic.encode()) + _field(will.payload)
-        head = _field(b"MQTT") + struct.pack(">BBH", 4, flags, 0)
+            tail = field(will.topic.encode()) + field(will.payload)
+        head = field(b"MQTT") + struct.pack(">BBH", 4, flags, 0)
         self.socket = socket.create_connection((node.host, node.mqtt_port), LIMIT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.stream = self.socket.makefile("rb")
-        self.send(_packet(0x10, head + _field(client_id.encode()) + tail) + then)
+        self.send(packet(0x10, head + field(client_id.encode()) + tail) + then)
 
     def send(self, packets: bytes) -> None:
         self.socket.sendall(packets)
@@ -75,7 +63,7 @@ class SocketDevice:
 
     def subscribe(self, topic_filter: str) -> "SocketDevice":
         """Subscribes at QoS 0."""
-        self.send(_packet(0x82, b"\x00\x01" + _field(topic_filter.encode()) + b"\x00"))
+        self.send(packet(0x82, b"\x00\x01" + field(topic_filter.encode()) + b"\x00"))
         assert self.read(SUBACK)[2:] == b"\x00"
         return self
 
