@@ -70,7 +70,7 @@ pub fn resolve_address(text: &str) -> Result<SocketAddr, AddressError> {
     Ok(SocketAddr::new(ip, port))
 }
 
-/// Whether a `host:port` is one of loopback whoever resolves it.
+/// Whether a `host:port` is a loopback address with any resolver.
 pub(crate) fn is_loopback_text(text: &str) -> bool {
     match split(text) {
         Some((Host::Ip(ip), _)) => ip.to_canonical().is_loopback(),

@@ -1,4 +1,4 @@
-//! One line for each event. No text in it, whoever chose it, can end the line or pose as another field.
+//! One line for each event. Text is escaped, so client input cannot forge a line or a field.
 
 use std::fmt::{self, Write as _};
 

@@ -95,7 +95,7 @@ impl Session {
         }
         self.confirm_after_stall().await?;
         let order = self.appends.turn(qos).await;
-        // Whoever takes the session from here on waits for this publish.
+        // A takeover from here on waits for this publish.
         self.check_owner()?;
         let partition = self.hub.partition(&destination, &publish.topic)?;
         let forwarded = match &partition {
