@@ -11,8 +11,8 @@ use mainstem_record::PartitionId;
 
 use crate::{
     admin_command::{
-        Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, quota::QuotaAction,
-        user::UserAction,
+        Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, mqtt::MqttAction,
+        quota::QuotaAction, user::UserAction,
     },
     init::InitArguments,
     log_command,
@@ -51,6 +51,9 @@ pub(crate) enum Command {
     /// Ban users, client ids or IP addresses from a running cluster.
     #[command(after_help = EXIT_CODES)]
     Ban(Invocation<BanAction>),
+    /// Inspect and manage the MQTT side of a running cluster.
+    #[command(after_help = EXIT_CODES)]
+    Mqtt(Invocation<MqttAction>),
     /// Show the cluster state as a running node sees it.
     Cluster(Invocation<ClusterAction>),
     /// Inspect a node's log files, read-only. The node may be running or stopped.

@@ -34,6 +34,7 @@ fn main() -> ExitCode {
         cli::Command::Acl(command) => command.run(),
         cli::Command::Quota(command) => command.run(),
         cli::Command::Ban(command) => command.run(),
+        cli::Command::Mqtt(command) => command.run(),
         cli::Command::Cluster(command) => command.run(),
         cli::Command::Log(command) => log_command::run(&command),
     }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use axum::http::request::Parts;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
-use mainstem_broker::{Caller, security::Security};
+use mainstem_broker::{Caller, Mqtt, security::Security};
 use mainstem_env::Env;
 use serde::de::DeserializeOwned;
 
@@ -59,6 +59,12 @@ impl Call {
     pub(super) fn security(&self) -> Result<Security, Rejection> {
         let security = self.admin().node()?.security.clone();
         security.ok_or(Rejection::SecurityDisabled)
+    }
+
+    #[allow(dead_code, reason = "for the routes under `/mqtt`")]
+    pub(super) fn mqtt(&self) -> Result<Mqtt, Rejection> {
+        let mqtt = self.admin().node()?.mqtt.clone();
+        mqtt.ok_or(Rejection::NotBroker)
     }
 
     /// The parameters of the query string.

@@ -15,6 +15,7 @@ mod bans;
 mod call;
 mod connection;
 mod login;
+pub(crate) mod mqtt;
 pub(crate) mod query;
 mod quotas;
 mod reply;
@@ -26,7 +27,7 @@ use std::sync::{Arc, OnceLock};
 
 use mainstem::Node;
 use mainstem_broker::{
-    Core,
+    Core, Mqtt,
     security::{Quotas, Security},
 };
 use mainstem_config::Config;
@@ -58,6 +59,8 @@ pub(crate) struct Started {
     security: Option<Security>,
     /// `None` on a node that is not a broker.
     quotas: Option<Quotas>,
+    /// `None` on a node that is not a broker.
+    mqtt: Option<Mqtt>,
 }
 
 // === impl Admin ===
@@ -101,6 +104,7 @@ impl Started {
             process,
             security: node.security.clone(),
             quotas: node.broker.as_ref().map(|broker| broker.quotas().clone()),
+            mqtt: node.broker.as_ref().map(|broker| broker.mqtt().clone()),
         }
     }
 }

@@ -50,7 +50,7 @@ pub(super) enum Rejection {
     NotFound(String),
     #[error("security is disabled: set mainstem.security.enable=true")]
     SecurityDisabled,
-    #[error("this node is not a broker: manage quotas at a node that is")]
+    #[error("this node is not a broker: send this request to a node that is")]
     NotBroker,
     /// The broker's own rejection.
     #[error("{}", .0.message)]

@@ -1,11 +1,12 @@
-//! The commands that call a running node's admin listener: `user`, `acl`, `quota`, `ban` and
-//! `cluster`. Each module has the arguments of one command and what it prints.
+//! The commands that call a running node's admin listener: `user`, `acl`, `quota`, `ban`,
+//! `mqtt` and `cluster`. Each module has the arguments of one command and what it prints.
 
 pub(crate) mod acl;
 pub(crate) mod ban;
 mod client;
 pub(crate) mod cluster;
 mod input;
+pub(crate) mod mqtt;
 mod options;
 mod output;
 pub(crate) mod quota;

@@ -1,0 +1,1 @@
+//! The routes under `/mqtt`. Each module has the handlers of one resource.
