@@ -5,7 +5,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from ..core import process, targets
+from ..core import peers, process, targets
 from ..core.context import Context, compiled
 from ..first_light import mqtt_cost
 from ..first_light.load import CLIENTS
@@ -47,17 +47,13 @@ class Node(targets.Mainstem):
 
 def mosquitto(context: Context) -> tuple[targets.Mosquitto, int] | None:
     """Mosquitto and the port of its TLS listener, if $BENCH_PEERS has it."""
-    peers = os.environ.get("BENCH_PEERS")
-    scripts = [Path(peers, script) for script in targets.MOSQUITTO_SCRIPTS] if peers else []
-    script = next((script for script in scripts if os.access(script, os.X_OK)), None)
-    if script is None:
+    peer = peers.mosquitto(context)
+    if peer is None:
         return None
-    peer, (port,) = targets.Mosquitto(context.work / "mosquitto", script), targets.free_ports(1)
+    (port,) = targets.free_ports(1)
     keystore = init(context) / "node.pem"
     lines = (f"listener {port} 127.0.0.1", f"certfile {keystore}", f"keyfile {keystore}")
     peer.settings = (*peer.settings, *lines)  # type: ignore[assignment]
-    peer.fetch()
-    context.results.facts["mosquitto"] = script.parent.name
     return peer, port
 
 

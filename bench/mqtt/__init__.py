@@ -1,0 +1,1 @@
+"""The MQTT suite: what large fleets cost one node."""
