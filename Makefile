@@ -65,14 +65,15 @@ clients: test-binary clients-install ## whole-binary tests with real clients; by
 clients-install: ## install the clients that the tests use, in a private environment
 	@./scripts/install-clients
 
-suites: build clients-install ## librdkafka's tests, Streams, Connect, Flink and Kafka's tools; one with SUITE=name; updates docs/kafka.md
+suites: build clients-install ## librdkafka's and Mosquitto's tests, Streams, Connect, Flink and Kafka's tools; one with SUITE=name; updates their tables in docs/
 	@BROKER_BINARY="$(BINARY)" ./scripts/suites $(SUITE)
 
 CHAOS_ = test_cluster_chaos.py
 CHAOS_transactions = test_transactions_chaos.py -m chaos
-chaos: build clients-install ## faults in a cluster under load, everything checked: CHAOS_FAULTS (300), BROKER_SEED (an hour); CASE=transactions
+CHAOS_qos2 = test_mqtt_qos2_chaos.py -m chaos
+chaos: build clients-install ## faults in a cluster under load, everything checked: CHAOS_FAULTS (300), BROKER_SEED (an hour); CASE=transactions or qos2
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests \
-		$(or $(CHAOS_$(CASE)),$(error CASE must be empty or transactions)) -s
+		$(or $(CHAOS_$(CASE)),$(error CASE must be empty or transactions or qos2)) -s
 
 chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under load, everything checked (long)
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_chaos_log.py -m chaos -s
@@ -89,7 +90,7 @@ sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 fuzz: tools ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
 	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
-bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long); CASE=security or CASE=kafka for other tables
+bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long); CASE=security, kafka or mqtt for other tables
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench
 
 bench-log: tools ## docs/benchmarks.md: the log beside the disk by itself (12 minutes, 30 GB of disk)
