@@ -68,8 +68,8 @@ pub use table::{BrokerKey, broker_key, broker_keys};
 pub use tls::{ClientAuth, ClusterTls, SecurityProtocol, TlsConfig};
 pub use topic::{
     BATCH_BYTES_MAX, CleanupPolicy, CompressionType, FlushPolicy, InvalidValue, Isolation,
-    MqttAccess, TopicConfig, TopicDefaults, TopicKey, topic_key, topic_key_of_synonym, topic_keys,
-    validate_topic,
+    MqttAccess, MqttRetained, TopicConfig, TopicDefaults, TopicKey, topic_key,
+    topic_key_of_synonym, topic_keys, validate_topic,
 };
 pub use transaction::TransactionConfig;
 pub use value::{Allowed, ConfigKind};

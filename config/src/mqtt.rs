@@ -77,6 +77,9 @@ section! {
         /// limits it.
         "mqtt.retained.max.payload.bytes" => retained_bytes_max: usize = 268_435_455, Int,
             ints(0, 268_435_455);
+        /// Bytes of retained messages that are cached in memory. Others are read from the log when
+        /// a subscription needs them.
+        "mqtt.retained.cache.bytes" => retained_cache_bytes: usize = 33_554_432, Long, long_from(0);
         /// The maximum size of a will message in bytes, including topic, payload and properties.
         "mqtt.will.max.bytes" => will_bytes_max: usize = 262_144, Int, ints(0, 268_435_455);
         /// The maximum number of MQTT connections, counted separately for each MQTT listener.

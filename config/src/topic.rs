@@ -13,7 +13,7 @@ use crate::{
 mod types;
 mod validate;
 
-pub use types::{CleanupPolicy, CompressionType, FlushPolicy, Isolation, MqttAccess};
+pub use types::{CleanupPolicy, CompressionType, FlushPolicy, Isolation, MqttAccess, MqttRetained};
 pub use validate::{InvalidValue, validate_topic};
 
 /// The largest batch that may be accepted: replicas take it in one message between nodes, of 16 MiB
@@ -235,6 +235,11 @@ topic_table! {
     /// records immediately (`read_uncommitted`).
     "mqtt.isolation" / Some("mqtt.isolation") => mqtt_isolation: Isolation = Isolation::ReadCommitted,
         String, Allowed::OneOf(&["read_committed", "read_uncommitted"]);
+    /// Which records become retained MQTT messages: publishes with the RETAIN flag (`flagged`), or
+    /// also every record with a key, from Kafka or MQTT (`last-value`). With `last-value`, a
+    /// tombstone clears the retained message, and `mqtt.access = auto` exposes a compacted topic.
+    "mqtt.retained" / None => mqtt_retained: MqttRetained = MqttRetained::Flagged, String,
+        Allowed::OneOf(&["flagged", "last-value"]);
 }
 
 const THROTTLED: Allowed = Allowed::Matching(

@@ -99,7 +99,8 @@ fn every_topic_config_of_kafka_is_there_with_its_type_and_default() {
             "mainstem.flush.interval.bytes",
             "mainstem.flush.interval.ms",
             "mqtt.access",
-            "mqtt.isolation"
+            "mqtt.isolation",
+            "mqtt.retained"
         ]
     );
 }

@@ -57,6 +57,15 @@ pub enum Isolation {
     ReadUncommitted,
 }
 
+/// Which records of a topic become retained MQTT messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum MqttRetained {
+    /// MQTT publishes with the RETAIN flag.
+    Flagged,
+    /// Also every other record that has a key.
+    LastValue,
+}
+
 words!(CompressionType {
     "producer" => CompressionType::Producer,
     "uncompressed" => CompressionType::Codec(Codec::None),
@@ -81,6 +90,10 @@ words!(Option<MqttAccess> {
 words!(Isolation {
     "read_committed" => Isolation::ReadCommitted,
     "read_uncommitted" => Isolation::ReadUncommitted,
+});
+words!(MqttRetained {
+    "flagged" => MqttRetained::Flagged,
+    "last-value" => MqttRetained::LastValue,
 });
 words!(TimestampType {
     "CreateTime" => TimestampType::CreateTime,

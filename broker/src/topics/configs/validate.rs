@@ -47,7 +47,7 @@ fn feature_level(name: &str, value: &str) -> FeatureLevel {
         ids.all(|id| id.parse::<i32>().is_ok())
     };
     let is_v2 = match name {
-        INTERNAL_SEGMENT_BYTES => true,
+        INTERNAL_SEGMENT_BYTES | "mqtt.retained" => true,
         "cleanup.policy" => value.is_empty(),
         "compression.type" => value != "producer",
         "index.interval.bytes" => number() < 1024,
@@ -105,5 +105,7 @@ mod tests {
             assert_eq!(check(FeatureLevel::V2, name, new), Ok(()), "{name}");
         }
         assert!(check(FeatureLevel::V1, INTERNAL_SEGMENT_BYTES, "-1").is_err());
+        assert!(check(FeatureLevel::V1, "mqtt.retained", "last-value").is_err());
+        assert!(check(FeatureLevel::V2, "mqtt.retained", "last-value").is_ok());
     }
 }
