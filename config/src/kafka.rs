@@ -1,6 +1,7 @@
 //! Keys that concern Kafka clients and consumer groups.
 
 use crate::{
+    network::{IpNetwork, NETWORKS},
     table::section,
     value::{Allowed, BOOLEAN, Setting, int_from, ints, long_from, words},
 };
@@ -108,6 +109,13 @@ section! {
         "max.connections" => connections_max: usize = 10_000, Int, int_from(0);
         /// Milliseconds without a request after which an idle connection is closed.
         "connections.max.idle.ms" => connections_idle_ms: u64 = 600_000, Long, long_from(1);
+        /// Whether every connection to a Kafka listener must begin with a PROXY protocol header
+        /// (version 1 or 2), whose source address is then the client's address.
+        "kafka.proxy.protocol" => proxy_protocol: bool = false, Boolean, BOOLEAN;
+        /// The proxies that may connect if `kafka.proxy.protocol` is set; empty: any address, so
+        /// whatever reaches the listener can claim any source address.
+        "kafka.proxy.trusted.addresses" => proxy_trusted: Vec<IpNetwork> = Vec::new(), List,
+            NETWORKS;
         /// The maximum bytes of records in a fetch response, whatever the client requests.
         "fetch.max.bytes" => fetch_bytes_max: i32 = 57_671_680, Int, int_from(1024);
         /// The maximum number of incremental fetch sessions. Clients without a session send full

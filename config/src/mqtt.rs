@@ -1,8 +1,9 @@
 //! Keys that concern MQTT clients.
 
 use crate::{
+    network::{IpNetwork, NETWORKS},
     table::section,
-    value::{Allowed, int_from, ints, long_from, words},
+    value::{Allowed, BOOLEAN, int_from, ints, long_from, words},
 };
 
 /// The Kafka topic that holds what has no Kafka topic of its own.
@@ -49,6 +50,10 @@ section! {
         "mqtt.max.inflight" => outgoing_inflight_max: u16 = 1024, Int, ints(1, 65_535);
         /// The maximum number of topic aliases that a client may set; 0 disables them.
         "mqtt.topic.alias.maximum" => topic_alias_maximum: u16 = 10, Int, ints(0, 65_535);
+        /// The maximum number of topic aliases that the broker sets per connection, even if the
+        /// client's Topic Alias Maximum is higher; 0 disables them.
+        "mqtt.topic.alias.outgoing.maximum" => outgoing_aliases_max: u16 = 10, Int,
+            ints(0, 65_535);
         /// The maximum keep alive in seconds. An MQTT 5 client that requests a longer one, or none,
         /// is assigned this value.
         "mqtt.max.keepalive" => keep_alive_s_max: u16 = 3600, Int, ints(1, 65_535);
@@ -85,6 +90,13 @@ section! {
         /// The maximum number of MQTT connections, counted separately for each MQTT listener.
         /// Further connections are closed immediately.
         "mqtt.max.connections" => connections_max: usize = 100_000, Int, int_from(0);
+        /// Whether every connection to an MQTT listener must begin with a PROXY protocol header
+        /// (version 1 or 2), whose source address is then the client's address.
+        "mqtt.proxy.protocol" => proxy_protocol: bool = false, Boolean, BOOLEAN;
+        /// The proxies that may connect if `mqtt.proxy.protocol` is set; empty: any address, so
+        /// whatever reaches the listener can claim any source address.
+        "mqtt.proxy.trusted.addresses" => proxy_trusted: Vec<IpNetwork> = Vec::new(), List,
+            NETWORKS;
         /// The maximum number of Kafka topics that MQTT publishes may auto-create. Beyond it,
         /// messages for new topics go to `mqtt.messages`.
         "mqtt.created.topics.max" => created_topics_max: usize = 100, Int, ints(0, 100_000);

@@ -26,6 +26,7 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     }
     let listeners = listeners(config);
     check_addresses(config, &listeners, &mut fail);
+    check_proxies(config, &mut fail);
     security::check(config, &listeners, &mut fail);
     for (key, value, other, bound) in bounds(config).into_iter().chain(group_bounds(config)) {
         if value > bound {
@@ -112,6 +113,18 @@ fn check_addresses(
         if let Some((other, _)) = earlier.find(|(_, other)| collide(other, &address)) {
             fail(key, Problem::SameAddress { address, other });
         }
+    }
+}
+
+/// A list of proxies that is not enforced must not look like a protection.
+fn check_proxies(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
+    if !config.mqtt.proxy_protocol && !config.mqtt.proxy_trusted.is_empty() {
+        let needs = Problem::Needs("mqtt.proxy.protocol");
+        fail("mqtt.proxy.trusted.addresses", needs);
+    }
+    if !config.kafka.proxy_protocol && !config.kafka.proxy_trusted.is_empty() {
+        let needs = Problem::Needs("kafka.proxy.protocol");
+        fail("kafka.proxy.trusted.addresses", needs);
     }
 }
 
