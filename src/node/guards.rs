@@ -3,10 +3,11 @@
 use std::{net::SocketAddr, time::Duration};
 
 use mainstem_broker::security::LoginSecrets;
-use mainstem_config::{ClientAuth, Config, SecurityConfig, SecurityProtocol};
+use mainstem_config::{ClientAuth, Config, IpNetwork, SecurityConfig, SecurityProtocol};
 use mainstem_env::Env;
 use mainstem_net::{
-    ClientCertificate, IpLimit, ListenerOptions, PendingLimit, PrincipalMapper, Tls, TlsFiles,
+    ClientCertificate, IpLimit, ListenerOptions, PendingLimit, PrincipalMapper, ProxyProtocol, Tls,
+    TlsFiles,
 };
 
 use super::StartError;
@@ -49,6 +50,14 @@ fn tls_files(config: &Config) -> Option<TlsFiles> {
     })
 }
 
+/// An empty list trusts every address.
+fn proxy_protocol(trusted: &[IpNetwork], timeout_ms: u64) -> ProxyProtocol {
+    let trusted = trusted.to_vec();
+    ProxyProtocol::new(Duration::from_millis(timeout_ms), move |address| {
+        trusted.is_empty() || trusted.iter().any(|network| network.contains(address))
+    })
+}
+
 // === impl Guards ===
 
 impl Guards {
@@ -80,11 +89,14 @@ impl Guards {
             SecurityProtocol::Ssl => Some(config.tls.kafka_client_auth),
             SecurityProtocol::SaslSsl => Some(ClientAuth::None),
         };
-        let handshake = client_auth.map(|it| Handshake(it, config.security.login_timeout_ms));
-        self.guard(
-            ListenerOptions::new("kafka", address, config.kafka.connections_max),
-            handshake,
-        )
+        let (kafka, timeout_ms) = (&config.kafka, config.security.login_timeout_ms);
+        let options = ListenerOptions {
+            proxy: kafka
+                .proxy_protocol
+                .then(|| proxy_protocol(&kafka.proxy_trusted, timeout_ms)),
+            ..ListenerOptions::new("kafka", address, kafka.connections_max)
+        };
+        self.guard(options, client_auth.map(|it| Handshake(it, timeout_ms)))
     }
 
     pub(super) fn mqtt(
@@ -94,11 +106,15 @@ impl Guards {
         address: SocketAddr,
         has_tls: bool,
     ) -> Result<ListenerOptions, StartError> {
-        let handshake = Handshake(config.tls.mqtt_client_auth, config.mqtt.connect_timeout_ms);
-        self.guard(
-            ListenerOptions::new(name, address, config.mqtt.connections_max),
-            has_tls.then_some(handshake),
-        )
+        let (mqtt, timeout_ms) = (&config.mqtt, config.mqtt.connect_timeout_ms);
+        let options = ListenerOptions {
+            proxy: mqtt
+                .proxy_protocol
+                .then(|| proxy_protocol(&mqtt.proxy_trusted, timeout_ms)),
+            ..ListenerOptions::new(name, address, mqtt.connections_max)
+        };
+        let handshake = Handshake(config.tls.mqtt_client_auth, timeout_ms);
+        self.guard(options, has_tls.then_some(handshake))
     }
 
     pub(super) fn admin(
@@ -132,7 +148,7 @@ impl Guards {
             };
             options.tls = Some(tls.acceptor(client_certificate, Duration::from_millis(timeout_ms)));
         }
-        if self.has_logins || options.tls.is_some() {
+        if self.has_logins || options.tls.is_some() || options.proxy.is_some() {
             options.pending_limit = Some(self.pending_limit.clone());
         }
         options.ip_limit = self.ip_limit.clone();

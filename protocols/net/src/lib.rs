@@ -15,6 +15,8 @@
 //! - A listener with a [`TlsAcceptor`] does the handshake in the connection's task, before the handler
 //!   runs. [`Tls`] has the node's certificate and reloads it. Plain text on a TLS listener, and TLS on a
 //!   plain one, are logged and closed here.
+//! - A listener with a [`ProxyProtocol`] first reads a PROXY header, also in the connection's task. Limits,
+//!   logs and the handler see the address that it names.
 //! - [`PendingLimit`] bounds the connections that have not logged in, and [`IpLimit`] those of one
 //!   address. Listeners share them.
 //! - [`NetMetrics`] counts what goes in and out, by listener.
@@ -29,14 +31,16 @@ mod metrics;
 mod pattern;
 mod pending;
 mod per_ip;
+mod proxy;
 mod tls;
 
 pub use budget::{ByteBudget, ByteLease};
 pub use listening::{Bound, Connection, Handler, ListenerOptions, Listening};
-pub use metrics::NetMetrics;
+pub use metrics::{NetMetrics, Traffic};
 pub use pattern::Pattern;
 pub use pending::{PendingLimit, PendingLogin};
 pub use per_ip::IpLimit;
+pub use proxy::ProxyProtocol;
 pub use tls::{
     ClientCertificate, PrincipalMapper, RuleError, Tls, TlsAcceptor, TlsError, TlsFiles,
 };

@@ -1,5 +1,7 @@
 //! One listener and its connections.
 
+mod opening;
+
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use mainstem_env::{BoxFuture, Env, Listener, Stream};
@@ -9,11 +11,11 @@ use tokio_util::{
 };
 
 use crate::{
-    IpLimit, NetError, PendingLimit, PendingLogin, TlsAcceptor,
+    IpLimit, NetError, PendingLimit, PendingLogin, ProxyProtocol, TlsAcceptor,
     counted::Counted,
     metrics::{ListenerMetrics, NetMetrics},
-    pending::{Eviction, PendingQueue},
-    tls::CertificateRejection,
+    pending::PendingQueue,
+    per_ip::IpPermit,
 };
 
 /// The pause after the first accept that fails for want of something (descriptors, memory); it
@@ -36,6 +38,8 @@ pub struct ListenerOptions {
     /// Connections at a time. A further one replaces the oldest that has not logged in, if there is a
     /// `pending_limit`, and is otherwise closed at once.
     pub connections_max: usize,
+    /// `None`: clients connect directly.
+    pub proxy: Option<ProxyProtocol>,
     /// `None`: plain text.
     pub tls: Option<TlsAcceptor>,
     /// The limit on connections that have not logged in.
@@ -48,7 +52,7 @@ pub struct ListenerOptions {
 pub struct Connection {
     /// Its bytes; what passes is counted.
     pub stream: Box<dyn Stream>,
-    /// The address of the other side.
+    /// The client's address; behind a proxy, the one in the PROXY header.
     pub peer: SocketAddr,
     /// Different for each connection of the listeners that share their [`NetMetrics`].
     pub id: u64,
@@ -98,6 +102,12 @@ pub(crate) struct Shared {
     abort: CancellationToken,
 }
 
+/// Counts against the limit of a client's address, if there is one, until it is dropped.
+#[derive(Default)]
+struct Admitted {
+    _permit: Option<IpPermit>,
+}
+
 /// The accept loop.
 struct Acceptor {
     env: Env,
@@ -118,6 +128,7 @@ impl ListenerOptions {
             name,
             address,
             connections_max,
+            proxy: None,
             tls: None,
             pending_limit: None,
             ip_limit: None,
@@ -270,6 +281,13 @@ impl fmt::Debug for Listening {
 
 // === impl Connection ===
 
+impl Connection {
+    fn counted(mut self, listener: &Arc<Shared>) -> Self {
+        self.stream = Box::new(Counted::new(self.stream, listener.clone(), self.peer));
+        self
+    }
+}
+
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connection")
@@ -313,40 +331,18 @@ impl Shared {
         }
     }
 
-    /// The connection inside TLS; `None` if the handshake fails or the node drains.
-    async fn handshake(
-        &self,
-        env: &Env,
-        tls: &TlsAcceptor,
-        mut connection: Connection,
-    ) -> Option<Connection> {
-        let (began, peer) = (env.now(), connection.peer);
-        let handshake = tls.accept(connection.stream);
-        match connection.drain.run_until_cancelled(handshake).await? {
-            Ok(secured) => {
-                connection.stream = secured.stream;
-                connection.pending.certificate_user = secured.certificate_user;
-                connection.pending.elapsed = env.now().saturating_sub(began);
-                return Some(connection);
-            }
-            Err(error) => match error.kind() {
-                io::ErrorKind::TimedOut => {
-                    self.reject(peer, "tls_timeout", "the TLS handshake timed out")
-                }
-                io::ErrorKind::InvalidData => {
-                    let mut why = error.to_string();
-                    if let Some(rejection) = CertificateRejection::of(&error) {
-                        (self.on_rejected_certificate)(peer, rejection.reason);
-                        why = rejection.explanation.map_or(why, str::to_owned);
-                    }
-                    let why = format_args!("the TLS handshake failed: {why}");
-                    self.reject(peer, "tls_handshake", why);
-                }
-                // Port checks of load balancers end like this.
-                _ => tracing::debug!(%peer, %error, "closed during the TLS handshake"),
-            },
+    /// Counts a connection against `max.connections.per.ip`. `None`: it is rejected.
+    fn admit(&self, peer: SocketAddr) -> Option<Admitted> {
+        let Some(limit) = &self.options.ip_limit else {
+            return Some(Admitted::default());
+        };
+        let permit = limit.acquire(peer.ip());
+        if permit.is_none() {
+            self.reject(peer, "ip_limit", "max.connections.per.ip is reached");
         }
-        None
+        permit.map(|permit| Admitted {
+            _permit: Some(permit),
+        })
     }
 }
 
@@ -382,17 +378,16 @@ impl Acceptor {
     fn accepted(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
         let shared = &self.shared;
         let (listener, limit) = (shared.options.name, shared.options.connections_max);
-        let ip_permit = match shared
-            .options
-            .ip_limit
-            .as_ref()
-            .map(|it| it.acquire(peer.ip()))
-        {
-            Some(None) => {
-                return shared.reject(peer, "ip_limit", "max.connections.per.ip is reached");
+        let admitted = match &shared.options.proxy {
+            None => shared.admit(peer),
+            // Its client is admitted once the header has named it.
+            Some(proxy) if proxy.trusts(peer.ip()) => Some(Admitted::default()),
+            Some(_) => {
+                let why = "the address is not a trusted proxy";
+                return shared.reject(peer, "proxy_untrusted", why);
             }
-            permit => permit.flatten(),
         };
+        let Some(admitted) = admitted else { return };
         if !shared.make_room() {
             let why = format_args!("the listener's connection limit is reached ({limit})");
             return shared.reject(peer, "limit", why);
@@ -400,7 +395,7 @@ impl Acceptor {
         shared.metrics.accepted.inc();
         let (pending, eviction) = shared.pending.as_ref().map(PendingQueue::push).unzip();
         let connection = Connection {
-            stream: Box::new(Counted::new(stream, shared.clone(), peer)),
+            stream,
             peer,
             id: shared.metrics.next_id(),
             drain: shared.drain.child_token(),
@@ -409,56 +404,17 @@ impl Acceptor {
         tracing::debug!(listener, %peer, connection = connection.id, "accepted");
         let live = shared.metrics.live();
         let abort = shared.abort.clone();
-        let served = match shared.has_tls() || eviction.is_some() {
+        let is_guarded = shared.has_tls() || shared.options.proxy.is_some() || eviction.is_some();
+        let served = match is_guarded {
             true => self.serve_guarded(connection, eviction),
-            false => (self.handler)(connection),
+            false => (self.handler)(connection.counted(shared)),
         };
         let task = shared.connections.track_future(async move {
             // Dropped with the task, whatever ends it.
-            let _held = (live, ip_permit);
+            let _held = (live, admitted);
             let _ = abort.run_until_cancelled_owned(served).await;
         });
         self.env.spawn(listener, task);
-    }
-
-    /// Runs the handler after the TLS handshake, if there is one, unless the connection is evicted.
-    fn serve_guarded(
-        &self,
-        connection: Connection,
-        eviction: Option<Eviction>,
-    ) -> BoxFuture<'static, ()> {
-        let (shared, peer) = (self.shared.clone(), connection.peer);
-        let (env, listener, handler) = (self.env.clone(), shared.clone(), self.handler.clone());
-        // Boxed, so that the memory of the handshake is freed after it.
-        let opening = Box::pin(async move {
-            let connection = match &listener.options.tls {
-                Some(tls) => listener.handshake(&env, tls, connection).await?,
-                None => connection,
-            };
-            Some(handler(connection))
-        });
-        Box::pin(async move {
-            let evicted = async {
-                match eviction {
-                    Some(eviction) => eviction.evicted().await,
-                    None => std::future::pending().await,
-                }
-            };
-            let served = async {
-                let served = opening.await;
-                if let Some(served) = served {
-                    served.await;
-                }
-            };
-            tokio::select! {
-                biased;
-                () = evicted => {
-                    let why = "too many connections have not logged in, and it is the oldest";
-                    shared.reject(peer, "pending_limit", why);
-                }
-                () = served => {}
-            }
-        })
     }
 
     /// Waits before the next try, longer each time; ends at once when accepting stops.

@@ -1,10 +1,14 @@
 //! What the network layer counts. Labels are the names of listeners and a few reasons: bounded.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
+use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 use crate::NetError;
@@ -18,6 +22,19 @@ pub struct NetMetrics {
     received: IntCounterVec,
     sent: IntCounterVec,
     last_id: Arc<AtomicU64>,
+    /// The names of the listeners that serve.
+    listeners: Arc<Mutex<BTreeSet<&'static str>>>,
+}
+
+/// What some listeners have carried since the node started.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Traffic {
+    /// Connections accepted.
+    pub connections: u64,
+    /// Bytes read.
+    pub received_bytes: u64,
+    /// Bytes written.
+    pub sent_bytes: u64,
 }
 
 /// The metrics of one listener, looked up once.
@@ -60,7 +77,8 @@ impl NetMetrics {
             )?,
             refused: counter(
                 "mainstem_connections_refused_total",
-                "Connections rejected at a limit, in the TLS handshake, or because accept failed.",
+                "Connections rejected at a limit, for their PROXY header, in the TLS handshake, or \
+                 because accept failed.",
                 &["listener", "reason"],
             )?,
             received: counter(
@@ -74,10 +92,28 @@ impl NetMetrics {
                 &["listener"],
             )?,
             last_id: Arc::default(),
+            listeners: Arc::default(),
         })
     }
 
+    /// The sum over the listeners whose names begin with `prefix`.
+    pub fn traffic(&self, prefix: &str) -> Traffic {
+        let listeners = self.listeners.lock();
+        let sum = |counters: &IntCounterVec| {
+            let names = listeners.iter().filter(|name| name.starts_with(prefix));
+            names
+                .map(|name| counters.with_label_values(&[*name]).get())
+                .sum()
+        };
+        Traffic {
+            connections: sum(&self.accepted),
+            received_bytes: sum(&self.received),
+            sent_bytes: sum(&self.sent),
+        }
+    }
+
     pub(crate) fn listener(&self, name: &'static str) -> ListenerMetrics {
+        self.listeners.lock().insert(name);
         // These are reported from the start, the other reasons from their first event on.
         for reason in ["limit", "error"] {
             self.refused.with_label_values(&[name, reason]);

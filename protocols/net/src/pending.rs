@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 /// A connection is closed by dropping its handler's future, and never after the handler has dropped this.
 #[derive(Debug, Default)]
 pub struct PendingLogin {
-    /// How long its TLS handshake took, which counts against the time that it has to log in.
+    /// How long its PROXY header and TLS handshake took, which counts against its time to log in.
     pub elapsed: Duration,
     /// The mapped subject of its verified client certificate; empty if no mapping rule matched.
     pub certificate_user: Option<String>,

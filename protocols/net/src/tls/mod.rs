@@ -283,6 +283,14 @@ impl Shared {
 // === impl TlsAcceptor ===
 
 impl TlsAcceptor {
+    /// The acceptor for a connection that has used `elapsed` of its time.
+    pub(crate) fn after(&self, elapsed: Duration) -> Self {
+        Self {
+            timeout: self.timeout.saturating_sub(elapsed),
+            ..self.clone()
+        }
+    }
+
     /// Does the server's side of the handshake.
     ///
     /// # Errors

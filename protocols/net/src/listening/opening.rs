@@ -1,0 +1,135 @@
+//! What precedes the handler in a connection's own task: the PROXY header, then the TLS handshake.
+
+use std::{io, net::SocketAddr, sync::Arc};
+
+use mainstem_env::{BoxFuture, Env};
+
+use super::{Acceptor, Admitted, Connection, Handler, Shared};
+use crate::{
+    ProxyProtocol, TlsAcceptor,
+    pending::Eviction,
+    proxy::{HeaderError, read_header},
+    tls::CertificateRejection,
+};
+
+// === impl Acceptor ===
+
+impl Acceptor {
+    /// Opens the connection and runs the handler, unless the connection is evicted.
+    pub(super) fn serve_guarded(
+        &self,
+        connection: Connection,
+        eviction: Option<Eviction>,
+    ) -> BoxFuture<'static, ()> {
+        let (env, shared, handler) = (self.env.clone(), self.shared.clone(), self.handler.clone());
+        let (mut peer, connection) = (connection.peer, Box::new(connection));
+        Box::pin(async move {
+            let evicted = async {
+                match eviction {
+                    Some(eviction) => eviction.evicted().await,
+                    None => std::future::pending().await,
+                }
+            };
+            let served = async {
+                // Boxed, so that the memory of the handshake is freed after it.
+                let opened = Box::pin(shared.open(env, connection, &mut peer, handler)).await;
+                if let Some((served, _admitted)) = opened {
+                    served.await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = evicted => {}
+                () = served => return,
+            }
+            let why = "too many connections have not logged in, and it is the oldest";
+            shared.reject(peer, "pending_limit", why);
+        })
+    }
+}
+
+// === impl Shared ===
+
+impl Shared {
+    /// Returns the handler's future, and sets `peer` as soon as a PROXY header names the client.
+    async fn open(
+        self: &Arc<Self>,
+        env: Env,
+        mut connection: Box<Connection>,
+        peer: &mut SocketAddr,
+        handler: Handler,
+    ) -> Option<(BoxFuture<'static, ()>, Admitted)> {
+        let mut admitted = Admitted::default();
+        if let Some(proxy) = &self.options.proxy {
+            self.unproxy(&env, proxy, &mut connection).await?;
+            *peer = connection.peer;
+            admitted = self.admit(*peer)?;
+        }
+        let mut connection = connection.counted(self);
+        if let Some(tls) = &self.options.tls {
+            connection = self.handshake(&env, tls, connection).await?;
+        }
+        Some((handler(connection), admitted))
+    }
+
+    /// Reads the PROXY header and takes its source address; `None` if that fails or the node drains.
+    async fn unproxy(
+        &self,
+        env: &Env,
+        proxy: &ProxyProtocol,
+        connection: &mut Connection,
+    ) -> Option<()> {
+        let (began, peer) = (env.now(), connection.peer);
+        let header = env.timeout(proxy.timeout, read_header(&mut *connection.stream));
+        match connection.drain.run_until_cancelled(header).await? {
+            Ok(Ok(source)) => {
+                connection.peer = source.unwrap_or(peer);
+                connection.pending.elapsed = env.now().saturating_sub(began);
+                return Some(());
+            }
+            // Port checks of load balancers end like this.
+            Ok(Err(HeaderError::Closed)) => tracing::debug!(%peer, "closed before a PROXY header"),
+            Ok(Err(error @ HeaderError::Missing)) => self.reject(peer, "proxy_missing", error),
+            Ok(Err(error)) => self.reject(peer, "proxy_invalid", error),
+            Err(_) => self.reject(peer, "proxy_timeout", "the PROXY header timed out"),
+        }
+        None
+    }
+
+    /// The connection inside TLS; `None` if the handshake fails or the node drains.
+    async fn handshake(
+        &self,
+        env: &Env,
+        tls: &TlsAcceptor,
+        mut connection: Connection,
+    ) -> Option<Connection> {
+        let (began, peer) = (env.now(), connection.peer);
+        let tls = tls.after(connection.pending.elapsed);
+        let handshake = tls.accept(connection.stream);
+        match connection.drain.run_until_cancelled(handshake).await? {
+            Ok(secured) => {
+                connection.stream = secured.stream;
+                connection.pending.certificate_user = secured.certificate_user;
+                connection.pending.elapsed += env.now().saturating_sub(began);
+                return Some(connection);
+            }
+            Err(error) => match error.kind() {
+                io::ErrorKind::TimedOut => {
+                    self.reject(peer, "tls_timeout", "the TLS handshake timed out")
+                }
+                io::ErrorKind::InvalidData => {
+                    let mut why = error.to_string();
+                    if let Some(rejection) = CertificateRejection::of(&error) {
+                        (self.on_rejected_certificate)(peer, rejection.reason);
+                        why = rejection.explanation.map_or(why, str::to_owned);
+                    }
+                    let why = format_args!("the TLS handshake failed: {why}");
+                    self.reject(peer, "tls_handshake", why);
+                }
+                // Port checks of load balancers end like this.
+                _ => tracing::debug!(%peer, %error, "closed during the TLS handshake"),
+            },
+        }
+        None
+    }
+}
