@@ -171,6 +171,7 @@ impl ClientListeners {
         })?;
         let mqtt = MqttProtocol::new(MqttDeps {
             env: env.clone(),
+            net: net.clone(),
             config: config.clone(),
             broker: broker.clone(),
             registry: registry.clone(),

@@ -1,6 +1,6 @@
 //! Messages that the engine drops or skips. Each is counted and logged here, under one reason.
 
-use std::fmt::Display;
+use std::{fmt::Display, sync::atomic::Ordering};
 
 use super::{delivery::Lost, metrics::MqttMetrics};
 
@@ -82,6 +82,9 @@ impl MqttMetrics {
             ),
         };
         counter.inc_by(count);
+        if !matches!(why, Dropped::Header | Dropped::RetainedLimit) {
+            self.messages_dropped.fetch_add(count, Ordering::Relaxed);
+        }
         tracing::warn!(%client_id, reason, count, cause, %detail, "mqtt data dropped");
     }
 }

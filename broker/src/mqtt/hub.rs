@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{
     MqttStats,
-    delivery::{Dispatchers, Target},
+    delivery::{Broadcasts, Dispatchers, Target},
     limits::WILLS_AT_ONCE,
     metrics::MqttMetrics,
     overflow::OverflowNotices,
@@ -41,6 +41,7 @@ pub(crate) struct Hub {
     pub(crate) metrics: MqttMetrics,
     /// `None` without security.
     pub(crate) rules: Option<Rules>,
+    pub(crate) broadcasts: Broadcasts,
     /// All sessions, by client identifier.
     pub(crate) sessions: DashMap<Arc<str>, Arc<SessionEntry>>,
     /// Those with a connection, by number.
@@ -88,6 +89,7 @@ impl Hub {
             core: core.clone(),
             metrics: MqttMetrics::new(&core.registry)?,
             rules: security.map(Rules::new),
+            broadcasts: Broadcasts::default(),
             sessions: DashMap::new(),
             online: DashMap::new(),
             trie: RwLock::default(),

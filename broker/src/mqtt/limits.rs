@@ -74,8 +74,9 @@ pub(crate) const SHARED_BATCH_BYTES_MAX: usize = 16 << 10;
 /// packet, so the packet size alone is no bound. More headers of a Kafka record are dropped.
 pub const USER_PROPERTIES_MAX: usize = 4096;
 
-/// `$SYS` messages that may wait beyond a full queue: the log does not have them.
-pub(crate) const BROADCAST_RESERVE: usize = 64;
+/// `$SYS` messages that may wait beyond a full queue: the log does not have them. Two whole
+/// trees fit.
+pub(crate) const BROADCAST_RESERVE: usize = 128;
 
 /// Wills that are published at once; more wait.
 pub(crate) const WILLS_AT_ONCE: usize = 1024;

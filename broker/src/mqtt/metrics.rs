@@ -1,11 +1,14 @@
 //! The metrics of the MQTT side of the broker. Handles are resolved once.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 /// Handles on all metrics of MQTT sessions and delivery.
 pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
     pub(crate) sessions_offline: IntGauge,
+    pub(crate) sessions_expired: IntCounter,
     pub(crate) subscriptions: IntGauge,
     pub(crate) inflight: IntGauge,
     pub(crate) retained: IntGauge,
@@ -14,6 +17,8 @@ pub(crate) struct MqttMetrics {
     pub(crate) received: [IntCounter; 3],
     pub(crate) sent: [IntCounter; 3],
     pub(crate) overflow: IntCounter,
+    /// The sum of the drops that cost a whole message.
+    pub(crate) messages_dropped: AtomicU64,
     /// QoS 0 for a subscriber that is too far behind.
     pub(crate) dropped_queue_full: IntCounter,
     /// Expired before it was sent.
@@ -80,6 +85,11 @@ impl MqttMetrics {
              Kafka topic.",
         )?;
         registry.register(Box::new(overflow.clone()))?;
+        let sessions_expired = IntCounter::new(
+            "mainstem_mqtt_sessions_expired_total",
+            "Offline MQTT sessions that reached their session expiry interval.",
+        )?;
+        registry.register(Box::new(sessions_expired.clone()))?;
         let by_qos = |counters: &IntCounterVec| {
             ["0", "1", "2"].map(|qos| counters.with_label_values(&[qos]))
         };
@@ -87,6 +97,7 @@ impl MqttMetrics {
         Ok(Self {
             sessions_online: sessions.with_label_values(&["online"]),
             sessions_offline: sessions.with_label_values(&["offline"]),
+            sessions_expired,
             subscriptions: gauge(
                 "mainstem_mqtt_subscriptions",
                 "Subscriptions of connected MQTT sessions.",
@@ -104,6 +115,7 @@ impl MqttMetrics {
             received: by_qos(&received),
             sent: by_qos(&sent),
             overflow,
+            messages_dropped: AtomicU64::new(0),
             dropped_queue_full: reason("queue_full"),
             dropped_expired: reason("expired"),
             dropped_retention: reason("retention"),

@@ -43,6 +43,7 @@ mod session;
 mod share;
 mod timers;
 pub(crate) mod topic;
+mod totals;
 mod trie;
 mod types;
 mod wills;
@@ -58,6 +59,7 @@ pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_M
 pub use mapping::forged_header;
 pub use session::{PublishTicket, Session};
 pub use topic::has_control_character;
+pub use totals::MqttTotals;
 pub use types::{
     ConnectError, ConnectRequest, Connected, Delivery, Disconnect, ENCODING_SLOTS, Message,
     MessageProperties, MqttStats, OutboundPhase, Publish, PublishError, QoS, Rejection, Resume,
@@ -128,9 +130,9 @@ impl Mqtt {
     }
 
     /// Gives a message that is not in the log (`$SYS` topics) to the present subscribers, with
-    /// QoS 0. It is dropped for those who have stopped reading.
+    /// QoS 0, and keeps it for new subscriptions. It is dropped for clients that have stopped reading.
     pub fn broadcast(&self, topic: &str, payload: Bytes) {
-        self.hub.broadcast(topic, payload);
+        self.hub.broadcasts.publish(&self.hub, topic, payload);
     }
 
     /// The Receive Maximum to announce now: the configured one, but less during an upgrade.

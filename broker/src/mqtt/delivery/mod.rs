@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use broadcast::Broadcasts;
 pub(crate) use catch_up::{Lost, OwnFilters, Reading};
 pub(crate) use position::Position;
 pub(crate) use refresh::partitions_of;

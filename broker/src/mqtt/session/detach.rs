@@ -149,7 +149,10 @@ impl Hub {
         }
         match kind {
             TimerKind::Will => self.publish_pending_will(&entry, epoch),
-            TimerKind::Expiry => self.end_session(&entry).await,
+            TimerKind::Expiry => {
+                self.metrics.sessions_expired.inc();
+                self.end_session(&entry).await;
+            }
         }
     }
 

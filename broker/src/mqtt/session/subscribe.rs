@@ -150,6 +150,9 @@ impl Hub {
         let mut renewed = HashSet::new();
         jobs.reverse();
         jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
+        for job in jobs.iter().rev() {
+            self.broadcasts.send_latest(self, entry, &job.subscription);
+        }
         let mut state = entry.state.lock();
         let queued = &mut state.inbox.retained_jobs;
         queued.retain(|job| !renewed.contains(&job.subscription.full));

@@ -127,8 +127,11 @@ pub struct PublishOut<'a> {
     pub qos: QoS,
     /// The retain flag that this subscriber is to see.
     pub retain: bool,
-    /// The topic, a legal topic name. Of these rules only its length is looked at here.
+    /// The topic: a legal topic name, or empty if the client knows `topic_alias`. Only its length is
+    /// checked here.
     pub topic: &'a str,
+    /// The topic alias, for version 5 only.
+    pub topic_alias: Option<NonZeroU16>,
     /// The identifier; `Some` exactly for QoS 1 and 2.
     pub packet_id: Option<PacketId>,
     /// Seconds that are left until the message expires.
@@ -136,8 +139,7 @@ pub struct PublishOut<'a> {
     /// Identifiers of the subscriptions that matched.
     pub subscription_ids: &'a [u32],
     /// The raw block ([`Properties::raw`]) of the other properties: the same for all subscribers,
-    /// without those that fields of this struct stand for, and without a topic alias. Ignored
-    /// before version 5.
+    /// without those that fields of this struct stand for. Ignored before version 5.
     pub properties: &'a [u8],
     /// The payload.
     pub payload: &'a Bytes,
@@ -188,7 +190,8 @@ impl PublishOut<'_> {
             .iter()
             .map(|&id| 1 + varint::len(id))
             .sum();
-        expiry + ids + self.properties.len()
+        let alias = if self.topic_alias.is_some() { 3 } else { 0 };
+        expiry + alias + ids + self.properties.len()
     }
 
     fn remaining(&self, peer: &Peer) -> Result<usize, EncodeError> {
@@ -221,6 +224,10 @@ impl PublishOut<'_> {
         if let Some(secs) = self.expiry_secs {
             out.put_u8(PropertyId::MessageExpiryInterval.byte());
             out.put_u32(secs);
+        }
+        if let Some(alias) = self.topic_alias {
+            out.put_u8(PropertyId::TopicAlias.byte());
+            out.put_u16(alias.get());
         }
         for &id in self.subscription_ids {
             out.put_u8(PropertyId::SubscriptionIdentifier.byte());

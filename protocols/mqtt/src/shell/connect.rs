@@ -55,6 +55,8 @@ pub(crate) struct Start {
     pub(crate) window: u16,
     /// And from it, as CONNACK says.
     pub(crate) receive_maximum: u16,
+    /// Topic aliases that the client accepts.
+    pub(crate) topic_alias_maximum: u16,
     /// Of the CONNECT, as the client asked: a DISCONNECT may not raise it from 0.
     pub(crate) session_expiry_s: u32,
     /// One and a half keep alive periods.
@@ -332,6 +334,7 @@ fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opene
             is_bridge: connect.is_bridge,
             window: window(context, connect),
             receive_maximum: granted.receive_maximum,
+            topic_alias_maximum: connect.topic_alias_maximum(),
             session_expiry_s: connect.session_expiry_secs(),
             keep_alive: (keep_alive > 0).then(|| Duration::from_millis(keep_alive)),
             inbound_qos2: connected.inbound_qos2,

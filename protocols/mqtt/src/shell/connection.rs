@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use self::takeover::Takeover;
 use super::{
     Context,
+    aliases::Aliases,
     connect::Start,
     convert,
     deadlines::{Deadlines, Passed},
@@ -57,6 +58,8 @@ pub(crate) struct Shell<'s> {
     inbound: Inbound<'s>,
     unacked: Unacked,
     outbound: Outbound<'s>,
+    /// `None` if the client accepts no topic aliases.
+    aliases: Option<Box<Aliases>>,
     output: Output,
     /// Reading pauses when the output holds this much: its messages, and a full output of replies.
     reply_limit: usize,
@@ -109,6 +112,7 @@ impl<'s> Shell<'s> {
             inbound: Inbound::default(),
             unacked: Unacked::default(),
             outbound: Outbound::default(),
+            aliases: Aliases::up_to(start.topic_alias_maximum.min(mqtt.outgoing_aliases_max)),
             // A client that takes no CONNACK takes nothing.
             end: start.output.is_idle().then_some(End::Lost),
             cause: None,

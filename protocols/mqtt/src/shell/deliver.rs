@@ -3,12 +3,12 @@
 //! What all receivers share is encoded once: the head (everything before the payload) of a message
 //! for its version and for "with packet identifier" or not, in the message's own slots. A receiver
 //! gets a copy with its own first byte and packet identifier written into it; only a remaining
-//! expiry or subscription identifiers make a head of its own.
+//! expiry, subscription identifiers or a topic alias make a head of its own.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_broker::{Delivery, Message, has_control_character};
 
-use super::{convert, output::Output};
+use super::{aliases::Aliases, convert, output::Output};
 use crate::{
     codec::{EncodeError, PacketId, Peer, PublishOut, QoS, Version, varint},
     machine::SendPublish,
@@ -54,6 +54,7 @@ impl Unsent {
 pub(crate) fn write(
     send: &SendPublish<Delivery>,
     peer: &Peer,
+    aliases: Option<&mut Aliases>,
     now_ms: i64,
     output: &mut Output,
 ) -> Result<(), Unsent> {
@@ -71,7 +72,9 @@ pub(crate) fn write(
         });
     };
     let subscription_ids = send.delivery.subscription_ids.as_slice();
-    if v5 && (expiry_secs.is_some() || !subscription_ids.is_empty()) {
+    let has_own_properties = v5 && (expiry_secs.is_some() || !subscription_ids.is_empty());
+    let mut is_written = false;
+    if has_own_properties || aliases.is_some() {
         let properties = layout
             .properties(head, send.packet_id.is_some())
             .ok_or(Unsent::TooLarge)?;
@@ -80,16 +83,22 @@ pub(crate) fn write(
             qos: send.qos,
             retain: send.delivery.retain,
             topic: &message.topic,
+            topic_alias: None,
             packet_id: send.packet_id,
             expiry_secs,
             subscription_ids,
             properties,
             payload: &message.payload,
         };
-        publish
-            .encode_head(peer, output.tail())
-            .map_err(|_: EncodeError| Unsent::TooLarge)?;
-    } else {
+        is_written = aliases.is_some_and(|it| it.encode_head(&publish, peer, output.tail()));
+        if !is_written && has_own_properties {
+            publish
+                .encode_head(peer, output.tail())
+                .map_err(|_: EncodeError| Unsent::TooLarge)?;
+            is_written = true;
+        }
+    }
+    if !is_written {
         if layout.packet_bytes > peer.packet_bytes_max as usize {
             return Err(Unsent::TooLarge);
         }
@@ -120,6 +129,7 @@ fn shared_head(message: &Message, version: Version, with_packet_id: bool) -> &By
             },
             retain: false,
             topic: &message.topic,
+            topic_alias: None,
             packet_id: with_packet_id.then_some(PacketId::FIRST),
             expiry_secs: None,
             subscription_ids: &[],

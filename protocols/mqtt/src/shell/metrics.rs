@@ -1,5 +1,7 @@
 //! What is counted.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use mainstem_broker::{QoS, Rejection};
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
@@ -41,11 +43,27 @@ pub(crate) struct Metrics {
     disconnects: IntCounterVec,
     publish_seconds: [Histogram; 3],
     unsent: IntCounterVec,
+    /// The sum over all reasons.
+    unsent_total: AtomicU64,
     rejected: IntCounterVec,
     produced_bytes: IntCounter,
     produced_records: IntCounter,
     fetched_bytes: IntCounter,
     fetched_records: IntCounter,
+}
+
+/// What all connections have carried since the node started.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Totals {
+    pub(crate) packets_received: u64,
+    pub(crate) packets_sent: u64,
+    pub(crate) connects: u64,
+    pub(crate) publishes_received: u64,
+    pub(crate) publishes_sent: u64,
+    pub(crate) publishes_unsent: u64,
+    /// Of the publishes that were accepted.
+    pub(crate) payload_bytes_received: u64,
+    pub(crate) payload_bytes_sent: u64,
 }
 
 /// A connection that is counted as live until this is dropped.
@@ -113,6 +131,7 @@ impl Metrics {
             disconnects,
             publish_seconds: ["0", "1", "2"].map(|qos| publish_seconds.with_label_values(&[qos])),
             unsent,
+            unsent_total: AtomicU64::new(0),
             rejected,
             produced_bytes: flow(
                 registry,
@@ -198,6 +217,23 @@ impl Metrics {
     /// A message was not sent; `reason` is one of a fixed set.
     pub(crate) fn unsent(&self, reason: &'static str) {
         self.unsent.with_label_values(&[reason]).inc();
+        self.unsent_total.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn totals(&self) -> Totals {
+        let of = |counters: &[IntCounter], kind: PacketType| {
+            counters.get(kind as usize).map_or(0, IntCounter::get)
+        };
+        Totals {
+            packets_received: self.received.iter().map(IntCounter::get).sum(),
+            packets_sent: self.sent.iter().map(IntCounter::get).sum(),
+            connects: of(&self.received, PacketType::Connect),
+            publishes_received: of(&self.received, PacketType::Publish),
+            publishes_sent: of(&self.sent, PacketType::Publish),
+            publishes_unsent: self.unsent_total.load(Ordering::Relaxed),
+            payload_bytes_received: self.produced_bytes.get(),
+            payload_bytes_sent: self.fetched_bytes.get(),
+        }
     }
 }
 

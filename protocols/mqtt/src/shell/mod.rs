@@ -12,7 +12,7 @@
 //! - `connection`: the loop of one connection; `inbound` and `outbound` are its two halves,
 //!   `deadlines` its clock, `guard` its login and `throttle` its quotas.
 //! - `input`, `output`: bytes in, bytes out; both hold nothing while a connection is idle.
-//! - `deliver`: one PUBLISH to a client, encoded once per message and shared.
+//! - `deliver`: one PUBLISH to a client, encoded once per message and shared; `aliases` shortens its topic.
 //! - `unacked`: QoS 0 publishes, whose failures nobody is told of.
 //! - `end`: how connections end, and what is said then; `sys`: what the node tells of itself.
 //!
@@ -28,6 +28,7 @@
 //! What may not live here: rules of the protocol (`codec`, `machine`), what a topic or a session is
 //! (the broker).
 
+mod aliases;
 mod client_id;
 mod connect;
 mod connection;
@@ -51,7 +52,7 @@ use std::sync::Arc;
 use mainstem_broker::{Broker, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_MAX};
 use mainstem_config::Config;
 use mainstem_env::Env;
-use mainstem_net::{Connection, Handler};
+use mainstem_net::{Connection, Handler, NetMetrics};
 
 use crate::codec::Limits;
 use client_id::ClientIdPattern;
@@ -70,6 +71,8 @@ pub struct MqttDeps {
     pub config: Arc<Config>,
     /// What stores and delivers.
     pub broker: Broker,
+    /// What the listeners count, for `$SYS`.
+    pub net: NetMetrics,
     /// Where metrics are registered.
     pub registry: prometheus::Registry,
 }
@@ -138,7 +141,7 @@ impl MqttProtocol {
             broker: deps.broker,
         };
         let context = Arc::new(context);
-        sys::start(&context);
+        sys::start(&context, deps.net);
         Ok(Self { context })
     }
 

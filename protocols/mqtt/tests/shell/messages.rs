@@ -336,7 +336,11 @@ async fn a_node_tells_of_itself() {
         .await;
     let mut expected = text("$SYS/broker/clients/connected");
     expected.push(b'1');
-    assert_eq!(client.packet().await, (0x30, expected));
+    let (first, body) = client.packet().await;
+    assert_eq!(first, 0x31, "the latest value, retained");
+    if body != expected {
+        assert_eq!(client.packet().await, (0x30, expected));
+    }
 }
 
 #[tokio::test]

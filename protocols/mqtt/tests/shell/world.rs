@@ -96,6 +96,7 @@ impl World {
             env: env.clone(),
             config,
             broker: broker.clone(),
+            net: mainstem_net::NetMetrics::register(&prometheus::Registry::new()).expect("metrics"),
             registry: registry.clone(),
         };
         Self {

@@ -216,6 +216,7 @@ fn publish_has_exact_bytes_in_every_version() {
         qos: QoS::AtLeastOnce,
         retain: true,
         topic: "a/b",
+        topic_alias: None,
         packet_id: Some(id()),
         expiry_secs: Some(10),
         subscription_ids: &[1, 128],

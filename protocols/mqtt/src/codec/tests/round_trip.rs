@@ -258,6 +258,7 @@ proptest! {
             qos: publish.qos,
             retain: publish.retain,
             topic: publish.topic.as_ref().unwrap().as_str(),
+            topic_alias: None,
             packet_id: publish.packet_id,
             expiry_secs,
             subscription_ids: &ids,

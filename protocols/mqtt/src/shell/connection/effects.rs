@@ -112,7 +112,8 @@ impl Shell<'_> {
 
     pub(super) fn write(&mut self, message: &SendPublish<Delivery>) {
         let now_ms = self.context.env.wall_ms();
-        match deliver::write(message, &self.peer, now_ms, &mut self.output) {
+        let aliases = self.aliases.as_deref_mut();
+        match deliver::write(message, &self.peer, aliases, now_ms, &mut self.output) {
             Ok(()) => {
                 self.reply_limit = self.output.len() + OUTPUT_BYTES_MAX;
                 let metrics = &self.context.metrics;

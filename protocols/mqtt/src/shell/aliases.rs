@@ -1,0 +1,73 @@
+//! The topic aliases that a connection sets for its client (MQTT 5.0 section 3.3.2.3.4).
+//!
+//! The first topics get one and keep it, as in Mosquitto. Replacing aliases would cost every
+//! message three bytes and its own encoding once a client has more topics than aliases.
+//!
+//! An alias is set as its packet enters the output, so the client always learns it before its use,
+//! and a message that is resent on a later connection has its topic again.
+
+use std::{collections::HashMap, num::NonZeroU16};
+
+use bytes::BytesMut;
+
+use crate::codec::{Peer, PublishOut};
+
+/// Bytes of the topics that have an alias on one connection. Further topics get none.
+const TOPIC_BYTES_MAX: usize = 1 << 20;
+
+/// The aliases of one connection.
+#[derive(Debug)]
+pub(crate) struct Aliases {
+    by_topic: HashMap<Box<str>, NonZeroU16>,
+    max: u16,
+    topic_bytes: usize,
+}
+
+// === impl Aliases ===
+
+impl Aliases {
+    /// `None` if the connection may have none.
+    pub(crate) fn up_to(max: u16) -> Option<Box<Self>> {
+        (max > 0).then(|| {
+            Box::new(Self {
+                by_topic: HashMap::new(),
+                max,
+                topic_bytes: 0,
+            })
+        })
+    }
+
+    /// Appends the head of `publish` with an alias. Appends nothing and returns `false` if no alias is
+    /// left, or if the packet would exceed the client's Maximum Packet Size with it.
+    pub(crate) fn encode_head(
+        &mut self,
+        publish: &PublishOut<'_>,
+        peer: &Peer,
+        out: &mut BytesMut,
+    ) -> bool {
+        let mut encode = |topic, alias| {
+            let aliased = PublishOut {
+                topic,
+                topic_alias: Some(alias),
+                ..*publish
+            };
+            aliased.encode_head(peer, out).is_ok()
+        };
+        let topic = publish.topic;
+        if let Some(&alias) = self.by_topic.get(topic) {
+            return encode("", alias);
+        }
+        let Some(alias) = self.next(topic).filter(|&alias| encode(topic, alias)) else {
+            return false;
+        };
+        self.topic_bytes += topic.len();
+        self.by_topic.insert(topic.into(), alias);
+        true
+    }
+
+    fn next(&self, topic: &str) -> Option<NonZeroU16> {
+        let alias = u16::try_from(self.by_topic.len() + 1).ok()?;
+        let fits = alias <= self.max && self.topic_bytes + topic.len() <= TOPIC_BYTES_MAX;
+        NonZeroU16::new(alias).filter(|_| fits)
+    }
+}
