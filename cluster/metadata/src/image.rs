@@ -13,7 +13,7 @@ use mainstem_record::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{EpochFloors, FeatureLevel, apply::MIN_INSYNC_CONFIG, security::SecurityState};
+use crate::{EpochFloors, FeatureLevel, apply::MIN_INSYNC_CONFIG, mqtt_routes::RouteTable, security::SecurityState};
 
 /// What [`PartitionRecord::end_of_epoch`] tells readers of whom nothing was taken back.
 pub const NO_END: Offset = Offset(i64::MAX);
@@ -47,6 +47,8 @@ pub struct Image {
     pub group_configs: OrdMap<String, OrdMap<String, String>>,
     /// What was decided about the first level of MQTT topics.
     pub routes: OrdMap<String, Route>,
+    /// The routes that operators have added. They come before `routes`.
+    pub mqtt_routes: Arc<RouteTable>,
     /// ACLs, quotas and bans.
     pub security: SecurityState,
 }

@@ -28,6 +28,7 @@ pub mod image;
 pub mod incarnation;
 pub mod invariants;
 mod log;
+pub mod mqtt_routes;
 mod quorum;
 mod raft;
 pub mod rules;

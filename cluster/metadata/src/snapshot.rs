@@ -13,6 +13,7 @@ use crate::{
     EpochFloors, FeatureLevel,
     error::StoreError,
     image::{Broker, Complete, Image, Route, Topic},
+    mqtt_routes::RouteTable,
     security::SecurityState,
 };
 
@@ -55,6 +56,8 @@ struct Form {
     group_configs: OrdMap<String, OrdMap<String, String>>,
     #[serde(default, skip_serializing_if = "SecurityState::is_unused")]
     security: SecurityState,
+    #[serde(default, skip_serializing_if = "RouteTable::is_empty")]
+    mqtt_routes: Arc<RouteTable>,
 }
 
 /// The bytes of an image.
@@ -73,6 +76,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         per_broker_configs: image.per_broker_configs.clone(),
         group_configs: image.group_configs.clone(),
         security: image.security.clone(),
+        mqtt_routes: image.mqtt_routes.clone(),
         routes: image
             .routes
             .iter()
@@ -123,6 +127,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         per_broker_configs: form.per_broker_configs,
         group_configs: form.group_configs,
         security: form.security,
+        mqtt_routes: form.mqtt_routes,
         routes: form.routes.into_iter().collect(),
     })
 }

@@ -9,6 +9,7 @@
 mod brokers;
 mod copies;
 mod isr;
+mod mqtt_routes;
 mod seals;
 mod security;
 mod segments;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 
 use mainstem_record::{PartitionId, TopicId};
 
-pub use self::security::{ACLS_MAX, BANS_MAX, QUOTA_ENTITIES_MAX};
+pub use self::{mqtt_routes::{MQTT_ROUTE_OFFSETS_MAX, MQTT_ROUTES_KEPT_MAX, MQTT_ROUTES_MAX}, security::{ACLS_MAX, BANS_MAX, QUOTA_ENTITIES_MAX}};
 use crate::{
     command::{Applied, ApplyError, Command},
     image::{Image, PartitionRecord, Route, RouteTarget, Topic},
@@ -135,6 +136,7 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         } => segments::replace(image, *partition, old, new),
         Command::AllocateProducerIds { count } => allocate_producer_ids(image, *count),
         Command::DecideRoute { level, target } => decide_route(image, level, *target),
+        Command::AlterMqttRoutes { change } => mqtt_routes::alter(image, change),
         Command::EnableSecurity => security::enable(image),
         Command::AlterAcls { add, remove } => security::alter_acls(image, add, remove),
         Command::AlterQuotas { changes } => security::alter_quotas(image, changes),

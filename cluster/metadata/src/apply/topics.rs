@@ -98,6 +98,7 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
     for level in dangling {
         image.routes.remove(&level);
     }
+    super::mqtt_routes::topic_deleted(image, &topic.name);
     Ok(Applied::TopicDeleted)
 }
 

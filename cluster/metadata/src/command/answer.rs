@@ -97,6 +97,11 @@ pub enum Applied {
     /// [`Command::EnableSecurity`], [`Command::AlterAcls`], [`Command::AlterQuotas`] and
     /// [`Command::AlterBans`].
     SecurityAltered,
+    /// [`Command::AlterMqttRoutes`].
+    MqttRoutesAltered {
+        /// An image of this version has the change.
+        version: u64,
+    },
 }
 
 /// The segment that a seal opened.
@@ -319,6 +324,17 @@ pub enum ApplyError {
         required: FeatureLevel,
         /// The cluster's level.
         current: FeatureLevel,
+    },
+    /// The MQTT routes are not those that the proposer saw.
+    #[error("the MQTT routes were changed concurrently")]
+    MqttRoutesChanged,
+    /// The table of MQTT routes is full.
+    #[error("a cluster holds at most {limit} {what}")]
+    MqttRouteLimit {
+        /// Which limit.
+        what: String,
+        /// Its value.
+        limit: usize,
     },
 }
 

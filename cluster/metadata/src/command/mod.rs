@@ -26,6 +26,7 @@ pub use self::{
 use crate::{
     FeatureLevel,
     image::{Endpoint, Roles, RouteTarget, TopicOrigin},
+    mqtt_routes::RouteChange,
     security::{Acl, BanTarget, QuotaChange},
 };
 
@@ -299,6 +300,11 @@ pub enum Command {
         /// The proposed target; an own topic must exist.
         target: RouteTarget,
     },
+    /// Adds, removes or settles an operator's MQTT route. Answers [`Applied::MqttRoutesAltered`].
+    AlterMqttRoutes {
+        /// The change.
+        change: RouteChange,
+    },
     /// Records that a node runs with security. Answers [`Applied::SecurityAltered`].
     EnableSecurity,
     /// Removes and adds ACLs, all or none. Answers [`Applied::SecurityAltered`].
@@ -334,6 +340,7 @@ impl Command {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
             Self::AlterPerBrokerConfigs { .. }
             | Self::AlterGroupConfigs { .. }
+            | Self::AlterMqttRoutes { .. }
             | Self::EnableSecurity
             | Self::AlterAcls { .. }
             | Self::AlterQuotas { .. }

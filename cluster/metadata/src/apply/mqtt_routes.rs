@@ -1,0 +1,130 @@
+//! [`Command::AlterMqttRoutes`](crate::Command::AlterMqttRoutes).
+//!
+//! The proposer checks what a route means, such as whether it shadows another, and names the version
+//! of the table that it checked against.
+
+use std::sync::Arc;
+
+use mainstem_record::{Offset, TopicId};
+
+use crate::{
+    command::{Applied, ApplyError},
+    image::Image,
+    mqtt_routes::{Boundary, MqttRoute, RouteChange, RouteTable, TopicOffsets},
+};
+
+/// Active MQTT routes.
+pub const MQTT_ROUTES_MAX: usize = 1_000;
+/// Active routes, and removed ones that stored records may still depend on.
+pub const MQTT_ROUTES_KEPT_MAX: usize = 2_000;
+/// Offsets in the boundaries of all routes, beyond which none is added. A removal always succeeds.
+pub const MQTT_ROUTE_OFFSETS_MAX: usize = 500_000;
+
+pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, ApplyError> {
+    if let RouteChange::Add { expected, .. } | RouteChange::Remove { expected, .. } = change
+        && *expected != image.mqtt_routes.version()
+    {
+        return Err(ApplyError::MqttRoutesChanged);
+    }
+    let begin = |offsets: &TopicOffsets| Boundary {
+        version: image.version,
+        offsets: offsets.clone(),
+        is_settled: false,
+    };
+    let mut routes = image.mqtt_routes.all().to_vec();
+    match change {
+        RouteChange::Add {
+            pattern,
+            topic,
+            from_now,
+            offsets,
+            ..
+        } => {
+            let topic = image.topic_by_id(*topic).ok_or(ApplyError::UnknownTopic)?;
+            if check_room(&routes).is_err() {
+                routes.retain(|route| !is_spent(image, route));
+                check_room(&routes)?;
+            }
+            routes.push(Arc::new(MqttRoute {
+                pattern: pattern.clone(),
+                topic: topic.name.clone(),
+                partitions: i32::try_from(topic.partitions.len()).unwrap_or(1),
+                from_now: *from_now,
+                added: begin(offsets),
+                removed: None,
+            }));
+        }
+        RouteChange::Remove { route, offsets, .. } => {
+            let mut all = routes.iter_mut();
+            let found = all.find(|known| known.is_active() && known.added.version == *route);
+            let found = found.ok_or(ApplyError::MqttRoutesChanged)?;
+            Arc::make_mut(found).removed = Some(begin(offsets));
+        }
+        RouteChange::Settle { boundary, offsets } => {
+            let is_open = |last: &Boundary| last.version == *boundary && !last.is_settled;
+            let Some(route) = routes.iter_mut().find(|it| is_open(it.last_change())) else {
+                return Ok(Applied::MqttRoutesAltered { version: *boundary });
+            };
+            let route = Arc::make_mut(route);
+            let last = route.removed.as_mut().unwrap_or(&mut route.added);
+            for (topic, ends) in offsets {
+                last.offsets.entry(*topic).or_insert_with(|| ends.clone());
+            }
+            last.is_settled = true;
+        }
+    }
+    image.mqtt_routes = Arc::new(RouteTable::from(routes));
+    let version = image.version;
+    Ok(Applied::MqttRoutesAltered { version })
+}
+
+/// Forgets the removed routes into a topic that was just deleted, unless other records need them.
+pub(super) fn topic_deleted(image: &mut Image, name: &str) {
+    if image.mqtt_routes.to_topic(name).is_empty() {
+        return;
+    }
+    let mut routes = image.mqtt_routes.all().to_vec();
+    routes.retain(|route| route.topic != name || !is_spent(image, route));
+    image.mqtt_routes = Arc::new(RouteTable::from(routes));
+}
+
+fn check_room(routes: &[Arc<MqttRoute>]) -> Result<(), ApplyError> {
+    let active = routes.iter().filter(|route| route.is_active()).count();
+    let boundaries = routes
+        .iter()
+        .flat_map(|route| route.removed.iter().chain([&route.added]));
+    let offsets = boundaries.flat_map(|boundary| boundary.offsets.values());
+    let offsets = offsets.map(Vec::len).sum();
+    let kept = "MQTT routes, with removed ones whose records are still stored";
+    for (count, limit, what) in [
+        (active, MQTT_ROUTES_MAX, "MQTT routes"),
+        (routes.len(), MQTT_ROUTES_KEPT_MAX, kept),
+        (offsets, MQTT_ROUTE_OFFSETS_MAX, "offsets of MQTT routes"),
+    ] {
+        if count >= limit {
+            let what = what.to_owned();
+            return Err(ApplyError::MqttRouteLimit { what, limit });
+        }
+    }
+    Ok(())
+}
+
+/// Whether a route is removed, and no stored record was written while it held.
+fn is_spent(image: &Image, route: &MqttRoute) -> bool {
+    let Some(removed) = &route.removed else {
+        return false;
+    };
+    let has_records = |(id, ends): (&TopicId, &Vec<Offset>)| {
+        let Some(topic) = image.topic_by_id(*id) else {
+            return false;
+        };
+        let starts = route.added.offsets.get(id);
+        let mut partitions = topic.partitions.iter().zip(ends).enumerate();
+        partitions.any(|(index, (partition, end))| {
+            let start = starts.and_then(|starts| starts.get(index)).copied();
+            start.unwrap_or(Offset::ZERO).max(partition.log_start) < *end
+        })
+    };
+    (removed.is_settled || image.topic(&route.topic).is_none())
+        && !removed.offsets.iter().any(has_records)
+}

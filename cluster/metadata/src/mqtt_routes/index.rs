@@ -1,0 +1,58 @@
+//! The filters of the routes as a trie of levels.
+
+use std::collections::BTreeMap;
+
+/// A node; the root stands for the trie. It holds positions in the table, in ascending order.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Index {
+    /// The routes whose filter ends here.
+    exact: Vec<usize>,
+    /// The routes whose filter goes on with `#`.
+    below: Vec<usize>,
+    named: BTreeMap<String, Self>,
+    /// The child for `+`.
+    any: Option<Box<Self>>,
+}
+
+impl Index {
+    pub(super) fn insert(&mut self, filter: &str, position: usize) {
+        let mut node = self;
+        for level in filter.split('/') {
+            node = match level {
+                "#" => return node.below.push(position),
+                "+" => node.any.get_or_insert_default(),
+                _ => node.named.entry(level.to_owned()).or_default(),
+            };
+        }
+        node.exact.push(position);
+    }
+
+    /// The lowest position that `accept` takes, of the filters that match `topic`.
+    pub(super) fn first(&self, topic: &str, accept: &impl Fn(usize) -> bool) -> Option<usize> {
+        if !topic.starts_with('$') {
+            return self.search(Some(topic), accept);
+        }
+        // A leading wildcard does not match it.
+        let (level, rest) = split(topic);
+        self.named.get(level)?.search(rest, accept)
+    }
+
+    fn search(&self, topic: Option<&str>, accept: &impl Fn(usize) -> bool) -> Option<usize> {
+        let first_of = |positions: &[usize]| positions.iter().copied().find(|at| accept(*at));
+        let deeper = match topic.map(split) {
+            None => first_of(&self.exact),
+            Some((level, rest)) => {
+                let children = self.named.get(level).into_iter().chain(self.any.as_deref());
+                children.filter_map(|child| child.search(rest, accept)).min()
+            }
+        };
+        deeper.into_iter().chain(first_of(&self.below)).min()
+    }
+}
+
+fn split(topic: &str) -> (&str, Option<&str>) {
+    match topic.split_once('/') {
+        Some((level, rest)) => (level, Some(rest)),
+        None => (topic, None),
+    }
+}

@@ -1,0 +1,201 @@
+//! The routes that operators add: an ordered list from MQTT filters to Kafka topics. Pure.
+//!
+//! A removed route stays in the list for as long as records may depend on it. Each route records the
+//! offsets at which it began and ended, so the MQTT topic of a stored record never changes with the
+//! list. See `docs/decisions/0061-mqtt-routes.md`.
+
+mod index;
+mod pattern;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_record::{Offset, PartitionId, TopicId};
+use serde::{Deserialize, Serialize};
+
+use self::index::Index;
+pub use self::pattern::{PATTERN_BYTES_MAX, PATTERN_LEVELS_MAX, PatternError, RoutePattern};
+
+/// An offset for each partition of some topics, by index. What is absent is 0.
+pub type TopicOffsets = BTreeMap<TopicId, Vec<Offset>>;
+
+/// The routes in the order in which they were added, with their indexes. It is stored as the list.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "Vec<Arc<MqttRoute>>", into = "Vec<Arc<MqttRoute>>")]
+pub struct RouteTable {
+    routes: Vec<Arc<MqttRoute>>,
+    by_filter: Index,
+    by_topic: BTreeMap<String, Vec<Arc<MqttRoute>>>,
+    version: u64,
+}
+
+/// Where the MQTT topics that a filter matches are stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MqttRoute {
+    /// The filter and the key template.
+    pub pattern: RoutePattern,
+    /// The name of its Kafka topic.
+    pub topic: String,
+    /// The partitions that the topic gets if a publish has to create it again.
+    pub partitions: i32,
+    /// Whether its MQTT topics may have had stored data when it was added.
+    pub from_now: bool,
+    /// Where it began. The version identifies the route.
+    pub added: Boundary,
+    /// Where it ended.
+    pub removed: Option<Boundary>,
+}
+
+/// Where in the log a route began or ended.
+///
+/// The topics that gain MQTT topics by the change are measured before it. Those that lose some are
+/// measured after it, which settles the boundary. So no record falls between the two.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Boundary {
+    /// The image version of the change.
+    pub version: u64,
+    /// The ends of the partitions concerned.
+    pub offsets: TopicOffsets,
+    /// Whether `offsets` has the topics that lose MQTT topics, too.
+    pub is_settled: bool,
+}
+
+/// A change of the routes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum RouteChange {
+    /// Appends a route.
+    Add {
+        /// The [`RouteTable::version`] that the proposer has checked it against.
+        expected: u64,
+        /// The filter and the key template.
+        pattern: RoutePattern,
+        /// Its Kafka topic, which must exist.
+        topic: TopicId,
+        /// See [`MqttRoute::from_now`].
+        from_now: bool,
+        /// The ends of that topic.
+        offsets: TopicOffsets,
+    },
+    /// Ends a route.
+    Remove {
+        /// The [`RouteTable::version`] at which `offsets` were chosen.
+        expected: u64,
+        /// The version at which it was added.
+        route: u64,
+        /// The ends of the topics that take its MQTT topics over.
+        offsets: TopicOffsets,
+    },
+    /// Settles a boundary. The first one stands, and a later one is no error.
+    Settle {
+        /// The boundary's version.
+        boundary: u64,
+        /// The ends of the topics that have lost MQTT topics.
+        offsets: TopicOffsets,
+    },
+}
+
+// === impl RouteTable ===
+
+impl RouteTable {
+    /// Whether it has no route, not even a removed one.
+    pub fn is_empty(&self) -> bool {
+        self.routes.is_empty()
+    }
+
+    /// The latest version at which one of its routes was added or removed; 0 without routes.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// All routes in order, removed ones too.
+    pub fn all(&self) -> &[Arc<MqttRoute>] {
+        &self.routes
+    }
+
+    /// The routes that publishes follow, in order.
+    pub fn active(&self) -> impl Iterator<Item = &Arc<MqttRoute>> {
+        self.routes.iter().filter(|route| route.is_active())
+    }
+
+    /// The routes into a Kafka topic in order, removed ones too.
+    pub fn to_topic(&self, kafka_topic: &str) -> &[Arc<MqttRoute>] {
+        self.by_topic.get(kafka_topic).map_or(&[], Vec::as_slice)
+    }
+
+    /// The route that a publish to `mqtt_topic` follows.
+    pub fn find(&self, mqtt_topic: &str) -> Option<&Arc<MqttRoute>> {
+        self.first(mqtt_topic, MqttRoute::is_active)
+    }
+
+    /// The first route that matches `mqtt_topic` and that `accept` takes. It does not allocate.
+    pub fn first(
+        &self,
+        mqtt_topic: &str,
+        accept: impl Fn(&MqttRoute) -> bool,
+    ) -> Option<&Arc<MqttRoute>> {
+        if self.routes.is_empty() {
+            return None;
+        }
+        let accept = |at: usize| self.routes.get(at).is_some_and(|route| accept(route));
+        self.routes.get(self.by_filter.first(mqtt_topic, &accept)?)
+    }
+}
+
+impl From<Vec<Arc<MqttRoute>>> for RouteTable {
+    fn from(routes: Vec<Arc<MqttRoute>>) -> Self {
+        let mut table = Self::default();
+        for (position, route) in routes.iter().enumerate() {
+            table.by_filter.insert(route.pattern.plain(), position);
+            let of_topic = table.by_topic.entry(route.topic.clone()).or_default();
+            of_topic.push(route.clone());
+            table.version = table.version.max(route.last_change().version);
+        }
+        table.routes = routes;
+        table
+    }
+}
+
+impl From<RouteTable> for Vec<Arc<MqttRoute>> {
+    fn from(table: RouteTable) -> Self {
+        table.routes
+    }
+}
+
+// === impl MqttRoute ===
+
+impl MqttRoute {
+    /// Whether publishes follow it.
+    pub fn is_active(&self) -> bool {
+        self.removed.is_none()
+    }
+
+    /// Its removal, or else its addition.
+    pub fn last_change(&self) -> &Boundary {
+        self.removed.as_ref().unwrap_or(&self.added)
+    }
+
+    /// Whether it held when the record at `offset` of a partition of `kafka_topic` was written.
+    pub fn held_at(&self, kafka_topic: &str, partition: PartitionId, offset: Offset) -> bool {
+        let is_target = self.topic == kafka_topic;
+        let is_past = |boundary: &Boundary, gains: bool| {
+            (gains || boundary.is_settled) && offset >= boundary.offset(partition)
+        };
+        let has_ended = |removed: &Boundary| is_past(removed, !is_target);
+        is_past(&self.added, is_target) && !self.removed.as_ref().is_some_and(has_ended)
+    }
+}
+
+// === impl Boundary ===
+
+impl Boundary {
+    /// Its offset in a partition; 0 in one that was empty or created later.
+    pub fn offset(&self, partition: PartitionId) -> Offset {
+        let index = usize::try_from(partition.index.0).ok();
+        let offset = index.and_then(|index| self.offsets.get(&partition.topic)?.get(index));
+        offset.copied().unwrap_or(Offset::ZERO)
+    }
+}
