@@ -59,7 +59,8 @@ fn examples(config: &Config, clients: &ClientAddresses) -> Option<String> {
          mosquitto_pub -h {} -p {} -q 1 -t sensors/kitchen/temp -m 21.5\n  \
          kcat -b {} -C -t sensors -o beginning -e -f '%k %s\\n'\n\n  \
          An MQTT topic is the Kafka topic + '/' + the key. Topics whose first level is empty or\n  \
-         not a valid Kafka name go to the Kafka topic 'mqtt.messages', keyed by the full name.\n",
+         not a valid Kafka name go to the Kafka topic 'mqtt.messages', keyed by the full name.\n  \
+         To choose the Kafka topic and the key, add a route: mainstem mqtt route add --help\n",
         mqtt.ip(),
         mqtt.port(),
         kafka.address,

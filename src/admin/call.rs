@@ -61,7 +61,6 @@ impl Call {
         security.ok_or(Rejection::SecurityDisabled)
     }
 
-    #[allow(dead_code, reason = "for the routes under `/mqtt`")]
     pub(super) fn mqtt(&self) -> Result<Mqtt, Rejection> {
         let mqtt = self.admin().node()?.mqtt.clone();
         mqtt.ok_or(Rejection::NotBroker)

@@ -15,7 +15,7 @@ use super::{
     acls, bans,
     call::Call,
     connection::Session,
-    login, quotas,
+    login, mqtt, quotas,
     reply::{Rejection, Reply, as_json},
     status, users,
 };
@@ -47,6 +47,12 @@ const ROUTES: &[Route] = &[
     read("/bans", |call| now(bans::list(&call))),
     change("/bans/add", |call| Box::pin(bans::add(call))),
     change("/bans/remove", |call| Box::pin(bans::remove(call))),
+    read("/mqtt/routes", |call| now(mqtt::routes::list(&call))),
+    read("/mqtt/routes/test", |call| now(mqtt::routes::test(&call))),
+    change("/mqtt/routes/add", |call| Box::pin(mqtt::routes::add(call))),
+    change("/mqtt/routes/remove", |call| {
+        Box::pin(mqtt::routes::remove(call))
+    }),
 ];
 
 type RouteHandler = fn(Call) -> BoxFuture<'static, Reply>;

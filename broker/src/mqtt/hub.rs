@@ -14,8 +14,8 @@ use super::{
     delivery::{Broadcasts, Dispatchers, Target},
     limits::WILLS_AT_ONCE,
     metrics::MqttMetrics,
-    overflow::OverflowNotices,
     retained::Retained,
+    routes::Router,
     rules::Rules,
     session::{Owners, SessionEntry},
     share::ShareGroup,
@@ -58,15 +58,11 @@ pub(crate) struct Hub {
     /// It is applied as it comes, because there are other nodes.
     pub(crate) is_applying: AtomicBool,
     pub(crate) timers: Timers,
-    /// Held while a route is decided.
-    pub(crate) deciding: tokio::sync::Mutex<()>,
-    pub(crate) unrecorded: super::routes::Unrecorded,
+    pub(crate) router: Arc<Router>,
     pub(crate) will_turns: tokio::sync::Semaphore,
     /// The tasks that follow the end of a connection.
     pub(crate) endings: tokio_util::task::TaskTracker,
     pub(crate) stalls: super::session::Stalls,
-    /// What was said of first levels that cannot have a Kafka topic.
-    pub(crate) overflow_notices: OverflowNotices,
     numbers: AtomicU64,
     /// Sessions whose positions are to be checkpointed.
     dirty: Mutex<Vec<Arc<SessionEntry>>>,
@@ -88,6 +84,7 @@ impl Hub {
         let hub = Arc::new(Self {
             core: core.clone(),
             metrics: MqttMetrics::new(&core.registry)?,
+            router: Router::start(core, security.clone()),
             rules: security.map(Rules::new),
             broadcasts: Broadcasts::default(),
             sessions: DashMap::new(),
@@ -100,12 +97,9 @@ impl Hub {
             is_applying: AtomicBool::new(false),
             store,
             timers: Timers::new(core.env.clone()),
-            deciding: tokio::sync::Mutex::default(),
-            unrecorded: Mutex::default(),
             will_turns: tokio::sync::Semaphore::new(WILLS_AT_ONCE),
             endings: tokio_util::task::TaskTracker::new(),
             stalls: super::session::Stalls::default(),
-            overflow_notices: OverflowNotices::default(),
             numbers: AtomicU64::new(1),
             dirty: Mutex::default(),
             closing: AtomicBool::new(false),

@@ -17,7 +17,9 @@ pub(crate) struct TopicLabels {
 
 struct OfTopic {
     kafka_topic: String,
+    partition: PartitionId,
     image: Arc<Image>,
+    are_routes_settled: bool,
     topic: String,
 }
 
@@ -46,8 +48,12 @@ impl Labels for TopicLabels {
             return None;
         }
         let kafka_topic = topic.name.to_string();
+        let mut routes = image.mqtt_routes.all().iter();
+        let are_routes_settled = routes.all(|route| route.last_change().is_settled);
         Some(Box::new(OfTopic {
             kafka_topic,
+            partition,
+            are_routes_settled,
             image,
             topic: String::new(),
         }))
@@ -60,13 +66,15 @@ impl Labeller for OfTopic {
     fn label(&mut self, batch: &BatchHeader, record: &RecordView<'_>, out: &mut Vec<u8>) -> Label {
         let topic_of = TopicOf {
             kafka_topic: &self.kafka_topic,
+            partition: self.partition,
             image: &self.image,
             is_mqtt: batch.attributes.is_mqtt(),
         };
-        if topic_of.depends_on_routes(&record.headers) {
+        if topic_of.may_change(&record.headers, self.are_routes_settled)
+            || !topic_of.write(record, &mut self.topic)
+        {
             return Label::Uncertain;
         }
-        topic_of.write(record.key, &record.headers, &mut self.topic);
         out.extend_from_slice(self.topic.as_bytes());
         Label::Known
     }

@@ -56,7 +56,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_MAX};
-pub use mapping::forged_header;
+pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
 pub use session::{PublishTicket, Session};
 pub use topic::has_control_character;
 pub use totals::MqttTotals;
@@ -99,7 +99,7 @@ impl Mqtt {
     /// sessions durable. New connections are refused.
     pub(crate) async fn close(&self) {
         self.hub.close().await;
-        self.hub.flush_routes().await;
+        self.hub.router.flush().await;
     }
 
     /// A CONNECT that the codec has accepted. A connection that has the session now gets
@@ -133,6 +133,11 @@ impl Mqtt {
     /// QoS 0, and keeps it for new subscriptions. It is dropped for clients that have stopped reading.
     pub fn broadcast(&self, topic: &str, payload: Bytes) {
         self.hub.broadcasts.publish(&self.hub, topic, payload);
+    }
+
+    /// The routes, for operators.
+    pub fn routes(&self) -> Routes {
+        Routes::new(self.hub.clone())
     }
 
     /// The Receive Maximum to announce now: the configured one, but less during an upgrade.

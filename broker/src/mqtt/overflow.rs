@@ -69,7 +69,8 @@ impl OverflowNotices {
             level = ?shown,
             topic = OVERFLOW_TOPIC,
             left_out,
-            "first topic level has no Kafka topic; routing its messages to the overflow topic"
+            "first topic level has no Kafka topic; routing its messages to the overflow topic; \
+             choose a topic with `mainstem mqtt route add`"
         );
         true
     }

@@ -8,14 +8,12 @@ use std::{
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
 use mainstem_metadata::Topic;
-use mainstem_record::{
-    BATCH_HEADER_BYTES, EncodedRecord, PartitionId, TimestampMs, partition_for_key,
-};
+use mainstem_record::{BATCH_HEADER_BYTES, EncodedRecord, PartitionId, TimestampMs};
 use tokio::sync::oneshot;
 
 use super::{
-    Publish, PublishError, QoS, Rejection, Session, drops::Dropped, hub::Hub, retained::Candidate,
-    session::append_error, topic,
+    Publish, PublishError, QoS, Rejection, Session, drops::Dropped, hub::Hub, mapping::RecordKey,
+    retained::Candidate, routes::Via, session::append_error, topic,
 };
 use crate::{
     caller::Caller,
@@ -30,7 +28,7 @@ const RECORD_FRAME_BYTES_MAX: usize = 21;
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     topic: Arc<Topic>,
-    pub(crate) is_overflow: bool,
+    via: Via,
     record_bytes_max: usize,
 }
 
@@ -40,7 +38,7 @@ pub(crate) struct RouteMemo {
     version: u64,
     level: String,
     destination: Destination,
-    /// With security: each topic of the level is checked by them.
+    /// With security: each topic of the level or the route is checked by them.
     rights: Option<Arc<MqttRights>>,
 }
 
@@ -70,11 +68,16 @@ fn batch_bytes_max(topic: &Topic, config: &TopicConfig) -> usize {
 
 impl Destination {
     /// The record's key.
-    pub(crate) fn key<'a>(&self, mqtt_topic: &'a str) -> Option<&'a str> {
-        match self.is_overflow {
-            true => Some(mqtt_topic),
-            false => topic::split_first_level(mqtt_topic).1,
+    pub(crate) fn key<'a>(&self, mqtt_topic: &'a str) -> RecordKey<'a> {
+        match &self.via {
+            Via::Route(route) => RecordKey::routed(&route.pattern, mqtt_topic),
+            Via::FirstLevel => RecordKey::plain(topic::split_first_level(mqtt_topic).1),
+            Via::Overflow => RecordKey::plain(Some(mqtt_topic)),
         }
+    }
+
+    pub(crate) fn is_overflow(&self) -> bool {
+        matches!(self.via, Via::Overflow)
     }
 }
 
@@ -84,13 +87,21 @@ impl Session {
     /// Where a publish goes, if the session's user may write it there.
     pub(crate) async fn destination(&self, mqtt_topic: &str) -> Result<Destination, PublishError> {
         let (level, _) = topic::split_first_level(mqtt_topic);
-        let version = self.hub.core.image().version;
+        let version;
         {
+            let image = self.hub.core.image();
+            version = image.version;
+            let route = image.mqtt_routes.find(mqtt_topic);
             let memo = self.route.lock();
             let known = memo.as_ref().filter(|memo| {
                 let mut rights = self.hub.rules.iter().zip(&memo.rights);
+                let is_same = match (&memo.destination.via, route) {
+                    (Via::Route(known), Some(route)) => Arc::ptr_eq(known, route),
+                    (Via::FirstLevel | Via::Overflow, None) => memo.level == level,
+                    _ => false,
+                };
                 memo.version == version
-                    && memo.level == level
+                    && is_same
                     && rights.all(|(rules, rights)| rules.is_current(rights))
             });
             if let Some(known) = known {
@@ -146,11 +157,12 @@ impl Hub {
         mqtt_topic: &str,
         rights: Option<&MqttRights>,
     ) -> Result<Destination, PublishError> {
-        let (topic, is_overflow) = self.route(&caller.client_id, mqtt_topic, rights).await?;
+        let routed = self.router.route(&caller.client_id, mqtt_topic, rights);
+        let (topic, via) = routed.await?;
         let batch_bytes_max = batch_bytes_max(&topic, &self.core.topic_config(&topic));
         Ok(Destination {
             topic,
-            is_overflow,
+            via,
             record_bytes_max: batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES),
         })
     }
@@ -160,18 +172,14 @@ impl Hub {
         self.metrics.record_drop(Dropped::Shed, client_id, 1, error);
     }
 
-    /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it; no
-    /// key counts as the empty one.
+    /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it.
     pub(crate) fn partition(
         &self,
         destination: &Destination,
         mqtt_topic: &str,
     ) -> Result<PartitionAccess, PublishError> {
-        let key = destination.key(mqtt_topic).unwrap_or("");
-        let count = i32::try_from(destination.topic.partitions.len())
-            .unwrap_or(i32::MAX)
-            .max(1);
-        let index = partition_for_key(key.as_bytes(), count);
+        let count = destination.topic.partitions.len();
+        let index = destination.key(mqtt_topic).partition(count);
         let id = PartitionId {
             topic: destination.topic.id,
             index,

@@ -37,6 +37,7 @@ pub use mainstem_metadata::security::{
     QuotaKey, ResourceType,
 };
 
+pub(crate) use self::authorize::filter;
 use self::super_users::check_may_change;
 pub use self::{
     admission::{Admission, Admitted, Revocation},

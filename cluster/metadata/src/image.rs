@@ -13,7 +13,10 @@ use mainstem_record::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{EpochFloors, FeatureLevel, apply::MIN_INSYNC_CONFIG, mqtt_routes::RouteTable, security::SecurityState};
+use crate::{
+    EpochFloors, FeatureLevel, apply::MIN_INSYNC_CONFIG, mqtt_routes::RouteTable,
+    security::SecurityState,
+};
 
 /// What [`PartitionRecord::end_of_epoch`] tells readers of whom nothing was taken back.
 pub const NO_END: Offset = Offset(i64::MAX);

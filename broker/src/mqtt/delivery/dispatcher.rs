@@ -154,6 +154,7 @@ fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buf
         let image = hub.core.image();
         let how = Scan {
             kafka_topic: &dispatcher.topic_name,
+            partition: dispatcher.id,
             image: &image,
             decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
             metrics: &hub.metrics,

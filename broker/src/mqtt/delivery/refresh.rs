@@ -1,15 +1,14 @@
 //! Which partitions a subscription wants, and what happens when topics come, go or change their
-//! exposure.
+//! exposure, and when routes are added.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
 use crate::{
     Isolation,
-    mqtt::{hub::Hub, mapping, routes, session::StartAt, topic},
+    mqtt::{hub::Hub, mapping, session::StartAt},
 };
 
 /// What is seen of a topic.
@@ -18,6 +17,8 @@ struct Seen {
     partitions: usize,
     is_readable: bool,
     isolation: Isolation,
+    /// The version at which the last route into it was added.
+    last_route: Option<u64>,
 }
 
 /// The partitions of a topic.
@@ -32,20 +33,8 @@ pub(crate) fn partitions_of(topic: &Topic) -> impl Iterator<Item = PartitionId> 
 impl Hub {
     /// Whether a filter may match records of a Kafka topic, by its first level.
     pub(crate) fn is_relevant(&self, image: &Image, filter: &str, kafka_topic: &Topic) -> bool {
-        let (first, _) = topic::split_first_level(filter);
-        if matches!(first, "+" | "#") || first == kafka_topic.name {
-            return true;
-        }
-        if kafka_topic.name != OVERFLOW_TOPIC {
-            return false;
-        }
-        // Records of this first level may be in the overflow topic, unless it is settled that they
-        // are in a topic of its own.
-        let is_own = routes::was_always_own(image, first);
-        let is_exposed = image.topic(first).is_some_and(|own| {
-            mapping::access(own, &self.core.topic_config(own)) != MqttAccess::None
-        });
-        !(is_own && is_exposed)
+        self.router.holds_by_default(image, filter, kafka_topic)
+            || mapping::is_routed_to(image, filter, kafka_topic)
     }
 
     /// Whether subscribers may see a topic's records.
@@ -57,12 +46,14 @@ impl Hub {
         let visible = image.topics_by_id.values().filter(|topic| !topic.internal);
         let seen = visible.map(|topic| {
             let is_readable = self.is_readable(topic);
+            let routes = image.mqtt_routes.to_topic(&topic.name);
             (
                 topic.id,
                 Seen {
                     partitions: topic.partitions.len(),
                     is_readable,
                     isolation: self.isolation(topic),
+                    last_route: routes.last().map(|route| route.added.version),
                 },
             )
         });
@@ -139,6 +130,7 @@ impl Hub {
                 Some(old) if old.partitions < seen.partitions => StartAt::Left,
                 // What was written while it was closed belongs to no subscription.
                 Some(old) if !old.is_readable => StartAt::End,
+                Some(old) if old.last_route < seen.last_route => StartAt::Left,
                 Some(_) => continue,
             };
             opened.extend(image.topic_by_id(*id).map(|topic| (topic.clone(), start)));

@@ -57,6 +57,7 @@ impl Hub {
         };
         let how = Scan {
             kafka_topic: &topic.name,
+            partition,
             image: &image,
             decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
             metrics: &self.metrics,

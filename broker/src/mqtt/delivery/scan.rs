@@ -5,7 +5,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use mainstem_log::Chunk;
 use mainstem_metadata::Image;
-use mainstem_record::{BatchHeader, Batches, Offset, RecordView, TimestampMs, records};
+use mainstem_record::{
+    BatchHeader, Batches, Offset, PartitionId, RecordView, TimestampMs, records,
+};
 
 use crate::mqtt::{
     Message,
@@ -18,6 +20,8 @@ use crate::mqtt::{
 pub(crate) struct Scan<'a> {
     /// The Kafka topic.
     pub(crate) kafka_topic: &'a str,
+    /// The partition.
+    pub(crate) partition: PartitionId,
     /// The routes.
     pub(crate) image: &'a Image,
     /// The most bytes of an unpacked batch.
@@ -55,8 +59,8 @@ impl Scanned<'_> {
 }
 
 /// Gives each data record of `chunk` at or above `from` to `visit`, in order, until it breaks. Those
-/// of the chunk's aborted transactions are skipped. A batch that cannot be read is counted and passed
-/// over: it would be unreadable for ever. `topic` is working memory.
+/// of the chunk's aborted transactions are skipped, and so are those without an MQTT topic. A batch that
+/// cannot be read is counted and passed over: it would be unreadable for ever. `topic` is working memory.
 pub(crate) fn scan(
     scan: &Scan<'_>,
     chunk: &Chunk,
@@ -100,16 +104,16 @@ fn scan_batch(
     let is_mqtt = header.attributes.is_mqtt();
     let topic_of = TopicOf {
         kafka_topic: scan.kafka_topic,
+        partition: scan.partition,
         image: scan.image,
         is_mqtt,
     };
     let opened = records(bytes, scan.decompressed_bytes_max).ok()?;
     for record in opened.iter() {
         let record: RecordView<'_> = record.ok()?;
-        if record.offset < from {
+        if record.offset < from || !topic_of.write(&record, topic) {
             continue;
         }
-        topic_of.write(record.key, &record.headers, topic);
         let scanned = Scanned {
             topic,
             offset: record.offset,

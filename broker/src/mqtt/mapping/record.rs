@@ -1,10 +1,16 @@
 //! A message as a record, and back.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use mainstem_log::{QOS2_HEADER, Qos2Id};
-use mainstem_record::{EncodedRecord, RecordView};
+use mainstem_metadata::mqtt_routes::RoutePattern;
+use mainstem_record::{EncodedRecord, PartitionIndex, RecordView, partition_for_key};
 
-use super::properties::{self, Name};
+use super::{
+    HEADER_ROUTED, HEADER_TOPIC,
+    properties::{self, Name},
+};
 use crate::{
     caller::Principal,
     mqtt::{
@@ -20,10 +26,18 @@ const QOS_SHIFT: u8 = 4;
 /// Record attributes, bit 6: RETAIN.
 const RETAIN_BIT: u8 = 1 << 6;
 
+/// The key of a publish, and what its record needs besides to give the MQTT topic back.
+pub(crate) struct RecordKey<'a> {
+    text: Option<Cow<'a, str>>,
+    /// The first header of a routed publish. So reading it takes no route, which a node may not know
+    /// yet or any more.
+    header: Option<(&'static str, &'a str)>,
+}
+
 /// A message that is to become a record.
 pub(crate) struct Encode<'a> {
     /// The record's key.
-    pub(crate) key: Option<&'a str>,
+    pub(crate) key: RecordKey<'a>,
     /// The payload.
     pub(crate) payload: &'a [u8],
     /// The QoS.
@@ -58,6 +72,9 @@ pub(crate) fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
         .map(|(name, _)| properties::user_header(name))
         .collect();
     let mut headers: Vec<(&[u8], Option<&[u8]>)> = Vec::with_capacity(user.len() + 4);
+    if let Some((name, value)) = message.key.header {
+        headers.push((name.as_bytes(), Some(value.as_bytes())));
+    }
     headers.push((
         properties::CLIENT.as_bytes(),
         Some(message.client_id.as_bytes()),
@@ -82,7 +99,7 @@ pub(crate) fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
         };
         headers.push((name, Some(value.as_bytes())));
     }
-    let key = message.key.map(str::as_bytes);
+    let key = message.key.text().map(str::as_bytes);
     let record = EncodedRecord::new(key, Some(message.payload), headers);
     let retain = if message.retain { RETAIN_BIT } else { 0 };
     (record, (message.qos as u8) << QOS_SHIFT | retain)
@@ -104,6 +121,40 @@ pub(crate) struct Source<'a> {
 pub(crate) struct View<'a> {
     record: &'a RecordView<'a>,
     is_mqtt: bool,
+}
+
+// === impl RecordKey ===
+
+impl<'a> RecordKey<'a> {
+    /// The key of a publish that no route matches.
+    pub(crate) fn plain(text: Option<&'a str>) -> Self {
+        Self {
+            text: text.map(Cow::Borrowed),
+            header: None,
+        }
+    }
+
+    /// The key of a publish that the route with `pattern` matches.
+    pub(crate) fn routed(pattern: &RoutePattern, mqtt_topic: &'a str) -> Self {
+        let header = match pattern.key_template() {
+            Some(_) => (HEADER_TOPIC, mqtt_topic),
+            None => (HEADER_ROUTED, ""),
+        };
+        Self {
+            text: Some(pattern.key(mqtt_topic)),
+            header: Some(header),
+        }
+    }
+
+    pub(crate) fn text(&self) -> Option<&str> {
+        self.text.as_deref()
+    }
+
+    /// Which of `count` partitions Kafka's partitioner chooses; no key counts as the empty one.
+    pub(crate) fn partition(&self, count: usize) -> PartitionIndex {
+        let count = i32::try_from(count).unwrap_or(i32::MAX).max(1);
+        partition_for_key(self.text().unwrap_or("").as_bytes(), count)
+    }
 }
 
 // === impl View ===

@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use mainstem_log::Qos2Id;
 use mainstem_record::{
-    Attributes, BatchBuilder, BatchOptions, EncodedRecord, TimestampMs, records,
+    Attributes, BatchBuilder, BatchOptions, EncodedRecord, PartitionId, PartitionIndex,
+    TimestampMs, TopicId, records,
 };
 use proptest::prelude::*;
 
@@ -37,19 +38,27 @@ fn read_back<T>(
     read(&record, &batch)
 }
 
-fn topic_of(kafka_topic: &str, key: Option<&str>) -> String {
-    let record = EncodedRecord::new(key.map(str::as_bytes), None, []);
-    let image = Image::default();
-    read_back(&record, 0, false, |view, _| {
+/// The MQTT topic of a Kafka producer's record, without routes.
+fn topic_of_record(kafka_topic: &str, record: &EncodedRecord) -> String {
+    let topic_of = TopicOf {
+        kafka_topic,
+        partition: PartitionId {
+            topic: TopicId(uuid::Uuid::nil()),
+            index: PartitionIndex(0),
+        },
+        image: &Image::default(),
+        is_mqtt: false,
+    };
+    read_back(record, 0, false, |view, _| {
         let mut out = String::new();
-        TopicOf {
-            kafka_topic,
-            image: &image,
-            is_mqtt: false,
-        }
-        .write(view.key, &view.headers, &mut out);
+        assert!(topic_of.write(view, &mut out));
         out
     })
+}
+
+fn topic_of(kafka_topic: &str, key: Option<&str>) -> String {
+    let record = EncodedRecord::new(key.map(str::as_bytes), None, []);
+    topic_of_record(kafka_topic, &record)
 }
 
 fn decode(record: &EncodedRecord, attributes: u8, is_mqtt: bool) -> (Message, usize) {
@@ -134,7 +143,7 @@ proptest! {
         let qos = QoS::from_bits(qos).expect("three of them");
         let qos2 = (qos == QoS::ExactlyOnce).then_some(Qos2Id { session: [7; 16], epoch: 3, sequence });
         let message = Encode {
-            key: key.as_deref(), payload: &payload, qos, retain, properties: &properties,
+            key: RecordKey::plain(key.as_deref()), payload: &payload, qos, retain, properties: &properties,
             client_id: &client_id, user: None, qos2,
         };
         let (record, attributes) = encode(&message);
@@ -186,7 +195,6 @@ fn slashless_empty_and_overflow_topics_are_told_apart() {
 
 #[test]
 fn unreadable_keys_give_the_kafka_topic_alone() {
-    let image = Image::default();
     for key in [
         &b"\xff\xfe"[..],
         b"a/+",
@@ -196,24 +204,13 @@ fn unreadable_keys_give_the_kafka_topic_alone() {
         &[b'x'; 65_535],
     ] {
         let record = EncodedRecord::new(Some(key), None, []);
-        let name = read_back(&record, 0, false, |view, _| {
-            let mut out = String::new();
-            TopicOf {
-                kafka_topic: "t",
-                image: &image,
-                is_mqtt: false,
-            }
-            .write(view.key, &view.headers, &mut out);
-            out
-        });
-        assert_eq!(name, "t");
+        assert_eq!(topic_of_record("t", &record), "t");
     }
     assert_eq!(topic_of("t", None), "t");
 }
 
 #[test]
-fn forged_topic_header_is_ignored_and_named() {
-    let image = Image::default();
+fn forged_topic_header_is_ignored() {
     for (value, forged) in [
         ("t/other", false),
         ("u/other", true),
@@ -223,18 +220,8 @@ fn forged_topic_header_is_ignored_and_named() {
     ] {
         let headers = [(HEADER_TOPIC.as_bytes(), Some(value.as_bytes()))];
         let record = EncodedRecord::new(Some(b"k"), None, headers);
-        let (name, claim) = read_back(&record, 0, false, |view, _| {
-            let mut out = String::new();
-            TopicOf {
-                kafka_topic: "t",
-                image: &image,
-                is_mqtt: false,
-            }
-            .write(view.key, &view.headers, &mut out);
-            (out, forged_header(&image, "t", &view.headers))
-        });
+        let name = topic_of_record("t", &record);
         assert_eq!(name, if forged { "t/k" } else { value });
-        assert_eq!(claim, forged.then_some(HEADER_TOPIC));
     }
 }
 
@@ -314,7 +301,7 @@ fn only_the_broker_names_the_user_of_a_retained_message() {
     };
     let named = |user: Option<&User>, retain: bool, is_mqtt: bool| {
         let (record, attributes) = encode(&Encode {
-            key: None,
+            key: RecordKey::plain(None),
             payload: b"x",
             qos: QoS::AtLeastOnce,
             retain,

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use mainstem_config::OVERFLOW_TOPIC;
-use mainstem_metadata::{Image, Topic};
+use mainstem_metadata::{Image, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::TopicId;
 
 use super::Rules;
@@ -48,9 +48,9 @@ enum Store {
     /// Not in the log: the node says it of itself.
     Nowhere,
     In(Arc<Topic>),
-    /// In a Kafka topic to which its MQTT topic is not routed. The rules for writing that MQTT topic
-    /// did not bind its producer, so nobody gets it.
-    Misrouted,
+    /// In a Kafka topic whose first level goes to the overflow topic. Unless a route led there, the rules
+    /// for writing its MQTT topic did not bind its producer, so nobody gets it.
+    Misrouted(Arc<Topic>),
     /// In a topic that is not known here: a retained message outlives its topic.
     Unknown,
 }
@@ -70,7 +70,7 @@ impl Store {
                 if mapping::may_have_own_topic(&topic.name)
                     && mapping::goes_to_overflow(image, &topic.name) =>
             {
-                Self::Misrouted
+                Self::Misrouted(topic.clone())
             }
             Some(topic) => Self::In(topic.clone()),
         }
@@ -79,8 +79,8 @@ impl Store {
     /// The name of the Kafka topic of `message`, if it has one.
     fn name<'a>(&'a self, hub: &Hub, message: &'a Message) -> Option<&'a str> {
         match self {
-            Self::Nowhere | Self::Misrouted => None,
-            Self::In(topic) => Some(&topic.name),
+            Self::Nowhere => None,
+            Self::In(topic) | Self::Misrouted(topic) => Some(&topic.name),
             Self::Unknown => match mapping::goes_to_overflow(&hub.core.image(), &message.topic) {
                 true => Some(OVERFLOW_TOPIC),
                 false => Some(topic::split_first_level(&message.topic).0),
@@ -88,9 +88,28 @@ impl Store {
         }
     }
 
+    /// Whether nobody gets `message`, because the rules of its Kafka topic cannot be applied to it.
+    fn withholds(&self, hub: &Hub, message: &Message) -> bool {
+        let has_route_to = |kafka_topic: Option<&str>| {
+            let leads_there =
+                |route: &MqttRoute| kafka_topic.is_none_or(|name| route.topic == name);
+            let image = hub.core.image();
+            image
+                .mqtt_routes
+                .first(&message.topic, leads_there)
+                .is_some()
+        };
+        match self {
+            Self::Nowhere | Self::In(_) => false,
+            Self::Misrouted(topic) => !has_route_to(Some(&topic.name)),
+            Self::Unknown => has_route_to(None),
+        }
+    }
+
     /// The store of a topic; `last` spares the metadata while the topic stays the same.
     fn cached<'a>(last: &'a mut Option<(TopicId, Self)>, hub: &Hub, id: TopicId) -> &'a Self {
-        last.take_if(|(known, _)| *known != id);
+        // A topic that is unknown here may only be new.
+        last.take_if(|(known, store)| *known != id || matches!(store, Self::Unknown));
         let look_up = || (id, Self::of(&hub.core.image(), id));
         &last.get_or_insert_with(look_up).1
     }
@@ -122,7 +141,7 @@ impl SessionRights {
         }
         let store = Store::cached(&mut self.last, hub, token.partition.topic);
         let stored_in = store.name(hub, message);
-        let is_allowed = !matches!(store, Store::Misrouted)
+        let is_allowed = !store.withholds(hub, message)
             && self.rights.may_read(&message.topic, stored_in)
             && rules.is_authorized(message, stored_in);
         match is_allowed {
@@ -201,7 +220,7 @@ impl Hub {
         let (before, mut last, mut open) = (entries.len(), None, None);
         entries.retain(|entry| {
             let store = Store::cached(&mut last, self, entry.partition.topic);
-            if let Store::In(topic) = store
+            if let Store::In(topic) | Store::Misrouted(topic) = store
                 && open != Some(topic.id)
             {
                 if !self.is_readable(topic) {

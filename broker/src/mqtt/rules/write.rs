@@ -45,7 +45,8 @@ impl Hub {
         let Some(rules) = &self.rules else {
             return Ok(());
         };
-        let stored_in = self.planned_route(&self.core.image(), &will.topic);
+        let image = self.core.image();
+        let stored_in = self.router.planned_route(&image, &will.topic);
         if rules.compile(caller).may_write(&will.topic, stored_in) {
             return Ok(());
         }

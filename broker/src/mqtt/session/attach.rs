@@ -374,11 +374,13 @@ impl Hub {
                 let left = state.cursors.get(&partition).copied();
                 left.unwrap_or_else(|| {
                     // Not there when any of them was made: it belongs to them from its beginning.
-                    let starts = relevant.iter().map(|sub| sub.start(partition));
-                    starts
-                        .map(|start| start.unwrap_or(Offset::ZERO))
-                        .min()
-                        .unwrap_or(Offset::ZERO)
+                    let starts = relevant.iter().map(|sub| {
+                        let first = || {
+                            crate::mqtt::mapping::first_offset(image, &sub.filter, topic, partition)
+                        };
+                        sub.start(partition).unwrap_or_else(first)
+                    });
+                    starts.min().unwrap_or(Offset::ZERO)
                 })
             };
             missing

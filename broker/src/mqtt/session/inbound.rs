@@ -131,7 +131,7 @@ impl Session {
                 self.forget(publish.packet_id, turn.sequence);
             }
         })?;
-        if destination.is_overflow {
+        if destination.is_overflow() {
             self.hub.metrics.overflow.inc();
         }
         let ticket = match begun {

@@ -169,9 +169,9 @@ impl Hub {
             }
             let left = inner.cursors.remove(&partition);
             let online_from = start.online_from(left, &ends);
-            let left = left
-                .or_else(|| group.start(partition))
-                .unwrap_or(Offset::ZERO);
+            let left = left.or_else(|| group.start(partition)).unwrap_or_else(|| {
+                crate::mqtt::mapping::first_offset(image, &group.filter, topic, partition)
+            });
             let mode = match start {
                 StartAt::Left | StartAt::Resumed => Mode::Behind(self.left_off(left, &ends)),
                 StartAt::End => Mode::Live(ends.committed_end),

@@ -359,6 +359,7 @@ impl ShareGroup {
         };
         let how = Scan {
             kafka_topic: &kafka_topic.name,
+            partition,
             image: &image,
             decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
             metrics: &hub.metrics,

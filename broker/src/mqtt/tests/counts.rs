@@ -63,7 +63,7 @@ async fn first_level_that_cannot_have_a_kafka_topic_is_warned_of() {
     let publisher = node.connect("p", 0).await.session;
     put(&publisher, "plain/a", "x", QoS::AtLeastOnce).await;
     let later = Duration::from_secs(1_000_000);
-    let notices = &node.mqtt().hub.overflow_notices;
+    let notices = &node.mqtt().hub.router.overflow_notices;
     assert!(!notices.was_given("plain") && !notices.was_given(""));
     put(&publisher, "/no/level", "x", QoS::AtLeastOnce).await;
     assert!(notices.was_given("") && !notices.note("", Why::default(), later));

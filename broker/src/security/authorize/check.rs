@@ -104,6 +104,7 @@ impl Authorizer {
             Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
                 let is_stored = topic::split_first_level(name).0 != SYS;
                 let stored_in = is_stored.then(|| self.stored_in(name));
+                let stored_in = stored_in.as_deref();
                 match stored_in.and_then(|stored_in| self.access(stored_in)) {
                     Some(access) if !mapping::is_readable(access) => {
                         Decision::denied("mqtt.access of its Kafka topic does not allow reading")
@@ -125,9 +126,11 @@ impl Authorizer {
         if topic::is_reserved(name) {
             return Decision::denied("only the broker publishes to this topic");
         }
-        let stored_in = self.stored_in(name);
+        let stored_in = &*self.stored_in(name);
         let access = self.access(stored_in);
-        if access == Some(MqttAccess::Read) && stored_in != OVERFLOW_TOPIC {
+        if matches!(access, Some(MqttAccess::Read | MqttAccess::None))
+            && stored_in != OVERFLOW_TOPIC
+        {
             return Decision::denied("mqtt.access of its Kafka topic does not allow writing");
         }
         let write = rights.record(Operation::Write, name, Some(stored_in));
@@ -146,12 +149,13 @@ impl Authorizer {
     }
 
     /// The Kafka topic that a publish goes to.
-    fn stored_in<'a>(&self, name: &'a str) -> &'a str {
+    fn stored_in(&self, name: &str) -> String {
         let (level, _) = topic::split_first_level(name);
-        let placement = self.0.state.load().routing.placement(level);
-        match placement.publishes_overflow() {
-            true => OVERFLOW_TOPIC,
-            false => level,
+        let routing = self.0.state.load().routing.clone();
+        match routing.routes.find(name) {
+            Some(route) => route.topic.clone(),
+            None if routing.placement(level).publishes_overflow() => OVERFLOW_TOPIC.to_owned(),
+            None => level.to_owned(),
         }
     }
 

@@ -53,7 +53,7 @@ pub(super) fn is_wildcard(level: &str) -> bool {
 }
 
 /// Whether `outer` matches every topic that `inner` matches.
-pub(super) fn covers(outer: &str, inner: &str) -> bool {
+pub(crate) fn covers(outer: &str, inner: &str) -> bool {
     if excludes(outer, inner) {
         return false;
     }
@@ -100,7 +100,7 @@ pub(super) fn intersection(one: &str, other: &str) -> Option<String> {
 }
 
 /// Whether some topic matches both.
-pub(super) fn overlaps(one: &str, other: &str) -> bool {
+pub(crate) fn overlaps(one: &str, other: &str) -> bool {
     intersection(one, other).is_some()
 }
 

@@ -93,7 +93,13 @@ impl Rights {
         let mut tries = self.filters(Deny).filter(|trie| trie.has(operation));
         tries.find_map(|trie| {
             if has_own_topic_name(topic) {
-                return search.run(trie, topic, Some("#"));
+                let own = search.run(trie, topic, Some("#"));
+                return own.or_else(|| {
+                    routing.routes.to_topic(topic).iter().find_map(|route| {
+                        let (level, rest) = split_first_level(route.pattern.plain());
+                        search.run(trie, level, rest)
+                    })
+                });
             }
             if topic != OVERFLOW_TOPIC {
                 return None;
@@ -124,7 +130,12 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
         Some(_) => Some(Value::Any),
     };
     if user.is_none() && split_first_level(text).0 == filter::USER {
-        return vec![filter::USER.to_owned(), OVERFLOW_TOPIC.to_owned()];
+        let own = [filter::USER, OVERFLOW_TOPIC];
+        let any = Values {
+            user: Value::Any,
+            client: Value::Any,
+        };
+        return with_routed(routing, own, &any.resolve(text).unwrap_or_default());
     }
     let values = Values {
         user: user.unwrap_or(Value::Any),
@@ -139,7 +150,22 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
     let overflows = rest.is_some_and(|rest| filter::overlaps(&denied, &format!("{level}/{rest}")));
     let own = has_own_topic_name(level).then_some(level);
     let closed = own.into_iter().chain(overflows.then_some(OVERFLOW_TOPIC));
-    closed.map(str::to_owned).collect()
+    with_routed(routing, closed, &denied)
+}
+
+/// `topics`, and after them those of the routes whose filters overlap `denied`.
+fn with_routed<'a>(
+    routing: &Routing,
+    topics: impl IntoIterator<Item = &'a str>,
+    denied: &str,
+) -> Vec<String> {
+    let mut closed: Vec<String> = topics.into_iter().map(str::to_owned).collect();
+    for route in routing.routes.all() {
+        if filter::overlaps(route.pattern.plain(), denied) && !closed.contains(&route.topic) {
+            closed.push(route.topic.clone());
+        }
+    }
+    closed
 }
 
 /// The operations that Kafka reports in `authorized_operations`.

@@ -21,7 +21,7 @@
 mod acl;
 mod alter;
 mod check;
-mod filter;
+pub(crate) mod filter;
 mod kafka;
 mod map;
 mod mqtt;
@@ -171,8 +171,11 @@ impl Authorizer {
 
     /// The same without audit: for filtering lists and for a first try.
     pub fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
-        if resource == Resource::Topic(OVERFLOW_TOPIC) {
-            // A level's first record can arrive there before the task has seen its route.
+        if let Resource::Topic(name) = resource
+            && (name == OVERFLOW_TOPIC
+                || !self.0.core.image().mqtt_routes.to_topic(name).is_empty())
+        {
+            // The first record of a level or a route can arrive there before the task has seen it.
             self.refresh();
         }
         let state = self.0.state.load();
@@ -238,7 +241,7 @@ impl Authorizer {
     }
 
     /// Brings the state up to the present image.
-    fn refresh(&self) {
+    pub(crate) fn refresh(&self) {
         let Shared { core, state, .. } = &*self.0;
         let is_current = || {
             // The version is stored last, and belongs to the refresh.

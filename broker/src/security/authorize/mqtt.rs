@@ -140,11 +140,14 @@ impl MqttRights {
         }
         let (level, _) = split_first_level(asked);
         let deny = self.filter_rule(Deny, asked, filter::covers);
-        if let Some(deny) = deny.or_else(|| self.topic_deny_covering(level)) {
+        if let Some(deny) = deny.or_else(|| self.topic_denies_covering(asked)) {
             return (Some(deny.clone()), Vec::new());
         }
         let mut narrowing = Narrowing::new(asked);
-        self.add_topic_allows(level, &mut narrowing);
+        if !self.routing.is_only_routed(asked) {
+            self.add_topic_allows(level, &mut narrowing);
+        }
+        self.add_route_allows(&mut narrowing);
         if !narrowing.is_whole {
             let values = self.rights.values(Allow);
             let add = |allow: &Rule| {
@@ -165,13 +168,12 @@ impl MqttRights {
             return Verdict::SuperUser;
         }
         let group = format!("{FILTER_PREFIX}{group}");
-        let (level, _) = split_first_level(asked);
         let deny = (rights.on(Deny, Read, Group, &group))
             .or_else(|| self.filter_rule(Deny, asked, filter::overlaps))
-            .or_else(|| self.topic_deny_overlapping(level));
+            .or_else(|| self.topic_denies_overlapping(asked));
         Verdict::of(deny.or_else(|| {
             rights.on(Allow, Read, Group, &group)?;
-            let on_topic = self.topic_allow_covering(level);
+            let on_topic = self.topic_allows_covering(asked);
             on_topic.or_else(|| self.filter_rule(Allow, asked, filter::covers))
         }))
     }
@@ -206,6 +208,53 @@ impl MqttRights {
     fn open_topic(&self, name: &str) -> Option<&Rule> {
         let allow = self.topic_rule(Allow, name)?;
         self.topic_rule(Deny, name).is_none().then_some(allow)
+    }
+
+    /// A topic Deny, if all Kafka topics that hold records of `asked` are denied.
+    fn topic_denies_covering(&self, asked: &str) -> Option<&Rule> {
+        let mut deny = match self.routing.is_only_routed(asked) {
+            true => None,
+            false => Some(self.topic_deny_covering(split_first_level(asked).0)?),
+        };
+        for route in self.routing.routes_of(asked) {
+            deny = Some(self.topic_rule(Deny, &route.topic)?);
+        }
+        deny
+    }
+
+    /// A topic Deny on any Kafka topic that holds records of `asked`.
+    fn topic_denies_overlapping(&self, asked: &str) -> Option<&Rule> {
+        let mut routes = self.routing.routes_of(asked);
+        let on_route = routes.find_map(|route| self.topic_rule(Deny, &route.topic));
+        on_route.or_else(|| {
+            let on_level = self.topic_deny_overlapping(split_first_level(asked).0);
+            on_level.filter(|_| !self.routing.is_only_routed(asked))
+        })
+    }
+
+    /// A topic Allow, if all Kafka topics that publishes to `asked` go to are allowed.
+    fn topic_allows_covering(&self, asked: &str) -> Option<&Rule> {
+        let mut allow = match self.routing.route_covering(asked) {
+            Some(_) => None,
+            None => Some(self.topic_allow_covering(split_first_level(asked).0)?),
+        };
+        let routes = self.routing.routes_of(asked);
+        for route in routes.filter(|route| route.is_active()) {
+            allow = Some(self.topic_rule(Allow, &route.topic)?);
+        }
+        allow
+    }
+
+    /// An Allow on the topic of a route counts as the route's filter.
+    fn add_route_allows(&self, narrowing: &mut Narrowing<'_>) {
+        for route in self.routing.routes_of(narrowing.asked) {
+            if narrowing.is_whole {
+                return;
+            }
+            if let Some(allow) = self.open_topic(&route.topic) {
+                narrowing.add(allow, route.pattern.plain());
+            }
+        }
     }
 
     /// A topic Deny, if all Kafka topics that hold records of the first level are denied.

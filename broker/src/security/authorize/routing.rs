@@ -1,13 +1,19 @@
 //! Which Kafka topics can hold the records of a first level, as far as rules depend on it. Pure.
 //!
-//! A record in a Kafka topic K has the first level K, whatever its key and headers say. The one
-//! exception is the overflow topic, which can hold any level that is, was or will be routed there.
+//! A record in a Kafka topic K has the first level K, whatever its key and headers say. The exceptions
+//! are the overflow topic, which can hold any level that is, was or will be sent there, and the topics
+//! of routes, which also hold what their filters match, after a removal too.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
-use mainstem_metadata::{Image, RouteTarget, Topic, apply::ROUTES_MAX};
+use mainstem_metadata::{
+    Image, RouteTarget, Topic,
+    apply::ROUTES_MAX,
+    mqtt_routes::{MqttRoute, RouteTable},
+};
 
+use super::filter;
 use crate::{
     core::is_legal_topic_name,
     mqtt::{mapping, routes::was_always_own, topic},
@@ -39,6 +45,8 @@ pub(super) struct Routing {
     pub(super) levels: BTreeMap<String, Placement>,
     /// Whether publishes to a level without a topic go to the overflow topic.
     pub(super) is_full: bool,
+    /// The operator's routes, which come before the levels.
+    pub(super) routes: Arc<RouteTable>,
 }
 
 // === impl Placement ===
@@ -82,7 +90,12 @@ impl Routing {
             };
             levels.insert(level.to_owned(), placement);
         }
-        Self { levels, is_full }
+        let routes = image.mqtt_routes.clone();
+        Self {
+            levels,
+            is_full,
+            routes,
+        }
     }
 
     /// Whether [`Self::new`] gives the same for both. Most changes of the metadata are segment rolls.
@@ -92,6 +105,7 @@ impl Routing {
             pairs.all(|(one, other)| one.configs.ptr_eq(&other.configs))
         };
         one.routes.ptr_eq(&other.routes)
+            && Arc::ptr_eq(&one.mqtt_routes, &other.mqtt_routes)
             && one.topics.ptr_eq(&other.topics)
             && one.broker_configs.ptr_eq(&other.broker_configs)
             && one.per_broker_configs.ptr_eq(&other.per_broker_configs)
@@ -108,7 +122,34 @@ impl Routing {
 
     /// Whether subscriptions are decided alike. To them, an undecided level has its own topic.
     pub(super) fn decides_like(&self, other: &Self) -> bool {
-        self.is_full == other.is_full && self.exceptions().eq(other.exceptions())
+        self.is_full == other.is_full
+            && self.routes.version() == other.routes.version()
+            && self.routes.all().len() == other.routes.all().len()
+            && self.exceptions().eq(other.exceptions())
+    }
+
+    /// The routes that store or have stored some topic of `asked`, in order.
+    pub(super) fn routes_of<'a>(&'a self, asked: &'a str) -> impl Iterator<Item = &'a MqttRoute> {
+        let mut is_covered = false;
+        let all = self.routes.all().iter().map(|route| &**route);
+        all.filter(move |route| {
+            let own = route.pattern.plain();
+            let is_reached = !is_covered && mapping::shares_first_level(route, asked);
+            is_covered |= is_reached && route.is_active() && filter::covers(own, asked);
+            is_reached && filter::overlaps(own, asked)
+        })
+    }
+
+    /// The active route that leaves no topic of `asked` to its first level's Kafka topic.
+    pub(super) fn route_covering(&self, asked: &str) -> Option<&MqttRoute> {
+        let mut active = self.routes.active().map(|route| &**route);
+        active.find(|route| filter::covers(route.pattern.plain(), asked))
+    }
+
+    /// Whether the Kafka topics of its first level hold nothing of `asked`, not even older records.
+    pub(super) fn is_only_routed(&self, asked: &str) -> bool {
+        self.route_covering(asked)
+            .is_some_and(|route| !route.from_now)
     }
 
     fn exceptions(&self) -> impl Iterator<Item = (&String, &Placement)> {

@@ -22,7 +22,10 @@ use std::sync::Arc;
 
 use mainstem_record::{PartitionId, TopicId};
 
-pub use self::{mqtt_routes::{MQTT_ROUTE_OFFSETS_MAX, MQTT_ROUTES_KEPT_MAX, MQTT_ROUTES_MAX}, security::{ACLS_MAX, BANS_MAX, QUOTA_ENTITIES_MAX}};
+pub use self::{
+    mqtt_routes::{MQTT_ROUTE_OFFSETS_MAX, MQTT_ROUTES_KEPT_MAX, MQTT_ROUTES_MAX},
+    security::{ACLS_MAX, BANS_MAX, QUOTA_ENTITIES_MAX},
+};
 use crate::{
     command::{Applied, ApplyError, Command},
     image::{Image, PartitionRecord, Route, RouteTarget, Topic},

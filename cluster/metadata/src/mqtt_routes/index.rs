@@ -43,7 +43,9 @@ impl Index {
             None => first_of(&self.exact),
             Some((level, rest)) => {
                 let children = self.named.get(level).into_iter().chain(self.any.as_deref());
-                children.filter_map(|child| child.search(rest, accept)).min()
+                children
+                    .filter_map(|child| child.search(rest, accept))
+                    .min()
             }
         };
         deeper.into_iter().chain(first_of(&self.below)).min()

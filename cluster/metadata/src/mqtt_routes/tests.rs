@@ -69,7 +69,13 @@ fn a_key_gives_its_topic_back_if_it_has_all_wildcards() {
         (SITE, "", "site/a/device/b/t", "site/a/device/b/t", false),
         (SITE, "{d}", "site/a/device/b/t", "b", false),
         (SITE, "{s}-{d}/{rest}", "site/a/device/b/t", "a-b/t", false),
-        (SITE, "{d}/{s}/{rest}", "site/a/device/b/t/u", "b/a/t/u", true),
+        (
+            SITE,
+            "{d}/{s}/{rest}",
+            "site/a/device/b/t/u",
+            "b/a/t/u",
+            true,
+        ),
         (SITE, "{d}/{s}/{rest...}", "site/a/device/b", "b/a", true),
         (SITE, "{d}/{s}/{rest}", "site/a/device/b/", "b/a/", true),
         ("/cmd/{d}/set", "id:{d}", "/cmd/7/set", "id:7", true),
@@ -79,7 +85,11 @@ fn a_key_gives_its_topic_back_if_it_has_all_wildcards() {
     ] {
         let (pattern, mut back) = (pattern(filter, template), String::new());
         assert_eq!(pattern.key(topic), key, "{template}");
-        assert_eq!(pattern.topic_of(key, &mut back), is_reversible, "{template}");
+        assert_eq!(
+            pattern.topic_of(key, &mut back),
+            is_reversible,
+            "{template}"
+        );
         assert!(!is_reversible || back == topic, "{template}: {back}");
     }
     for key in ["7", "id:7/8"] {

@@ -1,10 +1,21 @@
-//! Which Kafka topic a first level has.
+//! Which Kafka topic a publish goes to: that of the first route that matches it, or else that of its
+//! first level.
 //!
-//! That is decided once and recorded in the metadata; nothing moves it afterwards. The decision is
+//! - [`admin`]: adding, removing and listing routes; [`validate`] and [`stored`]: the checks of a new one.
+//! - [`boundary`]: where in the log a route begins and ends.
+//! - [`explain`]: where a topic goes, and why.
+//!
+//! The Kafka topic of a first level is decided once and recorded in the metadata; nothing moves it afterwards. The decision is
 //! recorded before the level's first record, with one exception: past the limit on created topics a
 //! fleet may bring a new level with every device, so those are recorded in the background. A mark,
 //! recorded before the first of them, tells subscribers that any level decided later may have
 //! records in the overflow topic. See `docs/decisions/0051-mqtt-limits-and-overflow-routes.md`.
+
+mod admin;
+mod boundary;
+mod explain;
+mod stored;
+mod validate;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,33 +25,58 @@ use std::{
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
     ApplyError, Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
-    apply::ROUTES_MAX,
+    apply::ROUTES_MAX, mqtt_routes::MqttRoute,
 };
 use parking_lot::Mutex;
 
+pub use self::{
+    admin::{NewRoute, RouteInfo, Routes},
+    explain::{RouteDecision, RouteRule},
+};
 use super::{
     PublishError, Rejection,
     hub::Hub,
     limits::{APPLY_WAIT, RETRY_PAUSE},
     mapping::{self, Place},
-    overflow::Why,
+    overflow::{OverflowNotices, Why},
     topic,
 };
 use crate::{
-    security::MqttRights,
+    caller::Caller,
+    core::Core,
+    security::{MqttRights, Security},
     topics::{NewTopic, Replicas, TopicError},
 };
 
 /// The level whose route is the mark. Its own messages go to the overflow topic by their name alone.
 const MARK: &str = OVERFLOW_TOPIC;
 
-/// First levels that this node sends to the overflow topic, until the metadata says so too. A task
-/// records them while there are any.
-pub(crate) type Unrecorded = Mutex<BTreeSet<String>>;
+/// Sends publishes to their Kafka topics.
+pub(crate) struct Router {
+    core: Arc<Core>,
+    security: Option<Security>,
+    /// Held while a first level is decided.
+    deciding: tokio::sync::Mutex<()>,
+    /// Held while this node adds or removes a route.
+    changing: tokio::sync::Mutex<()>,
+    /// First levels that this node sends to the overflow topic, until the metadata says so too. A task
+    /// records them while there are any.
+    unrecorded: Mutex<BTreeSet<String>>,
+    /// What was said of first levels that cannot have a Kafka topic.
+    pub(super) overflow_notices: OverflowNotices,
+}
 
-/// What the metadata says of a first level.
+/// Why a publish goes to its Kafka topic.
+#[derive(Debug, Clone)]
+pub(super) enum Via {
+    Route(Arc<MqttRoute>),
+    FirstLevel,
+    Overflow,
+}
+
+/// What the metadata says of an MQTT topic.
 enum Settled {
-    To(Arc<Topic>, bool),
+    To(Arc<Topic>, Via),
     Rejected,
     /// It is to be decided, or its topic to be made.
     Open,
@@ -55,28 +91,61 @@ pub(crate) fn was_always_own(image: &Image, level: &str) -> bool {
     })
 }
 
-// === impl Hub ===
+// === impl Router ===
 
-impl Hub {
-    /// The Kafka topic of an MQTT topic, and whether that is the overflow topic. Nothing is created
-    /// or recorded for a publish that `rights` deny.
+impl Router {
+    pub(super) fn start(core: &Arc<Core>, security: Option<Security>) -> Arc<Self> {
+        let router = Arc::new(Self {
+            core: core.clone(),
+            security,
+            deciding: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+            unrecorded: Mutex::default(),
+            overflow_notices: OverflowNotices::default(),
+        });
+        router.start_settling();
+        router
+    }
+
+    /// Whether a filter may match records that a Kafka topic holds without a route, by its first level.
+    pub(super) fn holds_by_default(
+        &self,
+        image: &Image,
+        filter: &str,
+        kafka_topic: &Topic,
+    ) -> bool {
+        let (first, _) = topic::split_first_level(filter);
+        if matches!(first, "+" | "#") || first == kafka_topic.name {
+            return true;
+        }
+        if kafka_topic.name != OVERFLOW_TOPIC {
+            return false;
+        }
+        // Records of this first level may be in the overflow topic, unless it is settled that they
+        // are in a topic of its own.
+        let own = image.topic(first);
+        let is_exposed = own.is_some_and(|own| self.access(own) != MqttAccess::None);
+        !(is_exposed && was_always_own(image, first))
+    }
+
+    /// The Kafka topic of an MQTT topic. Nothing is created or recorded for a publish that `rights` deny.
     pub(super) async fn route(
         self: &Arc<Self>,
         client_id: &str,
         mqtt_topic: &str,
         rights: Option<&MqttRights>,
-    ) -> Result<(Arc<Topic>, bool), PublishError> {
+    ) -> Result<(Arc<Topic>, Via), PublishError> {
         let settled = match self.settled(&self.core.image(), mqtt_topic) {
             Settled::Open => Box::pin(self.decide(mqtt_topic, rights)).await?,
             settled => settled,
         };
         match settled {
-            Settled::To(topic, is_overflow) => {
-                Self::check_write(rights, mqtt_topic, &topic.name)?;
-                if is_overflow {
+            Settled::To(topic, via) => {
+                Hub::check_write(rights, mqtt_topic, &topic.name)?;
+                if matches!(via, Via::Overflow) {
                     self.note_overflow(client_id, mqtt_topic);
                 }
-                Ok((topic, is_overflow))
+                Ok((topic, via))
             }
             Settled::Rejected => Err(Rejection::NotAuthorized.into()),
             Settled::Open => Err(PublishError::Transient(
@@ -107,12 +176,23 @@ impl Hub {
     }
 
     fn settled(&self, image: &Image, mqtt_topic: &str) -> Settled {
+        if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+            let Some(topic) = image.topic(&route.topic) else {
+                return Settled::Open;
+            };
+            return match self.access(topic) {
+                MqttAccess::Both | MqttAccess::Write => {
+                    Settled::To(topic.clone(), Via::Route(route.clone()))
+                }
+                MqttAccess::Read | MqttAccess::None => Settled::Rejected,
+            };
+        }
         let overflow = || match image.topic(OVERFLOW_TOPIC) {
-            Some(topic) => Settled::To(topic.clone(), true),
+            Some(topic) => Settled::To(topic.clone(), Via::Overflow),
             None => Settled::Open,
         };
         let by_access = |own: &Arc<Topic>| match self.access(own) {
-            MqttAccess::Both | MqttAccess::Write => Settled::To(own.clone(), false),
+            MqttAccess::Both | MqttAccess::Write => Settled::To(own.clone(), Via::FirstLevel),
             MqttAccess::Read => Settled::Rejected,
             MqttAccess::None => overflow(),
         };
@@ -135,7 +215,10 @@ impl Hub {
     }
 
     /// The name of the Kafka topic that a publish would go to, without deciding or creating anything.
-    pub(super) fn planned_route<'a>(&self, image: &Image, mqtt_topic: &'a str) -> &'a str {
+    pub(super) fn planned_route<'a>(&self, image: &'a Image, mqtt_topic: &'a str) -> &'a str {
+        if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+            return &route.topic;
+        }
         let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
             return OVERFLOW_TOPIC;
         };
@@ -159,7 +242,7 @@ impl Hub {
         let check = |image: &Image| match rights {
             Some(_) => {
                 let planned = self.planned_route(image, mqtt_topic);
-                Self::check_store(rights, image, mqtt_topic, planned)
+                Hub::check_store(rights, image, mqtt_topic, planned)
             }
             None => Ok(()),
         };
@@ -172,12 +255,18 @@ impl Hub {
             return Ok(settled);
         }
         check(&image)?;
+        if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+            // Its topic was deleted; the route stands.
+            let created = self.create_target(&route.topic, route.partitions).await;
+            created.map_err(|error| PublishError::Transient(error.message))?;
+            return Ok(self.settled(&self.core.image(), mqtt_topic));
+        }
         if let Place::Own { level, .. } = mapping::place(mqtt_topic) {
             self.decide_level(&image, level).await?;
         }
         let settled = self.settled(&self.core.image(), mqtt_topic);
         if matches!(settled, Settled::Open) {
-            Self::check_store(rights, &self.core.image(), mqtt_topic, OVERFLOW_TOPIC)?;
+            Hub::check_store(rights, &self.core.image(), mqtt_topic, OVERFLOW_TOPIC)?;
             self.create(OVERFLOW_TOPIC).await?;
         }
         Ok(self.settled(&self.core.image(), mqtt_topic))
@@ -237,10 +326,10 @@ impl Hub {
         unrecorded.insert(level.to_owned());
         drop(unrecorded);
         if !is_running {
-            let (hub, first) = (self.clone(), level.to_owned());
+            let (this, first) = (self.clone(), level.to_owned());
             self.core.spawn("mqtt routes", async move {
-                let recording = hub.record_unrecorded(first);
-                hub.core.stop.run_until_cancelled(recording).await;
+                let recording = this.record_unrecorded(first);
+                this.core.stop.run_until_cancelled(recording).await;
             });
         }
     }
@@ -259,7 +348,7 @@ impl Hub {
     }
 
     /// Records what the background has not, as the node stops.
-    pub(super) async fn flush_routes(&self) {
+    pub(super) async fn flush(&self) {
         let levels = self.unrecorded.lock().clone();
         let all = async {
             // Towards the background task, which goes on meanwhile.
@@ -284,15 +373,35 @@ impl Hub {
     }
 
     async fn create(&self, name: &str) -> Result<Arc<Topic>, PublishError> {
-        let retention_ms = self.core.config.mqtt.created_topic_retention_ms.to_string();
-        let new = NewTopic {
-            name: name.to_owned(),
-            partitions: 1,
-            replicas: Replicas::Default,
-            origin: TopicOrigin::Mqtt,
-            configs: BTreeMap::from([("retention.ms".to_owned(), retention_ms)]),
-        };
+        let new = self.new_topic(name, 1, TopicOrigin::Mqtt);
         let transient = |error: TopicError| PublishError::Transient(error.message);
         self.core.ensure_topic(new).await.map_err(transient)
+    }
+
+    /// The topic of a route. An operator chose it, so it is outside the limit and the disk budget of
+    /// the topics that clients bring about.
+    async fn create_target(&self, name: &str, partitions: i32) -> Result<Arc<Topic>, TopicError> {
+        let new = self.new_topic(name, partitions, TopicOrigin::AutoCreated);
+        self.core.ensure_topic(new).await
+    }
+
+    fn new_topic(&self, name: &str, partitions: i32, origin: TopicOrigin) -> NewTopic {
+        let retention_ms = self.core.config.mqtt.created_topic_retention_ms.to_string();
+        NewTopic {
+            name: name.to_owned(),
+            partitions,
+            replicas: Replicas::Default,
+            origin,
+            configs: BTreeMap::from([("retention.ms".to_owned(), retention_ms)]),
+        }
+    }
+
+    /// Logs a change of the routes, with security also to the audit log.
+    fn audit(&self, caller: &Caller, operation: &'static str, filter: &str, topic: &str) {
+        tracing::info!(operation, %filter, %topic, "changed MQTT routes");
+        if let Some(security) = &self.security {
+            let route = format!("route {filter} to {topic}");
+            security.audit().changed(caller, operation, &route);
+        }
     }
 }

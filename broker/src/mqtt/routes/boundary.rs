@@ -1,0 +1,239 @@
+//! Completes a change of the routes: waits for the other nodes, and then records where the Kafka topics
+//! that lost MQTT topics have ended. Any node does that for a change whose proposer did not.
+//!
+//! ```text
+//! MQTT_ROUTES call   version, the metadata version to wait for (u64)   -> version
+//! ```
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::{
+    Command, Image, Topic,
+    mqtt_routes::{MqttRoute, RouteChange, TopicOffsets},
+};
+use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_record::{Offset, PartitionId};
+
+use super::Router;
+use crate::{
+    codec::{Reader, Writer},
+    core::Core,
+    error_code::ErrorCode,
+    mqtt::{delivery::partitions_of, topic::split_first_level},
+    security::{AdminError, filter},
+};
+
+/// The version of both bodies.
+const VERSION: u8 = 1;
+/// The code of a body that cannot be read.
+const MALFORMED: u16 = 1;
+/// The code of a node that is stopping, or has not applied the change in time.
+const NOT_APPLIED: u16 = 2;
+
+/// How long a node is given to apply a change.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a change is left to its proposer, and the pause between two attempts.
+const SETTLE_AFTER: Duration = Duration::from_secs(10);
+
+/// Which end of a partition a boundary takes, so that no acknowledged record is on the wrong side.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum End {
+    /// Before the change: nothing that is written later is below it.
+    Committed,
+    /// After the change: all that was written earlier is below it.
+    Written,
+}
+
+/// Serves [`Service::MQTT_ROUTES`].
+struct Waits(Weak<Router>);
+
+pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> AdminError {
+    let name = core.partition_name(id);
+    let message = format!("partition {name} is unavailable ({code}); try again");
+    AdminError::new(ErrorCode::LeaderNotAvailable, message)
+}
+
+/// The Kafka topics besides its own in which a record can have one of a route's MQTT topics.
+pub(super) fn others<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
+    let plain = route.pattern.plain();
+    let (level, _) = split_first_level(plain);
+    let is_concerned = |topic: &&Topic| {
+        let mut routes = image.mqtt_routes.to_topic(&topic.name).iter();
+        matches!(level, "+" | "#")
+            || [level, OVERFLOW_TOPIC].contains(&topic.name.as_str())
+            || routes.any(|other| filter::overlaps(other.pattern.plain(), plain))
+    };
+    let topics = image.topics_by_id.values().map(|topic| &**topic);
+    let topics = topics.filter(|topic| !topic.internal && topic.name != route.topic);
+    topics.filter(is_concerned).collect()
+}
+
+fn unsettled(image: &Image) -> Vec<u64> {
+    let changes = image.mqtt_routes.all().iter();
+    let changes = changes.map(|route| route.last_change());
+    let open = changes.filter(|change| !change.is_settled);
+    open.map(|change| change.version).collect()
+}
+
+// === impl Router ===
+
+impl Router {
+    /// Answers other nodes, and settles what they leave unsettled, until the node stops.
+    pub(super) fn start_settling(self: &Arc<Self>) {
+        if let Some(access) = self.core.access() {
+            let waits = Arc::new(Waits(Arc::downgrade(self)));
+            access.peers().serve(Service::MQTT_ROUTES, waits);
+        }
+        let this = self.clone();
+        self.core.spawn("mqtt route boundaries", async move {
+            let settling = Box::pin(this.keep_settling());
+            this.core.stop.run_until_cancelled(settling).await;
+        });
+    }
+
+    async fn keep_settling(&self) {
+        let mut changes = self.core.metadata.changes();
+        loop {
+            changes.borrow_and_update();
+            let open = unsettled(&self.core.image());
+            if open.is_empty() {
+                match changes.changed().await {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                }
+            }
+            self.core.env.sleep(SETTLE_AFTER).await;
+            for version in open {
+                if unsettled(&self.core.image()).contains(&version) {
+                    self.complete(version).await;
+                }
+            }
+        }
+    }
+
+    /// The present ends of the partitions of `topics`, without the topics that were never written.
+    pub(super) async fn measure(
+        &self,
+        topics: &[&Topic],
+        end: End,
+    ) -> Result<TopicOffsets, AdminError> {
+        let mut offsets = TopicOffsets::new();
+        for topic in topics {
+            let mut of_topic = Vec::with_capacity(topic.partitions.len());
+            for id in partitions_of(topic) {
+                let ends = self.core.leader_ends(id).await;
+                let ends = ends.map_err(|code| unavailable(&self.core, id, code))?;
+                of_topic.push(match end {
+                    End::Committed => ends.committed_end,
+                    End::Written => ends.log_end,
+                });
+            }
+            if of_topic.iter().any(|end| *end > Offset::ZERO) {
+                offsets.insert(topic.id, of_topic);
+            }
+        }
+        Ok(offsets)
+    }
+
+    /// Completes the change that was committed at `version`. It holds even if this fails.
+    pub(super) async fn complete(&self, version: u64) {
+        self.spread(version).await;
+        if let Err(error) = self.settle(version).await {
+            tracing::warn!(%error, "failed to record where an MQTT route changed; retrying later");
+        }
+    }
+
+    async fn settle(&self, boundary: u64) -> Result<(), AdminError> {
+        let image = self.core.image();
+        let mut all = image.mqtt_routes.all().iter();
+        let Some(route) = all.find(|route| route.last_change().version == boundary) else {
+            return Ok(());
+        };
+        let losers = match route.is_active() {
+            true => others(&image, route),
+            false => Vec::from_iter(image.topic(&route.topic).map(|topic| &**topic)),
+        };
+        let offsets = self.measure(&losers, End::Written).await?;
+        let change = RouteChange::Settle { boundary, offsets };
+        let command = Command::AlterMqttRoutes { change };
+        self.core.metadata.propose(command).await?;
+        self.spread(self.core.image().version).await;
+        Ok(())
+    }
+
+    /// Waits until every live broker has applied the metadata up to `version`, or is late.
+    async fn spread(&self, version: u64) {
+        self.until_applied(version).await;
+        let Some(access) = self.core.access() else {
+            return;
+        };
+        let image = self.core.image();
+        let brokers = image.brokers.values();
+        let live = brokers.filter(|broker| broker.roles.broker && !broker.fenced && !broker.lost);
+        for node in live.map(|broker| broker.id) {
+            if node == self.core.node_id() {
+                continue;
+            }
+            let mut body = Writer::new(VERSION);
+            body.u64(version);
+            let peers = access.peers();
+            let call = peers.call(node, Service::MQTT_ROUTES, body.finish(), APPLY_TIMEOUT);
+            if let Err(error) = call.await {
+                tracing::debug!(%node, %error, "node did not confirm a change of MQTT routes");
+            }
+        }
+    }
+
+    /// Whether this node, with its authorizer, has reached `version` in time.
+    async fn until_applied(&self, version: u64) -> bool {
+        let mut changes = self.core.metadata.changes();
+        let applied = async {
+            while self.core.image().version < version {
+                changes.changed().await.ok()?;
+            }
+            Some(())
+        };
+        let waited = self.core.env.timeout(APPLY_TIMEOUT, applied).await;
+        if let Some(security) = &self.security {
+            security.authorizer().refresh();
+        }
+        matches!(waited, Ok(Some(())))
+    }
+}
+
+// === impl Waits ===
+
+impl Waits {
+    async fn wait(&self, body: Bytes) -> Result<Bytes, Rejection> {
+        let rejected = |code, text: &str| Rejection {
+            code,
+            text: text.to_owned(),
+        };
+        let mut reader = Reader::new(&body);
+        let known = reader.u8().filter(|version| *version == VERSION);
+        let version = known.and_then(|_| reader.u64());
+        let version = version.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
+        match self.0.upgrade() {
+            Some(router) if router.until_applied(version).await => {
+                Ok(Writer::new(VERSION).finish())
+            }
+            _ => Err(rejected(NOT_APPLIED, "the change is not applied here")),
+        }
+    }
+}
+
+impl Handler for Waits {
+    fn call<'a>(
+        &'a self,
+        _from: &'a PeerIdentity,
+        body: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
+        Box::pin(self.wait(body))
+    }
+}
