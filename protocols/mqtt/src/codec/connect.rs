@@ -134,7 +134,11 @@ impl Connect {
             } else {
                 Properties::EMPTY
             };
-            let topic = limits.topic_name(reader.text()?)?;
+            let topic = reader.text()?;
+            if topic.is_empty() {
+                return Err(DecodeError::protocol("the will topic is empty"));
+            }
+            let topic = limits.topic_name(topic)?;
             let payload = reader.binary()?;
             let retain = flags & WILL_RETAIN != 0;
             Some(Will {
@@ -255,8 +259,8 @@ fn version(name: &[u8], level: u8) -> Option<Version> {
 
 /// Checks the connect flags (3.1.2.3 to 3.1.2.9); the QoS of the will.
 fn check_flags(flags: u8, version: Version) -> Result<QoS, DecodeError> {
-    // MQTT 3.1 calls bit 0 unused; a client that sets it is as broken there.
-    if flags & 0x01 != 0 {
+    // MQTT 3.1 calls bit 0 unused.
+    if flags & 0x01 != 0 && version != Version::V31 {
         return Err(DecodeError::malformed("reserved connect flag is set"));
     }
     let will_qos = QoS::from_bits((flags >> WILL_QOS_SHIFT) & 0b11)

@@ -47,12 +47,15 @@ impl Frame {
 /// Looks for a packet at the start of `buffer`, without copying or allocating.
 ///
 /// # Errors
-/// Malformed (0x81) for an illegal remaining length, packet too large (0x95) for more than
-/// `packet_bytes_max` bytes (header included), as soon as the length is known.
+/// Malformed (0x81) for the reserved type 0 or an illegal remaining length, packet too large (0x95) for
+/// more than `packet_bytes_max` bytes (header included), as soon as the length is known.
 pub fn check(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError> {
-    let Some((_, rest)) = buffer.split_first() else {
+    let Some((first, rest)) = buffer.split_first() else {
         return Ok(Check::NeedMore { buffer_bytes: 2 });
     };
+    if first >> 4 == 0 {
+        return Err(DecodeError::malformed("packet type 0 is reserved"));
+    }
     let Some((remaining, length_bytes)) = varint::read(rest)? else {
         return Ok(Check::NeedMore {
             buffer_bytes: buffer.len() + 1,
@@ -81,12 +84,13 @@ pub fn check(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError>
 /// CONNECT, so that a stranger cannot make the server wait for anything else.
 ///
 /// # Errors
-/// Those of [`check`]; malformed (0x81) for a CONNECT with flags and the reserved type 0; protocol
+/// Those of [`check`]; malformed (0x81) for a CONNECT with QoS 3 and the reserved type 0; protocol
 /// error (0x82) for other packets.
 pub fn check_first(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError> {
     if let Some(&first) = buffer.first() {
         match PacketType::from_bits(first >> 4) {
-            Some(PacketType::Connect) if first & 0x0F == 0 => {}
+            // MQTT 3.1 ignores the flags. It has no QoS 3 either, which is how TLS begins.
+            Some(PacketType::Connect) if first & 0b0110 != 0b0110 => {}
             Some(PacketType::Connect) => {
                 return Err(DecodeError::malformed(
                     "reserved flags are set in the fixed header",

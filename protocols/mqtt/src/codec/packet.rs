@@ -2,7 +2,7 @@
 
 use super::{
     Ack, AckKind, Auth, Connect, DecodeError, Disconnect, Frame, Limits, Publish, Subscribe,
-    Unsubscribe, Version,
+    Unsubscribe, Version, connect::answer_version,
 };
 
 /// The fifteen packet types (table 2-1).
@@ -104,7 +104,10 @@ impl Packet {
     pub fn decode_first(frame: Frame, limits: &Limits) -> Result<Connect, DecodeError> {
         match frame.packet_type() {
             Some(PacketType::Connect) => {
-                check_flags(&frame, PacketType::Connect, Version::V5)?;
+                // The flags of CONNECT are unused in MQTT 3.1, and reserved later.
+                if answer_version(&frame.body) != Some(Version::V31) {
+                    check_flags(&frame, PacketType::Connect, Version::V5)?;
+                }
                 Connect::decode(frame.body, limits)
             }
             Some(_) => Err(DecodeError::protocol("first packet is not CONNECT")),

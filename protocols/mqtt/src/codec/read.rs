@@ -82,7 +82,7 @@ impl Reader {
     }
 
     pub(crate) fn packet_id(&mut self) -> Result<PacketId, DecodeError> {
-        PacketId::new(self.u16()?).ok_or(DecodeError::malformed("packet identifier must not be 0"))
+        PacketId::new(self.u16()?).ok_or(DecodeError::protocol("packet identifier must not be 0"))
     }
 
     /// A frame must be used up.

@@ -94,6 +94,18 @@ fn protocol_names_and_levels_are_those_of_three_versions() {
 }
 
 #[test]
+fn unused_bits_of_connect_are_ignored_in_version_3_1_only() {
+    for raw in [RawConnect::v31(), RawConnect::v311(), RawConnect::v5()] {
+        let is_accepted = raw.level == 3;
+        assert_eq!(
+            decode_first(&packet(0x14, &raw.body())).is_ok(),
+            is_accepted
+        );
+        assert_eq!(RawConnect { flags: 3, ..raw }.decode().is_ok(), is_accepted);
+    }
+}
+
+#[test]
 fn connect_flags_are_checked() {
     let with_will = [field(b"id"), field(b"will"), field(b"gone")].concat();
     for flags in [0x03u8, 0x08 | 2, 0x10 | 2, 0x20 | 2] {
@@ -217,7 +229,7 @@ fn publish_headers_are_checked() {
     );
     assert_eq!(
         reason(publish(0x32, b"t", &[0, 0, 0])),
-        MALFORMED,
+        PROTOCOL,
         "packet identifier 0"
     );
     assert_eq!(
@@ -318,7 +330,7 @@ fn subscriptions_are_checked() {
         "no filter"
     );
     let id_0 = [&[0, 0, 0][..], &field(b"a"), &[0]].concat();
-    assert_eq!(reason(decode(&packet(0x82, &id_0), Version::V5)), MALFORMED);
+    assert_eq!(reason(decode(&packet(0x82, &id_0), Version::V5)), PROTOCOL);
     let no_options = [&[0, 1, 0][..], &field(b"a")].concat();
     assert_eq!(
         reason(decode(&packet(0x82, &no_options), Version::V5)),
@@ -428,7 +440,7 @@ fn trailing_and_missing_bytes_are_malformed() {
             assert_eq!(reason(decode(&packet(first, &[0]), version)), MALFORMED);
             assert_eq!(
                 reason(decode(&packet(first, &[0, 0]), version)),
-                MALFORMED,
+                PROTOCOL,
                 "id 0"
             );
         }
