@@ -1,4 +1,7 @@
-"""Writes a suite's result into the table in docs/kafka.md, when `scripts/suites` has run it whole."""
+"""Writes a suite's result into a table in the docs, when `scripts/suites` has run it whole.
+
+The table is in docs/kafka.md, unless the suite's module names another page as DOCUMENT.
+"""
 
 import importlib
 import os
@@ -9,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "kafka.md"
+DOCS = Path(__file__).resolve().parents[3] / "docs"
 ROWS = re.compile(r"(?<=\| Suite \| Software \| Checks \| Result \|\n\|---\|---\|---\|---\|\n)(\|.*\n)*")
 
 outcomes: Counter[str] = Counter()
@@ -33,7 +36,8 @@ def pytest_sessionfinish(exitstatus: int) -> None:
     name = os.environ.get("BROKER_SUITE")
     if name and exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         module = importlib.import_module(f"suites.test_{name}")
-        write_row(name, f"| `{name}` | {module.SOFTWARE} | {module.CHECKS} | {result()} |\n")
+        document = DOCS / getattr(module, "DOCUMENT", "kafka.md")
+        write_row(document, name, f"| `{name}` | {module.SOFTWARE} | {module.CHECKS} | {result()} |\n")
 
 
 def result() -> str:
@@ -42,12 +46,12 @@ def result() -> str:
     return " ".join(parts)
 
 
-def write_row(name: str, row: str) -> None:
+def write_row(document: Path, name: str, row: str) -> None:
     def replace(table: re.Match[str]) -> str:
         others = [line for line in table[0].splitlines(keepends=True) if not line.startswith(f"| `{name}` |")]
         return "".join(sorted([*others, row]))
 
-    text, tables = ROWS.subn(replace, DOCUMENT.read_text(), count=1)
+    text, tables = ROWS.subn(replace, document.read_text(), count=1)
     if not tables:
-        raise ValueError(f"{DOCUMENT} has no table of suites")
-    DOCUMENT.write_text(text)
+        raise ValueError(f"{document} has no table of suites")
+    document.write_text(text)

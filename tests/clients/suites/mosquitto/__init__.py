@@ -1,0 +1,1 @@
+"""Downloads Mosquitto's tests, and runs them against Mainstem."""
