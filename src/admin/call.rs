@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::http::request::Parts;
+use axum::http::{Method, request::Parts};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
 use mainstem_broker::{Caller, Mqtt, security::Security};
@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 
 use super::{Admin, connection::Session, login::Grant, query, reply::Rejection};
 
-/// The maximum size of a body about one user, quota or ban.
+/// The maximum size of a body about one user, quota, ban or client.
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
-/// The maximum size of a body that lists ACLs or imported users. All ACLs of a cluster fit.
+/// The maximum size of a body that lists ACLs or imported users, or holds a message. All ACLs of a cluster fit.
 pub(super) const LIST_BODY_BYTES_MAX: usize = 64 << 20;
 /// How long a body may take to arrive.
 const BODY_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -70,6 +70,20 @@ impl Call {
     pub(super) fn query<T: DeserializeOwned>(&self) -> Result<T, Rejection> {
         query::decode(self.head.uri.query().unwrap_or_default())
             .map_err(|error| Rejection::Invalid(format!("invalid query: {error}")))
+    }
+
+    /// The parameters of a lookup: its query string, or the body of a POST.
+    pub(super) async fn parameters<T>(&mut self) -> Result<T, Rejection>
+    where
+        T: DeserializeOwned + Send + 'static,
+    {
+        match (self.head.method == Method::POST, self.head.uri.query()) {
+            (false, _) => self.query(),
+            (true, None) => self.json(BODY_BYTES_MAX).await,
+            (true, Some(_)) => Err(Rejection::Invalid(
+                "a POST has its parameters in the body".to_owned(),
+            )),
+        }
     }
 
     /// Reads the body, of at most `bytes_max` bytes, as JSON. The caller is checked again after that,

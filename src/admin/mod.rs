@@ -1,8 +1,8 @@
-//! Admin HTTP: health, metrics and status, and the administration of users, ACLs, quotas and bans.
-//! It is served before anything else: a node may wait long for others, and must say so.
+//! Admin HTTP: health, metrics and status, and the administration of users, ACLs, quotas, bans
+//! and MQTT. It is served before anything else: a node may wait long for others, and must say so.
 //!
 //! ```text
-//! connection ─► routes ─► login ─► status, users, acls, quotas, bans
+//! connection ─► routes ─► login ─► status, users, acls, quotas, bans, mqtt
 //! (time, size)  (table)   (401, 403)
 //! ```
 //!

@@ -7,7 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use mainstem_broker::{
-    ErrorCode, Principal,
+    ErrorCode, Principal, mqtt_api,
     security::{AdminError, LoginError, Operation},
 };
 use serde::Serialize;
@@ -55,6 +55,8 @@ pub(super) enum Rejection {
     /// The broker's own rejection.
     #[error("{}", .0.message)]
     Broker(#[from] AdminError),
+    #[error(transparent)]
+    Mqtt(#[from] mqtt_api::Error),
     /// That of the item at this index of the request's list.
     #[error("{1}")]
     Item(usize, Box<Rejection>),
@@ -106,6 +108,13 @@ impl Rejection {
             Self::Invalid(_) => StatusCode::BAD_REQUEST,
             Self::SecurityDisabled | Self::NotBroker => StatusCode::CONFLICT,
             Self::Broker(error) => status_of(error.code),
+            Self::Mqtt(error) => match error {
+                mqtt_api::Error::Invalid(_) => StatusCode::BAD_REQUEST,
+                mqtt_api::Error::Denied(_) => StatusCode::FORBIDDEN,
+                mqtt_api::Error::NotFound(_) => StatusCode::NOT_FOUND,
+                mqtt_api::Error::Exhausted(_) => StatusCode::TOO_MANY_REQUESTS,
+                mqtt_api::Error::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            },
             Self::Item(_, rejection) => rejection.status(),
         }
     }

@@ -15,7 +15,9 @@ use super::{
     acls, bans,
     call::Call,
     connection::Session,
-    login, mqtt, quotas,
+    login,
+    mqtt::{self, act, inspect},
+    quotas,
     reply::{Rejection, Reply, as_json},
     status, users,
 };
@@ -53,6 +55,33 @@ const ROUTES: &[Route] = &[
     change("/mqtt/routes/remove", |call| {
         Box::pin(mqtt::routes::remove(call))
     }),
+    lookup("/mqtt/clients", |call| Box::pin(inspect::clients(call))),
+    change("/mqtt/clients/kick", |call| Box::pin(act::kick(call))),
+    lookup("/mqtt/sessions", |call| Box::pin(inspect::sessions(call))),
+    lookup("/mqtt/sessions/show", |call| {
+        Box::pin(inspect::session(call))
+    }),
+    change("/mqtt/sessions/delete", |call| {
+        Box::pin(act::delete_session(call))
+    }),
+    lookup("/mqtt/subscriptions", |call| {
+        Box::pin(inspect::subscriptions(call))
+    }),
+    lookup("/mqtt/retained", |call| Box::pin(inspect::retained(call))),
+    lookup("/mqtt/retained/show", |call| {
+        Box::pin(inspect::retained_message(call))
+    }),
+    change("/mqtt/retained/delete", |call| {
+        Box::pin(act::delete_retained(call))
+    }),
+    change("/mqtt/publish", |call| Box::pin(act::publish(call))),
+    change("/mqtt/traces/start", |call| {
+        Box::pin(act::start_trace(call))
+    }),
+    lookup("/mqtt/traces/events", |call| {
+        Box::pin(inspect::events(call))
+    }),
+    change("/mqtt/traces/stop", |call| Box::pin(act::stop_trace(call))),
 ];
 
 type RouteHandler = fn(Call) -> BoxFuture<'static, Reply>;
@@ -68,6 +97,8 @@ struct Route {
 enum Access {
     Open,
     Read,
+    /// A read that also takes POST, for parameters that are too long for a URL.
+    Lookup,
     Change,
 }
 
@@ -77,6 +108,10 @@ const fn open(path: &'static str, handler: RouteHandler) -> Route {
 
 const fn read(path: &'static str, handler: RouteHandler) -> Route {
     Route::new(path, Access::Read, handler)
+}
+
+const fn lookup(path: &'static str, handler: RouteHandler) -> Route {
+    Route::new(path, Access::Lookup, handler)
 }
 
 const fn change(path: &'static str, handler: RouteHandler) -> Route {
@@ -155,7 +190,8 @@ impl Route {
             true => "GET",
             false => call.head.method.as_str(),
         };
-        if method != self.access.method() {
+        let is_long_lookup = self.access == Access::Lookup && method == "POST";
+        if method != self.access.method() && !is_long_lookup {
             return Err(Rejection::Method(self.access.method()));
         }
         if self.access != Access::Change {
@@ -177,7 +213,7 @@ impl Route {
 impl Access {
     fn method(self) -> &'static str {
         match self {
-            Self::Open | Self::Read => "GET",
+            Self::Open | Self::Read | Self::Lookup => "GET",
             Self::Change => "POST",
         }
     }
@@ -186,7 +222,7 @@ impl Access {
     fn needs(self) -> Option<Operation> {
         match self {
             Self::Open => None,
-            Self::Read => Some(Operation::Describe),
+            Self::Read | Self::Lookup => Some(Operation::Describe),
             Self::Change => Some(Operation::Alter),
         }
     }

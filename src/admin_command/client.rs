@@ -19,6 +19,8 @@ use crate::admin::{api::Failure, query};
 
 /// The maximum size of a response. All ACLs of a cluster fit.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// The longest query string that is sent, which proxies pass too.
+const QUERY_BYTES_MAX: usize = 4 << 10;
 /// How long the node has for a request, which may be an import of all ACLs.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
 
@@ -80,6 +82,18 @@ impl Client {
         parameters: &impl Serialize,
     ) -> Result<T, CommandError> {
         self.get(&format!("{path}?{}", query::encode(parameters)?))
+    }
+
+    /// As [`Self::query`], at a route that takes long parameters in a POST.
+    pub(super) fn look_up<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        parameters: &impl Serialize,
+    ) -> Result<T, CommandError> {
+        match query::encode(parameters)?.len() <= QUERY_BYTES_MAX {
+            true => self.query(path, parameters),
+            false => self.post(path, parameters),
+        }
     }
 
     pub(super) fn post<T: DeserializeOwned>(
@@ -153,7 +167,7 @@ impl Client {
         }
     }
 
-    fn unexpected(&self, what: &str) -> CommandError {
+    pub(super) fn unexpected(&self, what: &str) -> CommandError {
         self.unreachable(format!(
             "unexpected response, not from a Mainstem admin listener of this version: {what}"
         ))

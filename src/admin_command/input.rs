@@ -1,12 +1,13 @@
-//! What the commands read: passwords, certificates and files to import. Any of them may be a pipe,
-//! which `Env`'s file system does not open.
+//! What the commands read: passwords, certificates, payloads and files to import. Any of them may be
+//! a pipe, which `Env`'s file system does not open.
 
 use std::{
     fs::File,
-    io::{self, BufRead, BufReader, Read as _},
+    io::{self, BufRead, BufReader, Read},
     path::Path,
 };
 
+use mainstem_broker::STORED_PACKET_BYTES_MAX;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
 use super::CommandError;
@@ -44,12 +45,26 @@ pub(super) fn import_file(path: &Path) -> Result<Vec<u8>, CommandError> {
     read(path, IMPORT_BYTES_MAX)
 }
 
+/// The payload of a message: a whole file, or all of standard input.
+pub(super) fn payload(file: Option<&Path>) -> Result<Vec<u8>, CommandError> {
+    let bytes_max = STORED_PACKET_BYTES_MAX as u64;
+    match file {
+        Some(path) => read(path, bytes_max),
+        None => read_all(io::stdin().lock(), bytes_max)
+            .map_err(|error| CommandError::Input(error.to_string())),
+    }
+}
+
 fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>, CommandError> {
+    let bytes = File::open(path).and_then(|file| read_all(file, bytes_max));
+    bytes.map_err(|error| CommandError::file(path, error))
+}
+
+fn read_all(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| CommandError::file(path, error))? as u64 > bytes_max {
+    if source.take(bytes_max + 1).read_to_end(&mut bytes)? as u64 > bytes_max {
         let reason = format!("the file is larger than {bytes_max} bytes");
-        return Err(CommandError::file(path, reason));
+        return Err(io::Error::other(reason));
     }
     Ok(bytes)
 }

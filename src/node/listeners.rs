@@ -180,8 +180,8 @@ impl ClientListeners {
         let transports = [
             (self.mqtt, Transport::Tcp),
             (self.mqtt_ws, Transport::WebSocket),
-            (self.mqtt_tls, Transport::Tcp),
-            (self.mqtt_wss, Transport::WebSocket),
+            (self.mqtt_tls, Transport::Tls),
+            (self.mqtt_wss, Transport::SecureWebSocket),
         ];
         for (bound, transport) in transports {
             let bound = bound.map(|bound| audited(bound, broker, Protocol::Mqtt));

@@ -11,6 +11,7 @@
 //! - [`overflow`]: says in the log what a Kafka consumer will not find under its own name.
 //! - [`drops`]: counts and logs what is dropped or skipped.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
+//! - [`admin`]: what operators see and do.
 //! - [`retained`], [`wills`], [`share`], [`timers`].
 //!
 //! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
@@ -26,6 +27,7 @@
 //!   that client id are appended in this order (`session/order.rs`).
 //! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
 
+mod admin;
 mod append;
 mod delivery;
 mod drops;
@@ -55,9 +57,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use admin::{MqttAdmin, Traced, Tracer, api as mqtt_api};
 pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_MAX};
 pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
-pub use session::{PublishTicket, Session};
+pub use session::{PublishTicket, Session, describe::ConnectionInfo};
 pub use topic::has_control_character;
 pub use totals::MqttTotals;
 pub use types::{
@@ -77,6 +80,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Mqtt {
     hub: Arc<Hub>,
+    admin: MqttAdmin,
 }
 
 // === impl Mqtt ===
@@ -90,9 +94,15 @@ impl Mqtt {
     ) -> Result<Self, BrokerError> {
         core.log
             .set_labels(Arc::new(labels::TopicLabels::new(core)));
-        Ok(Self {
-            hub: Hub::start(core, security).await?,
-        })
+        let hub = Hub::start(core, security.clone()).await?;
+        let admin = MqttAdmin::start(hub.clone(), security);
+        Ok(Self { hub, admin })
+    }
+
+    /// What operators see and do.
+    #[inline]
+    pub fn admin(&self) -> &MqttAdmin {
+        &self.admin
     }
 
     /// Tells every connection [`SessionEvent::Shutdown`] and makes the positions of persistent

@@ -55,7 +55,8 @@ impl Hub {
             let attempt = async {
                 // The client may be back at another node, which has published the will before its "online".
                 self.confirm_claim(entry).await?;
-                self.publish_for(caller, user, publish.clone()).await
+                let enqueued = self.enqueue_for(caller, user, publish.clone(), false);
+                enqueued.await?.stored().await
             };
             let attempted = self
                 .core
@@ -88,14 +89,15 @@ impl Hub {
         true
     }
 
-    /// Publishes in a client's name without a session, and waits until it is durable. QoS 2 is
-    /// stored as such, without an identity: nobody sends it again.
-    async fn publish_for(
+    /// Publishes in a client's name without a session. QoS 2 is stored as such, without an identity:
+    /// nobody sends it again. Beyond the retained limit it loses RETAIN, unless it `may_be_rejected`.
+    pub(crate) async fn enqueue_for(
         self: &Arc<Self>,
         caller: &Caller,
         user: Option<&User>,
         mut publish: Publish,
-    ) -> Result<(), PublishError> {
+        may_be_rejected: bool,
+    ) -> Result<Enqueued, PublishError> {
         self.check_publish(&publish)?;
         let rights = self.rules.as_ref().map(|rules| rules.compile(caller));
         let destination = self
@@ -104,7 +106,7 @@ impl Hub {
         let user = self.author_of(user);
         let partition = self.partition(&destination, &publish.topic)?;
         let candidate = self
-            .admit_retained(&mut publish, (&caller.client_id, user), false)
+            .admit_retained(&mut publish, (&caller.client_id, user), may_be_rejected)
             .await?;
         let record = encode(&Encode {
             key: destination.key(&publish.topic),
@@ -117,12 +119,21 @@ impl Hub {
             qos2: None,
         });
         let append = self.append_of(&destination, record, QoS::AtLeastOnce, None)?;
-        match self.enqueue(&partition, append, candidate).await? {
-            Enqueued::Append(ticket) => ticket
+        self.enqueue(&partition, append, candidate).await
+    }
+}
+
+// === impl Enqueued ===
+
+impl Enqueued {
+    /// Waits until it is durable.
+    pub(crate) async fn stored(self) -> Result<(), PublishError> {
+        match self {
+            Self::Append(ticket) => ticket
                 .await
                 .map(|_| ())
                 .map_err(|error| super::session::append_error(&error)),
-            Enqueued::Task(done) => done.await.unwrap_or_else(|_| {
+            Self::Task(done) => done.await.unwrap_or_else(|_| {
                 Err(PublishError::Transient(
                     "the node is shutting down".to_owned(),
                 ))

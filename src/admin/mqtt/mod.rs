@@ -1,3 +1,6 @@
 //! The routes under `/mqtt`. Each module has the handlers of one resource.
 
+pub(super) mod act;
+pub(super) mod inspect;
+pub(crate) mod requests;
 pub(crate) mod routes;

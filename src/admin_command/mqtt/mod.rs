@@ -1,11 +1,22 @@
 //! `mainstem mqtt`. Each module has the arguments of one subcommand and what it prints.
 
+mod listing;
+mod publish;
+mod retained;
 mod route;
+mod sessions;
+mod trace;
 
 use std::process::ExitCode;
 
 use clap::Subcommand;
 
+use self::{
+    publish::PublishArguments,
+    retained::RetainedArguments,
+    sessions::{Selection, SessionsArguments, SubscriptionsArguments},
+    trace::TraceArguments,
+};
 use super::{Action, CommandError, options::ConnectionOptions};
 
 #[derive(Debug, Subcommand)]
@@ -13,6 +24,29 @@ pub(crate) enum MqttAction {
     /// Choose the Kafka topics and keys of MQTT topics.
     #[command(subcommand)]
     Route(route::RouteAction),
+    /// List the connected clients of all nodes, by client id.
+    Clients(Selection),
+    /// List the sessions of all nodes, online and offline, or show or delete one.
+    Sessions(SessionsArguments),
+    /// List the subscriptions of all sessions, by client id and filter.
+    Subscriptions(SubscriptionsArguments),
+    /// List the retained messages by topic, or show or delete one.
+    Retained(RetainedArguments),
+    /// Close a client's connection, at whichever node it is.
+    ///
+    /// An MQTT 5 client gets DISCONNECT 0x98. Its will is published, its session stays, and it may
+    /// connect again: `mainstem ban` keeps it out. Fails if it is not connected.
+    Kick {
+        /// The client id.
+        client_id: String,
+    },
+    /// Publish one message, and wait until it is durable. Needs Write on its topic.
+    Publish(PublishArguments),
+    /// Print the packets of one client id at all nodes, and why its connections close.
+    ///
+    /// Payloads are cut at 256 bytes, and need Read on their topic. Passwords and authentication data
+    /// are never shown. With --json each event is one line.
+    Trace(TraceArguments),
 }
 
 // === impl MqttAction ===
@@ -21,6 +55,13 @@ impl Action for MqttAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         match self {
             Self::Route(action) => action.run(options),
+            Self::Clients(selection) => sessions::clients(selection, options),
+            Self::Sessions(arguments) => arguments.run(options),
+            Self::Subscriptions(arguments) => arguments.run(options),
+            Self::Retained(arguments) => arguments.run(options),
+            Self::Kick { client_id } => sessions::kick(client_id, options),
+            Self::Publish(arguments) => arguments.run(options),
+            Self::Trace(arguments) => arguments.run(options),
         }
     }
 }

@@ -12,6 +12,7 @@ use mainstem_record::TopicId;
 
 use super::Rules;
 use crate::{
+    caller::Caller,
     mqtt::{
         Delivery, Message, QoS,
         delivery::Origin,
@@ -167,6 +168,25 @@ impl Rules {
                 last: None,
             })
         })
+    }
+
+    /// Whether `caller`, as a subscriber, may read a message that is stored in the topic `id`.
+    pub(crate) fn may_read_stored(
+        &self,
+        hub: &Hub,
+        caller: &Caller,
+        message: &Message,
+        id: TopicId,
+    ) -> bool {
+        let store = Store::of(&hub.core.image(), id);
+        let is_open = match &store {
+            Store::In(topic) | Store::Misrouted(topic) => hub.is_readable(topic),
+            Store::Nowhere | Store::Unknown => true,
+        };
+        let stored_in = store.name(hub, message);
+        is_open
+            && !store.withholds(hub, message)
+            && self.compile(caller).may_read(&message.topic, stored_in)
     }
 
     /// Whether the publisher of a retained message may still write it. Other messages, and those that

@@ -39,6 +39,7 @@ impl Hub {
             let in_flight = state.inbox.inflight_count();
             state.online = false;
             state.rights = None;
+            state.link = None;
             state.offline_since_ms = self.core.env.wall_ms();
             (state.inbox.detach(), state.is_persistent(), in_flight)
         };

@@ -12,6 +12,7 @@
 
 mod acquire;
 mod attach;
+pub(crate) mod describe;
 mod detach;
 mod feed;
 mod flight;
@@ -100,6 +101,8 @@ pub(crate) struct State {
     pub(crate) gone: bool,
     /// Whether a connection has it.
     pub(crate) online: bool,
+    /// What operators see of that connection.
+    link: Option<Box<describe::Link>>,
     /// Since when not, in milliseconds since the Unix epoch.
     pub(crate) offline_since_ms: i64,
     /// Seconds that it outlives its connection.
@@ -217,6 +220,7 @@ impl State {
             claimed_for: user.clone(),
             gone: false,
             online: false,
+            link: None,
             offline_since_ms: 0,
             expiry_s: 0,
             durable: false,

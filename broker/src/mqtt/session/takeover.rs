@@ -29,7 +29,7 @@ pub(crate) enum Handover {
 
 impl SessionEntry {
     /// Waits until the state is as wanted, which [`SessionEntry::handover`] announces.
-    async fn until(&self, is_reached: impl Fn(&State) -> bool) {
+    pub(super) async fn until(&self, is_reached: impl Fn(&State) -> bool) {
         loop {
             let changed = self.handover.notified();
             if is_reached(&self.state.lock()) {
@@ -44,10 +44,12 @@ impl SessionEntry {
 
 impl Session {
     /// Completes when a new connection wants the session. This one should then process what it has
-    /// received, and call [`Session::hand_over`] unless that ends it.
+    /// received, and call [`Session::hand_over`] unless that ends it. Also completes when it
+    /// [is kicked](Session::is_kicked).
     pub async fn superseded(&self) {
-        let is_asked =
-            |state: &State| state.epoch != self.epoch || state.handover == Handover::Asked;
+        let is_asked = |state: &State| {
+            state.epoch != self.epoch || state.handover == Handover::Asked || state.is_kicked()
+        };
         self.entry.until(is_asked).await;
     }
 

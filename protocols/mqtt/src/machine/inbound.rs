@@ -261,6 +261,11 @@ impl Inbound {
             .ok_or(DecodeError::protocol("unknown topic alias"))
     }
 
+    pub(super) fn aliased_topic(&self, publish: &Publish) -> Option<&TopicName> {
+        let at = usize::from(publish.topic_alias()?.get() - 1);
+        self.aliases.get(at)?.as_ref()
+    }
+
     pub(super) fn published<D>(
         &mut self,
         options: &Options,

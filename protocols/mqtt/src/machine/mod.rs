@@ -259,6 +259,14 @@ impl<D> Machine<D> {
         !self.closed && !self.inbound.is_waiting_for_broker(&self.options)
     }
 
+    /// The topic that the alias of a PUBLISH stands for, before [`Machine::packet`] has seen it.
+    pub fn aliased_topic(&self, packet: &Packet) -> Option<&str> {
+        let Packet::Publish(publish) = packet else {
+            return None;
+        };
+        Some(self.inbound.aliased_topic(publish)?.as_str())
+    }
+
     /// Whether the machine has ended.
     pub fn is_closed(&self) -> bool {
         self.closed

@@ -13,7 +13,9 @@ mod rejection;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use mainstem_broker::{Caller, ConnectRequest, Connected, Protocol, Session, security::Meter};
+use mainstem_broker::{
+    Caller, ConnectRequest, Connected, ConnectionInfo, Protocol, Session, security::Meter,
+};
 use mainstem_env::Stream;
 use mainstem_net::Connection;
 use tokio_util::sync::CancellationToken;
@@ -25,7 +27,7 @@ use self::{
 };
 use super::{
     Context, Transport, convert, deadlines::before, guard::Guard, input::Input, output::Output,
-    websocket,
+    trace, websocket,
 };
 use crate::codec::{
     Auth, ConnAck, Connect, DecodeError, Peer, Properties, PropertyId, PropertyWriter, ReasonCode,
@@ -50,6 +52,7 @@ pub(crate) struct Start {
     pub(crate) input: Input,
     pub(crate) output: Output,
     pub(crate) peer: Peer,
+    pub(crate) address: SocketAddr,
     pub(crate) is_bridge: bool,
     /// QoS 1 and 2 messages that may be on their way to the client.
     pub(crate) window: u16,
@@ -147,6 +150,8 @@ pub(crate) async fn open(
             .inspect_err(|rejected| rejected.report(context, address))
             .ok()?,
         input: Input::default(),
+        address,
+        client_id: String::new(),
     };
     let entered = async {
         let connect = limit.run("CONNECT", handshake.read_connect()).await?;
@@ -162,11 +167,10 @@ pub(crate) async fn open(
         }
     };
     match entered.await {
-        Ok((connect, entered)) => Some(begin(handshake, &connect, entered)),
+        Ok((connect, entered)) => Some(begin(handshake, &connect, entered, transport)),
         Err(rejected) => {
             rejected.report(context, address);
-            drop(handshake.input);
-            rejected.answer(context, handshake.stream).await;
+            rejected.answer(handshake).await;
             None
         }
     }
@@ -186,7 +190,7 @@ async fn accept(
     if !wait.is_zero() {
         context.env.sleep(wait).await;
     }
-    if transport == Transport::Tcp {
+    if !transport.is_websocket() {
         return Ok(stream);
     }
     let mqtt = &context.config.mqtt;
@@ -302,7 +306,12 @@ fn grant(context: &Context, connect: &Connect) -> Granted {
     }
 }
 
-fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opened {
+fn begin(
+    handshake: Handshake<'_>,
+    connect: &Connect,
+    entered: Entered,
+    transport: Transport,
+) -> Opened {
     let context = handshake.context;
     let peer = connect.peer();
     let mut output = Output::default();
@@ -315,6 +324,7 @@ fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opene
             properties: agreed(context, connect, &entered, explicit),
         };
         if connack.encode(&peer, output.tail()).is_ok() {
+            handshake.tap().sent(&connack);
             break;
         }
     }
@@ -322,6 +332,11 @@ fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opene
     let Entered {
         connected, granted, ..
     } = entered;
+    connected.session.set_connection_info(ConnectionInfo {
+        protocol: trace::version_name(connect.version),
+        transport: transport.name(),
+        keep_alive_s: granted.keep_alive_s,
+    });
     let keep_alive = u64::from(granted.keep_alive_s) * 1500;
     Opened {
         peer,
@@ -331,6 +346,7 @@ fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opene
             input: handshake.input.detached(),
             output,
             peer,
+            address: handshake.address,
             is_bridge: connect.is_bridge,
             window: window(context, connect),
             receive_maximum: granted.receive_maximum,

@@ -10,6 +10,7 @@ mod takeover;
 
 use std::{
     future::{Future, pending, poll_fn},
+    net::SocketAddr,
     pin::{Pin, pin},
     task::{Context as TaskContext, Poll},
 };
@@ -36,6 +37,7 @@ use super::{
     outbound::Outbound,
     output::{OUTPUT_BYTES_MAX, Output},
     throttle::{Tally, Throttle},
+    trace::Tap,
     unacked::Unacked,
 };
 use crate::{
@@ -51,6 +53,7 @@ pub(crate) struct Shell<'s> {
     session: &'s Session,
     stream: Box<dyn Stream>,
     peer: Peer,
+    address: SocketAddr,
     is_bridge: bool,
     machine: Machine<Delivery>,
     effects: Vec<Effect<Delivery>>,
@@ -104,6 +107,7 @@ impl<'s> Shell<'s> {
             session,
             stream: start.stream,
             peer: start.peer,
+            address: start.address,
             is_bridge: start.is_bridge,
             machine,
             effects,
@@ -147,6 +151,9 @@ impl<'s> Shell<'s> {
                 if self.takeover == Takeover::None && superseded.as_mut().poll(task).is_ready() {
                     self.takeover = Takeover::Reading;
                     self.throttle.lift();
+                    if session.is_kicked() {
+                        self.end(End::Kicked);
+                    }
                 }
                 self.poll_login(task);
                 match self.passes(task, wanted, next.as_mut()) {
@@ -174,6 +181,7 @@ impl<'s> Shell<'s> {
             stream: self.stream,
             output: self.output,
             peer: self.peer,
+            address: self.address,
             end: self.end.unwrap_or(End::Internal),
             cause: self.cause,
             unacked: self.unacked,
@@ -237,6 +245,10 @@ impl<'s> Shell<'s> {
         self.outbound.let_go();
     }
 
+    fn tap(&self) -> Tap<'s> {
+        Tap::new(self.context, self.session.client_id(), self.address)
+    }
+
     fn end(&mut self, end: End) {
         self.end.get_or_insert(end);
     }
@@ -267,7 +279,7 @@ impl<'s> Shell<'s> {
         match reauthentication.poll_answer(task) {
             Poll::Ready(Ok(auth)) => {
                 let encoded = auth.encode(&self.peer, self.output.tail());
-                self.written(PacketType::Auth, encoded);
+                self.written(PacketType::Auth, &auth, encoded);
             }
             Poll::Ready(Err(end)) => self.end(end),
             Poll::Pending => {}

@@ -12,7 +12,7 @@ use mainstem_broker::{Disconnect as Leave, Session, security::Revocation};
 use mainstem_env::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Context, deadlines::before, output::Output, unacked::Unacked};
+use super::{Context, deadlines::before, output::Output, trace::Tap, unacked::Unacked};
 use crate::{
     codec::{
         DecodeError, Disconnect, Peer, PropertyId, PropertyWriter, ReasonCode, Utf8Str,
@@ -50,6 +50,8 @@ pub(crate) enum End {
     WriteStall,
     /// Another connection has the session.
     TakenOver,
+    /// An operator has ended it.
+    Kicked,
     /// Its user was removed, or it was banned.
     Revoked(Revocation),
     /// The token that it logged in with has expired.
@@ -69,6 +71,7 @@ pub(crate) struct Remains {
     pub(crate) stream: Box<dyn Stream>,
     pub(crate) output: Output,
     pub(crate) peer: Peer,
+    pub(crate) address: SocketAddr,
     pub(crate) end: End,
     /// The error behind the end, for the log only.
     pub(crate) cause: Option<Box<str>>,
@@ -118,6 +121,7 @@ impl End {
             Self::KeepAlive => "keep_alive",
             Self::WriteStall => "write_stall",
             Self::TakenOver => "taken_over",
+            Self::Kicked => "kicked",
             Self::Revoked(Revocation::Removed) => "user_removed",
             Self::Revoked(Revocation::Banned) => "banned",
             Self::TokenExpired => "token_expired",
@@ -136,6 +140,7 @@ impl End {
             Self::KeepAlive => ReasonCode::KEEP_ALIVE_TIMEOUT,
             Self::WriteStall | Self::SlowConsumer => ReasonCode::QUOTA_EXCEEDED,
             Self::TakenOver => ReasonCode::SESSION_TAKEN_OVER,
+            Self::Kicked => ReasonCode::ADMINISTRATIVE_ACTION,
             Self::Revoked(_) => ReasonCode::NOT_AUTHORIZED,
             Self::TokenExpired => ReasonCode::MAXIMUM_CONNECT_TIME,
             Self::Shutdown => ReasonCode::SERVER_SHUTTING_DOWN,
@@ -151,6 +156,7 @@ impl End {
             Self::WriteStall => Some("write timeout: client is not reading"),
             Self::Revoked(Revocation::Removed) => Some("the user was removed"),
             Self::Revoked(Revocation::Banned) => Some("banned"),
+            Self::Kicked => Some("disconnected by an operator"),
             Self::TokenExpired => Some("the token has expired"),
             Self::SlowConsumer => Some("slow consumer: client is too far behind"),
             Self::Unavailable => Some("message storage is temporarily unavailable"),
@@ -227,19 +233,24 @@ pub(crate) async fn finish(context: &Context, session: Session, remains: Box<Rem
         mut stream,
         mut output,
         peer,
+        address,
         end,
+        cause,
         unacked,
-        ..
     } = *remains;
     let client_id = session.client_id().to_owned();
     context.metrics.disconnected(end.label());
     let mut writable = !matches!(end, End::Lost | End::WebSocket | End::WriteStall);
+    let tap = Tap::new(context, &client_id, address);
+    if writable
+        && let Some(packet) = end.packet()
+        && packet.encode(&peer, output.tail()).is_ok()
+    {
+        context.metrics.sent(PacketType::Disconnect);
+        tap.sent(&packet);
+    }
+    tap.closed(end.label(), cause.as_deref().or_else(|| end.what()));
     if writable && !matches!(end, End::Client { .. }) {
-        if let Some(packet) = end.packet()
-            && packet.encode(&peer, output.tail()).is_ok()
-        {
-            context.metrics.sent(PacketType::Disconnect);
-        }
         // Acknowledgements may wait there too.
         writable = write_out(context, &mut *stream, &mut output).await;
     }
@@ -291,7 +302,7 @@ mod tests {
     use super::*;
     use crate::codec::Version;
 
-    const ENDS: [End; 11] = [
+    const ENDS: [End; 12] = [
         End::Client {
             publish_will: true,
             session_expiry_s: None,
@@ -301,6 +312,7 @@ mod tests {
         End::KeepAlive,
         End::WriteStall,
         End::TakenOver,
+        End::Kicked,
         End::TokenExpired,
         End::Shutdown,
         End::SlowConsumer,

@@ -14,6 +14,7 @@
 //! - `input`, `output`: bytes in, bytes out; both hold nothing while a connection is idle.
 //! - `deliver`: one PUBLISH to a client, encoded once per message and shared; `aliases` shortens its topic.
 //! - `unacked`: QoS 0 publishes, whose failures nobody is told of.
+//! - `trace`: what operators see of the packets of a traced client.
 //! - `end`: how connections end, and what is said then; `sys`: what the node tells of itself.
 //!
 //! Invariants:
@@ -44,6 +45,7 @@ mod outbound;
 mod output;
 mod sys;
 mod throttle;
+mod trace;
 mod unacked;
 mod websocket;
 
@@ -84,6 +86,10 @@ pub enum Transport {
     Tcp,
     /// Binary frames of a WebSocket (MQTT 5.0, chapter 6).
     WebSocket,
+    /// The byte stream of a TLS listener.
+    Tls,
+    /// A WebSocket of a TLS listener.
+    SecureWebSocket,
 }
 
 /// The MQTT protocol of one node. Cheap to clone.
@@ -106,6 +112,24 @@ pub(crate) struct Context {
     pub(crate) connect_bytes_max: u32,
     /// Bytes of the largest other packet.
     pub(crate) packet_bytes_max: u32,
+}
+
+// === impl Transport ===
+
+impl Transport {
+    fn is_websocket(self) -> bool {
+        matches!(self, Self::WebSocket | Self::SecureWebSocket)
+    }
+
+    /// As operators see it.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::WebSocket => "ws",
+            Self::Tls => "tls",
+            Self::SecureWebSocket => "wss",
+        }
+    }
 }
 
 // === impl MqttProtocol ===

@@ -103,7 +103,7 @@ impl Inbox {
         }
     }
 
-    fn queued(&self) -> usize {
+    pub(crate) fn queued(&self) -> usize {
         self.unacked_queue.len() + self.acked_queue.len()
     }
 

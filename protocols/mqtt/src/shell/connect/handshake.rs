@@ -6,9 +6,11 @@
 
 use std::{
     future::{pending, poll_fn},
+    net::SocketAddr,
     time::Duration,
 };
 
+use mainstem_broker::mqtt_api::EventKind;
 use mainstem_env::Stream;
 
 use super::rejection::Rejected;
@@ -18,7 +20,12 @@ use crate::{
         connect::{answer_version, claimed_client_id},
         packet::PacketType,
     },
-    shell::{Context, input::Input, output::Output},
+    shell::{
+        Context,
+        input::Input,
+        output::Output,
+        trace::{self, Describe, Tap},
+    },
 };
 
 /// Bytes of one read before the login.
@@ -35,11 +42,18 @@ pub(super) struct Handshake<'c> {
     pub(super) context: &'c Context,
     pub(super) stream: Box<dyn Stream>,
     pub(super) input: Input,
+    pub(super) address: SocketAddr,
+    /// As CONNECT claims it; empty until that is read.
+    pub(super) client_id: String,
 }
 
 // === impl Handshake ===
 
 impl Handshake<'_> {
+    pub(super) fn tap(&self) -> Tap<'_> {
+        Tap::new(self.context, &self.client_id, self.address)
+    }
+
     pub(super) async fn read_connect(&mut self) -> Result<Connect, Rejected> {
         let frame = loop {
             match self.input.first_frame(self.context.connect_bytes_max) {
@@ -52,13 +66,19 @@ impl Handshake<'_> {
         self.context.metrics.received(frame.first);
         let body = frame.body.clone();
         let decoded = Packet::decode_first(frame, &self.context.limits);
+        if let Ok(connect) = &decoded {
+            self.client_id = connect.client_id.as_str().to_owned();
+            self.tap()
+                .record(EventKind::Received, || connect.describe());
+        }
         decoded.map_err(|error| match answer_version(&body) {
             Some(version) => {
                 let client_id = claimed_client_id(&body).unwrap_or_default();
+                self.client_id = String::from_utf8_lossy(&client_id).into_owned();
                 Rejected::With {
                     peer: Peer::new(version),
                     error,
-                    client_id: String::from_utf8_lossy(&client_id).into_owned(),
+                    client_id: self.client_id.clone(),
                 }
             }
             None => Rejected::of_stranger(error),
@@ -78,6 +98,7 @@ impl Handshake<'_> {
             return Err(Rejected::of_client(connect, error));
         }
         self.context.metrics.sent(PacketType::Auth);
+        self.tap().sent(challenge);
         let written = poll_fn(|task| output.poll_write_all(&mut *self.stream, task)).await;
         written.map_err(|error| Rejected::of_stream(&error))?;
         loop {
@@ -103,7 +124,10 @@ impl Handshake<'_> {
             return Ok(None);
         };
         self.context.metrics.received(frame.first);
-        Packet::decode(frame, connect.version, &self.context.limits).map(Some)
+        let packet = Packet::decode(frame, connect.version, &self.context.limits)?;
+        self.tap()
+            .record(EventKind::Received, || trace::of_client(&packet, None));
+        Ok(Some(packet))
     }
 
     /// Completes if the client has left with nothing behind its CONNECT. In a storm, clients give

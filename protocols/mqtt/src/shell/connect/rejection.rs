@@ -3,8 +3,8 @@
 use std::{io, net::SocketAddr};
 
 use mainstem_broker::ConnectError;
-use mainstem_env::Stream;
 
+use super::handshake::Handshake;
 use crate::{
     codec::{
         ConnAck, Connect, DecodeError, Peer, PropertyId, PropertyWriter, ReasonCode, Utf8Str,
@@ -14,6 +14,7 @@ use crate::{
         Context,
         end::{close, protocol_label, write_out},
         output::Output,
+        trace::Tap,
         websocket,
     },
 };
@@ -92,9 +93,14 @@ impl Rejected {
     }
 
     /// Says why, where there is a word for it, and closes.
-    pub(super) async fn answer(self, context: &Context, mut stream: Box<dyn Stream>) {
-        let Self::With { peer, error, .. } = self else {
-            return;
+    pub(super) async fn answer(self, handshake: Handshake<'_>) {
+        let (context, mut stream) = (handshake.context, handshake.stream);
+        drop(handshake.input);
+        let tap = Tap::new(context, &handshake.client_id, handshake.address);
+        let (peer, error) = match self {
+            Self::Ended(label) => return tap.closed(label, None),
+            Self::Silently(label, cause) => return tap.closed(label, Some(&cause)),
+            Self::With { peer, error, .. } => (peer, error),
         };
         let mut connack = ConnAck::rejection(error.reason);
         if let Ok(text) = Utf8Str::copy_from(error.what) {
@@ -103,11 +109,14 @@ impl Rejected {
             connack.properties = block.finish();
         }
         let mut output = Output::default();
-        if connack.encode(&peer, output.tail()).is_ok() {
+        let is_answered = connack.encode(&peer, output.tail()).is_ok();
+        if is_answered {
             context.metrics.sent(PacketType::ConnAck);
-            if write_out(context, &mut *stream, &mut output).await {
-                close(context, stream).await;
-            }
+            tap.sent(&connack);
+        }
+        tap.closed(protocol_label(error.reason), Some(error.what));
+        if is_answered && write_out(context, &mut *stream, &mut output).await {
+            close(context, stream).await;
         }
     }
 }

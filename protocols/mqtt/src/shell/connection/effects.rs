@@ -9,7 +9,7 @@ use crate::{
         packet::PacketType,
     },
     machine::{Effect, Outgoing, SendPublish},
-    shell::{end::End, output::OUTPUT_BYTES_MAX},
+    shell::{end::End, output::OUTPUT_BYTES_MAX, trace::Describe},
 };
 
 // === impl Shell ===
@@ -49,7 +49,7 @@ impl Shell<'_> {
                     self.rejected(Rejection::PayloadFormat, None);
                 }
                 let encoded = outgoing.encode(&self.peer, self.output.tail());
-                self.written(kind_of(&outgoing), encoded);
+                self.written(kind_of(&outgoing), &outgoing, encoded);
             }
             Effect::Deliver(message) => self.outbound.deliver(message),
             Effect::Received(id) => self.outbound.received(id),
@@ -80,7 +80,7 @@ impl Shell<'_> {
             properties: Properties::EMPTY,
         };
         let encoded = suback.encode(&self.peer, self.output.tail());
-        self.written(PacketType::SubAck, encoded);
+        self.written(PacketType::SubAck, &suback, encoded);
     }
 
     pub(super) fn unsuback(&mut self, packet_id: PacketId, existed: &[bool]) {
@@ -94,13 +94,21 @@ impl Shell<'_> {
             properties: Properties::EMPTY,
         };
         let encoded = unsuback.encode(&self.peer, self.output.tail());
-        self.written(PacketType::UnsubAck, encoded);
+        self.written(PacketType::UnsubAck, &unsuback, encoded);
     }
 
     /// An answer that the client has no room for cannot be left out: the client would wait for it.
-    pub(super) fn written(&mut self, kind: PacketType, encoded: Result<(), EncodeError>) {
+    pub(super) fn written(
+        &mut self,
+        kind: PacketType,
+        packet: &impl Describe,
+        encoded: Result<(), EncodeError>,
+    ) {
         match encoded {
-            Ok(()) => self.context.metrics.sent(kind),
+            Ok(()) => {
+                self.context.metrics.sent(kind);
+                self.tap().sent(packet);
+            }
             Err(EncodeError::NotInVersion) => {}
             Err(EncodeError::TooLarge { .. }) => {
                 let reason = ReasonCode::PACKET_TOO_LARGE;
@@ -119,9 +127,11 @@ impl Shell<'_> {
                 let metrics = &self.context.metrics;
                 metrics.sent(PacketType::Publish);
                 metrics.fetched(message.delivery.message.payload.len());
+                self.tap().sent(message);
             }
             Err(unsent) => {
                 self.context.metrics.unsent(unsent.label());
+                self.tap().unsent(message, unsent.label());
                 tracing::warn!(
                     client_id = %self.session.client_id(),
                     reason = unsent.label(),

@@ -5,12 +5,12 @@ use std::{
     task::{Context as TaskContext, Poll},
 };
 
-use mainstem_broker::security::Rate;
+use mainstem_broker::{mqtt_api::EventKind, security::Rate};
 
 use super::{Shell, takeover::Takeover};
 use crate::{
     codec::{Frame, Packet, packet::PacketType},
-    shell::{end::End, input::READ_BYTES_MAX, throttle::Tally, websocket},
+    shell::{end::End, input::READ_BYTES_MAX, throttle::Tally, trace, websocket},
 };
 
 /// Bytes that are read behind a PUBLISH that waits for a quota, to find what need not wait.
@@ -80,6 +80,9 @@ impl Shell<'_> {
             Ok(packet) => packet,
             Err(error) => return self.end(End::Protocol(error)),
         };
+        self.tap().record(EventKind::Received, || {
+            trace::of_client(&packet, self.machine.aliased_topic(&packet))
+        });
         if let Packet::Auth(auth) = &packet
             && let Some(guard) = &mut self.guard
             && let Some(reauthentication) = guard.reauthentication()

@@ -1,0 +1,151 @@
+//! Retained messages. Every node knows all of them, so no other is asked.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{
+    MqttAdmin,
+    api::{Binary, Error, Message, Page, Paging, Properties, Published, Retained, Unreachable},
+    check_topic,
+    page::{self, Collector, EXAMINED_MAX},
+    rpc::Answers,
+};
+use crate::{
+    caller::Caller,
+    mqtt::{
+        MessageProperties, Publish, QoS, SubscribeFilter,
+        limits::RETAINED_SCAN_STEP,
+        retained::RetainedEntry,
+        topic::{self, ParsedFilter},
+    },
+};
+
+const INCOMPLETE: &str = "some retained messages are not loaded";
+
+impl MqttAdmin {
+    /// The retained messages that `filter` matches, by topic.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad filter, limit or cursor.
+    pub async fn retained(&self, filter: &str, paging: &Paging) -> Result<Page<Retained>, Error> {
+        if !matches!(topic::parse_filter(filter), Some(ParsedFilter::Plain(_))) {
+            let text = "invalid topic filter: + fills a level, # the last one, and $share is not for \
+                        retained messages";
+            return Err(Error::Invalid(text.to_owned()));
+        }
+        let (hub, range) = (&self.0.hub, paging.range()?);
+        let is_complete = self.load_retained(filter).await;
+        let mut collector = Collector::new(range.limit);
+        let mut after: Option<Arc<str>> = range.after.map(Arc::from);
+        for step in 1.. {
+            let (found, now_ms) = (
+                hub.retained.page(filter, after.as_ref()),
+                hub.core.env.wall_ms(),
+            );
+            let has_room = found.entries.iter().all(|entry| {
+                collector.examine(&entry.topic, || {
+                    (!entry.message.is_expired(now_ms)).then(|| Retained {
+                        topic: entry.topic.to_string(),
+                        qos: entry.message.qos as u8,
+                        payload_bytes: entry.message.payload.len(),
+                        published_at_ms: entry.timestamp.0,
+                        expires_at_ms: entry.message.deadline_ms,
+                    })
+                })
+            });
+            let Some(next) = found.next.filter(|_| has_room) else {
+                break;
+            };
+            if step * RETAINED_SCAN_STEP >= EXAMINED_MAX {
+                collector.stop_at(&next);
+                break;
+            }
+            after = Some(next);
+            tokio::task::yield_now().await;
+        }
+        let node = hub.core.node_id().0;
+        let error = INCOMPLETE.to_owned();
+        let answers = Answers {
+            answered: vec![(node, collector.finish())],
+            unreachable: Vec::from_iter((!is_complete).then_some(Unreachable { node, error })),
+        };
+        Ok(page::merge(answers, range.limit))
+    }
+
+    /// The retained message of a topic, if `caller` may read it as a subscriber.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Unavailable`] while it may not be loaded.
+    pub async fn retained_message(&self, caller: &Caller, name: &str) -> Result<Message, Error> {
+        let (hub, entry) = (&self.0.hub, self.retained_entry(name).await?);
+        let message = &entry.message;
+        if let Some(rules) = &hub.rules
+            && !rules.may_read_stored(hub, caller, message, entry.partition.topic)
+        {
+            rules.audit_denial(caller, "read", name);
+            let text = format!("{} is not allowed to read this topic", caller.principal);
+            return Err(Error::Denied(text));
+        }
+        let properties = message.properties.clone();
+        Ok(Message {
+            topic: message.topic.clone(),
+            payload: Binary::of(&message.payload),
+            qos: message.qos as u8,
+            retain: true,
+            properties: Properties {
+                payload_format: properties.payload_format,
+                expiry_seconds: message.expiry_remaining_s(hub.core.env.wall_ms()),
+                content_type: properties.content_type,
+                response_topic: properties.response_topic,
+                correlation_data: properties.correlation_data.as_deref().map(Binary::of),
+                user_properties: properties.user,
+            },
+        })
+    }
+
+    /// Clears the retained message of a topic as a client would: by an empty retained publish, which
+    /// subscribers and Kafka consumers get.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or those of [`MqttAdmin::publish`].
+    pub async fn delete_retained(&self, caller: &Caller, name: &str) -> Result<Published, Error> {
+        self.retained_entry(name).await?;
+        let clear = Publish {
+            topic: name.to_owned(),
+            payload: Bytes::new(),
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            packet_id: 0,
+            properties: MessageProperties::default(),
+        };
+        let published = self.store(caller, clear).await?;
+        self.audit(caller, "delete-retained", "mqtt", name);
+        Ok(published)
+    }
+
+    async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {
+        check_topic(name)?;
+        let (hub, is_complete) = (&self.0.hub, self.load_retained(name).await);
+        let entry = hub.retained.page(name, None).entries.pop();
+        let entry = entry.filter(|entry| !entry.message.is_expired(hub.core.env.wall_ms()));
+        entry.ok_or_else(|| match is_complete {
+            true => Error::NotFound("this topic has no retained message".to_owned()),
+            false => Error::Unavailable(INCOMPLETE.to_owned()),
+        })
+    }
+
+    /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
+    async fn load_retained(&self, filter: &str) -> bool {
+        let filter = SubscribeFilter {
+            filter: filter.to_owned(),
+            qos: QoS::AtMostOnce,
+            no_local: false,
+            retain_as_published: false,
+            retain_handling: 0,
+            subscription_id: None,
+        };
+        self.0.hub.retained_known(&[filter]).await;
+        !self.0.hub.retained.is_any_silent()
+    }
+}

@@ -1,0 +1,226 @@
+//! What operators see of this node's sessions, and how they end a connection or a session.
+
+use std::{collections::BinaryHeap, ops::Bound, sync::Arc, time::Duration};
+
+use super::{Session, SessionEntry, State, store};
+use crate::mqtt::{Disconnect, PublishError, admin::api, hub::Hub};
+
+/// How long a kicked connection may take to close before it is fenced.
+const KICK_WAIT: Duration = Duration::from_secs(3);
+
+/// What only the protocol crate knows of a connection.
+#[derive(Debug, Clone, Copy)]
+pub struct ConnectionInfo {
+    /// The protocol version: `3.1`, `3.1.1` or `5`.
+    pub protocol: &'static str,
+    /// `tcp`, `tls`, `ws` or `wss`.
+    pub transport: &'static str,
+    /// The keep alive in force, in seconds; 0 is none.
+    pub keep_alive_s: u16,
+}
+
+/// The connection of an online session.
+pub(super) struct Link {
+    info: ConnectionInfo,
+    connected_at_ms: i64,
+    is_kicked: bool,
+}
+
+// === impl Session ===
+
+impl Session {
+    /// Lists this connection among the clients.
+    pub fn set_connection_info(&self, info: ConnectionInfo) {
+        let link = Box::new(Link {
+            info,
+            connected_at_ms: self.hub.core.env.wall_ms(),
+            is_kicked: false,
+        });
+        let mut state = self.entry.state.lock();
+        if state.epoch == self.epoch && state.online {
+            state.link = Some(link);
+        }
+    }
+
+    /// After [`Session::superseded`]: whether it is an operator who ends this connection (v5 0x98).
+    pub fn is_kicked(&self) -> bool {
+        let state = self.entry.state.lock();
+        state.epoch == self.epoch && state.is_kicked()
+    }
+}
+
+// === impl State ===
+
+impl State {
+    pub(super) fn is_kicked(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.is_kicked)
+    }
+
+    /// Whether it has ended, and only waits for its will to be stored.
+    fn is_over(&self) -> bool {
+        self.gone || (!self.online && !self.is_persistent())
+    }
+}
+
+fn entry_of(hub: &Hub, client_id: &str) -> Option<Arc<SessionEntry>> {
+    hub.sessions.get(client_id).map(|entry| entry.clone())
+}
+
+/// The first `count` client ids from `from` on whose sessions this node owns, in order.
+pub(crate) fn client_ids(hub: &Hub, from: Bound<&str>, count: usize) -> Vec<Arc<str>> {
+    let mut first = BinaryHeap::new();
+    for entry in &hub.sessions {
+        let id = entry.key();
+        let is_in_range = match from {
+            Bound::Included(from) => **id >= *from,
+            Bound::Excluded(from) => **id > *from,
+            Bound::Unbounded => true,
+        };
+        if is_in_range && (first.len() < count || first.peek().is_some_and(|last| id < last)) {
+            first.push(id.clone());
+            if first.len() > count {
+                first.pop();
+            }
+        }
+    }
+    first.into_sorted_vec()
+}
+
+/// A session that this node owns.
+pub(crate) fn session(hub: &Hub, client_id: &str) -> Option<api::Session> {
+    let entry = entry_of(hub, client_id)?;
+    let state = entry.state.lock();
+    if state.is_over() {
+        return None;
+    }
+    let node = hub.core.node_id().0;
+    let user = state.user.as_ref();
+    let user = user.map(|user| user.principal.name().to_owned());
+    let in_flight = state.inbox.inflight_count();
+    let offline_since_ms = (!state.online).then_some(state.offline_since_ms);
+    let expiry_ms = (state.expiry_s != u32::MAX).then(|| i64::from(state.expiry_s) * 1000);
+    let client = state.link.as_ref().map(|link| api::Client {
+        client_id: client_id.to_owned(),
+        node,
+        address: state.caller.address,
+        user: user.clone(),
+        protocol: link.info.protocol.to_owned(),
+        transport: link.info.transport.to_owned(),
+        keep_alive_seconds: link.info.keep_alive_s,
+        connected_at_ms: link.connected_at_ms,
+        in_flight,
+        queued: state.inbox.queued(),
+    });
+    Some(api::Session {
+        client_id: client_id.to_owned(),
+        node,
+        user,
+        online: state.online,
+        expiry_seconds: state.expiry_s,
+        offline_since_ms,
+        expires_at_ms: offline_since_ms.and_then(|since| Some(since + expiry_ms?)),
+        subscriptions: state.subscriptions.len(),
+        in_flight,
+        awaiting_release: state.inbound.len(),
+        will: state.will.as_ref().map(|will| api::Will {
+            topic: will.topic.clone(),
+            qos: will.qos as u8,
+            retain: will.retain,
+            delay_seconds: will.delay_s,
+            payload_bytes: will.payload.len(),
+        }),
+        client,
+    })
+}
+
+/// The first `count` subscriptions of a session whose filters come after `after`, in order. Each has
+/// the filter that topics are matched with, which lacks a prefix such as `$share/GROUP/`.
+pub(crate) fn subscriptions(
+    hub: &Hub,
+    client_id: &str,
+    after: &str,
+    count: usize,
+) -> Vec<(api::Subscription, Arc<str>)> {
+    let Some(entry) = entry_of(hub, client_id) else {
+        return Vec::new();
+    };
+    let state = entry.state.lock();
+    if state.is_over() {
+        return Vec::new();
+    }
+    let range = (Bound::Excluded(after), Bound::Unbounded);
+    let found = state.subscriptions.range::<str, _>(range).take(count);
+    let described = found.map(|(full, subscription)| {
+        let options = &subscription.options;
+        let described = api::Subscription {
+            client_id: client_id.to_owned(),
+            filter: full.to_string(),
+            node: hub.core.node_id().0,
+            online: state.online,
+            qos: options.qos as u8,
+            no_local: options.no_local,
+            retain_as_published: options.retain_as_published,
+            subscription_id: options.subscription_id,
+        };
+        (described, subscription.filter.clone())
+    });
+    described.collect()
+}
+
+/// Closes a client's connection to this node; whether it had one. The session goes on as after any
+/// lost connection.
+pub(crate) async fn kick(hub: &Arc<Hub>, client_id: &str) -> bool {
+    let Some(entry) = entry_of(hub, client_id) else {
+        return false;
+    };
+    let epoch = {
+        let mut state = entry.state.lock();
+        let Some(link) = &mut state.link else {
+            return false;
+        };
+        link.is_kicked = true;
+        state.epoch
+    };
+    entry.handover.notify_waiters();
+    let is_closed = |state: &State| state.epoch != epoch || !state.online;
+    let closed = hub.core.env.timeout(KICK_WAIT, entry.until(is_closed));
+    if closed.await.is_err() {
+        let _control = entry.control.lock().await;
+        let is_closed = is_closed(&entry.state.lock());
+        if !is_closed && hub.fence(&entry) {
+            hub.leave(&entry, &Disconnect::LOST).await;
+        }
+    }
+    true
+}
+
+/// Ends a session of this node as its expiry would, after a [`kick`]; whether there was one.
+///
+/// # Errors
+/// The end is not durable: the session may come back after a restart, or is at another node.
+pub(crate) async fn delete(hub: &Arc<Hub>, client_id: &str) -> Result<bool, PublishError> {
+    let was_connected = kick(hub, client_id).await;
+    let Some(entry) = entry_of(hub, client_id) else {
+        return Ok(was_connected);
+    };
+    let control = entry.control.lock().await;
+    if entry.state.lock().is_over() {
+        return Ok(was_connected);
+    }
+    // The client may have connected again.
+    hub.fence(&entry);
+    let epoch = {
+        let mut state = entry.state.lock();
+        state.expiry_s = 0;
+        state.epoch
+    };
+    // The tombstones wait for the will, so a record says first that the session is over.
+    let over = |state: &mut State| match state.durable {
+        true => vec![store::session(client_id, state)],
+        false => Vec::new(),
+    };
+    let written = hub.write_durable(&entry, epoch, over).await;
+    hub.end_session(&entry).await;
+    drop(control);
+    written.map(|()| true)
+}
