@@ -72,6 +72,23 @@ section! {
         "mqtt.max.queued.messages" => queue_messages_max: usize = 1000, Int, ints(1, 10_000_000);
         /// The maximum bytes of messages queued in memory per connected session.
         "mqtt.max.queued.bytes" => queue_bytes_max: usize = 8_388_608, Long, long_from(1024);
+        /// The maximum bytes of messages held in memory for all MQTT clients of a node that are not
+        /// reading. Beyond it, their messages are read from the log later.
+        "mqtt.max.stalled.bytes" => stalled_bytes_max: usize = 16_777_216, Long, long_from(0);
+        /// The maximum number of messages that wait for a session that was offline or is behind; 0:
+        /// no limit. The oldest are skipped.
+        "mqtt.max.backlog.messages" => backlog_messages_max: usize = 0, Long, long_from(0);
+        /// The maximum payload bytes that wait for a session that was offline or is behind; 0: no
+        /// limit. The oldest messages are skipped.
+        "mqtt.max.backlog.bytes" => backlog_bytes_max: usize = 0, Long, long_from(0);
+        /// Milliseconds after which a message is skipped for a session that was offline or is
+        /// behind; 0: no limit.
+        "mqtt.max.backlog.age.ms" => backlog_age_ms_max: i64 = 0, Long, long_from(0);
+        /// The number of `$replay` subscriptions that may be catching up on a node. Further ones
+        /// are rejected.
+        "mqtt.max.replays" => replays_max: i64 = 10_000, Long, long_from(0);
+        /// The maximum number of `$replay` subscriptions of one session; 0 disables them.
+        "mqtt.max.replays.per.client" => replays_per_client_max: usize = 16, Int, ints(0, 128);
         /// The number of records by which a connected subscriber may lag behind the end of a
         /// partition. QoS 0 messages further back are dropped, and a clean session that is held
         /// back this far by QoS 1 or 2 messages is disconnected.

@@ -9,6 +9,8 @@ use super::{delivery::Lost, metrics::MqttMetrics};
 pub(crate) enum Dropped {
     /// QoS 0 for a subscriber that is too far behind.
     Behind,
+    /// The oldest of a backlog that exceeds a configured limit.
+    Backlog,
     /// The message expiry interval has passed.
     Expired,
     /// The log no longer has them.
@@ -42,6 +44,11 @@ impl MqttMetrics {
                 &self.dropped_queue_full,
                 "queue_full",
                 "the subscriber is too far behind for QoS 0",
+            ),
+            Dropped::Backlog => (
+                &self.dropped_backlog,
+                "backlog_limit",
+                "the session's backlog exceeds a limit of mqtt.max.backlog.*",
             ),
             Dropped::Expired => (
                 &self.dropped_expired,

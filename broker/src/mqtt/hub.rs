@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{
     MqttStats,
-    delivery::{Broadcasts, Dispatchers, Target},
+    delivery::{Broadcasts, Deliverer, Target},
     limits::WILLS_AT_ONCE,
     metrics::MqttMetrics,
     retained::Retained,
@@ -48,7 +48,7 @@ pub(crate) struct Hub {
     pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
     /// Subscriptions of sessions with a connection, and shared ones with such a member.
     pub(crate) trie: RwLock<Trie<Target>>,
-    pub(crate) dispatchers: Arc<Dispatchers>,
+    pub(crate) delivery: Deliverer,
     pub(crate) groups: DashMap<Arc<str>, Arc<ShareGroup>>,
     pub(crate) retained: Retained,
     /// `__mqtt_sessions`.
@@ -81,16 +81,17 @@ impl Hub {
         let store = InternalTopic::open(core, SESSIONS_TOPIC, config.sessions_partitions).await?;
         let retained =
             InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
+        let metrics = MqttMetrics::new(&core.registry)?;
         let hub = Arc::new(Self {
             core: core.clone(),
-            metrics: MqttMetrics::new(&core.registry)?,
+            delivery: Deliverer::new(core, &metrics),
+            metrics,
             router: Router::start(core, security.clone()),
             rules: security.map(Rules::new),
             broadcasts: Broadcasts::default(),
             sessions: DashMap::new(),
             online: DashMap::new(),
             trie: RwLock::default(),
-            dispatchers: Arc::default(),
             groups: DashMap::new(),
             retained: Retained::new(retained, config.retained_messages_max),
             owners: Owners::new(store.partition_count()),

@@ -9,6 +9,35 @@ pub(crate) const FOLLOW_READ_BYTES: usize = 1 << 20;
 /// hold much.
 pub(crate) const CATCH_UP_READ_BYTES: usize = 256 << 10;
 
+/// Deliveries after which a dispatcher hands over what it has matched.
+pub(crate) const ROUND_DELIVERIES: usize = 32_768;
+
+/// Records that a dispatcher hands over at once at least, so that writes to many subscribers are
+/// worth their system calls.
+pub(crate) const ROUND_RECORDS_MIN: usize = 64;
+
+/// How long a dispatcher waits for the connections that it has woken to get a thread.
+pub(crate) const WAKEUP_WAIT: Duration = Duration::from_secs(2);
+
+/// Bytes that a connection gets at once until its client has shown that it reads.
+pub(crate) const FIRST_BATCH_BYTES: usize = 16 << 10;
+
+/// Messages that may be in flight before a client's first acknowledgement, even if the node's budget
+/// for stalled sessions is used up. Mosquitto never has more than 20 by default.
+pub(crate) const UNACKNOWLEDGED_WINDOW_MIN: usize = 32;
+
+/// The estimated memory of a message in flight, in bytes; its payload is not kept.
+pub(crate) const FLIGHT_BYTES: usize = 256;
+
+/// Bytes of a `$replay/FROM/FILTER`; it is written with each checkpoint of its session.
+pub(crate) const REPLAY_FILTER_BYTES_MAX: usize = 4096;
+
+/// Bytes that are queued for one replay.
+pub(crate) const REPLAY_QUEUE_BYTES: usize = 1 << 20;
+
+/// Reads of the log that the replays of a node have in flight; more wait.
+pub(crate) const REPLAY_READS_AT_ONCE: usize = 8;
+
 /// Entries of the retained view that are looked at in one step; between steps others run.
 pub(crate) const RETAINED_SCAN_STEP: usize = 4096;
 

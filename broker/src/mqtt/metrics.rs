@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 /// Handles on all metrics of MQTT sessions and delivery.
+#[derive(Clone)]
 pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
     pub(crate) sessions_offline: IntGauge,
@@ -14,6 +15,8 @@ pub(crate) struct MqttMetrics {
     pub(crate) retained: IntGauge,
     /// Offsets between the last stable offset and the high watermark that delivery waits for.
     pub(crate) held_back: IntGauge,
+    /// Replays that have not caught up.
+    pub(crate) replays: IntGauge,
     pub(crate) received: [IntCounter; 3],
     pub(crate) sent: [IntCounter; 3],
     pub(crate) overflow: IntCounter,
@@ -21,6 +24,8 @@ pub(crate) struct MqttMetrics {
     pub(crate) messages_dropped: AtomicU64,
     /// QoS 0 for a subscriber that is too far behind.
     pub(crate) dropped_queue_full: IntCounter,
+    /// Beyond a limit on the backlog of a session.
+    pub(crate) dropped_backlog: IntCounter,
     /// Expired before it was sent.
     pub(crate) dropped_expired: IntCounter,
     /// Gone from the log before a session came to it.
@@ -112,11 +117,16 @@ impl MqttMetrics {
                 "Records that open transactions hold back from MQTT delivery, in the partitions \
                  that connected subscribers follow.",
             )?,
+            replays: gauge(
+                "mainstem_mqtt_replays",
+                "Replay subscriptions of connected MQTT sessions that have not caught up.",
+            )?,
             received: by_qos(&received),
             sent: by_qos(&sent),
             overflow,
             messages_dropped: AtomicU64::new(0),
             dropped_queue_full: reason("queue_full"),
+            dropped_backlog: reason("backlog_limit"),
             dropped_expired: reason("expired"),
             dropped_retention: reason("retention"),
             dropped_damaged: reason("damaged"),

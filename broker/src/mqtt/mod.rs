@@ -3,6 +3,7 @@
 //!
 //! - [`mapping`] (pure): how MQTT topics and messages are Kafka topics and records, both ways.
 //! - [`trie`], [`topic`] (pure): subscriptions and their matching.
+//! - [`replay`] (pure): the syntax of `$replay/FROM/FILTER`.
 //! - [`session`]: what is known of a client. Its durable part is the records of `__mqtt_sessions`.
 //! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
 //!   partition, so nothing is copied for those who are away.
@@ -38,6 +39,7 @@ pub(crate) mod mapping;
 mod metrics;
 mod overflow;
 mod publish;
+pub(crate) mod replay;
 mod retained;
 pub(crate) mod routes;
 mod rules;

@@ -251,6 +251,8 @@ pub struct Message {
     pub retain: bool,
     /// Its properties; `expiry_s` is what was published, see [`Message::expiry_remaining_s`].
     pub properties: MessageProperties,
+    /// The timestamp of its record, in milliseconds since the Unix epoch.
+    pub(crate) timestamp_ms: i64,
     /// When it expires, in milliseconds since the Unix epoch.
     pub deadline_ms: Option<i64>,
     /// Of a retained message: who published it, if security was on.
@@ -407,6 +409,7 @@ impl Message {
             qos: flags.0,
             retain: flags.1,
             properties,
+            timestamp_ms,
             deadline_ms: expiry_ms.map(|expiry| timestamp_ms.saturating_add(expiry)),
             author: None,
             encodings: Default::default(),

@@ -4,6 +4,7 @@
 //! FETCH call     version, 0, partition                         -> version, answer
 //!                version, 1, partition, from, most bytes       -> version, answer
 //!                version, 2, the same for `read_committed`     -> version, answer
+//!                version, 3, partition, timestamp              -> version, answer
 //! FETCH stream   version, partition, from (a tail request)     -> version, partition, found, answer
 //! answer         ends, next, [stable end, aborted transactions,] records
 //! ```
@@ -12,11 +13,12 @@
 //! led here (any more); so of each partition one answer at most is in flight.
 //!
 //! The fields in brackets are in version 2, which is sent only if they say something. Like question
-//! 2, that takes a transaction, and so feature level 2.
+//! 2, that takes a transaction, and so feature level 2. Question 3 is asked for MQTT replays, which
+//! need that level too.
 
 use bytes::Bytes;
 use mainstem_log::{AbortedTransaction, Chunk, Ends};
-use mainstem_record::{Batches, Offset, PartitionId, ProducerId};
+use mainstem_record::{Batches, Offset, PartitionId, ProducerId, TimestampMs};
 
 use super::wire::{VERSION, open};
 use crate::{
@@ -31,6 +33,8 @@ const TRANSACTIONS_VERSION: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
     Ends(PartitionId),
+    /// The answer's `next` is [`crate::core::Core::offset_at`] this time.
+    OffsetAt(PartitionId, TimestampMs),
     Read {
         partition: PartitionId,
         from: Offset,
@@ -65,7 +69,9 @@ impl Question {
     /// The partition that it is about.
     pub(crate) fn partition(self) -> PartitionId {
         match self {
-            Self::Ends(partition) | Self::Read { partition, .. } => partition,
+            Self::Ends(partition) | Self::OffsetAt(partition, _) | Self::Read { partition, .. } => {
+                partition
+            }
         }
     }
 
@@ -74,6 +80,9 @@ impl Question {
         match self {
             Self::Ends(partition) => {
                 writer.u8(0).partition(partition);
+            }
+            Self::OffsetAt(partition, at_least) => {
+                writer.u8(3).partition(partition).i64(at_least.0);
             }
             Self::Read {
                 partition,
@@ -96,6 +105,10 @@ impl Question {
         let mut reader = open(body)?;
         match reader.u8()? {
             0 => Some(Self::Ends(reader.partition()?)),
+            3 => Some(Self::OffsetAt(
+                reader.partition()?,
+                TimestampMs(reader.i64()?),
+            )),
             kind @ (1 | 2) => Some(Self::Read {
                 partition: reader.partition()?,
                 from: reader.offset()?,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstem_log::{Chunk, Ends, Hits, Lookup, Partition, Read, ReadError, Subscription};
-use mainstem_record::{BatchHeader, Offset, PartitionId};
+use mainstem_record::{BatchHeader, Offset, PartitionId, TimestampMs};
 use tokio::sync::Notify;
 
 use super::{
@@ -106,6 +106,34 @@ impl Core {
     /// below it.
     pub(crate) async fn leader_end(&self, id: PartitionId) -> Result<Offset, ErrorCode> {
         Ok(self.leader_ends(id).await?.committed_end)
+    }
+
+    /// An offset below which no record has a timestamp of `at_least` or later: that of the first such
+    /// record, or the committed end. `None` if it cannot be told now. Needs feature level 2.
+    pub(crate) async fn offset_at(
+        self: &Arc<Self>,
+        id: PartitionId,
+        at_least: TimestampMs,
+    ) -> Option<Offset> {
+        if let Some(here) = self.reader(id).ok()?.local() {
+            return self.offset_in(here, at_least).await;
+        }
+        let Leader::At(leader) = self.leader(id) else {
+            return None;
+        };
+        let answer = self.ask(leader, Question::OffsetAt(id, at_least)).await;
+        answer.map(|answer| answer.next)
+    }
+
+    /// [`Core::offset_at`] by the replica here.
+    pub(super) async fn offset_in(
+        &self,
+        here: &Partition,
+        at_least: TimestampMs,
+    ) -> Option<Offset> {
+        let end = here.ends().committed_end;
+        let found = self.find_timestamp(here, at_least).await.ok()?;
+        Some(found.map_or(end, |(offset, _)| offset.min(end)))
     }
 
     /// All ends as the leader knows them now.

@@ -61,6 +61,12 @@ impl Reads {
                 }
                 _ => Err(rejected(NOT_HERE)),
             },
+            Question::OffsetAt(id, at_least) => {
+                let partition = core.log.partition(id).ok_or_else(|| rejected(NOT_HERE))?;
+                let offset = core.offset_in(&partition, at_least).await;
+                let offset = offset.ok_or_else(|| rejected(FAILED))?;
+                Ok(Answer::empty(partition.ends(), offset).encode())
+            }
             Question::Read {
                 partition,
                 from,

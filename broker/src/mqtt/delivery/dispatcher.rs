@@ -15,7 +15,7 @@ use crate::{
     error_code::ErrorCode,
     mqtt::{
         hub::Hub,
-        limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
+        limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, ROUND_RECORDS_MIN},
         trie::Scratch,
     },
     routing::Reader,
@@ -71,7 +71,7 @@ async fn follow(
     // Subscribed before the ends are looked at, so that no change is missed.
     let _subscription = reader.subscribe(&dispatcher.notify);
     loop {
-        let isolation = hub.isolation_of(dispatcher.id);
+        let isolation = hub.delivery.isolation_of(dispatcher.id);
         let end = horizon.advance(&reader.ends(), isolation, &dispatcher.position);
         let from = dispatcher.position.done();
         if from >= end {
@@ -90,10 +90,7 @@ async fn follow(
             end,
         };
         match reader.read_isolated(read, isolation).await {
-            Ok(chunk) => {
-                hub.until_granted().await;
-                dispatch(hub, dispatcher, &chunk, buffers);
-            }
+            Ok(chunk) => dispatch(hub, dispatcher, &chunk, buffers).await,
             Err(ReadError::OutOfRange { log_start, .. }) => {
                 pass(hub, dispatcher, log_start.max(from), Lost::Retention);
             }
@@ -136,14 +133,30 @@ async fn wait(dispatcher: &Dispatcher, reader: &Reader) -> Option<End> {
 
 /// Goes on at `to` without looking at what lies between.
 fn pass(hub: &Hub, dispatcher: &Dispatcher, to: Offset, why: Lost) {
-    hub.record_gap("", dispatcher.id, dispatcher.position.done()..to, why);
+    hub.delivery
+        .record_gap("", dispatcher.id, dispatcher.position.done()..to, why);
     dispatcher.position.jump(to);
 }
 
-fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buffers) {
-    let from = dispatcher.position.done();
+/// Pushes a chunk to the subscribers, in rounds of a bounded size.
+async fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buffers) {
     // Before the trie is looked at: who subscribes after that sees it, see `Position::begin`.
     dispatcher.position.begin(chunk.next);
+    loop {
+        hub.until_granted().await;
+        let reached = plan_round(hub, dispatcher, chunk, buffers);
+        buffers.plan.pace(&hub.core.env).await;
+        buffers.plan.flush(hub, dispatcher.id);
+        dispatcher.position.finish(reached);
+        if reached >= chunk.next {
+            return;
+        }
+    }
+}
+
+/// Matches the chunk's records that are not done yet until the plan is full; where it stopped.
+fn plan_round(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buffers) -> Offset {
+    let (from, mut reached, mut records) = (dispatcher.position.done(), chunk.next, 0);
     let Buffers {
         topic,
         scratch,
@@ -160,6 +173,11 @@ fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buf
             metrics: &hub.metrics,
         };
         scan(&how, chunk, from, topic, |scanned| {
+            if records >= ROUND_RECORDS_MIN && plan.is_full() {
+                reached = scanned.offset;
+                return ControlFlow::Break(());
+            }
+            records += 1;
             let mut current = Current {
                 scanned,
                 partition: dispatcher.id,
@@ -171,7 +189,5 @@ fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buf
             ControlFlow::Continue(())
         });
     }
-    drop(trie);
-    plan.flush(hub, dispatcher.id);
-    dispatcher.position.finish(chunk.next);
+    reached
 }

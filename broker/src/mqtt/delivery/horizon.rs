@@ -6,8 +6,8 @@ use mainstem_metadata::Topic;
 use mainstem_record::{Offset, PartitionId};
 use prometheus::IntGauge;
 
-use super::Position;
-use crate::{Isolation, mqtt::hub::Hub};
+use super::{Deliverer, Position};
+use crate::Isolation;
 
 /// What a dispatcher last saw of the end of its partition.
 pub(super) struct Horizon {
@@ -20,9 +20,9 @@ pub(super) struct Horizon {
     lag_max: i64,
 }
 
-// === impl Hub ===
+// === impl Deliverer ===
 
-impl Hub {
+impl Deliverer {
     /// The `mqtt.isolation` of a topic.
     pub(super) fn isolation(&self, topic: &Topic) -> Isolation {
         match self.core.topic_config(topic).mqtt_isolation {
@@ -43,13 +43,13 @@ impl Hub {
 
 impl Horizon {
     /// For a dispatcher that starts at `end`.
-    pub(super) fn new(hub: &Hub, isolation: Isolation, end: Offset) -> Self {
+    pub(super) fn new(deliverer: &Deliverer, isolation: Isolation, end: Offset) -> Self {
         Self {
             isolation,
             end,
             held_back: 0,
-            gauge: hub.metrics.held_back.clone(),
-            lag_max: hub.core.config.mqtt.subscriber_lag_max,
+            gauge: deliverer.metrics.held_back.clone(),
+            lag_max: deliverer.core.config.mqtt.subscriber_lag_max,
         }
     }
 

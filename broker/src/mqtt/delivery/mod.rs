@@ -3,14 +3,17 @@
 //! One dispatcher per partition while somebody wants it reads each committed record once, decodes it
 //! once, matches it once against the subscription trie, and pushes it, shared, to whom it concerns;
 //! each of them is woken once per read. A session (or share group) that has no room reads the log
-//! itself later ([`catch_up`]). Both stop at open transactions ([`horizon`]).
+//! itself later ([`catch_up`]). Both stop at open transactions ([`horizon`]). A replay reads in a task of its
+//! own until it has caught up ([`history`]).
 
 mod broadcast;
 mod catch_up;
 mod dispatcher;
+mod history;
 mod horizon;
 mod plan;
 mod position;
+mod read;
 mod refresh;
 mod resume;
 mod scan;
@@ -24,19 +27,37 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use broadcast::Broadcasts;
-pub(crate) use catch_up::{Lost, OwnFilters, Reading};
+pub(crate) use catch_up::OwnFilters;
+pub(crate) use history::{ReplayReader, ReplaySlot};
+pub(crate) use plan::Wakeup;
 pub(crate) use position::Position;
+pub(crate) use read::{Lost, Reading};
 pub(crate) use refresh::partitions_of;
 pub(crate) use scan::{Scan, Scanned, scan};
 
-use self::horizon::Horizon;
+use self::{history::ReplayGate, horizon::Horizon};
 use super::{
     Delivery, Message, SubscriptionIds,
     hub::Hub,
-    session::{SessionEntry, Subscription, records::Options},
+    metrics::MqttMetrics,
+    session::{
+        SessionEntry, Subscription,
+        inbox::{BacklogLimits, StallBudget},
+        records::Options,
+    },
     share::ShareGroup,
 };
-use crate::{error_code::ErrorCode, routing::Reader};
+use crate::{core::Core, error_code::ErrorCode, routing::Reader};
+
+/// Reads the log for subscribers, and holds what all deliveries of the node share. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Deliverer {
+    core: Arc<Core>,
+    metrics: Arc<MqttMetrics>,
+    pub(crate) dispatchers: Arc<Dispatchers>,
+    pub(crate) replays: Arc<ReplayGate>,
+    pub(crate) stalled: Arc<StallBudget>,
+}
 
 /// Where a delivery comes from.
 #[derive(Debug, Clone)]
@@ -51,6 +72,8 @@ pub(crate) struct Token {
 pub(crate) enum Origin {
     /// A partition that the session follows.
     Feed,
+    /// A partition that the replay with this number follows.
+    Replay(u64),
     /// The retained view.
     Retained,
     /// A shared subscription.
@@ -97,14 +120,65 @@ pub(crate) struct Interest {
 // === impl Token ===
 
 impl Token {
-    pub(crate) fn is_feed(&self) -> bool {
-        matches!(self.origin, Origin::Feed)
+    /// Whether a feed has queued it, and can read it again.
+    pub(crate) fn is_fed(&self) -> bool {
+        matches!(self.origin, Origin::Feed | Origin::Replay(_))
+    }
+
+    /// The number of its replay.
+    pub(crate) fn replay(&self) -> Option<u64> {
+        match self.origin {
+            Origin::Replay(number) => Some(number),
+            _ => None,
+        }
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.offset == other.offset
             && self.partition == other.partition
             && std::mem::discriminant(&self.origin) == std::mem::discriminant(&other.origin)
+            && self.replay() == other.replay()
+    }
+}
+
+// === impl Subscription ===
+
+impl Subscription {
+    /// Whether a record is part of it: by its place, or for a replay by its time.
+    fn includes(&self, partition: PartitionId, record: &Scanned<'_>) -> bool {
+        let replay = self.replay.as_ref();
+        replay.is_some_and(|start| record.timestamp.0 >= start.from_ms)
+            || self.covers(partition, record.offset)
+    }
+
+    /// The origin of its deliveries, unless it is shared.
+    fn origin(&self) -> Origin {
+        self.replay_number().map_or(Origin::Feed, Origin::Replay)
+    }
+}
+
+// === impl Deliverer ===
+
+impl Deliverer {
+    pub(crate) fn new(core: &Arc<Core>, metrics: &MqttMetrics) -> Self {
+        let config = &core.config.mqtt;
+        Self {
+            core: core.clone(),
+            metrics: Arc::new(metrics.clone()),
+            dispatchers: Arc::default(),
+            replays: Arc::new(ReplayGate::new(metrics.replays.clone(), config.replays_max)),
+            stalled: Arc::new(StallBudget::new(config.stalled_bytes_max)),
+        }
+    }
+
+    /// The configured limits on each session's backlog.
+    pub(crate) fn backlog_limits(&self) -> BacklogLimits {
+        let config = &self.core.config.mqtt;
+        BacklogLimits {
+            messages: Some(config.backlog_messages_max).filter(|max| *max > 0),
+            bytes: Some(config.backlog_bytes_max).filter(|max| *max > 0),
+            age_ms: Some(config.backlog_age_ms_max).filter(|max| *max > 0),
+        }
     }
 }
 
@@ -127,11 +201,11 @@ impl Hub {
         id: PartitionId,
     ) -> Result<(Arc<Position>, Interest), ErrorCode> {
         let reader = self.core.reader(id)?;
-        let mut running = self.dispatchers.running.lock();
+        let mut running = self.delivery.dispatchers.running.lock();
         let entry = running.entry(id).or_insert_with(|| {
-            let isolation = self.isolation(topic);
+            let isolation = self.delivery.isolation(topic);
             let end = isolation.end_of(&reader.ends());
-            let horizon = Horizon::new(self, isolation, end);
+            let horizon = Horizon::new(&self.delivery, isolation, end);
             let dispatcher = Arc::new(Dispatcher {
                 id,
                 topic_name: Arc::from(topic.name.as_str()),
@@ -151,7 +225,7 @@ impl Hub {
         });
         entry.interests += 1;
         let interest = Interest {
-            dispatchers: self.dispatchers.clone(),
+            dispatchers: self.delivery.dispatchers.clone(),
             partition: id,
         };
         Ok((entry.dispatcher.position.clone(), interest))

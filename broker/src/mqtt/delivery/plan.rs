@@ -1,13 +1,20 @@
 //! Who gets what of one read of a dispatcher.
+//!
+//! With many subscribers the deliveries of one read would take far more memory than its records. So
+//! a read is handed over in rounds, and the dispatcher lets the connections that it has woken run
+//! before it gives them more. It never waits for a client.
 
 use std::{collections::HashMap, sync::Arc};
 
+use mainstem_env::Env;
 use mainstem_record::PartitionId;
+use tokio::sync::mpsc;
 
-use super::{Origin, Scanned, Target, Token};
+use super::{Scanned, Target, Token};
 use crate::mqtt::{
     Delivery, Message,
     hub::Hub,
+    limits::{ROUND_DELIVERIES, WAKEUP_WAIT},
     session::{SessionEntry, Subscription},
     share::{Candidate, ShareGroup},
 };
@@ -22,6 +29,32 @@ pub(super) struct Plan {
     sessions: Vec<(Arc<SessionEntry>, Vec<Delivery>)>,
     groups: Vec<(Arc<ShareGroup>, Vec<Candidate>)>,
     spare: Vec<Vec<Delivery>>,
+    /// The deliveries in `sessions`.
+    planned: usize,
+    woken: Woken,
+}
+
+/// Held by a connection that a dispatcher has woken, until it runs.
+pub(crate) type Wakeup = mpsc::Sender<()>;
+
+/// The connections that were woken since the dispatcher last waited for them.
+struct Woken {
+    /// What was handed over in that time.
+    deliveries: usize,
+    wakeup: Wakeup,
+    /// Nothing is sent: it closes when the last [`Wakeup`] is dropped.
+    all_ran: mpsc::Receiver<()>,
+}
+
+impl Default for Woken {
+    fn default() -> Self {
+        let (wakeup, all_ran) = mpsc::channel(1);
+        Self {
+            deliveries: 0,
+            wakeup,
+            all_ran,
+        }
+    }
 }
 
 /// The record that is being matched: its message is made for the first who gets it.
@@ -64,7 +97,7 @@ impl Plan {
         current: &mut Current<'_>,
     ) {
         let offset = current.scanned.offset;
-        if !subscription.covers(current.partition, offset) {
+        if !subscription.includes(current.partition, current.scanned) {
             return;
         }
         let options = &subscription.options;
@@ -80,7 +113,9 @@ impl Plan {
             spare,
             ..
         } = self;
-        let place = *places.entry(entry.number).or_insert_with(|| {
+        // A replay has its own feeds, and gets its own copy.
+        let lane = subscription.replay_number().unwrap_or(entry.number);
+        let place = *places.entry(lane).or_insert_with(|| {
             sessions.push((entry.clone(), spare.pop().unwrap_or_default()));
             sessions.len() - 1
         });
@@ -89,11 +124,12 @@ impl Plan {
             Some(last) if last.token.offset == offset => last.merge(subscription),
             _ => {
                 let token = Token {
-                    origin: Origin::Feed,
+                    origin: subscription.origin(),
                     partition: current.partition,
                     offset,
                 };
                 deliveries.push(Delivery::new(message, options, token));
+                self.planned += 1;
             }
         }
     }
@@ -111,16 +147,34 @@ impl Plan {
         });
     }
 
+    /// Whether it is time to hand over what is planned.
+    pub(super) fn is_full(&self) -> bool {
+        self.planned >= ROUND_DELIVERIES
+    }
+
+    /// After a round's worth of deliveries, waits until the connections that they woke have run.
+    pub(super) async fn pace(&mut self, env: &Env) {
+        if self.woken.deliveries >= ROUND_DELIVERIES {
+            let Woken {
+                wakeup,
+                mut all_ran,
+                ..
+            } = std::mem::take(&mut self.woken);
+            drop(wakeup);
+            // After the timeout their queues grow, within their limits.
+            let _ = env.timeout(WAKEUP_WAIT, all_ran.recv()).await;
+        }
+    }
+
     /// Hands everything over: each session is locked once and woken once.
     pub(super) fn flush(&mut self, hub: &Hub, partition: PartitionId) {
         self.places.clear();
+        self.woken.deliveries += std::mem::take(&mut self.planned);
         for (entry, mut deliveries) in self.sessions.drain(..) {
-            let pushed = entry
-                .state
-                .lock()
-                .inbox
-                .push_live(partition, &mut deliveries);
-            if pushed.wake {
+            let mut state = entry.state.lock();
+            if state.inbox.push_live(partition, &mut deliveries).wake {
+                state.inbox.woken_by(&self.woken.wakeup);
+                drop(state);
                 entry.notify.notify_one();
             }
             if self.spare.len() < SPARE_LISTS_MAX {

@@ -52,7 +52,7 @@ impl Hub {
                 Seen {
                     partitions: topic.partitions.len(),
                     is_readable,
-                    isolation: self.isolation(topic),
+                    isolation: self.delivery.isolation(topic),
                     last_route: routes.last().map(|route| route.added.version),
                 },
             )
@@ -116,7 +116,8 @@ impl Hub {
                 .is_none_or(|old| old.isolation != seen.isolation)
                 && let Some(topic) = image.topic_by_id(*id)
             {
-                partitions_of(topic).for_each(|partition| self.dispatchers.wake(partition));
+                partitions_of(topic)
+                    .for_each(|partition| self.delivery.dispatchers.wake(partition));
             }
         }
         let is_open = |id: &TopicId| now.get(id).is_some_and(|seen| seen.is_readable);
@@ -141,6 +142,10 @@ impl Hub {
                 state
                     .inbox
                     .retain_feeds(|partition| is_open(&partition.topic));
+                state.inbox.close_replay_feeds(
+                    |partition| is_open(&partition.topic),
+                    |partition| now.contains_key(&partition.topic),
+                );
             }
             for group in &self.groups {
                 group.retain_feeds(|partition| is_open(&partition.topic));

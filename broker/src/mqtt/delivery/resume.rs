@@ -4,7 +4,7 @@ use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Lost, Origin, Scan, Token, catch_up::Reading, scan};
+use super::{Deliverer, Lost, Origin, Reading, Scan, Token, scan};
 use crate::mqtt::{
     Delivery, Message, OutboundPhase, QoS, Resume,
     drops::Dropped,
@@ -22,7 +22,9 @@ const KNOWN_AFTER: Duration = Duration::from_secs(3);
 /// The pause between two looks at what this node has heard of.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(25);
 
-impl Hub {
+// === impl Deliverer ===
+
+impl Deliverer {
     /// One record of a partition, which some node has given to a client, as a message; `Ok(None)` if it
     /// is gone for good, `Err` if it cannot be read now.
     pub(crate) async fn read_message(
@@ -83,7 +85,11 @@ impl Hub {
         let end = self.core.leader_end(partition).await.map_err(drop)?;
         Ok(end <= offset)
     }
+}
 
+// === impl Hub ===
+
+impl Hub {
     /// What a connection must send again, in the order in which it was sent. `None` if it cannot be
     /// read now.
     pub(crate) async fn resume(&self, entry: &SessionEntry) -> Option<Vec<Resume>> {
@@ -108,7 +114,8 @@ impl Hub {
             let message = self.message_of(&entry.client_id, &flight).await.ok()?;
             if message.is_none() {
                 let why = Dropped::Lost(Lost::Retention);
-                self.record_drops(why, &entry.client_id, 1, flight.partition);
+                self.delivery
+                    .record_drops(why, &entry.client_id, 1, flight.partition);
             }
             let (qos, is_shared) = (flight.qos, matches!(flight.source, FlightSource::Shared(_)));
             let delivery = message.map(|message| redelivery(flight, message));
@@ -163,7 +170,8 @@ impl Hub {
                     .message(topic, flight.partition, flight.offset))
             }
             FlightSource::Feed | FlightSource::Shared(_) => {
-                self.read_message(client_id, flight.partition, flight.offset)
+                self.delivery
+                    .read_message(client_id, flight.partition, flight.offset)
                     .await
             }
         }

@@ -352,15 +352,13 @@ impl Hub {
         if topic.internal || !self.is_readable(topic) {
             return;
         }
+        super::history::add_feeds(self, entry, image, topic);
         let starts = {
             let state = entry.state.lock();
             if !state.online {
                 return;
             }
-            let own = state
-                .subscriptions
-                .values()
-                .filter(|sub| sub.group.is_none());
+            let own = state.subscriptions.values().filter(|sub| sub.is_plain());
             let relevant: Vec<_> = own
                 .filter(|sub| self.wants(image, sub, topic))
                 .cloned()

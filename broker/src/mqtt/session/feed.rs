@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use mainstem_record::Offset;
 
-use crate::mqtt::delivery::{Interest, Position};
+use crate::mqtt::{
+    Delivery, QoS,
+    delivery::{Interest, Position},
+};
 
 /// One partition as a subscriber follows it.
 #[derive(Debug)]
@@ -39,6 +42,14 @@ pub(crate) enum Qos0 {
 }
 
 impl Feed {
+    /// What becomes of a delivery that was read from the log; QoS 1 and 2 are always delivered.
+    pub(crate) fn fate_of(&self, delivery: &Delivery, lag_max: i64) -> Qos0 {
+        match delivery.qos {
+            QoS::AtMostOnce => self.qos0_at(delivery.token.offset, lag_max),
+            _ => Qos0::Deliver,
+        }
+    }
+
     /// What becomes of QoS 0 at `offset`, if a subscriber may be `lag_max` records behind.
     pub(crate) fn qos0_at(&self, offset: Offset, lag_max: i64) -> Qos0 {
         if offset < self.online_from {

@@ -92,7 +92,7 @@ impl Inbox {
             }
         }
         let source = match &token.origin {
-            Origin::Feed => FlightSource::Feed,
+            Origin::Feed | Origin::Replay(_) => FlightSource::Feed,
             Origin::Retained => FlightSource::Retained(delivery.message.topic.clone()),
             Origin::Shared(group) => FlightSource::Shared(Some(group.clone())),
         };

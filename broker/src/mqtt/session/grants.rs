@@ -75,7 +75,10 @@ impl Subscription {
 
     fn number(&self, entry: &SessionEntry) -> u64 {
         let narrowed = self.narrowed.as_ref();
-        narrowed.map_or(entry.number, |narrowed| narrowed.number)
+        let number = narrowed.map(|narrowed| narrowed.number);
+        number
+            .or_else(|| self.replay_number())
+            .unwrap_or(entry.number)
     }
 }
 
@@ -219,7 +222,7 @@ impl Hub {
         let image = self.core.image();
         let mut opened = Vec::new();
         for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
-            let wants = |own: &Subscription| own.group.is_none() && self.wants(&image, own, topic);
+            let wants = |own: &Subscription| own.is_plain() && self.wants(&image, own, topic);
             if !changes.iter().any(|change| wants(&change.granted))
                 || former.iter().any(|subscription| wants(subscription))
             {
@@ -276,7 +279,7 @@ impl Hub {
         let own: Vec<_> = {
             let state = entry.state.lock();
             let all = state.subscriptions.values();
-            all.filter(|sub| sub.group.is_none()).cloned().collect()
+            all.filter(|sub| sub.is_plain()).cloned().collect()
         };
         if own.iter().all(|sub| sub.narrowed.is_none()) {
             return;

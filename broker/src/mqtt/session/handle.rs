@@ -42,6 +42,8 @@ pub struct Session {
     pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
     /// For reading the log when the session is behind. Only [`Session::next`] uses it.
     pub(super) filters: tokio::sync::Mutex<OwnFilters>,
+    /// For counting its backlog, further ahead in the log.
+    pub(super) counting: tokio::sync::Mutex<Option<Box<OwnFilters>>>,
     is_ended: bool,
 }
 
@@ -53,6 +55,8 @@ impl Session {
         let (earlier, user) = {
             let mut state = entry.state.lock();
             state.appends = Some(appends.clone());
+            state.inbox.set_budget(hub.delivery.stalled.clone());
+            state.inbox.limit_backlog(hub.delivery.backlog_limits());
             (state.pending(), state.user.clone())
         };
         Self {
@@ -68,6 +72,7 @@ impl Session {
             lane: OnceLock::new(),
             route: Mutex::new(None),
             filters: tokio::sync::Mutex::default(),
+            counting: tokio::sync::Mutex::default(),
             is_ended: false,
         }
     }
@@ -158,6 +163,15 @@ impl Session {
         self.next_within(window, usize::MAX).await
     }
 
+    /// The connection cannot pass messages on, and will not call [`Session::next`] until it can. What
+    /// is queued may be dropped from memory meanwhile, and read from the log later.
+    pub fn stalled(&self) {
+        let mut state = self.entry.state.lock();
+        if state.epoch == self.epoch && state.online {
+            state.inbox.stall();
+        }
+    }
+
     /// Before QoS 1 and 2 PUBLISHes go out: they are in flight under these packet ids from now on.
     /// With QoS 2 among them that is durable when it returns. In the order in which
     /// [`Session::next`] gave them.
@@ -222,6 +236,10 @@ impl Session {
             .iter()
             .filter(|packet_id| state.inbox.completed(**packet_id));
         let known = known.count();
+        // The window may have been held below what the connection has asked for.
+        if known > 0 && state.inbox.acknowledge() {
+            self.entry.notify.notify_one();
+        }
         drop(state);
         self.hub.metrics.inflight.sub(known as i64);
         self.hub.mark_dirty(&self.entry);

@@ -18,6 +18,7 @@ mod feed;
 mod flight;
 mod grants;
 mod handle;
+mod history;
 mod inbound;
 pub(crate) use self::stalls::Stalls;
 pub(crate) mod inbox;
@@ -63,6 +64,7 @@ use self::{
 };
 use super::{
     Will,
+    replay::ReplayStart,
     rules::{SessionRights, User},
     share::ShareGroup,
     timers::TimerKey,
@@ -150,12 +152,14 @@ pub(crate) struct State {
 pub(crate) struct Subscription {
     /// As the client names it.
     pub(crate) full: Arc<str>,
-    /// The filter without `$share/{group}/`.
+    /// The filter without `$share/{group}/` or `$replay/{from}/`.
     pub(crate) filter: Arc<str>,
     /// What the rules grant of it, if that is not the whole; see [`Subscription::filters`].
     pub(crate) narrowed: Option<Arc<Narrowed>>,
     /// The group, if it is shared.
     pub(crate) group: Option<Arc<ShareGroup>>,
+    /// Where its history begins, if it is a replay.
+    pub(crate) replay: Option<Arc<ReplayStart>>,
     /// What the client asked for.
     pub(crate) options: Options,
     /// Sorted by partition: nothing below belongs to this subscription.
@@ -165,6 +169,16 @@ pub(crate) struct Subscription {
 // === impl Subscription ===
 
 impl Subscription {
+    /// Whether it is neither shared nor a replay: the session's own feeds and cursors serve it.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.group.is_none() && self.replay.is_none()
+    }
+
+    /// The number of its replay, if it is one.
+    pub(crate) fn replay_number(&self) -> Option<u64> {
+        self.replay.as_ref().map(|start| start.number)
+    }
+
     /// Where it begins in a partition, if the partition was there when it was made.
     pub(crate) fn start(&self, partition: PartitionId) -> Option<Offset> {
         let at = self
@@ -286,6 +300,7 @@ impl State {
         OutboundRecord {
             feeds,
             inflight: inflight.collect(),
+            replays: self.inbox.replay_records(),
         }
     }
 }

@@ -229,6 +229,7 @@ impl Hub {
         for (filter, record) in session.subscriptions {
             self.restore_subscription(&mut state, (client, &filter), record, is_over, groups);
         }
+        super::history::restore(self, &mut state, &session.outbound.replays);
         let epoch = state.epoch;
         let entry = Arc::new(SessionEntry::new(
             self.next_number(),
@@ -282,6 +283,7 @@ impl Hub {
             filter: Arc::from(filter),
             narrowed: None,
             group,
+            replay: None,
             options: record.options,
             starts,
         };

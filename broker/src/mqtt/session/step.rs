@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{RetainedJob, Session};
+use super::{RetainedJob, Session, SessionEntry, State};
 use crate::mqtt::{
     Delivery, SessionEvent,
-    delivery::{Origin, Token},
+    delivery::{Origin, ReplayReader, Token},
     drops::Dropped,
     share::ShareGroup,
     topic,
@@ -19,6 +19,12 @@ enum Step {
     Event(SessionEvent),
     /// A feed is behind: read the log for it.
     CatchUp(PartitionId, Offset),
+    /// Read ahead of a feed, to count the backlog.
+    Count(PartitionId, Offset),
+    /// So many messages were beyond the limits on the backlog.
+    Skipped(u64),
+    /// A replay is behind: start a task that reads the log for it.
+    Replay(Box<ReplayReader>),
     /// Queue retained messages.
     Retained(RetainedJob),
     /// A shared subscription has something to give out.
@@ -27,6 +33,15 @@ enum Step {
     Again,
     /// Wait.
     Wait,
+}
+
+/// Tells the inbox when the connection stops waiting, also if its call is cancelled.
+struct Waiting<'a>(&'a SessionEntry);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().inbox.set_waiting(false);
+    }
 }
 
 // === impl Session ===
@@ -46,11 +61,31 @@ impl Session {
                 Step::CatchUp(partition, from) => {
                     Box::pin(async {
                         let mut filters = self.filters.lock().await;
-                        self.hub
-                            .catch_up(&self.entry, (partition, from), &mut filters)
+                        filters
+                            .catch_up(&self.hub, &self.entry, (partition, from))
                             .await;
                     })
                     .await;
+                }
+                Step::Count(partition, from) => {
+                    Box::pin(async {
+                        let mut counting = self.counting.lock().await;
+                        let filters = counting.get_or_insert_default();
+                        filters
+                            .count(&self.hub, &self.entry, (partition, from))
+                            .await;
+                    })
+                    .await;
+                    tokio::task::yield_now().await;
+                }
+                Step::Skipped(count) => {
+                    let metrics = &self.hub.metrics;
+                    metrics.record_drop(Dropped::Backlog, self.client_id(), count, &"oldest");
+                    self.hub.mark_dirty(&self.entry);
+                }
+                Step::Replay(reader) => {
+                    let reading = reader.run(self.hub.clone(), self.entry.clone(), self.epoch);
+                    self.hub.core.spawn("mqtt replay", reading);
                 }
                 Step::Retained(job) => {
                     self.deliver_retained(job);
@@ -62,6 +97,7 @@ impl Session {
                 }
                 Step::Again => is_share_idle = false,
                 Step::Wait => {
+                    let _waiting = Waiting(&self.entry);
                     self.entry.notify.notified().await;
                     is_share_idle = false;
                 }
@@ -77,6 +113,10 @@ impl Session {
         }
         if self.hub.is_closing() {
             return Step::Event(SessionEvent::Shutdown);
+        }
+        let window = state.inbox.ask(window);
+        if let Some(step) = self.prepare(&mut state, now_ms) {
+            return step;
         }
         if !state.is_persistent() && state.inbox.is_too_slow() {
             self.hub.metrics.dropped_slow.inc();
@@ -102,16 +142,20 @@ impl Session {
             }
         }
         if !state.inbox.has_deliverable(window) {
+            state.inbox.pause_backlog(false);
+            state.inbox.set_waiting(true);
             return Step::Wait;
         }
         let (mut deliveries, expired) = state.inbox.take(window, bytes_max, now_ms);
         let taken = deliveries.len();
+        let has_replays = state.inbox.replay_filters().len() > 0;
         let returned = self.hub.withhold(&mut state, &mut deliveries);
         drop(state);
         for (group, partition, offset) in returned {
             group.give_back(partition, offset);
         }
-        if deliveries.len() < taken {
+        // Nothing else reports the progress of a replay at QoS 0.
+        if deliveries.len() < taken || has_replays {
             self.hub.mark_dirty(&self.entry);
         }
         if expired > 0 {
@@ -125,6 +169,21 @@ impl Session {
             self.hub.metrics.sent[delivery.qos as usize].inc();
         }
         Step::Event(SessionEvent::Deliveries(deliveries))
+    }
+
+    /// What has to happen before anything is handed out: replays get their readers, and the backlog
+    /// is brought within its limits.
+    fn prepare(&self, state: &mut State, now_ms: i64) -> Option<Step> {
+        let inbox = &mut state.inbox;
+        if let Some(reader) = inbox.start_replay_reader(|| self.hub.delivery.replays.slot()) {
+            return Some(Step::Replay(reader));
+        }
+        match inbox.trim_backlog(state.subscriptions_version, now_ms) {
+            0 => inbox
+                .next_to_count()
+                .map(|(id, from)| Step::Count(id, from)),
+            skipped => Some(Step::Skipped(skipped)),
+        }
     }
 
     /// Queues some of the retained messages of a subscription.

@@ -12,6 +12,7 @@ use mainstem_record::{Offset, PartitionId};
 use super::{
     RetainedJob, SessionEntry, State, Subscription,
     grants::{Narrowed, PresentEnds, granted_filters},
+    history,
     records::{Key, Options},
     store,
 };
@@ -24,6 +25,7 @@ use crate::{
         limits::{
             FILTER_LEVEL_BYTES, FILTERS_PER_STEP, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX,
         },
+        replay,
         topic::{self, ParsedFilter},
     },
     security::MqttRights,
@@ -32,7 +34,7 @@ use crate::{
 /// Reason codes of SUBACK (MQTT 5.0 section 3.9.3).
 const NOT_AUTHORIZED: u8 = 0x87;
 const TOPIC_FILTER_INVALID: u8 = 0x8f;
-const QUOTA_EXCEEDED: u8 = 0x97;
+pub(super) const QUOTA_EXCEEDED: u8 = 0x97;
 
 /// Where a session begins in a partition that it did not follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,7 +128,7 @@ impl Hub {
                         1 => is_new,
                         _ => false,
                     };
-                    if wanted && subscription.group.is_none() {
+                    if wanted && subscription.is_plain() {
                         jobs.push(RetainedJob {
                             subscription: subscription.clone(),
                             is_new,
@@ -171,6 +173,7 @@ impl Hub {
             .collect();
         // A topic may have been created since they began, before they were seen.
         let image = self.core.image();
+        let has_replay = added.iter().any(|added| added.replay.is_some());
         for topic in image.topics_by_id.values() {
             if !levels
                 .iter()
@@ -181,7 +184,7 @@ impl Hub {
             let state = entry.state.lock();
             let is_followed = partitions_of(topic).all(|id| state.inbox.has_feed(id));
             drop(state);
-            if !is_followed {
+            if !is_followed || has_replay {
                 self.add_feeds(entry, &image, topic, StartAt::Left);
             }
         }
@@ -234,13 +237,13 @@ impl Hub {
     /// interruption of its flow.
     async fn add_subscription(
         self: &Arc<Self>,
-        entry: &SessionEntry,
+        entry: &Arc<SessionEntry>,
         (image, rights): (&Image, Option<&MqttRights>),
         asked: &SubscribeFilter,
         known_starts: &mut Starts,
     ) -> Result<Result<(Arc<Subscription>, bool), u8>, PublishError> {
         let config = &self.core.config.mqtt;
-        let Some(parsed) = topic::parse_filter(&asked.filter) else {
+        let Some((since, parsed)) = replay::parse_subscription(&asked.filter) else {
             return Ok(Err(TOPIC_FILTER_INVALID));
         };
         let (plain, group) = match parsed {
@@ -250,7 +253,7 @@ impl Hub {
         if topic::level_count(plain) > config.topic_levels_max {
             return Ok(Err(TOPIC_FILTER_INVALID));
         }
-        let (former, mut bytes) = {
+        let (mut former, mut bytes) = {
             let mut state = entry.state.lock();
             let former = state.subscriptions.get(asked.filter.as_str()).cloned();
             if former.is_none() && state.subscriptions.len() >= config.subscriptions_per_client_max
@@ -262,6 +265,12 @@ impl Hub {
         let Ok(narrowed) = self.authorize_filter(entry, rights, &asked.filter, (plain, group))
         else {
             return Ok(Err(NOT_AUTHORIZED));
+        };
+        // The first release stored `$replay/…` as a plain filter.
+        let inert = former.take_if(|former| since.is_some() && former.replay.is_none());
+        let (replay, slot) = match history::admit(self, entry, since, former.as_deref()) {
+            Ok(admitted) => admitted,
+            Err(reason) => return Ok(Err(reason)),
         };
         let (level, _) = topic::split_first_level(plain);
         let (starts, narrowed) = match (&former, known_starts.get(level)) {
@@ -275,6 +284,7 @@ impl Hub {
             filter: Arc::from(plain),
             narrowed,
             group: None,
+            replay,
             options: Options {
                 qos: asked.qos,
                 no_local: asked.no_local,
@@ -301,10 +311,16 @@ impl Hub {
         state
             .subscriptions
             .insert(subscription.full.clone(), subscription.clone());
+        if let Some(start) = subscription.replay.clone().filter(|_| slot.is_some()) {
+            let replay = (subscription.full.clone(), start);
+            state.inbox.add_replay(replay, &[], slot);
+        }
         state.subscriptions_version += 1;
         state.subscription_bytes = Some((bytes, state.subscriptions_version));
         drop(state);
-        if former.is_none() {
+        if inert.is_some() {
+            self.relist(entry, inert.as_deref(), None);
+        } else if former.is_none() {
             self.metrics.subscriptions.inc();
         }
         Ok(Ok((subscription, former.is_none())))
@@ -364,6 +380,7 @@ impl Hub {
             let subscription = {
                 let mut state = entry.state.lock();
                 state.subscriptions_version += 1;
+                state.inbox.remove_replay(filter);
                 state.subscriptions.remove(filter.as_str())
             };
             answers.push(subscription.is_some());
@@ -399,7 +416,7 @@ impl Hub {
         let own = state
             .subscriptions
             .values()
-            .filter(|subscription| subscription.group.is_none());
+            .filter(|subscription| subscription.is_plain());
         let filters: Vec<Arc<str>> = own
             .map(|subscription| subscription.filter.clone())
             .collect();

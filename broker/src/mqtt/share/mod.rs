@@ -265,10 +265,11 @@ impl ShareGroup {
         let Some((partition, from)) = self.next_behind() else {
             return true;
         };
-        match hub.read_behind(partition, from).await {
+        match hub.delivery.read_behind(partition, from).await {
             Reading::Chunk(chunk) => self.give_chunk(hub, client_id, (partition, from), &chunk),
             Reading::Gap(next, why) => {
-                hub.record_gap(client_id, partition, from..next, why);
+                hub.delivery
+                    .record_gap(client_id, partition, from..next, why);
                 self.fall_behind(&mut self.inner.lock(), partition, next);
                 true
             }
@@ -290,7 +291,10 @@ impl ShareGroup {
         partition: PartitionId,
         offset: Offset,
     ) -> bool {
-        let read = hub.read_message(client_id, partition, offset).await;
+        let read = hub
+            .delivery
+            .read_message(client_id, partition, offset)
+            .await;
         if read.is_err() {
             hub.core.env.sleep(RETRY_PAUSE).await;
             return true;
@@ -311,7 +315,8 @@ impl ShareGroup {
                 given
             }
             _ => {
-                hub.record_drops(Dropped::Lost(Lost::Retention), client_id, 1, partition);
+                hub.delivery
+                    .record_drops(Dropped::Lost(Lost::Retention), client_id, 1, partition);
                 self.acknowledge(partition, offset);
                 true
             }
@@ -410,8 +415,10 @@ impl ShareGroup {
         self.fall_behind(&mut inner, partition, next);
         drop(inner);
         self.is_dirty.store(true, Ordering::Relaxed);
-        hub.record_drops(Dropped::Behind, client_id, shed, partition);
-        hub.record_drops(Dropped::Expired, client_id, expired, partition);
+        hub.delivery
+            .record_drops(Dropped::Behind, client_id, shed, partition);
+        hub.delivery
+            .record_drops(Dropped::Expired, client_id, expired, partition);
         next > from
     }
 }

@@ -7,7 +7,7 @@ use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use super::{Authorizer, MqttRights, Resource, Subject, rights::Verdict, routing::SYS};
 use crate::{
     mqtt::{
-        mapping,
+        mapping, replay,
         topic::{self, ParsedFilter},
     },
     security::{Acl, Operation},
@@ -94,9 +94,7 @@ impl Authorizer {
     }
 
     fn check_subscribe(&self, rights: &MqttRights, text: &str) -> Decision {
-        let replayed = text.strip_prefix("$replay/");
-        let replayed = replayed.and_then(|rest| topic::split_first_level(rest).1);
-        match topic::parse_filter(replayed.unwrap_or(text)) {
+        match replay::parse_subscription(text).map(|(_, filter)| filter) {
             None => Decision::denied("not a valid MQTT topic filter"),
             Some(ParsedFilter::Shared { group, filter }) => {
                 Decision::of(rights.share(group, filter))

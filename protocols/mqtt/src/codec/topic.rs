@@ -77,7 +77,8 @@ impl TopicName {
     }
 }
 
-/// A legal topic filter, with or without `$share/group/` in front.
+/// A legal topic filter, with or without `$share/group/` in front; or any text that begins with
+/// `$replay/`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicFilter(Utf8Str);
 
@@ -193,6 +194,10 @@ pub(crate) fn check_name(bytes: &[u8]) -> Result<(), TopicError> {
 fn check_filter(bytes: &[u8]) -> Result<(), TopicError> {
     if has_control_character(bytes) {
         return Err(TopicError::ControlCharacter);
+    }
+    // The broker checks a replay, and rejects a bad one in SUBACK.
+    if bytes.starts_with(b"$replay/") {
+        return Ok(());
     }
     let filter = match split_share(bytes) {
         Some(shared) => {

@@ -191,10 +191,15 @@ impl<'s> Shell<'s> {
     /// How many messages of QoS 1 and 2 the broker is asked for; `None`: it is not asked.
     fn wanted(&self) -> Option<usize> {
         let asks = self.outbound.has_no_messages()
-            && self.may_feed()
+            && !self.is_stalled()
             && !self.inbound.is_subscribing()
             && !self.deadlines.is_draining();
         asks.then(|| self.machine.window_free())
+    }
+
+    /// Whether further messages would have to wait here; they wait more cheaply in the broker.
+    fn is_stalled(&self) -> bool {
+        self.output.is_blocked() || !self.may_feed()
     }
 
     /// Whether another message may be put into the output.
@@ -243,6 +248,9 @@ impl<'s> Shell<'s> {
         self.unacked.check(self.context, self.session.client_id());
         self.inbound.let_go();
         self.outbound.let_go();
+        if self.is_stalled() {
+            self.session.stalled();
+        }
     }
 
     fn tap(&self) -> Tap<'s> {

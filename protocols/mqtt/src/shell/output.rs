@@ -20,6 +20,9 @@ const SHARED_BYTES_MIN: usize = 4 << 10;
 /// What the first piece of memory for small packets holds.
 const TAIL_BYTES: usize = 256;
 
+/// Up to this size, what a blocked stream has left is moved to memory of its own size.
+const COMPACTED_BYTES_MAX: usize = 32 << 10;
+
 /// Slices of one write.
 const SLICES_MAX: usize = 16;
 
@@ -33,6 +36,8 @@ pub(crate) struct Output {
     tail: BytesMut,
     /// Whether the stream has something that it was not asked to flush.
     unflushed: bool,
+    /// Whether the stream did not take everything at the last write.
+    is_blocked: bool,
 }
 
 /// What a write did.
@@ -55,6 +60,11 @@ impl Output {
     /// Whether more may be put in.
     pub(crate) fn has_room(&self) -> bool {
         self.len() < OUTPUT_BYTES_MAX
+    }
+
+    /// Whether bytes wait that the stream has not taken when it was offered them.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.is_blocked
     }
 
     /// Whether there is nothing to do.
@@ -108,9 +118,13 @@ impl Output {
                     bytes += count;
                 }
                 Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => return Ok(Written { bytes, all: false }),
+                Poll::Pending => {
+                    self.block();
+                    return Ok(Written { bytes, all: false });
+                }
             }
         }
+        self.is_blocked = false;
         self.tail = BytesMut::new();
         self.chunks = VecDeque::new();
         if self.unflushed {
@@ -121,6 +135,14 @@ impl Output {
             self.unflushed = false;
         }
         Ok(Written { bytes, all: true })
+    }
+
+    /// The client may never take the rest, which must not pin the memory of what it has taken.
+    fn block(&mut self) {
+        if !self.is_blocked && self.tail.len() <= COMPACTED_BYTES_MAX {
+            self.tail = BytesMut::from(&self.tail[..]);
+        }
+        self.is_blocked = true;
     }
 
     /// As [`Self::poll_write`]; ready when everything is written and flushed.

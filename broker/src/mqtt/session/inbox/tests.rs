@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::mqtt::{
-    MessageProperties,
+    Message, MessageProperties,
     delivery::Position,
     session::records::{Options, OutboundRecord},
 };
@@ -128,6 +128,7 @@ impl World {
         self.durable = OutboundRecord {
             feeds: self.inbox.positions(),
             inflight: inflight.collect(),
+            replays: Vec::new(),
         };
     }
 
@@ -225,6 +226,7 @@ impl World {
                 self.resume(OutboundRecord {
                     feeds: positions,
                     inflight: flights,
+                    replays: Vec::new(),
                 });
             }
             Step::Crash => {
@@ -274,8 +276,8 @@ impl World {
             ] {
                 self.apply(step);
             }
-            let is_idle = self.inbox.queued() == 0
-                && self.inbox.behind.is_empty()
+            let is_idle = self.inbox.own.queued() == 0
+                && self.inbox.own.behind.is_empty()
                 && self.position.done().0 == self.log_end
                 && self.client.is_empty();
             if is_idle {
@@ -295,7 +297,7 @@ proptest! {
         let mut world = World::new();
         for step in &steps {
             world.apply(*step);
-            prop_assert!(world.inbox.queued() <= LIMITS.messages);
+            prop_assert!(world.inbox.own.queued() <= LIMITS.messages);
         }
         world.finish();
         let expected: BTreeSet<i64> =

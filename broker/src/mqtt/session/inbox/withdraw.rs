@@ -22,22 +22,15 @@ impl Inbox {
 
     /// Takes what is queued of the share groups that `is_lost` names, for their other members.
     pub(crate) fn withdraw_shared(&mut self, is_lost: impl Fn(&ShareGroup) -> bool) -> Returned {
-        let (mut returned, mut freed) = (Returned::new(), 0);
-        let mut keep = |(_, delivery): &(u64, Delivery)| {
-            let token = &delivery.token;
-            match &token.origin {
+        let mut returned = Returned::new();
+        self.own
+            .remove(|_, Delivery { token, .. }| match &token.origin {
                 Origin::Shared(group) if is_lost(group) => {
-                    freed += delivery.message.queued_bytes();
                     returned.push((group.clone(), token.partition, token.offset));
-                    false
+                    true
                 }
-                _ => true,
-            }
-        };
-        self.acked_queue.retain(&mut keep);
-        self.unacked_queue.retain(&mut keep);
-        self.bytes = self.bytes.saturating_sub(freed);
-        self.is_full &= returned.is_empty();
+                _ => false,
+            });
         returned
     }
 }

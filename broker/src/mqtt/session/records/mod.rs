@@ -10,7 +10,8 @@
 //! 1 client, filter     -> a subscription: options, and where it began in each partition
 //! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether stored
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
-//!                         flight (of QoS 1 possibly stale, of QoS 2 exact)
+//!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
+//!                         the replays: each one's filter, FROM and positions
 //! 4 group/filter       -> a shared subscription's positions
 //! 5 client             -> a claim: who owns the session, and its term (in a cluster); then, unless
 //!                         it is anonymous, its user
@@ -108,6 +109,19 @@ pub(crate) struct OutboundRecord {
     pub(crate) feeds: Vec<(PartitionId, Offset)>,
     /// In the order in which they were sent.
     pub(crate) inflight: Vec<FlightRecord>,
+    /// Here, so that their positions are written together with their flights.
+    pub(crate) replays: Vec<ReplayRecord>,
+}
+
+/// The progress of a `$replay` subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ReplayRecord {
+    /// The subscription, as the client names it.
+    pub(crate) filter: String,
+    /// Its FROM, in milliseconds since the Unix epoch.
+    pub(crate) from_ms: i64,
+    /// Per partition that it has begun, the lowest offset not yet sent.
+    pub(crate) positions: Vec<(PartitionId, Offset)>,
 }
 
 // === impl Key ===
@@ -273,6 +287,13 @@ impl OutboundRecord {
                 writer.varint(u64::from(*id));
             }
         }
+        if !self.replays.is_empty() {
+            writer.varint(self.replays.len() as u64);
+        }
+        for replay in &self.replays {
+            writer.text(&replay.filter).i64(replay.from_ms);
+            write_positions(&mut writer, &replay.positions);
+        }
         writer.finish()
     }
 
@@ -281,8 +302,20 @@ impl OutboundRecord {
         Some(Self {
             feeds: read_positions(&mut reader)?,
             inflight: reader.list(read_flight)?,
+            replays: match reader.rest().is_empty() {
+                true => Vec::new(),
+                false => reader.list(read_replay)?,
+            },
         })
     }
+}
+
+fn read_replay(reader: &mut Reader<'_>) -> Option<ReplayRecord> {
+    Some(ReplayRecord {
+        filter: reader.text()?.to_owned(),
+        from_ms: reader.i64()?,
+        positions: read_positions(reader)?,
+    })
 }
 
 fn read_flight(reader: &mut Reader<'_>) -> Option<FlightRecord> {

@@ -103,7 +103,7 @@ proptest! {
         let options = Options { qos, no_local, retain_as_published, subscription_id };
         let subscription = SubscriptionRecord { options, starts: starts.clone() };
         prop_assert_eq!(SubscriptionRecord::decode(&subscription.encode()), Some(subscription));
-        let outbound = OutboundRecord { feeds: starts.clone(), inflight };
+        let outbound = OutboundRecord { feeds: starts.clone(), inflight, replays: Vec::new() };
         prop_assert_eq!(OutboundRecord::decode(&outbound.encode()), Some(outbound));
         let intent = Intent { sequence, is_stored: no_local };
         prop_assert_eq!(Intent::decode(&intent.encode()), Some(intent));
