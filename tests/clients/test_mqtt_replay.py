@@ -149,7 +149,7 @@ def test_each_replay_has_its_own_copy_and_identifier(connect, devices, t):
         assert device.subscribe(name, identifier=identifier) == [2]
     assert [message.payload for message in device.expect(2)] == [b"old"] * 2
     publisher.store(f"{t}/a", [b"new"])
-    assert sorted(tuple(message.subscription_ids) for message in device.expect(3)) == [(1,), (2,), (3,)]
+    assert sorted(message.identifiers for message in device.expect(3)) == [(1,), (2,), (3,)]
 
 
 def test_retained_expired_and_aborted_messages(broker, connect, t):
@@ -157,7 +157,7 @@ def test_retained_expired_and_aborted_messages(broker, connect, t):
     assert publisher.publish(f"{t}/a", b"retained", retain=True) == 0
     assert publisher.publish(f"{t}/a", b"expired", properties=struct.pack(">BI", 2, 1)) == 0
     producer = Librdkafka(broker.bootstrap, t)
-    for value, end in ((b"aborted", producer.abort), (b"committed", producer.commit)):
+    for value, end in (("aborted", producer.abort), ("committed", producer.commit)):
         producer.write(t, [(0, value)])
         end()
     let_pass(1, "the message expires")
@@ -252,7 +252,7 @@ def test_it_is_authorized_as_its_filter(secured, t):
     for inner, code in ((f"{t}/closed", NOT_AUTHORIZED), (f"{t}/open/secret", NOT_AUTHORIZED), (f"{t}/#", 1)):
         name = f"$replay/earliest/{inner}"
         assert client.subscribe(name) == [code]
-        check = ("acl", "check", "--principal", f"User:{user}", "--operation", "read", "--mqtt", name)
+        check = ("acl", "check", "--principal", f"User:{user}", "--op", "read", "--mqtt", name)
         assert (secured.cli(*check, code=None).returncode == 0) == (code == 1)
     assert secured.cli(*check[:-1], f"$replay/soon/{t}/#", code=None).returncode != 0
     assert client.topics_until(f"{t}/open/end") == [f"{t}/open/a"]

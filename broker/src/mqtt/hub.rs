@@ -38,7 +38,7 @@ const DAY_MS: i64 = 86_400_000;
 /// What all sessions of the node share.
 pub(crate) struct Hub {
     pub(crate) core: Arc<Core>,
-    pub(crate) metrics: MqttMetrics,
+    pub(crate) metrics: Arc<MqttMetrics>,
     /// `None` without security.
     pub(crate) rules: Option<Rules>,
     pub(crate) broadcasts: Broadcasts,
@@ -81,7 +81,7 @@ impl Hub {
         let store = InternalTopic::open(core, SESSIONS_TOPIC, config.sessions_partitions).await?;
         let retained =
             InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
-        let metrics = MqttMetrics::new(&core.registry)?;
+        let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
         let hub = Arc::new(Self {
             core: core.clone(),
             delivery: Deliverer::new(core, &metrics),

@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicU64;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 /// Handles on all metrics of MQTT sessions and delivery.
-#[derive(Clone)]
 pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
     pub(crate) sessions_offline: IntGauge,

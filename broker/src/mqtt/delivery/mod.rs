@@ -160,11 +160,11 @@ impl Subscription {
 // === impl Deliverer ===
 
 impl Deliverer {
-    pub(crate) fn new(core: &Arc<Core>, metrics: &MqttMetrics) -> Self {
+    pub(crate) fn new(core: &Arc<Core>, metrics: &Arc<MqttMetrics>) -> Self {
         let config = &core.config.mqtt;
         Self {
             core: core.clone(),
-            metrics: Arc::new(metrics.clone()),
+            metrics: metrics.clone(),
             dispatchers: Arc::default(),
             replays: Arc::new(ReplayGate::new(metrics.replays.clone(), config.replays_max)),
             stalled: Arc::new(StallBudget::new(config.stalled_bytes_max)),

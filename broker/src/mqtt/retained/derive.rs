@@ -135,7 +135,11 @@ impl Hub {
         // The latest of each topic: others must not see again what was replaced long ago.
         let mut latest = BTreeMap::new();
         while from < end {
-            let chunk = match self.read_log(partition, from, FOLLOW_READ_BYTES).await {
+            let chunk = match self
+                .delivery
+                .read_log(partition, from, FOLLOW_READ_BYTES)
+                .await
+            {
                 Reading::Chunk(chunk) if chunk.next > from => chunk,
                 Reading::Gap(next, _) if next > from => {
                     from = next;
@@ -180,7 +184,7 @@ impl Hub {
             // A repeat of QoS 2 whose place is no longer known: its entry was derived with it.
             return Ok(());
         }
-        let chunk = match self.read_log(id, offset, 1).await {
+        let chunk = match self.delivery.read_log(id, offset, 1).await {
             Reading::Chunk(chunk) => chunk,
             Reading::Retry => {
                 return Err(self.unavailable(id, &"failed to read the log"));

@@ -115,7 +115,7 @@ impl Session {
             return Step::Event(SessionEvent::Shutdown);
         }
         let window = state.inbox.ask(window);
-        if let Some(step) = self.prepare(&mut state, now_ms) {
+        if let Some(step) = self.preliminary_step(&mut state, now_ms) {
             return step;
         }
         if !state.is_persistent() && state.inbox.is_too_slow() {
@@ -173,7 +173,7 @@ impl Session {
 
     /// What has to happen before anything is handed out: replays get their readers, and the backlog
     /// is brought within its limits.
-    fn prepare(&self, state: &mut State, now_ms: i64) -> Option<Step> {
+    fn preliminary_step(&self, state: &mut State, now_ms: i64) -> Option<Step> {
         let inbox = &mut state.inbox;
         if let Some(reader) = inbox.start_replay_reader(|| self.hub.delivery.replays.slot()) {
             return Some(Step::Replay(reader));

@@ -20,7 +20,7 @@ use crate::{
     coordinator::KeyValue,
     mqtt::{
         PublishError, QoS, Rejection, SubscribeFilter,
-        delivery::partitions_of,
+        delivery::{ReplaySlot, partitions_of},
         hub::Hub,
         limits::{
             FILTER_LEVEL_BYTES, FILTERS_PER_STEP, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX,
@@ -253,7 +253,7 @@ impl Hub {
         if topic::level_count(plain) > config.topic_levels_max {
             return Ok(Err(TOPIC_FILTER_INVALID));
         }
-        let (mut former, mut bytes) = {
+        let (former, mut bytes) = {
             let mut state = entry.state.lock();
             let former = state.subscriptions.get(asked.filter.as_str()).cloned();
             if former.is_none() && state.subscriptions.len() >= config.subscriptions_per_client_max
@@ -267,7 +267,7 @@ impl Hub {
             return Ok(Err(NOT_AUTHORIZED));
         };
         // The first release stored `$replay/…` as a plain filter.
-        let inert = former.take_if(|former| since.is_some() && former.replay.is_none());
+        let former = former.filter(|former| former.replay.is_some() == since.is_some());
         let (replay, slot) = match history::admit(self, entry, since, former.as_deref()) {
             Ok(admitted) => admitted,
             Err(reason) => return Ok(Err(reason)),
@@ -307,23 +307,35 @@ impl Hub {
             }
         }
         let subscription = Arc::new(subscription);
+        self.insert_subscription(entry, &subscription, bytes, slot);
+        Ok(Ok((subscription, former.is_none())))
+    }
+
+    /// Adds or replaces a subscription, after which all of them cost `bytes`. A new replay comes with
+    /// its `slot`.
+    fn insert_subscription(
+        &self,
+        entry: &Arc<SessionEntry>,
+        subscription: &Arc<Subscription>,
+        bytes: usize,
+        slot: Option<ReplaySlot>,
+    ) {
+        let (full, is_new_replay) = (subscription.full.clone(), slot.is_some());
         let mut state = entry.state.lock();
-        state
+        let replaced = state
             .subscriptions
-            .insert(subscription.full.clone(), subscription.clone());
-        if let Some(start) = subscription.replay.clone().filter(|_| slot.is_some()) {
-            let replay = (subscription.full.clone(), start);
-            state.inbox.add_replay(replay, &[], slot);
+            .insert(full.clone(), subscription.clone());
+        if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
+            state.inbox.add_replay((full, start), &[], slot);
         }
         state.subscriptions_version += 1;
         state.subscription_bytes = Some((bytes, state.subscriptions_version));
         drop(state);
-        if inert.is_some() {
-            self.relist(entry, inert.as_deref(), None);
-        } else if former.is_none() {
-            self.metrics.subscriptions.inc();
+        match replaced {
+            None => self.metrics.subscriptions.inc(),
+            Some(plain) if is_new_replay => self.relist(entry, Some(&plain), None),
+            Some(_) => {}
         }
-        Ok(Ok((subscription, former.is_none())))
     }
 
     /// What `rights` grant of the filter `full`, which is `plain`, perhaps in a share group. A denial
