@@ -124,6 +124,9 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
         work(f"node {node.number} upgraded")
         assert first_epoch_after_recreation(cluster) == 0
         assert level_of(node) == "1"
+        historian = Device(node).start()
+        assert historian.subscribe("$replay/earliest/home/#") == [0x83]
+        historian.stop()
         wire = Session(node.ports["kafka"])
         assert wire.call("FindCoordinator v1", key="x", key_type=1)["error_code"] == 53
         versions = wire.call("ApiVersions v4", client_software_name="test", client_software_version="1")

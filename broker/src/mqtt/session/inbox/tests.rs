@@ -76,6 +76,7 @@ enum Step {
     Reconnect,
     Crash,
     Checkpoint,
+    Stall,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -89,6 +90,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Reconnect),
         1 => Just(Step::Crash),
         1 => Just(Step::Checkpoint),
+        2 => Just(Step::Stall),
     ]
 }
 
@@ -117,6 +119,8 @@ impl World {
             _interest: None,
         };
         self.inbox.add_feed(partition(), feed);
+        // Without a budget, every stall gives the queue up.
+        self.inbox.set_budget(Arc::new(StallBudget::new(0)));
     }
 
     fn checkpoint(&mut self) {
@@ -186,14 +190,16 @@ impl World {
                 };
                 let end = (from.0 + i64::from(count)).min(self.log_end);
                 let found = (from.0..end).map(delivery).collect();
-                self.inbox.push_read(partition, (from, Offset(end)), found);
+                self.inbox
+                    .push_read((None, partition), (from, Offset(end)), found);
             }
             Step::Take(window) => {
                 if !self.handed.is_empty() {
                     return;
                 }
                 self.inbox.forget_handed();
-                let (taken, _) = self.inbox.take(window.into(), usize::MAX, 0);
+                let granted = self.inbox.ask(window.into());
+                let (taken, _) = self.inbox.take(granted, usize::MAX, 0);
                 let acked = taken
                     .iter()
                     .filter(|delivery| delivery.qos > QoS::AtMostOnce)
@@ -214,6 +220,7 @@ impl World {
                 }
                 self.client.remove(&id);
                 self.inbox.completed(id);
+                self.inbox.acknowledge();
             }
             Step::Reconnect => {
                 let (positions, flights) = {
@@ -235,6 +242,7 @@ impl World {
                 self.resume(self.durable.clone());
             }
             Step::Checkpoint => self.checkpoint(),
+            Step::Stall => self.inbox.stall(),
         }
     }
 
@@ -323,7 +331,8 @@ proptest! {
         steps in prop::collection::vec(step(), 1..100)
     ) {
         let mut world = World::new();
-        let mut last = -1;
+        // Of QoS 0, and of the rest.
+        let mut last = [-1, -1];
         for step in steps {
             if matches!(step, Step::Crash | Step::Reconnect) {
                 continue;
@@ -331,9 +340,10 @@ proptest! {
             let had = !world.handed.is_empty();
             world.apply(step);
             for delivery in &world.handed {
-                if delivery.qos > QoS::AtMostOnce && matches!(step, Step::Take(_)) && !had {
-                    prop_assert!(delivery.token.offset.0 > last);
-                    last = delivery.token.offset.0;
+                if matches!(step, Step::Take(_)) && !had {
+                    let last = &mut last[usize::from(delivery.qos > QoS::AtMostOnce)];
+                    prop_assert!(delivery.token.offset.0 > *last);
+                    *last = delivery.token.offset.0;
                 }
             }
         }
@@ -386,4 +396,21 @@ fn what_is_in_flight_is_above_no_position_while_the_dispatcher_is_at_it() {
     inbox.sent(1, &taken[0]);
     assert_eq!(inbox.inflight_count(), 1);
     assert_eq!(inbox.positions(), [(partition(), Offset(3))]);
+}
+
+#[test]
+fn stalled_sessions_share_the_budget_and_give_it_back() {
+    let fill = |budget: &Arc<StallBudget>| {
+        let mut world = World::new();
+        world.inbox.set_budget(budget.clone());
+        for step in [Step::Read(1), Step::Append(3), Step::Follow(3), Step::Stall] {
+            world.apply(step);
+        }
+        world
+    };
+    let budget = Arc::new(StallBudget::new(4 * delivery(0).message.queued_bytes()));
+    let (first, second) = (fill(&budget), fill(&budget));
+    assert_eq!((first.inbox.queued(), second.inbox.queued()), (3, 0));
+    drop(first);
+    assert_eq!(fill(&budget).inbox.queued(), 3);
 }
