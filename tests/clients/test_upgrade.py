@@ -9,6 +9,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from differential.session import Session
 from harness.cluster import SECRET, Cluster
 from harness.device import Device
+from harness.mqtt_operator import Operator
 from harness.secured_cluster import SecuredMember
 from harness.wait import let_pass, until
 
@@ -127,6 +128,8 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
         historian = Device(node).start()
         assert historian.subscribe("$replay/earliest/home/#") == [0x83]
         historian.stop()
+        unasked = Operator(node).json("sessions")["unreachable"]
+        assert ["upgraded" in one["error"] for one in unasked] == [True, True]
         wire = Session(node.ports["kafka"])
         assert wire.call("FindCoordinator v1", key="x", key_type=1)["error_code"] == 53
         versions = wire.call("ApiVersions v4", client_software_name="test", client_software_version="1")
