@@ -2,6 +2,7 @@
 
 import getpass
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -14,6 +15,7 @@ from harness.kafka_clients import Confluent
 from harness.packet_client import BRIDGE, DISCONNECT, PUBREC, PacketClient, Received, packet
 from harness.records import Record
 from harness.wait import until
+from released import ROOT
 
 RESTARTABLE = True
 OVERFLOW = "mqtt.messages"
@@ -114,6 +116,27 @@ def test_a_mosquitto_bridge_works_across_a_cluster(make_cluster, end_cluster, co
     bridged, centre, _ = cluster.mqtt_addresses()
     carry_both_ways(connect, mosquitto, bridged, centre, "farm", "")
     end_cluster(cluster)
+
+
+def test_the_migration_guides_bridge_copies_more_retained_messages_than_mosquitto_queues(
+    make_broker, connect, mosquitto, tmp_path
+):
+    node = make_broker("migrated")
+    persistence = ("persistence true", f"persistence_location {tmp_path}/")
+    process, old = mosquitto(*persistence)
+    expected = {Received(f"moved/{number}", b"%d" % number, retain=True) for number in range(1500)}
+    device = connect(old, "old-device")
+    for message in expected:
+        device.publish(message.topic, message.payload, retain=True)
+    process.terminate()
+    process.wait()
+
+    watcher = connect((node.host, node.mqtt_port), "watcher", level=5)
+    subscribe_as_published(watcher, "moved/#")
+    guide = (ROOT / "docs/mqtt.md").read_text().partition("## Moving from Mosquitto")[2]
+    lines = re.search(r"```\n(.*?)```", guide, re.S).group(1).replace("mainstem-1:1883", f"{node.host}:{node.mqtt_port}")
+    mosquitto(*persistence, *map(str.strip, lines.splitlines()))
+    assert {watcher.message() for _ in expected} == expected
 
 
 def test_a_burst_of_qos_2_crosses_a_mosquitto_bridge_whole(here, connect, mosquitto):
