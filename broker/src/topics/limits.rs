@@ -15,7 +15,7 @@ pub(super) fn is_counted(name: &str, is_internal: bool) -> bool {
     !is_internal && name != OVERFLOW_TOPIC
 }
 
-pub(super) fn check_topic(count: i32) -> Result<(), TopicError> {
+pub(crate) fn check_topic(count: i32) -> Result<(), TopicError> {
     let code = match count {
         1..=PARTITIONS_PER_TOPIC_MAX => return Ok(()),
         ..=0 => ErrorCode::InvalidPartitions,

@@ -4,7 +4,7 @@ mod changes;
 pub(crate) mod configs;
 mod create;
 mod grow;
-mod limits;
+pub(crate) mod limits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

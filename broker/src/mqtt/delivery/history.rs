@@ -105,7 +105,8 @@ impl ReplayReader {
                 if state.epoch != epoch || !state.online {
                     return;
                 }
-                let Some(next) = state.inbox.next_replay_read(self.number()) else {
+                let image = || hub.core.image();
+                let Some(next) = state.inbox.next_replay_read(self.number(), image) else {
                     state.inbox.stop_replay_reader(self);
                     return;
                 };

@@ -5,6 +5,7 @@
 //! here, as are exposure (`mqtt.access`) and the record's headers and attributes. The operator's
 //! routes, which come first, and the decisions about first levels are metadata and are passed in.
 
+mod handover;
 mod properties;
 mod reach;
 mod record;
@@ -13,6 +14,7 @@ mod topic_of;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC, TopicConfig};
 use mainstem_metadata::{Image, RouteTarget, Topic};
 
+pub(crate) use handover::{Handovers, shares_topics};
 pub(crate) use reach::{first_offset, is_routed_to, shares_first_level};
 pub(crate) use record::{Encode, RecordKey, Source, View, encode, is_retained};
 pub(crate) use topic_of::TopicOf;

@@ -11,7 +11,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     Command, Image, Topic,
@@ -25,8 +24,8 @@ use crate::{
     codec::{Reader, Writer},
     core::Core,
     error_code::ErrorCode,
-    mqtt::{delivery::partitions_of, topic::split_first_level},
-    security::{AdminError, filter},
+    mqtt::{delivery::partitions_of, mapping::shares_topics},
+    security::AdminError,
 };
 
 /// The version of both bodies.
@@ -61,17 +60,10 @@ pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> Admi
 
 /// The Kafka topics besides its own in which a record can have one of a route's MQTT topics.
 pub(super) fn others<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
-    let plain = route.pattern.plain();
-    let (level, _) = split_first_level(plain);
-    let is_concerned = |topic: &&Topic| {
-        let mut routes = image.mqtt_routes.to_topic(&topic.name).iter();
-        matches!(level, "+" | "#")
-            || [level, OVERFLOW_TOPIC].contains(&topic.name.as_str())
-            || routes.any(|other| filter::overlaps(other.pattern.plain(), plain))
-    };
     let topics = image.topics_by_id.values().map(|topic| &**topic);
-    let topics = topics.filter(|topic| !topic.internal && topic.name != route.topic);
-    topics.filter(is_concerned).collect()
+    topics
+        .filter(|topic| shares_topics(image, route, topic))
+        .collect()
 }
 
 fn unsettled(image: &Image) -> Vec<u64> {

@@ -12,6 +12,7 @@ use crate::{
     core::is_legal_topic_name,
     mqtt::{mapping, topic},
     security::{AdminError, filter},
+    topics::limits,
 };
 
 /// A well-formed filter and key template, of topics that clients may publish to.
@@ -64,6 +65,7 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
             "the topic is not a legal Kafka topic name: 1 to 249 letters, digits, '.', '_' and '-'",
         ));
     }
+    new.partitions.map_or(Ok(()), limits::check_topic)?;
     let reject = |reason: &str| Err(invalid(format!("cannot route to topic {name}: {reason}")));
     let Some(topic) = image.topic(name).filter(|_| name != OVERFLOW_TOPIC) else {
         return match name {

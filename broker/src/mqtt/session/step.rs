@@ -127,7 +127,7 @@ impl Session {
                 return Step::Retained(job.clone());
             }
             // Before the queue is handed out: else one that never runs empty would never catch up.
-            if let Some((partition, from)) = state.inbox.next_behind() {
+            if let Some((partition, from)) = state.inbox.next_behind(|| self.hub.core.image()) {
                 return Step::CatchUp(partition, from);
             }
             if let Some(job) = state.inbox.retained_jobs.front() {

@@ -1,12 +1,18 @@
 //! A queue and the feeds that fill it. A session has one lane for all its plain subscriptions, and
 //! one for each replay.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    sync::Arc,
+};
 
+use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 
 use super::{Feed, Mode, Pushed, Qos0, QueueLimits};
-use crate::mqtt::{Delivery, Message, QoS, delivery::Token, limits::DELIVERIES_PER_CALL_MAX};
+use crate::mqtt::{
+    Delivery, Message, QoS, delivery::Token, limits::DELIVERIES_PER_CALL_MAX, mapping::Handovers,
+};
 
 /// A queue and the feeds that fill it.
 #[derive(Debug)]
@@ -25,6 +31,8 @@ pub(super) struct Lane {
     pub(super) feeds: HashMap<PartitionId, Feed>,
     /// The feeds that are behind.
     pub(super) behind: VecDeque<PartitionId>,
+    /// Where the read that is in flight must stop, for the order across a change of the routes.
+    read_limit: Option<Offset>,
 }
 
 /// What one call hands out, from all lanes.
@@ -69,6 +77,7 @@ impl Lane {
             is_full: false,
             feeds: HashMap::new(),
             behind: VecDeque::new(),
+            read_limit: None,
         }
     }
 
@@ -170,6 +179,8 @@ impl Lane {
         if feed.mode != Mode::Behind(from) {
             return pushed;
         }
+        let next = self.read_limit.take().map_or(next, |limit| limit.min(next));
+        deliveries.truncate(deliveries.partition_point(|delivery| delivery.token.offset < next));
         let mut shed = Vec::new();
         deliveries.retain(|delivery| {
             let fate = feed.fate_of(delivery, self.limits.lag);
@@ -222,8 +233,20 @@ impl Lane {
     }
 
     /// A feed that is behind, and where it must go on. Feeds that have caught up become live on the
-    /// way. They take turns.
-    pub(super) fn next_behind(&mut self) -> Option<(PartitionId, Offset)> {
+    /// way. They take turns, except that one waits at a change of the routes for those that lead up to it.
+    pub(super) fn next_behind(
+        &mut self,
+        image: impl FnOnce() -> Arc<Image>,
+    ) -> Option<(PartitionId, Offset)> {
+        let image = (self.behind.len() > 1).then(image);
+        let unread = |partition| {
+            let feed = self.feeds.get(&partition)?;
+            match feed.mode {
+                Mode::Behind(next) if next < feed.position.begun() => Some(next),
+                Mode::Behind(_) | Mode::Live(_) => None,
+            }
+        };
+        let handovers = image.as_ref().map(|image| Handovers::new(image, unread));
         for _ in 0..self.behind.len() {
             let partition = self.behind.pop_front()?;
             let Some(feed) = self.feeds.get_mut(&partition) else {
@@ -232,12 +255,17 @@ impl Lane {
             let Mode::Behind(next) = feed.mode else {
                 continue;
             };
-            if next >= feed.position.begun() {
+            let limit = handovers.as_ref().and_then(|all| all.limit(partition));
+            let has_caught_up = next >= feed.position.begun();
+            if has_caught_up && limit.is_none() {
                 feed.mode = Mode::Live(next);
                 continue;
             }
             self.behind.push_back(partition);
-            return Some((partition, next));
+            if !has_caught_up && limit.is_none_or(|limit| next < limit) {
+                self.read_limit = limit;
+                return Some((partition, next));
+            }
         }
         None
     }

@@ -31,6 +31,7 @@ use std::{
     sync::Arc,
 };
 
+use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 
 use self::{
@@ -209,8 +210,11 @@ impl Inbox {
     }
 
     /// A feed of plain subscriptions that is behind, and where it must go on.
-    pub(crate) fn next_behind(&mut self) -> Option<(PartitionId, Offset)> {
-        self.own.next_behind()
+    pub(crate) fn next_behind(
+        &mut self,
+        image: impl FnOnce() -> Arc<Image>,
+    ) -> Option<(PartitionId, Offset)> {
+        self.own.next_behind(image)
     }
 
     /// What of retained messages comes before anything that was published later, so that none comes after what

@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 
 use super::{Feed, Inbox, QueueLimits, lane::Lane};
@@ -162,10 +163,11 @@ impl Inbox {
     pub(crate) fn next_replay_read(
         &mut self,
         number: u64,
+        image: impl FnOnce() -> Arc<Image>,
     ) -> Option<((PartitionId, Offset), usize)> {
         let spare = self.flow.spare();
         let lane = &mut self.replay_mut(number)?.lane;
-        let (next, room) = (lane.next_behind()?, lane.room(spare));
+        let (next, room) = (lane.next_behind(image)?, lane.room(spare));
         (room > 0).then_some((next, room))
     }
 

@@ -185,7 +185,7 @@ impl World {
                 if self.inbox.room() == 0 {
                     return;
                 }
-                let Some((partition, from)) = self.inbox.next_behind() else {
+                let Some((partition, from)) = self.inbox.next_behind(Arc::default) else {
                     return;
                 };
                 let end = (from.0 + i64::from(count)).min(self.log_end);
