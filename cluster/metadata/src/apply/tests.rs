@@ -1,6 +1,7 @@
 //! What each command does, and when it is refused; the model of the log that the tests share.
 
 mod cluster;
+mod mqtt_routes;
 mod random;
 mod recreation;
 mod restarts;

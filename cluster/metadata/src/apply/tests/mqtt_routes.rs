@@ -1,0 +1,89 @@
+//! The operator's MQTT routes.
+
+use super::*;
+use crate::{
+    FeatureLevel,
+    apply::{MQTT_ROUTES_KEPT_MAX, MQTT_ROUTES_MAX},
+    mqtt_routes::{Boundary, MqttRoute, RouteChange, RoutePattern, RouteTable, TopicOffsets},
+    snapshot,
+};
+
+fn with_topic() -> Log {
+    let mut log = Log::with_broker();
+    let level = FeatureLevel::V2;
+    log.apply(&Command::SetFeatureLevel { level }).expect("set");
+    log.create(1, 1).expect("create");
+    log
+}
+
+fn alter(log: &mut Log, change: RouteChange) -> Result<Applied, ApplyError> {
+    log.apply(&Command::AlterMqttRoutes { change })
+}
+
+fn add(log: &mut Log, expected: u64) -> Result<Applied, ApplyError> {
+    let change = RouteChange::Add {
+        expected,
+        pattern: RoutePattern::parse("a/{b}", Some("{b}")).expect("valid"),
+        topic: partition(1, 0).topic,
+        from_now: false,
+        offsets: TopicOffsets::new(),
+    };
+    alter(log, change)
+}
+
+fn ends(end: i64) -> TopicOffsets {
+    TopicOffsets::from([(partition(1, 0).topic, vec![Offset(end)])])
+}
+
+#[test]
+fn a_removed_route_keeps_its_first_boundary_until_its_topic_is_deleted() {
+    let mut log = with_topic();
+    add(&mut log, 0).expect("add");
+    let added = log.image.version;
+    assert_eq!(add(&mut log, 0), Err(ApplyError::MqttRoutesChanged));
+    let removal = RouteChange::Remove {
+        expected: added,
+        route: added,
+        offsets: TopicOffsets::new(),
+    };
+    alter(&mut log, removal).expect("remove");
+    let boundary = log.image.version;
+    for offsets in [ends(5), ends(9)] {
+        alter(&mut log, RouteChange::Settle { boundary, offsets }).expect("settle");
+    }
+    let stored = snapshot::encode(&log.image).expect("encode");
+    assert_eq!(snapshot::decode(&stored).expect("decode"), log.image);
+    let routes = &log.image.mqtt_routes;
+    assert!(routes.find("a/b").is_none());
+    let last = routes.all()[0].last_change();
+    assert_eq!((last.is_settled, &last.offsets), (true, &ends(5)));
+
+    let id = partition(1, 0).topic;
+    log.apply(&Command::DeleteTopic { id }).expect("delete");
+    assert!(log.image.mqtt_routes.is_empty());
+}
+
+#[test]
+fn a_full_list_forgets_only_removed_routes_without_records() {
+    let removed_at = |end| Boundary {
+        version: 1,
+        offsets: ends(end),
+        is_settled: true,
+    };
+    for (count, removed, is_added) in [
+        (MQTT_ROUTES_MAX - 1, None, true),
+        (MQTT_ROUTES_MAX, None, false),
+        (MQTT_ROUTES_KEPT_MAX, Some(removed_at(5)), false),
+        (MQTT_ROUTES_KEPT_MAX, Some(removed_at(0)), true),
+    ] {
+        let mut log = with_topic();
+        add(&mut log, 0).expect("add");
+        let first = MqttRoute::clone(&log.image.mqtt_routes.all()[0]);
+        let route = Arc::new(MqttRoute { removed, ..first });
+        log.image.mqtt_routes = Arc::new(RouteTable::from(vec![route; count]));
+        let version = log.image.mqtt_routes.version();
+        let result = add(&mut log, version);
+        let is_full = matches!(result, Err(ApplyError::MqttRouteLimit { .. }));
+        assert_eq!((result.is_ok(), is_full), (is_added, !is_added), "{count}");
+    }
+}
