@@ -7,6 +7,7 @@ use mainstem_record::{
     BatchError, BatchHeader, Batches, ControlType, Offset, PartitionIndex, ProducerId,
     control_type, records,
 };
+use mainstem_replication::NotLed;
 use tokio::sync::Notify;
 
 use super::InternalTopic;
@@ -76,19 +77,40 @@ impl InternalTopic {
     /// them is not taken for gone; the rest of the node serves.
     pub(crate) async fn replay(&self, each: &mut (dyn FnMut(ReplayRecord<'_>) + Send)) {
         for index in (0..self.partition_count()).map(PartitionIndex) {
-            let Err(error) = self.replay_partition(index, each).await else {
-                continue;
-            };
-            tracing::error!(
-                partition = %self.partition_name(index),
-                %error,
-                "failed to load coordinator state; the coordinator is unavailable for this \
-                 partition"
-            );
-            self.broken.write().insert(index);
-            self.core
-                .mark_failed(self.partition_id(index), error.to_string());
+            self.load(index, each).await;
         }
+    }
+
+    /// Whether all of a partition is on this node alone, so that no other can help to read it.
+    pub(crate) fn can_load(&self, index: PartitionIndex) -> bool {
+        let (id, image) = (self.partition_id(index), self.core.image());
+        let is_whole = image.partition(id).is_some_and(|record| {
+            let mut segments = record.segments.iter();
+            segments.all(|segment| segment.replicas == [self.core.node_id()])
+        });
+        let is_decided = matches!(self.core.led(id), Ok(_) | Err(NotLed::Failed(_)));
+        is_whole && is_decided && self.is_only_here(index)
+    }
+
+    /// As [`InternalTopic::replay`], for one partition. Returns where it ends, unless it has failed.
+    pub(crate) async fn load(
+        &self,
+        index: PartitionIndex,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Option<Offset> {
+        let error = match self.replay_partition(index, each).await {
+            Ok(end) => return Some(end),
+            Err(error) => error,
+        };
+        tracing::error!(
+            partition = %self.partition_name(index),
+            %error,
+            "failed to load coordinator state; the coordinator is unavailable for this partition"
+        );
+        self.broken.write().insert(index);
+        self.core
+            .mark_failed(self.partition_id(index), error.to_string());
+        None
     }
 
     /// Gives every record of a partition that this node leads to `each`, in order: all that was there
@@ -130,12 +152,13 @@ impl InternalTopic {
         &self,
         index: PartitionIndex,
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
-    ) -> Result<(), BrokerError> {
+    ) -> Result<Offset, BrokerError> {
         let partition = self
             .partition(index)
             .map_err(|code| self.broken(index, &code))?;
         let end = partition.ends().committed_end;
-        self.replay_to(index, (&partition, end), each).await
+        self.replay_to(index, (&partition, end), each).await?;
+        Ok(end)
     }
 
     async fn replay_to(
@@ -186,7 +209,16 @@ impl InternalTopic {
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
         reached: &(dyn Fn(Offset) + Sync),
     ) {
-        let mut from = Offset::ZERO;
+        self.follow_from((index, Offset::ZERO), each, reached).await;
+    }
+
+    /// As [`InternalTopic::follow`], from an offset on.
+    pub(crate) async fn follow_from(
+        &self,
+        (index, mut from): (PartitionIndex, Offset),
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+        reached: &(dyn Fn(Offset) + Sync),
+    ) {
         while !self.core.stop.is_cancelled() {
             if let Ok(reader) = self.core.reader_when_open(self.partition_id(index)).await
                 && let Err(error) = self

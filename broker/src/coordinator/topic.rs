@@ -121,9 +121,14 @@ impl InternalTopic {
         broken.is_empty() || !broken.contains(&self.partition_of(hash_key))
     }
 
-    /// Whether all partitions were read back.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.broken.read().is_empty()
+    /// Whether this node is the only replica of a partition's last segment, and is meant to be.
+    pub(crate) fn is_only_here(&self, index: PartitionIndex) -> bool {
+        let image = self.core.image();
+        let is_single = |topic: &Arc<Topic>| topic.replication_factor == 1;
+        let record = image.partition(self.partition_id(index));
+        let last = record.and_then(|record| record.segments.last());
+        image.topic_by_id(self.id).is_some_and(is_single)
+            && last.is_some_and(|last| last.replicas == [self.core.node_id()])
     }
 
     pub(crate) fn partition_id(&self, index: PartitionIndex) -> PartitionId {

@@ -32,10 +32,9 @@ impl Hub {
         let mut admission = None;
         let mut is_led = true;
         if id == self.store.partition_id(id.index)
-            && self.core.is_cluster()
             && let Leader::Here(partition) = self.core.leader(id)
         {
-            admission = self.admission(id.index, &partition).await.ok();
+            admission = self.owners.admission(id.index, &partition).await.ok();
             is_led = admission.is_some();
         }
         for item in items {

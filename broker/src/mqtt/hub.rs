@@ -17,7 +17,7 @@ use super::{
     retained::Retained,
     routes::Router,
     rules::Rules,
-    session::{Owners, SessionEntry},
+    session::{Entries, Owners, SessionEntry},
     share::ShareGroup,
     timers::Timers,
     trie::Trie,
@@ -42,8 +42,8 @@ pub(crate) struct Hub {
     /// `None` without security.
     pub(crate) rules: Option<Rules>,
     pub(crate) broadcasts: Broadcasts,
-    /// All sessions, by client identifier.
-    pub(crate) sessions: DashMap<Arc<str>, Arc<SessionEntry>>,
+    /// The sessions that are not parked.
+    pub(crate) sessions: Entries,
     /// Those with a connection, by number.
     pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
     /// Subscriptions of sessions with a connection, and shared ones with such a member.
@@ -55,8 +55,6 @@ pub(crate) struct Hub {
     pub(crate) store: InternalTopic,
     /// What all nodes write to it.
     pub(crate) owners: Owners,
-    /// It is applied as it comes, because there are other nodes.
-    pub(crate) is_applying: AtomicBool,
     pub(crate) timers: Timers,
     pub(crate) router: Arc<Router>,
     pub(crate) will_turns: tokio::sync::Semaphore,
@@ -89,13 +87,12 @@ impl Hub {
             router: Router::start(core, security.clone()),
             rules: security.map(Rules::new),
             broadcasts: Broadcasts::default(),
-            sessions: DashMap::new(),
+            sessions: Entries::default(),
             online: DashMap::new(),
             trie: RwLock::default(),
             groups: DashMap::new(),
             retained: Retained::new(retained, config.retained_messages_max),
-            owners: Owners::new(store.partition_count()),
-            is_applying: AtomicBool::new(false),
+            owners: Owners::new(store.clone()),
             store,
             timers: Timers::new(core.env.clone()),
             will_turns: tokio::sync::Semaphore::new(WILLS_AT_ONCE),
@@ -110,13 +107,12 @@ impl Hub {
         if !core.is_cluster() {
             hub.retained.replay().await;
             hub.repair_retained().await;
-            hub.replay_sessions().await;
         }
-        if core.access().is_some() {
-            hub.serve_releases();
-            core.spawn("mqtt stalls", hub.clone().watch_for_stalls());
-            core.spawn("mqtt owners", hub.clone().own_sessions());
-        }
+        core.spawn("mqtt retained", hub.clone().follow_retained_in_cluster());
+        hub.load_sessions().await;
+        hub.serve_releases();
+        core.spawn("mqtt stalls", hub.clone().watch_for_stalls());
+        core.spawn("mqtt keeper", hub.clone().keep_sessions());
         hub.warn_of_short_retention();
         hub.follow_rules();
         core.spawn("mqtt metadata", hub.follow_metadata());
@@ -124,6 +120,17 @@ impl Hub {
         core.spawn("mqtt retained", hub.clone().keep_retained());
         core.spawn("mqtt checkpoints", hub.clone().run_checkpoints());
         Ok(hub)
+    }
+
+    async fn follow_retained_in_cluster(self: Arc<Self>) {
+        let mut changes = self.core.metadata.changes();
+        while !self.core.is_cluster() {
+            let changed = self.core.stop.run_until_cancelled(changes.changed()).await;
+            if !matches!(changed, Some(Ok(()))) {
+                return;
+            }
+        }
+        self.follow_retained();
     }
 
     /// A topic keeps the retention that it was created with, and one day may as well be an
@@ -214,7 +221,7 @@ impl Hub {
         let online = self.online.len();
         MqttStats {
             sessions_online: online,
-            sessions_offline: self.sessions.len().saturating_sub(online),
+            sessions_offline: self.offline_count(),
             subscriptions: usize::try_from(self.metrics.subscriptions.get()).unwrap_or(0),
             retained: self.retained.len(),
         }

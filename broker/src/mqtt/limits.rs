@@ -151,8 +151,14 @@ pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
 /// The pause before a rejected claim is repeated, if the claim that beat it is not committed yet.
 pub(crate) const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 
-/// The pause before sessions without an owner are looked for again.
+/// How often parked sessions that have expired are looked for.
 pub(crate) const ADOPT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often sessions without an owner and unused offset vectors are looked for.
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sessions that a node claims at once without a CONNECT.
+pub(crate) const ADOPTIONS_AT_ONCE: u32 = 256;
 
 /// Shared-subscription groups of the node.
 pub(crate) const SHARE_GROUPS_MAX: usize = 100_000;

@@ -139,9 +139,7 @@ impl Hub {
         if closed {
             for entry in &self.online {
                 let mut state = entry.state.lock();
-                state
-                    .inbox
-                    .retain_feeds(|partition| is_open(&partition.topic));
+                state.close_feeds(image, |partition| is_open(&partition.topic));
                 state.inbox.close_replay_feeds(
                     |partition| is_open(&partition.topic),
                     |partition| now.contains_key(&partition.topic),

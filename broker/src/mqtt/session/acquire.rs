@@ -1,10 +1,9 @@
 //! How a node becomes the owner of a session, and how it stops being it.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use mainstem_log::{Ack, AppendError};
-use mainstem_metadata::Image;
-use mainstem_record::{Member, Offset, PartitionIndex};
+use mainstem_record::Offset;
 
 use super::{
     SessionEntry, State, append_error,
@@ -17,7 +16,7 @@ use crate::{
     mqtt::{
         ConnectError, PublishError,
         hub::Hub,
-        limits::{ADOPT_INTERVAL, CLAIM_ATTEMPTS_MAX, CLAIM_PAUSE},
+        limits::{CLAIM_ATTEMPTS_MAX, CLAIM_PAUSE, SESSIONS_MAX},
         rules::{Standing, User},
         share::ShareGroup,
     },
@@ -26,14 +25,6 @@ use crate::{
         wire::{Claim, Guard, GuardKind, Item},
     },
 };
-
-/// Whether the owner of a session is there to care for it.
-pub(super) fn is_cared_for(image: &Image, claim: Option<Claim>) -> bool {
-    claim.is_some_and(|claim| {
-        let broker = image.brokers.get(&claim.owner.broker);
-        image.is_current(claim.owner) && broker.is_some_and(|broker| !broker.fenced)
-    })
-}
 
 // === impl State ===
 
@@ -56,14 +47,11 @@ impl Hub {
         let append = self.store.append_of(records, Ack::Durable);
         let access = self.store.writer(index);
         match access.map_err(|_| AppendError::NotLeader)? {
-            PartitionAccess::Local(_) if self.core.is_cluster() => {
+            PartitionAccess::Local(_) => {
                 let item = Item::new(append, Some(guard))?;
                 let appends = self.enqueue_items(self.store.partition_id(index), vec![item]);
                 let append = appends.await.pop().ok_or(AppendError::NotLeader)?;
                 append.ticket
-            }
-            PartitionAccess::Local(partition) => {
-                partition.append(append).await.map(AccessTicket::Local)
             }
             PartitionAccess::Remote(forwarder) => forwarder.append_guarded(append, guard).await,
         }
@@ -77,21 +65,23 @@ impl Hub {
         user: Option<&Arc<User>>,
     ) -> Result<Arc<SessionEntry>, ConnectError> {
         let client = &caller.client_id;
-        let index = self.store.partition_of(client.as_bytes());
-        let here = || self.sessions.get(client).map(|entry| entry.clone());
         let mut term = 0;
         for attempt in 0..CLAIM_ATTEMPTS_MAX {
             // Outside the lock, which the other node's request would wait for in turn.
             let released = self.request_release(client, user.map(Arc::as_ref)).await;
             let _turn = self.owners.acquiring(client).lock().await;
-            if let Some(entry) = here() {
+            if let Some(entry) = self.sessions.get(client) {
                 self.register(&entry).await;
                 return Ok(entry);
             }
             if self.is_foreign(client, user.map(Arc::as_ref)).await? {
                 return Err(self.reject_foreign(caller));
             }
-            let known = self.owners.claim(index, client);
+            let offline = usize::try_from(self.metrics.sessions_offline.get()).unwrap_or(0);
+            if self.sessions.len() + offline >= SESSIONS_MAX && !self.owners.has(client) {
+                return Err(ConnectError::TooManySessions);
+            }
+            let known = self.owners.claim(client);
             // Only the claim that was released is replaced, unless the client keeps connecting to
             // several nodes at once.
             if attempt < CLAIM_ATTEMPTS_MAX / 2 {
@@ -101,23 +91,18 @@ impl Hub {
                 term = 0;
             }
             term = known.map_or(0, |claim| claim.term).max(term) + 1;
-            match self
-                .claim_and_restore(client, term, Some(caller), user.cloned())
-                .await
-            {
-                Ok(()) => {}
+            let taken = self.take_session(client, term, Some(caller), user.cloned());
+            match taken.await {
+                Ok(entry) => return Ok(entry),
                 // Another node has claimed it.
                 Err(ErrorCode::NotCoordinator) => {
-                    let applied = self.apply_committed(index).await;
-                    applied.map_err(|_| ConnectError::Unavailable)?;
-                    if self.owners.claim(index, client) == known {
+                    let applied = self.owners.apply_committed(self.owners.part_of(client));
+                    applied.await.map_err(|_| ConnectError::Unavailable)?;
+                    if self.owners.claim(client) == known {
                         self.core.env.sleep(CLAIM_PAUSE).await;
                     }
                 }
                 Err(_) => return Err(ConnectError::Unavailable),
-            }
-            if let Some(entry) = here() {
-                return Ok(entry);
             }
         }
         Err(ConnectError::Unavailable)
@@ -129,61 +114,68 @@ impl Hub {
         client: &str,
         claimant: Option<&User>,
     ) -> Result<bool, ConnectError> {
-        let index = self.store.partition_of(client.as_bytes());
         let seems_foreign = || {
-            let user = self.owners.user(index, client);
+            let user = self.owners.user(client);
             self.standing_of(user.as_deref(), claimant) == Standing::Foreign
         };
         if self.rules.is_none() || !seems_foreign() {
             return Ok(false);
         }
         // It may just have ended.
-        let applied = self.apply_committed(index).await;
-        applied.map_err(|_| ConnectError::Unavailable)?;
+        let applied = self.owners.apply_committed(self.owners.part_of(client));
+        applied.await.map_err(|_| ConnectError::Unavailable)?;
         Ok(seems_foreign())
     }
 
-    /// Claims a session for `user`. Without a `caller` that connects, its timers are started.
-    async fn claim_and_restore(
+    /// Gives a session that has no entry one, after a claim of `term` for `user` if it needs one. A new
+    /// session is begun for a `caller` that connects. The caller holds the turn to acquire it.
+    pub(super) async fn take_session(
         self: &Arc<Self>,
         client: &Arc<str>,
         term: u32,
         caller: Option<&Caller>,
         user: Option<Arc<User>>,
-    ) -> Result<(), ErrorCode> {
-        let index = self.store.partition_of(client.as_bytes());
-        let claim = Claim {
-            term,
-            owner: self.core.me(),
-        };
-        let at = self.claim(client, claim, user.as_deref()).await?;
-        // Nobody else has written after the claim: what is applied then is what its owner left.
-        self.owners.applied_to(self, index, at.next()).await?;
-        let session = self.owners.session(index, client);
-        let session = session.filter(|session| session.claim == Some(claim));
-        // Already claimed by another one.
-        let session = session.ok_or(ErrorCode::NotCoordinator)?;
-        let is_fresh = session.record.is_none() && session.subscriptions.is_empty();
-        match (is_fresh, caller) {
-            (true, Some(caller)) => {
+    ) -> Result<Arc<SessionEntry>, ErrorCode> {
+        let (part, owner) = (self.owners.part_of(client), self.core.me());
+        let mut claim = self.owners.claim(client).filter(|it| it.owner == owner);
+        if claim.is_none() && !self.owners.needs_no_claim(client) {
+            let new = Claim { term, owner };
+            let at = Box::pin(self.claim(client, new, user.as_deref())).await?;
+            // Nobody else has written after the claim: what is applied then is what its owner left.
+            self.owners.applied_to(part, at.next()).await?;
+            claim = Some(new);
+        }
+        let session = self.owners.session(client).unwrap_or_default();
+        if session.claim != claim {
+            return Err(ErrorCode::NotCoordinator);
+        }
+        let entry = match caller.filter(|_| session.is_fresh()) {
+            Some(caller) => {
                 let id = self.core.env.random_uuid();
                 let mut state = State::new(id, caller.clone(), user, self.queue_limits());
-                state.claim = Some(claim);
-                state.durable = true;
-                let entry = SessionEntry::new(self.next_number(), client.clone(), state);
-                self.sessions.insert(client.clone(), Arc::new(entry));
+                state.claim = claim;
+                state.durable = claim.is_some();
+                if claim.is_some() {
+                    state.claimed_for = session.claimed_for;
+                }
+                let entry = Arc::new(SessionEntry::new(self.next_number(), client.clone(), state));
+                self.sessions.insert(entry.clone());
+                entry
             }
-            _ => {
-                let groups = self.owners.groups(index);
-                let starts_timers = caller.is_none();
-                self.restore(client, session, &groups, starts_timers).await;
-            }
-        }
-        // A later claim may have been learned before there was an entry to be lost.
-        if let Some(newer) = self.owners.claim(index, client) {
+            None => Box::pin(self.restore(client, session)).await,
+        };
+        // A later claim may have been admitted or applied before there was an entry to be lost.
+        let newer = {
+            let known = part.known.lock();
+            let admitted = known.admitted.claim(client).filter(|_| claim.is_none());
+            admitted.or_else(|| known.claim(client))
+        };
+        if let Some(newer) = newer {
             self.learned_claim(client, newer);
         }
-        Ok(())
+        // The partition may have got another replica meanwhile.
+        self.register(&entry).await;
+        Ok(entry)
     }
 
     /// Claims a session; returns the offset of the claim's record.
@@ -273,38 +265,50 @@ impl Hub {
         Ok(())
     }
 
-    /// Claims a session that is here from before there were other nodes.
+    /// Claims a session that has an entry and no claim, unless its partition is private.
     async fn register(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        // No record may take its place between the claim and the knowledge of it.
+        let is_claimed = entry.state.lock().claim.is_some();
+        if !is_claimed
+            && !self
+                .owners
+                .is_private(self.owners.part_of(&entry.client_id))
+        {
+            Box::pin(self.claim_entry(entry)).await;
+        }
+    }
+
+    /// Claims a session that this node owns without a claim. Whether nothing is left to do.
+    pub(super) async fn claim_entry(self: &Arc<Self>, entry: &Arc<SessionEntry>) -> bool {
+        // No record may be enqueued between the claim and the knowledge of it.
         let _order = entry.writes.lock().await;
-        let (None, user) = entry.state.lock().claim_and_user() else {
-            return;
+        let user = match &*entry.state.lock() {
+            state if state.gone || state.claim.is_some() => return true,
+            state => state.claimed_for.clone(),
         };
         let claim = Claim {
             term: 1,
             owner: self.core.me(),
         };
-        match self
-            .append_claim(&entry.client_id, (claim, user.as_deref()), GuardKind::New)
-            .await
-        {
-            Ok(ticket) => {
-                {
-                    let mut state = entry.state.lock();
-                    state.claim = Some(claim);
-                    state.durable = true;
-                }
-                match ticket.await {
-                    Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to confirm session ownership claim")
-                    }
-                    Ok(_) => {}
-                }
+        let claimed = async {
+            let named = (claim, user.as_deref());
+            let appended = self.append_claim(&entry.client_id, named, GuardKind::New);
+            let ticket = appended.await?;
+            {
+                let mut state = entry.state.lock();
+                state.claim = Some(claim);
+                state.durable = true;
             }
+            ticket.await
+        };
+        match claimed.await {
+            Ok(_) => {}
             Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
-            Err(error) => tracing::debug!(%error, "failed to claim session ownership"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to claim session ownership");
+                return false;
+            }
         }
+        true
     }
 
     /// A claim is committed. If it is another node's, this one is not the owner any more.
@@ -312,7 +316,7 @@ impl Hub {
         if claim.owner == self.core.me() {
             return;
         }
-        let Some(entry) = self.sessions.get(client).map(|entry| entry.clone()) else {
+        let Some(entry) = self.sessions.get(client) else {
             return;
         };
         let is_newer = {
@@ -339,8 +343,7 @@ impl Hub {
             state.appends = None;
             self.timers.cancel(&mut state.timers);
         }
-        self.sessions
-            .remove_if(&entry.client_id, |_, other| Arc::ptr_eq(other, entry));
+        self.sessions.remove(entry);
         entry.notify.notify_one();
         entry.handover.notify_waiters();
         let (hub, entry) = (self.clone(), entry.clone());
@@ -359,116 +362,5 @@ impl Hub {
             }
             entry.notify.notify_one();
         });
-    }
-
-    /// Takes part in a cluster as soon as there is one, until the node ends: applies what all owners
-    /// write, claims what is here, and cares for sessions whose owner is gone where it leads their
-    /// partition.
-    pub(crate) async fn own_sessions(self: Arc<Self>) {
-        let mut changes = self.core.metadata.changes();
-        let mut seen = None;
-        loop {
-            changes.borrow_and_update();
-            let is_cluster = self.core.is_cluster();
-            if is_cluster && !self.is_applying.swap(true, Ordering::SeqCst) {
-                self.begin_applying();
-            }
-            let now = is_cluster.then(|| self.situation());
-            let is_done = match now == seen {
-                true => true,
-                false => self.adopt_orphans().await,
-            };
-            if is_done {
-                seen = now;
-            }
-            let again = async {
-                match is_done {
-                    true => std::future::pending().await,
-                    false => self.core.env.sleep(ADOPT_INTERVAL).await,
-                }
-            };
-            tokio::select! {
-                biased;
-                () = self.core.stop.cancelled() => return,
-                changed = changes.changed() => if changed.is_err() { return },
-                () = again => {}
-            }
-        }
-    }
-
-    fn begin_applying(self: &Arc<Self>) {
-        for index in self.owners.indexes() {
-            self.core
-                .spawn("mqtt sessions", self.clone().apply_sessions(index));
-        }
-        self.follow_retained();
-        let mut entries: Vec<_> = self.sessions.iter().map(|entry| entry.clone()).collect();
-        entries.sort_unstable_by_key(|entry| entry.number);
-        let hub = self.clone();
-        self.core.spawn("mqtt sessions", async move {
-            for entry in entries {
-                hub.register(&entry).await;
-            }
-        });
-    }
-
-    /// What decides who has to care for sessions: the brokers that are there, and what this one
-    /// leads.
-    fn situation(&self) -> (Vec<(Member, bool)>, Vec<PartitionIndex>) {
-        let image = self.core.image();
-        let brokers = image.brokers.values();
-        let brokers = brokers.map(|broker| {
-            let member = Member::new(broker.id, broker.incarnation);
-            (member, broker.fenced)
-        });
-        let led = self.owners.indexes();
-        let led = led.filter(|index| self.core.leads(self.store.partition_id(*index)));
-        (brokers.collect(), led.collect())
-    }
-
-    /// Whether nothing is left to be adopted.
-    async fn adopt_orphans(self: &Arc<Self>) -> bool {
-        let mut is_done = true;
-        for index in self.owners.indexes() {
-            let id = self.store.partition_id(index);
-            let Ok(partition) = self.core.partition(id) else {
-                continue;
-            };
-            if !self.core.leads(id) {
-                continue;
-            }
-            let end = partition.ends().committed_end;
-            if self.owners.applied_to(self, index, end).await.is_err() {
-                is_done = false;
-                continue;
-            }
-            let image = self.core.image();
-            let orphans = self.owners.clients(index, |client, claim| {
-                !is_cared_for(&image, claim) && !self.sessions.contains_key(client)
-            });
-            for client in orphans {
-                if self.core.stop.is_cancelled() {
-                    return true;
-                }
-                is_done &= self.adopt(index, &Arc::from(client)).await;
-            }
-        }
-        is_done
-    }
-
-    async fn adopt(self: &Arc<Self>, index: PartitionIndex, client: &Arc<str>) -> bool {
-        let _turn = self.owners.acquiring(client).lock().await;
-        let claim = self.owners.claim(index, client);
-        if self.sessions.contains_key(client) || is_cared_for(&self.core.image(), claim) {
-            return true;
-        }
-        let term = claim.map_or(0, |claim| claim.term) + 1;
-        let adopted = self
-            .claim_and_restore(client, term, None, self.owners.user(index, client))
-            .await;
-        if let Err(code) = &adopted {
-            tracing::debug!(%code, "failed to adopt orphaned session; will retry");
-        }
-        adopted.is_ok()
     }
 }

@@ -18,7 +18,6 @@ use crate::{
         ConnectError, ConnectRequest, Connected, Disconnect, PublishError, Will,
         delivery::partitions_of,
         hub::Hub,
-        limits::SESSIONS_MAX,
         rules::{Standing, User},
         topic,
     },
@@ -58,10 +57,7 @@ impl Hub {
             self.authorize_will(&caller, will)?;
         }
         loop {
-            let entry = match self.core.is_cluster() {
-                true => Box::pin(self.acquire(&caller, user.as_ref())).await?,
-                false => self.entry(&caller, user.as_ref())?,
-            };
+            let entry = Box::pin(self.acquire(&caller, user.as_ref())).await?;
             self.drain_connection(&entry, user.as_deref()).await;
             let control = entry.control.lock().await;
             let (standing, is_claimed_for_user) = {
@@ -129,37 +125,6 @@ impl Hub {
         Ok(())
     }
 
-    fn entry(
-        &self,
-        caller: &Caller,
-        user: Option<&Arc<User>>,
-    ) -> Result<Arc<SessionEntry>, ConnectError> {
-        if let Some(entry) = self.sessions.get(&caller.client_id) {
-            return Ok(entry.clone());
-        }
-        if self.sessions.len() >= SESSIONS_MAX {
-            return Err(ConnectError::TooManySessions);
-        }
-        let fresh = || {
-            let state = State::new(
-                self.core.env.random_uuid(),
-                caller.clone(),
-                user.cloned(),
-                self.queue_limits(),
-            );
-            Arc::new(SessionEntry::new(
-                self.next_number(),
-                caller.client_id.clone(),
-                state,
-            ))
-        };
-        Ok(self
-            .sessions
-            .entry(caller.client_id.clone())
-            .or_insert_with(fresh)
-            .clone())
-    }
-
     pub(crate) fn queue_limits(&self) -> QueueLimits {
         let config = &self.core.config.mqtt;
         QueueLimits {
@@ -177,7 +142,7 @@ impl Hub {
         }
         state.gone = true;
         drop(state);
-        self.sessions.remove(&entry.client_id);
+        self.sessions.remove(entry);
     }
 
     async fn connect_entry(
@@ -269,8 +234,8 @@ impl Hub {
             (keys, claim)
         };
         if let Some(keys) = keys {
-            self.delete_records(&entry.client_id, keys, (claim, false))
-                .await;
+            // The session's record follows them, and is waited for.
+            let _ = self.delete_records(entry, keys, (claim, false)).await;
         }
     }
 
@@ -355,19 +320,22 @@ impl Hub {
         super::history::add_feeds(self, entry, image, topic);
         let starts = {
             let state = entry.state.lock();
-            if !state.online {
+            let missing = partitions_of(topic).filter(|id| !state.inbox.has_feed(*id));
+            let missing: Vec<PartitionId> = missing.collect();
+            if !state.online || missing.is_empty() {
                 return;
             }
-            let own = state.subscriptions.values().filter(|sub| sub.is_plain());
-            let relevant: Vec<_> = own
-                .filter(|sub| self.wants(image, sub, topic))
-                .cloned()
-                .collect();
+            let own = state.subscriptions.values();
+            let own = own.filter(|sub| sub.is_plain() && self.wants(image, sub, topic));
+            // Where every partition has a cursor, it is enough that one subscription wants the topic.
+            let needed = match missing.iter().all(|id| state.cursors.contains_key(id)) {
+                true => 1,
+                false => usize::MAX,
+            };
+            let relevant: Vec<_> = own.take(needed).collect();
             if relevant.is_empty() {
                 return;
             }
-            let missing =
-                partitions_of(topic).filter(|partition| !state.inbox.has_feed(*partition));
             let start_of = |partition: PartitionId| {
                 let left = state.cursors.get(&partition).copied();
                 left.unwrap_or_else(|| {
@@ -382,6 +350,7 @@ impl Hub {
                 })
             };
             missing
+                .into_iter()
                 .map(|partition| (partition, start_of(partition)))
                 .collect::<Vec<_>>()
         };

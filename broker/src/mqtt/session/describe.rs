@@ -1,6 +1,6 @@
 //! What operators see of this node's sessions, and how they end a connection or a session.
 
-use std::{collections::BinaryHeap, ops::Bound, sync::Arc, time::Duration};
+use std::{ops::Bound, sync::Arc, time::Duration};
 
 use super::{Session, SessionEntry, State, store};
 use crate::mqtt::{Disconnect, PublishError, admin::api, hub::Hub};
@@ -62,33 +62,28 @@ impl State {
     }
 }
 
-fn entry_of(hub: &Hub, client_id: &str) -> Option<Arc<SessionEntry>> {
-    hub.sessions.get(client_id).map(|entry| entry.clone())
+/// The entry of a session of this node; of a parked one a copy, which nothing else sees.
+fn view_of(hub: &Hub, client_id: &str) -> Option<Arc<SessionEntry>> {
+    hub.sessions.get(client_id).or_else(|| {
+        let state = hub.rebuild(client_id, hub.parked(client_id)?);
+        Some(Arc::new(SessionEntry::new(0, client_id.into(), state)))
+    })
 }
 
 /// The first `count` client ids from `from` on whose sessions this node owns, in order.
 pub(crate) fn client_ids(hub: &Hub, from: Bound<&str>, count: usize) -> Vec<Arc<str>> {
-    let mut first = BinaryHeap::new();
-    for entry in &hub.sessions {
-        let id = entry.key();
-        let is_in_range = match from {
-            Bound::Included(from) => **id >= *from,
-            Bound::Excluded(from) => **id > *from,
-            Bound::Unbounded => true,
-        };
-        if is_in_range && (first.len() < count || first.peek().is_some_and(|last| id < last)) {
-            first.push(id.clone());
-            if first.len() > count {
-                first.pop();
-            }
-        }
-    }
-    first.into_sorted_vec()
+    // In this order, a session that is being parked is seen at least once.
+    let mut ids = hub.sessions.client_ids(from, count);
+    ids.extend(hub.offline_ids(from, count));
+    ids.sort_unstable();
+    ids.dedup();
+    ids.truncate(count);
+    ids
 }
 
 /// A session that this node owns.
 pub(crate) fn session(hub: &Hub, client_id: &str) -> Option<api::Session> {
-    let entry = entry_of(hub, client_id)?;
+    let entry = view_of(hub, client_id)?;
     let state = entry.state.lock();
     if state.is_over() {
         return None;
@@ -141,7 +136,7 @@ pub(crate) fn subscriptions(
     after: &str,
     count: usize,
 ) -> Vec<(api::Subscription, Arc<str>)> {
-    let Some(entry) = entry_of(hub, client_id) else {
+    let Some(entry) = view_of(hub, client_id) else {
         return Vec::new();
     };
     let state = entry.state.lock();
@@ -170,7 +165,7 @@ pub(crate) fn subscriptions(
 /// Closes a client's connection to this node; whether it had one. The session goes on as after any
 /// lost connection.
 pub(crate) async fn kick(hub: &Arc<Hub>, client_id: &str) -> bool {
-    let Some(entry) = entry_of(hub, client_id) else {
+    let Some(entry) = hub.sessions.get(client_id) else {
         return false;
     };
     let epoch = {
@@ -200,13 +195,23 @@ pub(crate) async fn kick(hub: &Arc<Hub>, client_id: &str) -> bool {
 /// The end is not durable: the session may come back after a restart, or is at another node.
 pub(crate) async fn delete(hub: &Arc<Hub>, client_id: &str) -> Result<bool, PublishError> {
     let was_connected = kick(hub, client_id).await;
-    let Some(entry) = entry_of(hub, client_id) else {
-        return Ok(was_connected);
+    let mut entry;
+    let control = loop {
+        let woken = hub.wake(client_id).await;
+        woken.map_err(|code| PublishError::Transient(code.to_string()))?;
+        entry = match hub.sessions.get(client_id) {
+            Some(entry) => entry,
+            None if hub.parked(client_id).is_some() => continue,
+            None => return Ok(was_connected),
+        };
+        let control = entry.control.lock().await;
+        // If it is gone, it may have been parked.
+        match &*entry.state.lock() {
+            state if state.gone => {}
+            state if state.is_over() => return Ok(was_connected),
+            _ => break control,
+        }
     };
-    let control = entry.control.lock().await;
-    if entry.state.lock().is_over() {
-        return Ok(was_connected);
-    }
     // The client may have connected again.
     hub.fence(&entry);
     let epoch = {

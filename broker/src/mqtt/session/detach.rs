@@ -3,7 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use super::{SessionEntry, records::Key, store};
-use crate::mqtt::{Disconnect, hub::Hub, timers::TimerKind};
+use crate::{
+    mqtt::{Disconnect, hub::Hub, timers::TimerKind},
+    routing::AccessTicket,
+};
 
 impl Hub {
     /// A connection has ended. Does nothing if another one has taken over.
@@ -88,15 +91,8 @@ impl Hub {
             return;
         }
         self.wind_up(entry, None);
-        let client = entry.client_id.clone();
-        let build = move |state: &mut super::State| {
-            vec![
-                store::session(&client, state),
-                store::outbound(&client, state),
-            ]
-        };
         // Not waited for. Without it a crash leaves an older checkpoint, which repeats QoS 1 only.
-        if let Err(error) = self.write(entry, epoch, build).await {
+        if let Err(error) = self.store_offline(entry, epoch).await {
             tracing::warn!(%error, "failed to persist offline session state");
         }
         if delay_s == Some(0) {
@@ -169,13 +165,10 @@ impl Hub {
         let (hub, entry) = (self.clone(), entry.clone());
         self.spawn_ending("mqtt will", async move {
             pending.wait().await;
-            let client = entry.client_id.clone();
-            let forget = move |state: &mut super::State| match state.online {
-                true => Vec::new(),
-                false => vec![store::session(&client, state)],
-            };
             // Fenced: a new connection has replaced the will already.
-            let _ = hub.write_durable(&entry, epoch, forget).await;
+            if let Ok(Some(stored)) = hub.store_offline(&entry, epoch).await {
+                stored.cancelled().await;
+            }
         });
     }
 
@@ -208,6 +201,8 @@ impl Hub {
     /// Nothing remains of a session that was over at `epoch`, unless a connection has come since or
     /// its will is left for the next owner. The caller holds `control`.
     pub(super) async fn remove_session(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
+        // A claim that is being written is known afterwards.
+        let _order = entry.writes.lock().await;
         let (keys, claim, groups) = {
             let mut state = entry.state.lock();
             if state.gone || state.epoch != epoch || state.will.is_some() {
@@ -232,10 +227,40 @@ impl Hub {
         for group in groups {
             self.leave_group(&group, entry, false);
         }
-        if let Some(keys) = keys {
-            self.delete_records(&entry.client_id, keys, (claim, true))
-                .await;
+        let Some(keys) = keys else { return };
+        let part = self.owners.part_of(&entry.client_id);
+        if claim.is_none() {
+            let ended = &mut part.known.lock().ended;
+            ended.insert(entry.client_id.clone(), entry.number);
         }
+        let Some(ticket) = self.delete_records(entry, keys, (claim, true)).await else {
+            return;
+        };
+        if claim.is_none() {
+            return self.forget_when_applied(entry, ticket);
+        }
+        // The next claim must not find them.
+        match ticket.await {
+            Ok(last) => _ = self.owners.applied_to(part, last.last_offset.next()).await,
+            Err(error) => tracing::warn!(%error, "failed to delete session records"),
+        }
+    }
+
+    /// No CONNECT waits for the tombstones of a session without a claim: it counts as ended until they
+    /// are applied. What survives a crash meanwhile is deleted at the next start.
+    fn forget_when_applied(self: &Arc<Self>, entry: &SessionEntry, tombstones: AccessTicket) {
+        let (hub, client, number) = (self.clone(), entry.client_id.clone(), entry.number);
+        self.core.spawn("mqtt session end", async move {
+            let Ok(last) = tombstones.await else { return };
+            let part = hub.owners.part_of(&client);
+            let applied = part.applied(last.last_offset.next());
+            if hub.core.stop.run_until_cancelled(applied).await.is_some() {
+                let ended = &mut part.known.lock().ended;
+                if ended.get(&client) == Some(&number) {
+                    ended.remove(&client);
+                }
+            }
+        });
     }
 }
 
@@ -248,7 +273,6 @@ struct Unlist<'a> {
 
 impl Drop for Unlist<'_> {
     fn drop(&mut self) {
-        let is_same = |_: &Arc<str>, other: &Arc<SessionEntry>| Arc::ptr_eq(other, self.entry);
-        self.hub.sessions.remove_if(&self.entry.client_id, is_same);
+        self.hub.sessions.remove(self.entry);
     }
 }

@@ -1,6 +1,6 @@
 //! Sessions: what is known of a client, with or without a connection.
 //!
-//! [`SessionEntry`] is one client's state for as long as it lasts; [`Session`] is one connection's
+//! [`SessionEntry`] is one client's state unless it is parked (`park.rs`); [`Session`] is one connection's
 //! handle on it. A connection that was taken over holds an old owner epoch, and everything that it
 //! still tries is refused.
 //!
@@ -11,9 +11,11 @@
 //! of them but `control`.
 
 mod acquire;
+mod admission;
 mod attach;
 pub(crate) mod describe;
 mod detach;
+mod entries;
 mod feed;
 mod flight;
 mod grants;
@@ -23,8 +25,10 @@ mod inbound;
 pub(crate) use self::stalls::Stalls;
 pub(crate) mod inbox;
 mod intents;
+mod keeper;
 mod order;
 mod owners;
+mod park;
 pub(crate) mod records;
 mod release;
 mod replay;
@@ -35,21 +39,26 @@ mod starts;
 mod step;
 mod store;
 mod subscribe;
+mod table;
 mod takeover;
 mod ticket;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Arc,
+    ops::Bound,
+    sync::{Arc, Weak},
 };
 
+use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub(crate) use admission::Admission;
+pub(crate) use entries::Entries;
 pub use handle::Session;
 pub(crate) use inbound::append_error;
-pub(crate) use owners::{Admission, Owners};
+pub(crate) use owners::Owners;
 pub(crate) use retained_job::RetainedJob;
 pub(crate) use subscribe::StartAt;
 pub use ticket::PublishTicket;
@@ -95,7 +104,7 @@ pub(crate) struct State {
     pub(crate) id: [u8; 16],
     /// The owner epoch: one more at each connect.
     pub(crate) epoch: u32,
-    /// By which claim this node owns it; `None` in a cluster of one.
+    /// By which claim this node owns it; `None` while it needs none (`owners.rs`).
     pub(crate) claim: Option<Claim>,
     /// The user that its claim names, which keeps other users from claiming it at other nodes.
     claimed_for: Option<Arc<User>>,
@@ -125,6 +134,8 @@ pub(crate) struct State {
     pub(crate) subscriptions_version: u64,
     /// Their estimated memory, and the version of which that is true.
     pub(crate) subscription_bytes: Option<(usize, u64)>,
+    /// The starts of the last new subscription.
+    last_starts: Option<Weak<[(PartitionId, Offset)]>>,
     /// QoS 2 publishes that are not released, by packet id.
     pub(crate) inbound: HashMap<u16, Inbound>,
     /// QoS 2 publishes of this owner epoch.
@@ -245,6 +256,7 @@ impl State {
             subscriptions: BTreeMap::new(),
             subscriptions_version: 0,
             subscription_bytes: None,
+            last_starts: None,
             inbound: HashMap::new(),
             publishes: 0,
             inbox: Inbox::new(limits),
@@ -261,6 +273,22 @@ impl State {
     /// Whether it outlives its connection, and so must outlive the process.
     pub(crate) fn is_persistent(&self) -> bool {
         self.expiry_s > 0
+    }
+
+    /// Its subscriptions to `$share/…`.
+    pub(crate) fn shared_subscriptions(&self) -> impl Iterator<Item = &Arc<Subscription>> {
+        let range = (Bound::Included("$share/"), Bound::Excluded("$share0"));
+        let shared = self.subscriptions.range::<str, _>(range);
+        shared.map(|(_, subscription)| subscription)
+    }
+
+    /// Stops following the partitions that are not open. Those that still exist keep their cursors,
+    /// without which they would be delivered again.
+    pub(crate) fn close_feeds(&mut self, image: &Image, is_open: impl Fn(PartitionId) -> bool) {
+        let mut closed = self.inbox.positions();
+        closed.retain(|(id, _)| !is_open(*id) && image.partition(*id).is_some());
+        self.cursors.extend(closed);
+        self.inbox.retain_feeds(is_open);
     }
 
     /// Fences the connection that has it. The epoch orders QoS 2 sequences, so it never wraps.

@@ -1,93 +1,110 @@
-//! Who owns which session, in a cluster.
+//! Who owns which session.
 //!
 //! Every session has one owner: the node that its client is connected to, or was last. An owner
 //! keeps the [`super::SessionEntry`], runs its timers and is the only one to write its records. It
 //! becomes the owner by a *claim*, a record with a term that is higher than any before; the leader
 //! of the session's partition in `__mqtt_sessions` admits records by the present claim only
-//! ([`Coordinator`]), in the order of its log, so that a former owner writes nothing behind the claim
+//! (`admission.rs`), in the order of its log, so that a former owner writes nothing behind the claim
 //! of its successor, and what the log says last of a key is what the owner said last.
+//!
+//! A session without a claim belongs to that leader. While the leader is the partition's only replica,
+//! no other node can admit a claim, so it writes its own only when another node asks for the session.
+//! That is why a clean session of a single node costs no record.
 //!
 //! With security a claim also names the session's user, and the leader admits no claim of another node
 //! for another user. So of two users that race for a client id at two nodes, one gets it, and keeps it.
 //!
 //! Every node applies the committed records of all partitions as they come ([`Owners`]), so that a
-//! claim is followed by a look at the state that it found. A cluster of one has no claims, applies
-//! nothing and asks nobody.
+//! claim is followed by a look at the state that it found.
 
 use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
+    collections::{BTreeSet, HashMap},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use mainstem_log::Partition;
-use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, varint::read_varint};
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::DropGuard;
 
 use super::{
-    records::decode_claim,
-    replay::{Replayed, ReplayedSession},
+    admission::Admitted,
+    records::{Key, claim_of, decode_group, packed::Packer, vector::Position},
+    replay::ReplayedSession,
+    table::{Stored, Table},
 };
 use crate::{
+    coordinator::{InternalTopic, KeyValue, ReplayRecord},
     error_code::ErrorCode,
     mqtt::{
-        hub::Hub,
         limits::{APPLY_WAIT, RELEASES_AT_ONCE},
-        rules::{Standing, User},
+        rules::User,
     },
-    routing::wire::{Claim, Guard, GuardKind, What},
+    routing::wire::Claim,
 };
 
 /// Locks over which clients are spread while they are acquired.
-const ACQUIRING_STRIPES: usize = 64;
-/// Claims that a coordinator remembers beside what is applied.
-const RECENT_MAX: usize = 10_000;
+const ACQUIRING_STRIPES: usize = 1024;
 
 /// What the log says of all sessions.
 pub(crate) struct Owners {
-    partitions: Vec<Part>,
-    acquiring: [tokio::sync::Mutex<()>; ACQUIRING_STRIPES],
+    store: InternalTopic,
+    parts: Vec<Part>,
+    acquiring: Vec<tokio::sync::Mutex<()>>,
     /// Turns to ask another node for a session.
     pub(super) releases: tokio::sync::Semaphore,
+    /// Sessions of this node without a claim that other nodes have asked for.
+    contested: Mutex<BTreeSet<Arc<str>>>,
+    contest: Notify,
 }
 
 /// One partition of `__mqtt_sessions`.
-struct Part {
-    applied: Mutex<Replayed>,
+pub(super) struct Part {
+    pub(super) index: PartitionIndex,
+    /// Taken before the table of entries and the `state` of a session.
+    pub(super) known: Mutex<Known>,
     /// All committed records below it are applied.
     reached: watch::Sender<Offset>,
-    coordinator: Arc<tokio::sync::Mutex<Coordinator>>,
+    /// The turn to admit records, and the leader epoch of which everything before is applied.
+    pub(super) admitting: tokio::sync::Mutex<Option<LeaderEpoch>>,
+    packer: Mutex<Packer>,
+    /// This node has been its only replica since it started.
+    is_private: AtomicBool,
 }
 
-/// Admits records to a partition that this node leads. Held while they take their places, so that
-/// the log's order is that of the decisions.
+/// What is known of the sessions of one partition.
 #[derive(Default)]
-pub(crate) struct Coordinator {
-    /// The epoch of which everything before is applied.
-    epoch: Option<LeaderEpoch>,
-    /// The latest claims since then, with their users; no claim: the session has ended.
-    recent: HashMap<String, (Option<Claim>, Option<Arc<User>>)>,
-}
-
-/// The turn to admit records, and what is applied.
-pub(crate) struct Admission<'a> {
-    coordinator: tokio::sync::OwnedMutexGuard<Coordinator>,
-    part: &'a Part,
+pub(super) struct Known {
+    pub(super) table: Table,
+    /// What this node has admitted as the leader, which may not be applied yet.
+    pub(super) admitted: Admitted,
+    /// Sessions without a claim whose tombstones are not applied yet, with their entry's number.
+    pub(super) ended: HashMap<Arc<str>, u64>,
 }
 
 // === impl Owners ===
 
 impl Owners {
-    pub(crate) fn new(partitions: i32) -> Self {
-        let part = |_| Part {
-            applied: Mutex::default(),
+    pub(crate) fn new(store: InternalTopic) -> Self {
+        let part = |index| Part {
+            index: PartitionIndex(index),
+            known: Mutex::default(),
             reached: watch::channel(Offset::ZERO).0,
-            coordinator: Arc::default(),
+            admitting: tokio::sync::Mutex::default(),
+            packer: Mutex::default(),
+            is_private: AtomicBool::new(false),
         };
+        let stripes = std::iter::repeat_with(tokio::sync::Mutex::default);
         Self {
-            partitions: (0..partitions.max(0)).map(part).collect(),
-            acquiring: std::array::from_fn(|_| tokio::sync::Mutex::default()),
+            parts: (0..store.partition_count()).map(part).collect(),
+            store,
+            acquiring: stripes.take(ACQUIRING_STRIPES).collect(),
             releases: tokio::sync::Semaphore::new(RELEASES_AT_ONCE),
+            contested: Mutex::default(),
+            contest: Notify::new(),
         }
     }
 
@@ -97,177 +114,165 @@ impl Owners {
         &self.acquiring[hash % ACQUIRING_STRIPES]
     }
 
-    fn part(&self, index: PartitionIndex) -> Option<&Part> {
-        self.partitions.get(usize::try_from(index.0).ok()?)
+    pub(super) fn parts(&self) -> &[Part] {
+        &self.parts
     }
 
-    pub(super) fn indexes(&self) -> impl Iterator<Item = PartitionIndex> + use<> {
-        let count = i32::try_from(self.partitions.len()).unwrap_or(i32::MAX);
-        (0..count).map(PartitionIndex)
+    pub(super) fn part(&self, index: PartitionIndex) -> Option<&Part> {
+        self.parts.get(usize::try_from(index.0).ok()?)
+    }
+
+    /// The partition of a client id or of a share group's name.
+    pub(super) fn part_of(&self, name: &str) -> &Part {
+        let index = self.store.partition_of(name.as_bytes());
+        &self.parts[index.0.unsigned_abs() as usize]
+    }
+
+    /// Whether no other node can admit a claim to a partition, nor could since this one started.
+    pub(super) fn is_private(&self, part: &Part) -> bool {
+        if part.is_private.load(Ordering::SeqCst) && !self.store.is_only_here(part.index) {
+            part.is_private.store(false, Ordering::SeqCst);
+        }
+        part.is_private.load(Ordering::SeqCst)
+    }
+
+    /// Whether this node may own a session without claiming it.
+    pub(super) fn needs_no_claim(&self, client: &str) -> bool {
+        let part = self.part_of(client);
+        self.is_private(part) && {
+            let known = part.known.lock();
+            !known.admitted.has_claim(client) && known.claim(client).is_none()
+        }
+    }
+
+    /// Whether any record of a session is applied.
+    pub(super) fn has(&self, client: &str) -> bool {
+        self.part_of(client).known.lock().session(client).is_some()
     }
 
     /// The present claim on a session, as far as it is applied.
-    pub(super) fn claim(&self, index: PartitionIndex, client: &str) -> Option<Claim> {
-        let part = self.part(index)?;
-        let applied = part.applied.lock();
-        applied
-            .sessions
-            .get(client)
-            .and_then(|session| session.claim)
+    pub(super) fn claim(&self, client: &str) -> Option<Claim> {
+        self.part_of(client).known.lock().claim(client)
     }
 
     /// Whose a session is, as far as that is applied.
-    pub(super) fn user(&self, index: PartitionIndex, client: &str) -> Option<Arc<User>> {
-        let applied = self.part(index)?.applied.lock();
-        applied.sessions.get(client)?.user()
+    pub(super) fn user(&self, client: &str) -> Option<Arc<User>> {
+        let known = self.part_of(client).known.lock();
+        known.session(client)?.user().map(Arc::new)
     }
 
     /// What is applied of a session.
-    pub(super) fn session(&self, index: PartitionIndex, client: &str) -> Option<ReplayedSession> {
-        let part = self.part(index)?;
-        let applied = part.applied.lock();
-        applied.sessions.get(client).cloned()
-    }
-
-    /// What is applied of share groups that are in this partition.
-    pub(super) fn groups(
-        &self,
-        index: PartitionIndex,
-    ) -> BTreeMap<String, Vec<(mainstem_record::PartitionId, Offset)>> {
-        let part = self.part(index);
-        part.map(|part| part.applied.lock().groups.clone())
-            .unwrap_or_default()
-    }
-
-    /// The clients whose session `wanted` wants by its claim, in order.
-    pub(super) fn clients(
-        &self,
-        index: PartitionIndex,
-        wanted: impl Fn(&str, Option<Claim>) -> bool,
-    ) -> Vec<String> {
-        let Some(part) = self.part(index) else {
-            return Vec::new();
-        };
-        let applied = part.applied.lock();
-        let sessions = applied.sessions.iter();
-        let mut clients: Vec<String> = sessions
-            .filter(|(client, session)| wanted(client, session.claim))
-            .map(|(client, _)| client.clone())
-            .collect();
-        clients.sort_unstable();
-        clients
-    }
-
-    /// Waits until everything below `end` is applied; not for ever.
-    pub(super) async fn applied_to(
-        &self,
-        hub: &Hub,
-        index: PartitionIndex,
-        end: Offset,
-    ) -> Result<(), ErrorCode> {
-        let part = self.part(index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        let mut reached = part.reached.subscribe();
-        let waiting = async { reached.wait_for(|at| *at >= end).await.is_ok() };
-        match hub.core.env.timeout(APPLY_WAIT, waiting).await {
-            Ok(true) => Ok(()),
-            _ => Err(ErrorCode::CoordinatorLoadInProgress),
+    pub(super) fn session(&self, client: &str) -> Option<ReplayedSession> {
+        let known = self.part_of(client).known.lock();
+        known.session(client)?;
+        let mut session = ReplayedSession::default();
+        let apply = |key: &[u8], value: &[u8]| session.apply(key, value).is_some();
+        let records = known.table.read(client, apply);
+        if records > 0 {
+            tracing::error!(client_id = %client, records, "failed to decode session records");
         }
+        Some(session)
     }
-}
 
-// === impl Hub ===
+    /// The applied positions of a share group.
+    pub(super) fn group(&self, name: &str) -> Vec<Position> {
+        let known = self.part_of(name).known.lock();
+        let positions = known.table.group(name).and_then(decode_group);
+        positions.unwrap_or_default()
+    }
 
-impl Hub {
-    /// Applies one partition until the node ends.
-    pub(crate) async fn apply_sessions(self: Arc<Self>, index: PartitionIndex) {
-        let Some(part) = self.owners.part(index) else {
-            return;
-        };
-        let mut each = |record: crate::coordinator::ReplayRecord<'_>| {
-            let learned = part.applied.lock().apply(&record);
-            if let Some((client, claim)) = learned {
-                self.learned_claim(&client, claim);
+    /// Makes the positions in a batch of a session refer to shared offset vectors.
+    pub(super) fn pack(&self, client: &str, batch: &mut Vec<KeyValue>, is_online: bool) {
+        let part = self.part_of(client);
+        let is_in_use = |id| part.known.lock().table.is_in_use(id);
+        part.packer.lock().pack(batch, is_online, is_in_use);
+    }
+
+    /// Another node wants a session that this one owns without a claim.
+    pub(super) fn contest(&self, client: Arc<str>) {
+        self.contested.lock().insert(client);
+        self.contest.notify_one();
+    }
+
+    /// Waits for sessions that other nodes want.
+    pub(super) async fn contested(&self) -> BTreeSet<Arc<str>> {
+        self.contest.notified().await;
+        std::mem::take(&mut *self.contested.lock())
+    }
+
+    /// Applies one partition until the node ends, and tells `learned` of each claim. `loading` is
+    /// dropped when it is read to its end, or at once if that depends on other nodes.
+    pub(super) async fn apply(
+        &self,
+        part: &Part,
+        loading: DropGuard,
+        learned: impl Fn(&str, Claim) + Sync,
+    ) {
+        let mut each = |record: ReplayRecord<'_>| {
+            let applied = part.known.lock().table.apply(record.key, record.value);
+            if applied.is_none() {
+                tracing::error!(offset = %record.offset, "skipped session record with a corrupt key");
+            }
+            if let Some(Key::Claim { client }) = Key::decode(record.key)
+                && let Some(claim) = record.value.and_then(claim_of)
+            {
+                learned(client, claim);
             }
         };
         let reached = |at: Offset| {
             part.reached.send_replace(at);
         };
-        self.store.follow(index, &mut each, &reached).await;
+        let mut from = Offset::ZERO;
+        if self.store.can_load(part.index) {
+            let Some(end) = self.store.load(part.index, &mut each).await else {
+                return;
+            };
+            from = end;
+            reached(end);
+            part.is_private.store(true, Ordering::SeqCst);
+        }
+        drop(loading);
+        let store = &self.store;
+        store
+            .follow_from((part.index, from), &mut each, &reached)
+            .await;
+    }
+
+    /// Waits until everything below `end` is applied; not for ever.
+    pub(super) async fn applied_to(&self, part: &Part, end: Offset) -> Result<(), ErrorCode> {
+        let waiting = self.store.core.env.timeout(APPLY_WAIT, part.applied(end));
+        let waited = waiting.await;
+        waited.map_err(|_| ErrorCode::CoordinatorLoadInProgress)
     }
 
     /// Waits until all is applied that the leader of a partition has committed; not for ever.
-    pub(super) async fn apply_committed(&self, index: PartitionIndex) -> Result<(), ErrorCode> {
-        let end = self.core.leader_end(self.store.partition_id(index)).await?;
-        self.owners.applied_to(self, index, end).await
-    }
-
-    /// The turn to admit records to a partition that this node leads, once what other leaders have
-    /// admitted is applied.
-    pub(crate) async fn admission(
-        &self,
-        index: PartitionIndex,
-        partition: &Partition,
-    ) -> Result<Admission<'_>, ErrorCode> {
-        let part = self
-            .owners
-            .part(index)
-            .ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        let mut coordinator = part.coordinator.clone().lock_owned().await;
-        let epoch = partition.epoch();
-        if coordinator.epoch != Some(epoch) || coordinator.recent.len() >= RECENT_MAX {
-            // What is written and not committed yet will be, and counts.
-            let end = partition.ends().log_end;
-            self.owners.applied_to(self, index, end).await?;
-            coordinator.epoch = Some(epoch);
-            coordinator.recent.clear();
-        }
-        Ok(Admission { coordinator, part })
+    pub(super) async fn apply_committed(&self, part: &Part) -> Result<(), ErrorCode> {
+        let id = self.store.partition_id(part.index);
+        let end = self.store.core.leader_end(id).await?;
+        self.applied_to(part, end).await
     }
 }
 
-// === impl Admission ===
+// === impl Part ===
 
-impl Admission<'_> {
-    /// Whether `records` may be appended under `guard`; if so they are, next.
-    pub(crate) fn admit(&mut self, hub: &Hub, guard: &Guard, records: &What) -> bool {
-        let recent = self.coordinator.recent.get(&guard.client).cloned();
-        let (present, user) = recent.unwrap_or_else(|| {
-            let applied = self.part.applied.lock();
-            let session = applied.sessions.get(&guard.client);
-            let is_new = guard.kind == GuardKind::New;
-            let user = session.filter(|_| is_new).and_then(ReplayedSession::user);
-            (session.and_then(|session| session.claim), user)
-        });
-        let next = match (guard.kind, guard.claim) {
-            (GuardKind::New, None) => return false,
-            (GuardKind::New, Some(new)) => {
-                let claimant = claimant(records);
-                let is_foreign =
-                    || hub.standing_of(user.as_deref(), claimant.as_ref()) == Standing::Foreign;
-                // The owner itself knows best whose session it is.
-                let is_admitted = present == Some(new)
-                    || (present.is_none_or(|old| new.term > old.term) && !is_foreign());
-                is_admitted.then(|| (Some(new), claimant.map(Arc::new)))
-            }
-            (GuardKind::Present, claim) => return claim == present,
-            (GuardKind::Last, claim) => (claim == present).then_some((None, None)),
-        };
-        let Some(next) = next else { return false };
-        self.coordinator.recent.insert(guard.client.clone(), next);
-        true
+impl Part {
+    /// Completes when everything below `end` is applied.
+    pub(super) async fn applied(&self, end: Offset) {
+        // The sender is in `self`, so the channel stays open.
+        let _ = self.reached.subscribe().wait_for(|at| *at >= end).await;
     }
 }
 
-/// The user that the record of a new claim names.
-fn claimant(records: &What) -> Option<User> {
-    let What::Records(records) = records else {
-        return None;
-    };
-    let mut input: &[u8] = records.first()?.0.bytes();
-    let mut field = || {
-        let length = usize::try_from(read_varint(&mut input).ok()?).ok()?;
-        input.split_off(..length)
-    };
-    let (_key, value) = (field()?, field()?);
-    decode_claim(value)?.1
+// === impl Known ===
+
+impl Known {
+    /// The records of a session, unless it has ended here.
+    pub(super) fn session(&self, client: &str) -> Option<&Stored> {
+        let stored = self.table.get(client);
+        stored.filter(|stored| !self.ended.contains_key(client) || stored.claim().is_some())
+    }
+
+    pub(super) fn claim(&self, client: &str) -> Option<Claim> {
+        self.table.get(client)?.claim()
+    }
 }

@@ -17,7 +17,7 @@ use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 
-use super::{State, acquire::is_cared_for, store};
+use super::{State, keeper::is_cared_for, store};
 use crate::{
     codec::{Reader, Writer},
     mqtt::{
@@ -55,22 +55,24 @@ impl Hub {
     /// Has the node that owns a client's session release it, if that is another one. Returns the
     /// claim that was found.
     pub(super) async fn request_release(&self, client: &str, user: Option<&User>) -> Option<Claim> {
-        let index = self.store.partition_of(client.as_bytes());
-        let here = self.sessions.get(client).map(|entry| entry.clone());
+        let here = self.sessions.get(client);
         let may_be_elsewhere = match here {
             Some(entry) => entry.state.lock().is_released,
             // A claim that is not applied here yet shows when ours is rejected.
-            None => self.owners.claim(index, client).is_some(),
+            None => self.owners.claim(client).is_some(),
         };
         if !may_be_elsewhere {
             return None;
         }
         // If the leader cannot be asked now, the claim that is applied is the best guess.
-        let _ = self.apply_committed(index).await;
-        let claim = self.owners.claim(index, client)?;
+        let _ = self
+            .owners
+            .apply_committed(self.owners.part_of(client))
+            .await;
+        let claim = self.owners.claim(client)?;
         let image = self.core.image();
         if claim.owner != self.core.me()
-            && is_cared_for(&image, Some(claim))
+            && is_cared_for(&image, claim.owner)
             && image.feature_level >= FeatureLevel::V2
         {
             self.call_owner(claim, client, user).await;
@@ -102,7 +104,7 @@ impl Hub {
     async fn release_session(self: &Arc<Self>, client: &str, claimant: Option<&User>) {
         // One that is being acquired here has its entry afterwards.
         drop(self.owners.acquiring(client).lock().await);
-        let Some(entry) = self.sessions.get(client).map(|entry| entry.clone()) else {
+        let Some(entry) = self.sessions.get(client) else {
             return;
         };
         self.drain_connection(&entry, claimant).await;

@@ -1,4 +1,4 @@
-//! The sessions of an earlier life of the node, from `__mqtt_sessions`.
+//! A session's entry, rebuilt from its applied records.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -13,12 +13,11 @@ use super::{
     inbox::Flight,
     intents::Inbound,
     records::{
-        Intent, Key, OutboundRecord, SessionRecord, SubscriptionRecord, decode_claim, decode_group,
+        Intent, Key, Options, OutboundRecord, SessionRecord, SubscriptionRecord, decode_claim,
     },
 };
 use crate::{
     caller::Caller,
-    coordinator::ReplayRecord,
     mqtt::{
         hub::Hub,
         rules::User,
@@ -27,113 +26,47 @@ use crate::{
     routing::wire::Claim,
 };
 
-/// What the records say, before it is made sense of.
-#[derive(Default)]
-pub(super) struct Replayed {
-    pub(super) sessions: BTreeMap<String, ReplayedSession>,
-    pub(super) groups: BTreeMap<String, Vec<(PartitionId, Offset)>>,
-    damaged: usize,
-}
-
 /// What the records say of one session.
-#[derive(Default, Clone)]
+#[derive(Default)]
 pub(super) struct ReplayedSession {
     pub(super) claim: Option<Claim>,
-    claimed_for: Option<Arc<User>>,
-    pub(super) record: Option<SessionRecord>,
-    pub(super) subscriptions: BTreeMap<String, SubscriptionRecord>,
+    pub(super) claimed_for: Option<Arc<User>>,
+    record: Option<SessionRecord>,
+    subscriptions: BTreeMap<String, SubscriptionRecord>,
     intents: HashMap<u16, Intent>,
     outbound: OutboundRecord,
-}
-
-// === impl Replayed ===
-
-impl Replayed {
-    /// The claim, if the record is one, and whose.
-    pub(super) fn apply(&mut self, record: &ReplayRecord<'_>) -> Option<(String, Claim)> {
-        if self.try_apply(record.key, record.value).is_none() {
-            self.damaged += 1;
-            return None;
-        }
-        match (Key::decode(record.key)?, record.value) {
-            (Key::Claim { client }, Some(value)) => {
-                Some((client.to_owned(), decode_claim(value)?.0))
-            }
-            _ => None,
-        }
-    }
-
-    fn try_apply(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
-        let key = Key::decode(key)?;
-        let client = match key {
-            Key::Group { name } => {
-                match value {
-                    Some(value) => self.groups.insert(name.to_owned(), decode_group(value)?),
-                    None => self.groups.remove(name),
-                };
-                return Some(());
-            }
-            Key::Session { client }
-            | Key::Subscription { client, .. }
-            | Key::Intent { client, .. }
-            | Key::Outbound { client }
-            | Key::Claim { client } => client,
-        };
-        if !self.sessions.contains_key(client) {
-            self.sessions
-                .insert(client.to_owned(), ReplayedSession::default());
-        }
-        let session = self.sessions.get_mut(client)?;
-        match (key, value) {
-            (Key::Session { .. }, value) => {
-                session.record = value
-                    .map(SessionRecord::decode)
-                    .map_or(Some(None), |r| r.map(Some))?;
-            }
-            (Key::Subscription { filter, .. }, Some(value)) => {
-                let record = SubscriptionRecord::decode(value)?;
-                session.subscriptions.insert(filter.to_owned(), record);
-            }
-            (Key::Subscription { filter, .. }, None) => {
-                session.subscriptions.remove(filter);
-            }
-            (Key::Intent { packet_id, .. }, Some(value)) => {
-                session.intents.insert(packet_id, Intent::decode(value)?);
-            }
-            (Key::Intent { packet_id, .. }, None) => {
-                session.intents.remove(&packet_id);
-            }
-            (Key::Outbound { .. }, value) => {
-                session.outbound =
-                    value.map_or(Some(OutboundRecord::default()), OutboundRecord::decode)?;
-            }
-            (Key::Claim { .. }, value) => {
-                let claim = value.map_or(Some(None), |value| decode_claim(value).map(Some))?;
-                session.claim = claim.as_ref().map(|(claim, _)| *claim);
-                session.claimed_for = claim.and_then(|(_, user)| user).map(Arc::new);
-            }
-            (Key::Group { .. }, _) => {}
-        }
-        let is_gone = session.claim.is_none()
-            && session.record.is_none()
-            && session.subscriptions.is_empty()
-            && session.intents.is_empty()
-            && session.outbound == OutboundRecord::default();
-        if is_gone {
-            self.sessions.remove(client);
-        }
-        Some(())
-    }
 }
 
 // === impl ReplayedSession ===
 
 impl ReplayedSession {
-    /// Whose it is. A clean session may have no record but its claim, and one from before there were
-    /// other nodes no claim.
-    pub(super) fn user(&self) -> Option<Arc<User>> {
-        let recorded = || Some(Arc::new(self.record.as_ref()?.user.as_ref()?.0.clone()));
-        self.claimed_for.clone().or_else(recorded)
+    /// Takes one of its records; `None` if that is corrupt.
+    pub(super) fn apply(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        match Key::decode(key)? {
+            Key::Session { .. } => self.record = Some(SessionRecord::decode(value)?),
+            Key::Subscription { filter, .. } => {
+                let record = SubscriptionRecord::decode(value)?;
+                self.subscriptions.insert(filter.to_owned(), record);
+            }
+            Key::Intent { packet_id, .. } => {
+                self.intents.insert(packet_id, Intent::decode(value)?);
+            }
+            Key::Outbound { .. } => self.outbound = OutboundRecord::decode(value)?,
+            Key::Claim { .. } => {
+                let (claim, user) = decode_claim(value)?;
+                (self.claim, self.claimed_for) = (Some(claim), user.map(Arc::new));
+            }
+            Key::Group { .. } | Key::Vector { .. } => return None,
+        }
+        Some(())
+    }
+
+    /// Whether it has no record but a claim.
+    pub(super) fn is_fresh(&self) -> bool {
+        self.record.is_none()
+            && self.subscriptions.is_empty()
+            && self.intents.is_empty()
+            && self.outbound == OutboundRecord::default()
     }
 
     /// Who connected last, and its user.
@@ -155,68 +88,52 @@ impl ReplayedSession {
 // === impl Hub ===
 
 impl Hub {
-    /// Rebuilds all sessions. None has a connection; what the crash cut off counts as lost now.
-    pub(crate) async fn replay_sessions(self: &Arc<Self>) {
-        let mut replayed = Replayed::default();
-        self.store
-            .replay(&mut |record| {
-                replayed.apply(&record);
-            })
-            .await;
-        if replayed.damaged > 0 {
-            tracing::error!(
-                records = replayed.damaged,
-                "skipped session records that failed to decode"
-            );
-        }
-        let groups = std::mem::take(&mut replayed.groups);
-        for (client, session) in replayed.sessions {
-            self.restore(&client, session, &groups, true).await;
-        }
-        // The sessions of a group may be among what could not be read.
-        if !self.store.is_whole() {
-            return;
-        }
-        // Positions of groups that no session has any more.
-        for name in groups
-            .keys()
-            .filter(|name| !self.groups.contains_key(name.as_str()))
-        {
-            self.delete_group_record(name).await;
-        }
-    }
-
-    /// Makes the entry of a session of which the records are known. One that is over ends.
+    /// Gives a session its entry, and starts its timers. One that is over ends.
     pub(super) async fn restore(
         self: &Arc<Self>,
-        client: &str,
+        client: &Arc<str>,
         session: ReplayedSession,
-        groups: &BTreeMap<String, Vec<(PartitionId, Offset)>>,
-        starts_timers: bool,
-    ) {
-        let client_id: Arc<str> = Arc::from(client);
+    ) -> Arc<SessionEntry> {
+        let mut state = self.rebuild(client, session);
+        self.revoke(&mut state);
+        let (epoch, expiry_s) = (state.epoch, state.expiry_s);
+        let delay_s = state.will.as_ref().map(|will| will.delay_s);
+        let elapsed_ms = self
+            .core
+            .env
+            .wall_ms()
+            .saturating_sub(state.offline_since_ms);
+        let elapsed_s = u32::try_from(elapsed_ms.max(0) / 1000).unwrap_or(u32::MAX);
+        let entry = Arc::new(SessionEntry::new(self.next_number(), client.clone(), state));
+        // Before a connection can find it.
+        let control = entry.control.lock().await;
+        self.sessions.insert(entry.clone());
+        if expiry_s != u32::MAX && elapsed_s >= expiry_s {
+            self.metrics.sessions_expired.inc_by((expiry_s > 0).into());
+            self.end_session(&entry).await;
+        } else {
+            self.start_timers(&entry, epoch, (expiry_s, delay_s), elapsed_s);
+        }
+        drop(control);
+        entry
+    }
+
+    /// The state that a session's records describe. If they say that it is online, its connection
+    /// counts as lost now.
+    pub(super) fn rebuild(&self, client: &str, session: ReplayedSession) -> State {
         let (caller, user) = session.caller(client);
         let mut state = State::new([0; 16], caller, user, self.queue_limits());
-        state.claimed_for = session.user();
+        state.claimed_for = session.claimed_for.or(state.claimed_for);
         state.durable = true;
         state.claim = session.claim;
-        let now_ms = self.core.env.wall_ms();
-        let since_ms = session
-            .record
-            .as_ref()
-            .and_then(|record| record.offline_since_ms);
-        let elapsed_ms = now_ms.saturating_sub(since_ms.unwrap_or(now_ms)).max(0);
-        let elapsed_s = u32::try_from(elapsed_ms / 1000).unwrap_or(u32::MAX);
-        if let Some(record) = &session.record {
+        state.offline_since_ms = self.core.env.wall_ms();
+        if let Some(record) = session.record {
             state.id = record.id;
             state.epoch = record.epoch;
             state.expiry_s = record.expiry_s;
-            state.offline_since_ms = since_ms.unwrap_or(now_ms);
-            state.will = record.will.clone();
+            state.offline_since_ms = record.offline_since_ms.unwrap_or(state.offline_since_ms);
+            state.will = record.will;
         }
-        self.revoke(&mut state);
-        let (expiry_s, delay_s) = (state.expiry_s, state.will.as_ref().map(|will| will.delay_s));
-        let is_over = session.record.is_none() || (expiry_s != u32::MAX && elapsed_s >= expiry_s);
         for (packet_id, intent) in session.intents {
             state.inbound.insert(packet_id, Inbound::of(intent));
         }
@@ -226,67 +143,45 @@ impl Hub {
                 .inbox
                 .restore_flight(record.packet_id, Flight::from_record(record));
         }
-        for (filter, record) in session.subscriptions {
-            self.restore_subscription(&mut state, (client, &filter), record, is_over, groups);
+        let mut starts: Arc<[(PartitionId, Offset)]> = Arc::default();
+        for (filter, mut record) in session.subscriptions {
+            record.starts.sort_unstable();
+            // Filters that were subscribed to together share their starts.
+            if *starts != *record.starts {
+                starts = record.starts.into();
+            }
+            let restored = self.restore_subscription((client, &filter), record.options, &starts);
+            let restored = restored.map(|it| (it.full.clone(), Arc::new(it)));
+            state.subscriptions.extend(restored);
         }
         super::history::restore(self, &mut state, &session.outbound.replays);
-        let epoch = state.epoch;
-        let entry = Arc::new(SessionEntry::new(
-            self.next_number(),
-            client_id.clone(),
-            state,
-        ));
-        self.sessions.insert(client_id, entry.clone());
-        if is_over {
-            let _control = entry.control.lock().await;
-            self.end_session(&entry).await;
-            return;
-        }
-        if !starts_timers {
-            return;
-        }
-        self.start_timers(&entry, epoch, (expiry_s, delay_s), elapsed_s);
+        state
     }
 
     fn restore_subscription(
-        self: &Arc<Self>,
-        state: &mut State,
+        &self,
         (client, full): (&str, &str),
-        record: SubscriptionRecord,
-        is_over: bool,
-        groups: &BTreeMap<String, Vec<(PartitionId, Offset)>>,
-    ) {
-        let mut starts = record.starts;
-        starts.sort_unstable_by_key(|(partition, _)| *partition);
-        let starts: Arc<[(PartitionId, Offset)]> = starts.into();
-        let Some(parsed) = topic::parse_filter(full) else {
-            return;
-        };
-        let (filter, group) = match parsed {
+        options: Options,
+        starts: &Arc<[(PartitionId, Offset)]>,
+    ) -> Option<Subscription> {
+        let (filter, group) = match topic::parse_filter(full)? {
             ParsedFilter::Plain(filter) => (filter, None),
-            ParsedFilter::Shared { group, filter } if !is_over => {
-                let shared = self.group(group, filter, &starts);
+            ParsedFilter::Shared { group, filter } => {
+                let shared = self.group(group, filter, starts);
                 if let Some(shared) = &shared {
-                    let parked = groups
-                        .get(&*shared.name)
-                        .map(Vec::as_slice)
-                        .unwrap_or_default();
-                    shared.restore(client, parked);
+                    shared.restore(client, &self.owners.group(&shared.name));
                 }
                 (filter, shared)
             }
-            ParsedFilter::Shared { filter, .. } => (filter, None),
         };
-        let full: Arc<str> = Arc::from(full);
-        let subscription = Subscription {
-            full: full.clone(),
+        Some(Subscription {
+            full: Arc::from(full),
             filter: Arc::from(filter),
             narrowed: None,
             group,
             replay: None,
-            options: record.options,
-            starts,
-        };
-        state.subscriptions.insert(full, Arc::new(subscription));
+            options,
+            starts: starts.clone(),
+        })
     }
 }

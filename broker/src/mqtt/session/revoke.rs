@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{SessionEntry, State, store, subscribe::pace};
+use super::{SessionEntry, State, subscribe::pace};
 use crate::mqtt::hub::Hub;
 
 impl Hub {
@@ -29,12 +29,16 @@ impl Hub {
 
     /// Applies removals and bans to all offline sessions of this node.
     pub(crate) async fn revoke_offline(self: &Arc<Self>) {
-        let mut entries: Vec<_> = self.sessions.iter().map(|entry| entry.clone()).collect();
-        entries.sort_unstable_by_key(|entry| entry.number);
-        for (at, entry) in entries.into_iter().enumerate() {
+        let revoked = self.sessions.find(|entry| self.is_revoked(entry));
+        for (at, entry) in revoked.into_iter().enumerate() {
             pace(at).await;
-            if self.is_revoked(&entry) {
-                self.revoke_session(&entry).await;
+            self.revoke_session(&entry).await;
+        }
+        // A parked session has no will, and ends as it gets its entry.
+        let removed = self.find_offline(|stored| self.is_removed(stored.user().as_ref()));
+        for client in removed.await {
+            if let Err(code) = self.wake(&client).await {
+                tracing::warn!(client_id = %client, %code, "failed to end a removed user's session");
             }
         }
     }
@@ -62,8 +66,7 @@ impl Hub {
             return self.end_session(entry).await;
         }
         // The will must not come back at a restart after the ban.
-        let forget = |state: &mut State| vec![store::session(&entry.client_id, state)];
-        if let Err(error) = self.write(entry, epoch, forget).await {
+        if let Err(error) = self.store_offline(entry, epoch).await {
             tracing::warn!(%error, "failed to persist that a banned client's will is dropped");
         }
     }

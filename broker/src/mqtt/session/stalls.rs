@@ -66,12 +66,9 @@ impl Hub {
         self.core.stop.run_until_cancelled(ticking).await;
     }
 
-    /// Identifies the last stall after which claims must be confirmed. A single node has no claims.
+    /// Identifies the last stall after which claims must be confirmed.
     pub(super) fn last_stall(&self) -> u64 {
-        match self.is_applying.load(Ordering::Relaxed) {
-            true => self.stalls.last(self.core.env.now()),
-            false => 0,
-        }
+        self.stalls.last(self.core.env.now())
     }
 }
 

@@ -1,15 +1,32 @@
 //! Where a new subscription begins in each partition.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
+use super::State;
 use crate::{
     error_code::ErrorCode,
     mqtt::{PublishError, delivery::partitions_of, hub::Hub},
     routing::{Leader, Reader},
 };
+
+impl State {
+    /// `starts`, or those of the last new subscription if no partition has moved since.
+    pub(super) fn share_starts(
+        &mut self,
+        starts: Arc<[(PartitionId, Offset)]>,
+    ) -> Arc<[(PartitionId, Offset)]> {
+        let last = self.last_starts.as_ref().and_then(Weak::upgrade);
+        let starts = last.filter(|last| *last == starts).unwrap_or(starts);
+        self.last_starts = Some(Arc::downgrade(&starts));
+        starts
+    }
+}
 
 impl Hub {
     /// The present ends of the partitions that a filter may match, exposed or not: what is below is

@@ -134,8 +134,7 @@ impl Session {
                 return Step::Retained(job.clone());
             }
             let mut groups = state
-                .subscriptions
-                .values()
+                .shared_subscriptions()
                 .filter_map(|sub| sub.group.as_ref().filter(|_| sub.is_granted()));
             if !is_share_idle && let Some(group) = groups.find(|group| group.has_work()) {
                 return Step::Share(group.clone());

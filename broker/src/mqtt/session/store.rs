@@ -1,6 +1,6 @@
 //! Writing a session's state to `__mqtt_sessions`.
 
-use std::sync::Arc;
+use mainstem_metadata::FeatureLevel;
 
 use super::{
     SessionEntry, State, append_error,
@@ -29,17 +29,20 @@ impl Hub {
         build: impl FnOnce(&mut State) -> Vec<KeyValue> + Send,
     ) -> Result<Option<AccessTicket>, PublishError> {
         let _order = entry.writes.lock().await;
-        let (records, claim) = {
+        let (mut records, claim, is_online) = {
             let mut state = entry.state.lock();
             if state.epoch != epoch || state.gone {
                 return Err(PublishError::Fenced);
             }
             let records = build(&mut state);
             state.durable |= !records.is_empty();
-            (records, state.claim)
+            (records, state.claim, state.online)
         };
         if records.is_empty() {
             return Ok(None);
+        }
+        if self.core.image().feature_level >= FeatureLevel::V2 {
+            self.owners.pack(&entry.client_id, &mut records, is_online);
         }
         let guard = Guard {
             client: entry.client_id.to_string(),
@@ -88,46 +91,39 @@ impl Hub {
         }
     }
 
-    /// Forgets all records of a session. The caller holds `control` and has set `gone`.
-    /// With `claim` the session ends for good, and the claim with the last record; that is
-    /// waited for, so that the next claim does not find them.
+    /// Enqueues tombstones for the records of a session, and returns the ticket of the last. The caller
+    /// holds `control`. With `is_last` the session ends for good, and its claim with the last record.
     pub(super) async fn delete_records(
         &self,
-        client: &Arc<str>,
+        entry: &SessionEntry,
         keys: Vec<bytes::Bytes>,
         (claim, is_last): (Option<Claim>, bool),
-    ) {
-        let mut records = Vec::new();
-        let mut bytes = 0;
+    ) -> Option<AccessTicket> {
+        let (mut records, mut bytes, mut ticket) = (Vec::new(), 0, None);
         let mut keys = keys.into_iter().peekable();
         while let Some(key) = keys.next() {
             bytes += key.len();
             records.push(KeyValue { key, value: None });
-            if bytes >= DELETE_BYTES || keys.peek().is_none() {
-                bytes = 0;
-                let kind = match is_last && keys.peek().is_none() {
+            if bytes < DELETE_BYTES && keys.peek().is_some() {
+                continue;
+            }
+            bytes = 0;
+            let guard = Guard {
+                client: entry.client_id.to_string(),
+                claim,
+                kind: match is_last && keys.peek().is_none() {
                     true => GuardKind::Last,
                     false => GuardKind::Present,
-                };
-                let guard = Guard {
-                    client: client.to_string(),
-                    claim,
-                    kind,
-                };
-                let batch = std::mem::take(&mut records);
-                let deleted = match self.append_owned(guard, &batch).await {
-                    Ok(ticket) if kind == GuardKind::Last && claim.is_some() => {
-                        ticket.await.map(drop)
-                    }
-                    // Not waited for: what survives a crash now is deleted at the next start.
-                    enqueued => enqueued.map(drop),
-                };
-                if let Err(error) = deleted {
-                    tracing::warn!(%error, "failed to delete session records");
-                    return;
-                }
+                },
+            };
+            let batch = std::mem::take(&mut records);
+            let appended = self.append_owned(guard, &batch).await;
+            if let Err(error) = &appended {
+                tracing::warn!(%error, "failed to delete session records");
             }
+            ticket = Some(appended.ok()?);
         }
+        ticket
     }
 }
 

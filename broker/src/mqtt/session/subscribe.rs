@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
+    ops::Bound::{Excluded, Unbounded},
     sync::Arc,
 };
 
 use mainstem_log::Ends;
-use mainstem_metadata::Image;
+use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
 use super::{
@@ -88,6 +89,17 @@ fn total_cost(client_id: &str, state: &mut State) -> usize {
     bytes
 }
 
+/// Takes a subscription out of the state, and its cost out of the total.
+fn remove(client_id: &str, state: &mut State, filter: &str) -> Option<Arc<Subscription>> {
+    let total = total_cost(client_id, state);
+    let removed = state.subscriptions.remove(filter)?;
+    state.inbox.remove_replay(filter);
+    state.subscriptions_version += 1;
+    let total = total.saturating_sub(cost(client_id, &removed));
+    state.subscription_bytes = Some((total, state.subscriptions_version));
+    Some(removed)
+}
+
 /// Lets others run now and then: a packet may have hundreds of thousands of filters.
 pub(super) async fn pace(handled: usize) {
     if handled > 0 && handled.is_multiple_of(FILTERS_PER_STEP) {
@@ -157,7 +169,9 @@ impl Hub {
         }
         let mut state = entry.state.lock();
         let queued = &mut state.inbox.retained_jobs;
-        queued.retain(|job| !renewed.contains(&job.subscription.full));
+        if jobs.iter().any(|job| !job.is_new) {
+            queued.retain(|job| !renewed.contains(&job.subscription.full));
+        }
         queued.extend(jobs.into_iter().rev());
         drop(state);
         entry.notify.notify_one();
@@ -277,7 +291,10 @@ impl Hub {
             // It is granted by the same rights, and keeps its places in the trie.
             (Some(former), _) => (former.starts.clone(), former.narrowed.clone()),
             (None, Some(known)) => (known.clone(), narrowed),
-            (None, None) => (self.starts(image, plain).await?, narrowed),
+            (None, None) => {
+                let starts = self.starts(image, plain).await?;
+                (entry.state.lock().share_starts(starts), narrowed)
+            }
         };
         let mut subscription = Subscription {
             full: Arc::from(asked.filter.as_str()),
@@ -305,6 +322,13 @@ impl Hub {
             if subscription.group.is_none() {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
+        }
+        // Many clients subscribe again at each connect.
+        if let Some(same) = former
+            .as_ref()
+            .filter(|it| it.options == subscription.options)
+        {
+            return Ok(Ok((same.clone(), false)));
         }
         let subscription = Arc::new(subscription);
         self.insert_subscription(entry, &subscription, bytes, slot);
@@ -389,12 +413,8 @@ impl Hub {
         let is_kept = |job: &RetainedJob| !named.contains(&*job.subscription.full);
         entry.state.lock().inbox.retained_jobs.retain(is_kept);
         for filter in &filters {
-            let subscription = {
-                let mut state = entry.state.lock();
-                state.subscriptions_version += 1;
-                state.inbox.remove_replay(filter);
-                state.subscriptions.remove(filter.as_str())
-            };
+            pace(answers.len()).await;
+            let subscription = remove(&entry.client_id, &mut entry.state.lock(), filter);
             answers.push(subscription.is_some());
             let Some(subscription) = subscription else {
                 continue;
@@ -406,7 +426,7 @@ impl Hub {
             }
             removed.push(subscription);
         }
-        self.drop_unwanted_feeds(entry);
+        self.drop_unwanted_feeds(entry, &removed);
         let client = &entry.client_id;
         let forgotten = removed.iter().map(|subscription| KeyValue {
             key: Key::Subscription {
@@ -421,26 +441,32 @@ impl Hub {
         Ok(answers)
     }
 
-    /// Feeds and cursors that no subscription wants any more.
-    fn drop_unwanted_feeds(&self, entry: &SessionEntry) {
+    /// Drops the feeds and cursors that no subscription wants since `removed` are gone.
+    fn drop_unwanted_feeds(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
         let image = self.core.image();
-        let mut state = entry.state.lock();
-        let own = state
-            .subscriptions
-            .values()
-            .filter(|subscription| subscription.is_plain());
-        let filters: Vec<Arc<str>> = own
-            .map(|subscription| subscription.filter.clone())
-            .collect();
+        let state = &mut *entry.state.lock();
+        let subscriptions = &state.subscriptions;
+        let is_topic_wanted = |topic: &Topic| {
+            let wants = |sub: &Arc<Subscription>| {
+                sub.is_plain() && self.is_relevant(&image, &sub.filter, topic)
+            };
+            // Filters of one topic are mostly neighbours, so the search starts at the one that is gone.
+            let Some(gone) = removed.iter().find(|sub| wants(sub)) else {
+                return true;
+            };
+            let at = &*gone.full;
+            let mut before = subscriptions
+                .range::<str, _>((Unbounded, Excluded(at)))
+                .rev();
+            let after = subscriptions.range::<str, _>((Excluded(at), Unbounded));
+            let mut nearest_first = before.next().into_iter().chain(after).chain(before);
+            nearest_first.any(|(_, sub)| wants(sub))
+        };
         let mut known = HashMap::new();
         let mut is_wanted = |partition: PartitionId| {
             *known.entry(partition.topic).or_insert_with(|| {
                 let topic = image.topic_by_id(partition.topic);
-                topic.is_some_and(|topic| {
-                    filters
-                        .iter()
-                        .any(|filter| self.is_relevant(&image, filter, topic))
-                })
+                topic.is_some_and(|topic| is_topic_wanted(topic))
             })
         };
         state.inbox.retain_feeds(&mut is_wanted);

@@ -13,23 +13,38 @@
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
 //!                         the replays: each one's filter, FROM and positions
 //! 4 group/filter       -> a shared subscription's positions
-//! 5 client             -> a claim: who owns the session, and its term (in a cluster); then, unless
+//! 5 client             -> a claim: who owns the session, and its term; then, unless
 //!                         it is anonymous, its user
+//! 6 vector id          -> an offset vector ([`vector`]), to which records of kinds 1 and 3 of its
+//!                         partition refer in format 2 ([`packed`])
 //! ```
+
+pub(crate) mod packed;
+pub(crate) mod vector;
 
 use std::net::IpAddr;
 
 use bytes::Bytes;
 use mainstem_record::{Offset, PartitionId};
 
+use self::vector::VectorId;
 use crate::{
     codec::{Reader, Writer},
     mqtt::{QoS, Will, rules::User},
     routing::wire::{Claim, read_claim, write_claim},
 };
 
-/// The format of all values.
+/// The format of all values that are not [`packed`].
 const FORMAT: u8 = 1;
+
+/// The kinds of records.
+pub(super) const SESSION: u8 = 0;
+pub(super) const SUBSCRIPTION: u8 = 1;
+const INTENT: u8 = 2;
+const OUTBOUND: u8 = 3;
+pub(super) const GROUP: u8 = 4;
+pub(super) const CLAIM: u8 = 5;
+pub(super) const VECTOR: u8 = 6;
 
 /// What a record is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +61,8 @@ pub(crate) enum Key<'a> {
     Group { name: &'a str },
     /// Who owns a session.
     Claim { client: &'a str },
+    /// An offset vector.
+    Vector { id: VectorId },
 }
 
 /// A session.
@@ -59,6 +76,14 @@ pub(crate) struct SessionRecord {
     pub(crate) will: Option<Will>,
     /// Whose it is, and from where it last connected; `None` if it is anonymous.
     pub(crate) user: Option<(User, IpAddr)>,
+}
+
+/// What of a [`SessionRecord`] can be read without allocating.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SessionHead {
+    pub(crate) expiry_s: u32,
+    pub(crate) offline_since_ms: Option<i64>,
+    pub(crate) has_will: bool,
 }
 
 /// The options of a subscription.
@@ -129,12 +154,13 @@ pub(crate) struct ReplayRecord {
 impl<'a> Key<'a> {
     pub(crate) fn encode(&self) -> Bytes {
         let (kind, name) = match self {
-            Self::Session { client } => (0, client),
-            Self::Subscription { client, .. } => (1, client),
-            Self::Intent { client, .. } => (2, client),
-            Self::Outbound { client } => (3, client),
-            Self::Group { name } => (4, name),
-            Self::Claim { client } => (5, client),
+            Self::Session { client } => (SESSION, client),
+            Self::Subscription { client, .. } => (SUBSCRIPTION, client),
+            Self::Intent { client, .. } => (INTENT, client),
+            Self::Outbound { client } => (OUTBOUND, client),
+            Self::Group { name } => (GROUP, name),
+            Self::Claim { client } => (CLAIM, client),
+            Self::Vector { id } => return [&[VECTOR], &id.0[..]].concat().into(),
         };
         let mut writer = Writer::new(kind);
         writer.text(name);
@@ -153,21 +179,44 @@ impl<'a> Key<'a> {
     pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let kind = reader.u8()?;
+        if kind == VECTOR {
+            let id = VectorId(reader.id()?);
+            return Some(Self::Vector { id });
+        }
         let name = reader.text()?;
         Some(match kind {
-            0 => Self::Session { client: name },
-            1 => Self::Subscription {
+            SESSION => Self::Session { client: name },
+            SUBSCRIPTION => Self::Subscription {
                 client: name,
                 filter: std::str::from_utf8(reader.rest()).ok()?,
             },
-            2 => Self::Intent {
+            INTENT => Self::Intent {
                 client: name,
                 packet_id: reader.u16()?,
             },
-            3 => Self::Outbound { client: name },
-            4 => Self::Group { name },
-            5 => Self::Claim { client: name },
+            OUTBOUND => Self::Outbound { client: name },
+            GROUP => Self::Group { name },
+            CLAIM => Self::Claim { client: name },
             _ => return None,
+        })
+    }
+}
+
+/// Whether the records of a kind are those of one client.
+pub(super) fn is_of_client(kind: u8) -> bool {
+    matches!(kind, SESSION | SUBSCRIPTION | INTENT | OUTBOUND | CLAIM)
+}
+
+// === impl SessionHead ===
+
+impl SessionHead {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = open(bytes)?;
+        let (_id, _epoch) = (reader.id()?, reader.u32()?);
+        Some(Self {
+            expiry_s: reader.u32()?,
+            offline_since_ms: reader.optional(Reader::i64)?,
+            has_will: reader.bool()?,
         })
     }
 }
@@ -253,17 +302,20 @@ impl SubscriptionRecord {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = open(bytes)?;
-        let options = Options {
-            qos: reader.qos()?,
-            no_local: reader.bool()?,
-            retain_as_published: reader.bool()?,
-            subscription_id: reader.optional(Reader::u32)?,
-        };
         Some(Self {
-            options,
+            options: read_options(&mut reader)?,
             starts: read_positions(&mut reader)?,
         })
     }
+}
+
+fn read_options(reader: &mut Reader<'_>) -> Option<Options> {
+    Some(Options {
+        qos: reader.qos()?,
+        no_local: reader.bool()?,
+        retain_as_published: reader.bool()?,
+        subscription_id: reader.optional(Reader::u32)?,
+    })
 }
 
 // === impl OutboundRecord ===
@@ -393,6 +445,11 @@ pub(crate) fn encode_claim(claim: Claim, user: Option<&User>) -> Bytes {
 pub(crate) fn decode_claim(bytes: &[u8]) -> Option<(Claim, Option<User>)> {
     let mut reader = open(bytes)?;
     Some((read_claim(&mut reader)?, User::read_trailing(&mut reader)?))
+}
+
+/// As [`decode_claim`], without its user.
+pub(crate) fn claim_of(bytes: &[u8]) -> Option<Claim> {
+    read_claim(&mut open(bytes)?)
 }
 
 fn open(bytes: &[u8]) -> Option<Reader<'_>> {

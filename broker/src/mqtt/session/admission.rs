@@ -1,0 +1,223 @@
+//! What the leader of a partition of `__mqtt_sessions` admits to it: records of a session's present
+//! owner, that refer to no offset vector but those which the partition has.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use mainstem_log::Partition;
+use mainstem_record::{EncodedRecord, LeaderEpoch, PartitionIndex, varint::read_varint};
+
+use super::{
+    owners::{Known, Owners, Part},
+    records::{Key, decode_claim, packed::reference, vector::VectorId},
+};
+use crate::{
+    coordinator::KeyValue,
+    error_code::ErrorCode,
+    mqtt::{
+        hub::Hub,
+        limits::APPLY_WAIT,
+        rules::{Standing, User},
+    },
+    routing::wire::{Claim, Guard, GuardKind, What},
+};
+
+/// Claims and vectors that a leader remembers beside what is applied.
+const RECENT_MAX: usize = 10_000;
+/// Vectors that are deleted in one batch.
+const COLLECTED_AT_ONCE: usize = 4096;
+
+/// What a leader has admitted since it last knew that everything is applied.
+#[derive(Default)]
+pub(super) struct Admitted {
+    /// The latest claims, with their users; no claim: the session has ended.
+    claims: HashMap<String, (Option<Claim>, Option<Arc<User>>)>,
+    /// Whether a vector was last written or deleted.
+    vectors: BTreeMap<VectorId, bool>,
+}
+
+/// The turn to admit records. Held while they are enqueued, so that the log's order is that of the
+/// decisions.
+pub(crate) struct Admission<'a> {
+    _turn: tokio::sync::MutexGuard<'a, Option<LeaderEpoch>>,
+    part: &'a Part,
+}
+
+// === impl Admitted ===
+
+impl Admitted {
+    /// Whether a claim on a session, or its end, was admitted.
+    pub(super) fn has_claim(&self, client: &str) -> bool {
+        self.claims.contains_key(client)
+    }
+
+    pub(super) fn claim(&self, client: &str) -> Option<Claim> {
+        self.claims.get(client)?.0
+    }
+}
+
+// === impl Owners ===
+
+impl Owners {
+    /// The turn to admit records to a partition that this node leads, once what other leaders have
+    /// admitted is applied.
+    pub(crate) async fn admission(
+        &self,
+        index: PartitionIndex,
+        partition: &Partition,
+    ) -> Result<Admission<'_>, ErrorCode> {
+        let part = self.part(index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        let mut turn = part.admitting.lock().await;
+        let is_full = {
+            let admitted = &part.known.lock().admitted;
+            admitted.claims.len() + admitted.vectors.len() >= RECENT_MAX
+        };
+        let epoch = partition.epoch();
+        if is_full || *turn != Some(epoch) {
+            // What is written and not committed yet will be, and counts.
+            self.applied_to(part, partition.ends().log_end).await?;
+            *turn = Some(epoch);
+            part.known.lock().admitted = Admitted::default();
+        }
+        Ok(Admission { _turn: turn, part })
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Deletes those of the `unused` vectors that still are, from a partition that this node leads.
+    /// Nothing else is admitted meanwhile, so no reference to one of them is in flight.
+    pub(super) async fn delete_vectors(
+        &self,
+        part: &Part,
+        unused: &BTreeSet<VectorId>,
+    ) -> Option<()> {
+        let partition = self
+            .core
+            .partition(self.store.partition_id(part.index))
+            .ok()?;
+        let _admission = self.owners.admission(part.index, &partition).await.ok()?;
+        let flushed = self.core.env.timeout(APPLY_WAIT, partition.flush()).await;
+        flushed.ok()?.ok()?;
+        let end = partition.ends().log_end;
+        self.owners.applied_to(part, end).await.ok()?;
+        let mut tombstones = Vec::new();
+        {
+            let Known {
+                table, admitted, ..
+            } = &mut *part.known.lock();
+            *admitted = Admitted::default();
+            let still = table.unused_vectors().filter(|id| unused.contains(id));
+            for id in still.take(COLLECTED_AT_ONCE) {
+                admitted.vectors.insert(id, false);
+                let key = Key::Vector { id }.encode();
+                tombstones.push(KeyValue { key, value: None });
+            }
+        }
+        if tombstones.is_empty() {
+            return Some(());
+        }
+        // Straight to the log, and never retried: another leader may have admitted a reference.
+        let append = self
+            .store
+            .append_of(&tombstones, mainstem_log::Ack::Durable);
+        let stored = async { partition.append(append).await?.await };
+        let stored = self.core.env.timeout(APPLY_WAIT, stored).await;
+        stored.ok()?.ok().map(drop)
+    }
+}
+
+// === impl Admission ===
+
+impl Admission<'_> {
+    /// Whether `records` may be appended under `guard`; if so they are, next.
+    pub(crate) fn admit(&mut self, hub: &Hub, guard: &Guard, records: &What) -> bool {
+        let known = &mut *self.part.known.lock();
+        let client = guard.client.as_str();
+        let recent = known.admitted.claims.get(client).cloned();
+        let (present, user) = recent.unwrap_or_else(|| {
+            let session = known
+                .session(client)
+                .filter(|_| guard.kind == GuardKind::New);
+            let user = session.and_then(|session| session.user());
+            (known.claim(client), user.map(Arc::new))
+        });
+        let next = match (guard.kind, guard.claim) {
+            (GuardKind::New, None) => return false,
+            (GuardKind::New, Some(new)) => {
+                let is_remote = new.owner != hub.core.me();
+                if present.is_none() && is_remote && is_contested(hub, client) {
+                    return false;
+                }
+                let claimant = claimant(records);
+                let is_foreign =
+                    || hub.standing_of(user.as_deref(), claimant.as_ref()) == Standing::Foreign;
+                // The owner itself knows best whose session it is.
+                let is_admitted = present == Some(new)
+                    || (present.is_none_or(|old| new.term > old.term) && !is_foreign());
+                is_admitted.then(|| (Some(new), claimant.map(Arc::new)))
+            }
+            (GuardKind::Present, claim) => {
+                return claim == present && admit_vectors(known, records);
+            }
+            (GuardKind::Last, None) => return present.is_none(),
+            (GuardKind::Last, claim) => (claim == present).then_some((None, None)),
+        };
+        let Some(next) = next else { return false };
+        known.admitted.claims.insert(guard.client.clone(), next);
+        true
+    }
+}
+
+/// Whether this node has a session without a claim. It then writes one, so that the node which wants
+/// the session learns whom to ask for it.
+fn is_contested(hub: &Hub, client: &str) -> bool {
+    let entry = hub.sessions.get(client);
+    let entry = entry.filter(|entry| entry.state.lock().claim.is_none());
+    entry
+        .map(|entry| hub.owners.contest(entry.client_id.clone()))
+        .is_some()
+}
+
+/// Whether every vector that `records` refer to is before them in the log.
+fn admit_vectors(known: &mut Known, records: &What) -> bool {
+    let mut written = Vec::new();
+    for (key, value) in key_values(records) {
+        if let Some(Key::Vector { id }) = Key::decode(key) {
+            written.push(id);
+        } else if let Some(id) = reference(key, value).filter(|id| !written.contains(id)) {
+            let recent = known.admitted.vectors.get(&id).copied();
+            if !recent.unwrap_or_else(|| known.table.vector(id).is_some()) {
+                return false;
+            }
+        }
+    }
+    let written = written.into_iter().map(|id| (id, true));
+    known.admitted.vectors.extend(written);
+    true
+}
+
+/// The user that the record of a new claim names.
+fn claimant(records: &What) -> Option<User> {
+    decode_claim(key_values(records).next()?.1)?.1
+}
+
+/// The keys and values of the records that are no tombstones.
+fn key_values(records: &What) -> impl Iterator<Item = (&[u8], &[u8])> {
+    fn key_value(record: &EncodedRecord) -> Option<(&[u8], &[u8])> {
+        let mut input: &[u8] = record.bytes();
+        let mut field = || {
+            let length = usize::try_from(read_varint(&mut input).ok()?).ok()?;
+            input.split_off(..length)
+        };
+        Some((field()?, field()?))
+    }
+    let records = match records {
+        What::Records(records) => records.as_slice(),
+        What::Record { .. } => &[],
+    };
+    records.iter().filter_map(|(record, _)| key_value(record))
+}
