@@ -114,6 +114,11 @@ impl Writer {
         self
     }
 
+    /// The number of bytes written.
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn finish(self) -> Bytes {
         self.0.into()
     }

@@ -25,6 +25,7 @@ mod mqtt;
 mod partition;
 mod routing;
 pub mod security;
+mod share;
 mod topics;
 mod transactions;
 

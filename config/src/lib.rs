@@ -58,7 +58,7 @@ pub use kafka::{Assignor, GroupConfig, KafkaConfig, MigrationPolicy};
 pub use listeners::{ByListener, HostPort};
 pub use load::{Loaded, Sources, load, load_in_detail};
 pub use mainstem_record::TimestampType;
-pub use mqtt::{MqttConfig, OVERFLOW_TOPIC, V3Rejection};
+pub use mqtt::{MqttConfig, OVERFLOW_TOPIC, ShareStrategy, V3Rejection};
 pub use network::IpNetwork;
 pub use node::{Config, LogFormat};
 pub use reference::{reference_toml, toml_assignment};

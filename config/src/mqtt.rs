@@ -20,6 +20,26 @@ pub enum V3Rejection {
 
 words!(V3Rejection { "disconnect" => V3Rejection::Disconnect, "drop" => V3Rejection::AckAndDrop });
 
+/// How a shared subscription chooses the member for a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShareStrategy {
+    /// The members take turns.
+    RoundRobin,
+    /// The member that has been in the group the longest.
+    Sticky,
+    /// By the message's topic.
+    HashTopic,
+    /// By the publisher's client id.
+    HashClientId,
+}
+
+words!(ShareStrategy {
+    "round_robin" => ShareStrategy::RoundRobin,
+    "sticky" => ShareStrategy::Sticky,
+    "hash_topic" => ShareStrategy::HashTopic,
+    "hash_clientid" => ShareStrategy::HashClientId
+});
+
 fn is_url_path(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#');
     text.is_empty() || (text.starts_with('/') && text.bytes().all(is_plain))
@@ -136,6 +156,12 @@ section! {
         /// closes the connection, `drop` acknowledges the message and discards it.
         "mqtt.v3.refusal" => v3_refusal: V3Rejection = V3Rejection::Disconnect, String,
             Allowed::OneOf(&["disconnect", "drop"]);
+        /// How a shared subscription chooses the member for a message: `round_robin` takes turns,
+        /// `sticky` keeps one member until it leaves, `hash_topic` hashes the topic, and
+        /// `hash_clientid` the publisher's client id. Set the same value on every node.
+        "mqtt.shared.subscription.strategy" => share_strategy: ShareStrategy =
+            ShareStrategy::RoundRobin, String,
+            Allowed::OneOf(&["round_robin", "sticky", "hash_topic", "hash_clientid"]);
         /// Milliseconds between checkpoints of the delivery positions (cursors) of persistent
         /// sessions.
         "mqtt.cursor.checkpoint.ms" => cursor_checkpoint_ms: u64 = 1000, Long, ints(1, 3_600_000);

@@ -18,7 +18,7 @@ use super::{
     routes::Router,
     rules::Rules,
     session::{Entries, Owners, SessionEntry},
-    share::ShareGroup,
+    share::Shares,
     timers::Timers,
     trie::Trie,
 };
@@ -49,7 +49,7 @@ pub(crate) struct Hub {
     /// Subscriptions of sessions with a connection, and shared ones with such a member.
     pub(crate) trie: RwLock<Trie<Target>>,
     pub(crate) delivery: Deliverer,
-    pub(crate) groups: DashMap<Arc<str>, Arc<ShareGroup>>,
+    pub(crate) shares: Shares,
     pub(crate) retained: Retained,
     /// `__mqtt_sessions`.
     pub(crate) store: InternalTopic,
@@ -90,7 +90,7 @@ impl Hub {
             sessions: Entries::default(),
             online: DashMap::new(),
             trie: RwLock::default(),
-            groups: DashMap::new(),
+            shares: Shares::new(&store)?,
             retained: Retained::new(retained, config.retained_messages_max),
             owners: Owners::new(store.clone()),
             store,
@@ -115,6 +115,7 @@ impl Hub {
         core.spawn("mqtt keeper", hub.clone().keep_sessions());
         hub.warn_of_short_retention();
         hub.follow_rules();
+        Shares::start(&hub);
         core.spawn("mqtt metadata", hub.follow_metadata());
         core.spawn("mqtt timers", hub.clone().run_timers());
         core.spawn("mqtt retained", hub.clone().keep_retained());
@@ -204,7 +205,6 @@ impl Hub {
             };
             self.checkpoint_session(&entry, epoch).await;
         }
-        self.checkpoint_groups().await;
     }
 
     fn count_sessions(&self) {
@@ -235,16 +235,8 @@ impl Hub {
         all
     }
 
-    /// The share groups, by name.
-    pub(crate) fn all_groups(&self) -> Vec<Arc<ShareGroup>> {
-        let groups = self.groups.iter();
-        let mut all: Vec<_> = groups.map(|group| group.value().clone()).collect();
-        all.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        all
-    }
-
     /// Tells every connection that the node is ending, and writes what is not yet written.
-    pub(crate) async fn close(&self) {
+    pub(crate) async fn close(self: &Arc<Self>) {
         // First, while this node still takes the appends that others forward to it.
         self.endings.close();
         let ended = self.endings.wait();
@@ -263,6 +255,7 @@ impl Hub {
             self.mark_dirty(entry);
         }
         self.checkpoint().await;
+        self.shares.close(self).await;
         let flushed = self.store_flushed().await;
         if !flushed {
             tracing::warn!("failed to confirm that session checkpoints are durable");

@@ -160,7 +160,7 @@ pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Sessions that a node claims at once without a CONNECT.
 pub(crate) const ADOPTIONS_AT_ONCE: u32 = 256;
 
-/// Shared-subscription groups of the node.
+/// Share groups in the cluster; a subscription to a further one is rejected.
 pub(crate) const SHARE_GROUPS_MAX: usize = 100_000;
 
 /// Sessions of the node, online and offline.
@@ -168,6 +168,33 @@ pub(crate) const SESSIONS_MAX: usize = 5_000_000;
 
 /// Records that a shared group may have out to its members or waiting to be given out again.
 pub(crate) const SHARE_OUTSTANDING_MAX: usize = 100_000;
+
+/// Bytes of messages that wait to be sent to the share group members at one node; more are not assigned.
+pub(crate) const SHARE_PEER_BYTES_MAX: usize = 16 << 20;
+
+/// Bytes of share group messages that are encoded and sent to another node at once.
+pub(crate) const SHARE_FRAME_BYTES: usize = 1 << 20;
+
+/// Share groups that read the log at once; more wait.
+pub(crate) const SHARE_READS_AT_ONCE: usize = 64;
+
+/// How long a SUBACK waits for the coordinator of a share group: longer than a failover takes.
+pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
+
+/// How long a CONNACK waits for a resumed session to join its share groups again.
+pub(crate) const SHARE_RESUME_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a share group waits for its partitions to open before it admits a member.
+pub(crate) const SHARE_OPEN_WAIT: Duration = Duration::from_secs(1);
+
+/// The pause before a member looks for the coordinator of its share group again.
+pub(crate) const SHARE_REJOIN_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a share group keeps its position for the members of a node that it has lost.
+pub(crate) const SHARE_REJOIN_WAIT: Duration = Duration::from_secs(300);
+
+/// How often share groups are measured, and those without members looked for.
+pub(crate) const SHARE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long delivery waits for subscriptions to follow a change of rules.
 pub(crate) const GRANT_WAIT: Duration = Duration::from_millis(100);

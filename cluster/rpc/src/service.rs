@@ -93,6 +93,8 @@ impl Service {
     pub const USERS: Self = Self(DATA_FIRST + 7);
     /// Verification of transactional writes, and transaction markers.
     pub const TRANSACTIONS: Self = Self(DATA_FIRST + 8);
+    /// Streams between the members of MQTT share groups and their coordinators.
+    pub const MQTT_SHARES: Self = Self(DATA_FIRST + 9);
     /// Requests of operators about MQTT clients, sent to every broker.
     pub const MQTT_ADMIN: Self = Self(DATA_FIRST + 10);
     /// Waits until a node has applied a change of the MQTT routes.

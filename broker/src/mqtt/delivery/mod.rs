@@ -45,7 +45,7 @@ use super::{
         inbox::{BacklogLimits, StallBudget},
         records::Options,
     },
-    share::ShareGroup,
+    share::{Group, Member},
 };
 use crate::{core::Core, error_code::ErrorCode, routing::Reader};
 
@@ -77,7 +77,7 @@ pub(crate) enum Origin {
     /// The retained view.
     Retained,
     /// A shared subscription.
-    Shared(Arc<ShareGroup>),
+    Shared(Arc<Member>),
 }
 
 /// What a filter in the trie leads to.
@@ -86,7 +86,7 @@ pub(crate) enum Target {
     /// A session's own subscription.
     Session(Arc<SessionEntry>, Arc<Subscription>),
     /// A shared subscription.
-    Group(Arc<ShareGroup>),
+    Group(Arc<Group>),
 }
 
 /// One partition's tail.

@@ -16,7 +16,7 @@ use crate::mqtt::{
     hub::Hub,
     limits::{ROUND_DELIVERIES, WAKEUP_WAIT},
     session::{SessionEntry, Subscription},
-    share::{Candidate, ShareGroup},
+    share::{Candidate, Group},
 };
 
 /// Lists of deliveries that are kept for the next read.
@@ -27,7 +27,7 @@ const SPARE_LISTS_MAX: usize = 64;
 pub(super) struct Plan {
     places: HashMap<u64, usize>,
     sessions: Vec<(Arc<SessionEntry>, Vec<Delivery>)>,
-    groups: Vec<(Arc<ShareGroup>, Vec<Candidate>)>,
+    groups: Vec<(Arc<Group>, Vec<Candidate>)>,
     spare: Vec<Vec<Delivery>>,
     /// The deliveries in `sessions`.
     planned: usize,
@@ -134,17 +134,15 @@ impl Plan {
         }
     }
 
-    fn add_group(&mut self, group: &Arc<ShareGroup>, current: &mut Current<'_>) {
+    fn add_group(&mut self, group: &Arc<Group>, current: &mut Current<'_>) {
         let message = current.message(&group.name);
         let groups = &mut self.groups;
         let place = *self.places.entry(group.number).or_insert_with(|| {
             groups.push((group.clone(), Vec::new()));
             groups.len() - 1
         });
-        groups[place].1.push(Candidate {
-            offset: current.scanned.offset,
-            message,
-        });
+        let candidate = Candidate::new(current.scanned, message, group.strategy);
+        groups[place].1.push(candidate);
     }
 
     /// Whether it is time to hand over what is planned.

@@ -145,9 +145,8 @@ impl Hub {
                     |partition| now.contains_key(&partition.topic),
                 );
             }
-            for group in &self.groups {
-                group.retain_feeds(|partition| is_open(&partition.topic));
-            }
+            let groups = &self.shares.coordinator;
+            groups.retain_feeds(image, |partition| is_open(&partition.topic));
         }
         self.add_all_feeds(image, &opened);
     }
@@ -162,10 +161,6 @@ impl Hub {
                 self.add_feeds(&entry, image, topic, *start);
             }
         }
-        for group in self.all_groups() {
-            for (topic, start) in topics {
-                self.add_group_feeds(&group, image, topic, *start);
-            }
-        }
+        self.shares.coordinator.add_feeds(self, image, topics);
     }
 }

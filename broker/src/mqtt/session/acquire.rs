@@ -18,7 +18,6 @@ use crate::{
         hub::Hub,
         limits::{CLAIM_ATTEMPTS_MAX, CLAIM_PAUSE, SESSIONS_MAX},
         rules::{Standing, User},
-        share::ShareGroup,
     },
     routing::{
         AccessTicket, PartitionAccess,
@@ -351,14 +350,6 @@ impl Hub {
             let _control = entry.control.lock().await;
             if entry.state.lock().online {
                 hub.detach(&entry);
-            }
-            let groups: Vec<Arc<ShareGroup>> = {
-                let state = entry.state.lock();
-                let own = state.subscriptions.values();
-                own.filter_map(|sub| sub.group.clone()).collect()
-            };
-            for group in groups {
-                hub.leave_group(&group, &entry, false);
             }
             entry.notify.notify_one();
         });

@@ -202,6 +202,7 @@ impl Hub {
         if self.rules.is_some() {
             Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
         }
+        self.shares.members.resumed(self, entry).await;
         self.metrics.inflight.add(outbound.len() as i64);
         Ok(Connected {
             session: Session::new(self.clone(), entry.clone(), epoch, request.v5),
@@ -221,16 +222,7 @@ impl Hub {
             let keys = state
                 .durable
                 .then(|| store::all_keys(&entry.client_id, &state));
-            let groups = state
-                .subscriptions
-                .values()
-                .filter_map(|sub| sub.group.clone());
-            let groups: Vec<_> = groups.collect();
             self.reset(&mut state);
-            drop(state);
-            for group in groups {
-                self.leave_group(&group, entry, false);
-            }
             (keys, claim)
         };
         if let Some(keys) = keys {
@@ -301,7 +293,7 @@ impl Hub {
             .iter()
             .filter(|subscription| subscription.group.is_some() && subscription.is_granted())
         {
-            self.join_group(entry, subscription, &image);
+            self.shares.members.join(self, entry, subscription);
         }
         entry.notify.notify_one();
     }

@@ -56,7 +56,7 @@ impl Hub {
             .iter()
             .filter_map(|subscription| subscription.group.as_ref())
         {
-            self.leave_group(group, entry, is_persistent);
+            self.shares.members.leave(entry, group);
         }
         for (group, partition, offset) in returned {
             group.give_back(partition, offset);
@@ -203,7 +203,7 @@ impl Hub {
     pub(super) async fn remove_session(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
         // A claim that is being written is known afterwards.
         let _order = entry.writes.lock().await;
-        let (keys, claim, groups) = {
+        let (keys, claim) = {
             let mut state = entry.state.lock();
             if state.gone || state.epoch != epoch || state.will.is_some() {
                 return;
@@ -216,17 +216,10 @@ impl Hub {
                 keys.extend(claim.map(|_| Key::Claim { client }.encode()));
                 keys
             });
-            let subscriptions = std::mem::take(&mut state.subscriptions);
-            let groups: Vec<_> = subscriptions
-                .values()
-                .filter_map(|sub| sub.group.clone())
-                .collect();
-            (keys, claim, groups)
+            state.subscriptions.clear();
+            (keys, claim)
         };
         let _unlist = Unlist { hub: self, entry };
-        for group in groups {
-            self.leave_group(&group, entry, false);
-        }
         let Some(keys) = keys else { return };
         let part = self.owners.part_of(&entry.client_id);
         if claim.is_none() {

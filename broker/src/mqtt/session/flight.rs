@@ -11,7 +11,7 @@ use super::{
 use crate::mqtt::{
     Delivery, QoS, SubscriptionIds,
     delivery::{Origin, Token},
-    share::ShareGroup,
+    share::Member,
 };
 
 /// A message in flight.
@@ -35,7 +35,7 @@ pub(crate) enum FlightSource {
     /// In the retained view.
     Retained(String),
     /// In the partition; the group waits for it.
-    Shared(Option<Arc<ShareGroup>>),
+    Shared(Option<Arc<Member>>),
 }
 
 // === impl Flight ===

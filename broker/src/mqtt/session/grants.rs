@@ -257,10 +257,8 @@ impl Hub {
         for Change { former, granted } in changes {
             match &granted.group {
                 None => self.relist(entry, Some(former), Some(granted)),
-                Some(_) if granted.is_granted() => {
-                    self.join_group(entry, granted, &self.core.image());
-                }
-                Some(group) => self.leave_group(group, entry, true),
+                Some(_) if granted.is_granted() => self.shares.members.join(self, entry, granted),
+                Some(group) => self.shares.members.leave(entry, group),
             }
         }
         let image = self.core.image();

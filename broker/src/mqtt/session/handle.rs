@@ -14,7 +14,11 @@ use crate::{
     caller::Caller,
     mqtt::{
         Delivery, Disconnect, Publish, PublishError, QoS, SessionEvent, SubscribeFilter,
-        delivery::OwnFilters, hub::Hub, limits::APPLY_WAIT, publish::RouteMemo, rules::User,
+        delivery::{Origin, OwnFilters},
+        hub::Hub,
+        limits::APPLY_WAIT,
+        publish::RouteMemo,
+        rules::User,
     },
     security::MqttRights,
 };
@@ -194,12 +198,17 @@ impl Session {
             is_exact && state.is_persistent()
         };
         match is_exact {
-            true => self.hub.write_outbound(&self.entry, self.epoch).await,
-            false => {
-                self.hub.mark_dirty(&self.entry);
-                Ok(())
+            true => self.hub.write_outbound(&self.entry, self.epoch).await?,
+            false => self.hub.mark_dirty(&self.entry),
+        }
+        // No other member of a share group may get these, even if this node is lost (MQTT 5.0
+        // section 4.8.2).
+        for (_, Delivery { qos, token, .. }) in &sent {
+            if let (QoS::ExactlyOnce, Origin::Shared(member)) = (qos, &token.origin) {
+                member.acknowledge(token.partition, token.offset);
             }
         }
+        Ok(())
     }
 
     /// PUBREC for these came: durable when it returns, and PUBREL may be sent.

@@ -1,8 +1,8 @@
 //! The care of sessions that have no entry.
 //!
 //! The *keeper* of a session is its owner or, if that is gone or it has no claim, the leader of its
-//! partition. It gives the session an entry when that is due: at once if it was online, has a will or
-//! is in a share group, and else when it expires. So a restart or a failover claims and writes
+//! partition. It gives the session an entry when that is due: at once if it was online or has a
+//! will, and else when it expires. So a restart or a failover claims and writes
 //! nothing for a parked session.
 
 use std::{collections::BTreeSet, ops::Bound, sync::Arc, time::Duration};
@@ -83,7 +83,7 @@ impl Hub {
             self.core.spawn("mqtt sessions", async move {
                 let learned = |client: &str, claim| hub.learned_claim(client, claim);
                 let part = &hub.owners.parts()[at];
-                hub.owners.apply(part, loading, learned).await;
+                hub.owners.apply(part, loading, learned, &hub.shares).await;
             });
             loads.push(loaded);
         }
@@ -92,30 +92,8 @@ impl Hub {
         }
         let parts = self.owners.parts();
         let private = parts.iter().filter(|part| self.owners.is_private(part));
-        let private: Vec<&Part> = private.collect();
-        for part in &private {
+        for part in private.collect::<Vec<_>>() {
             self.attend(part, ALWAYS..=ALWAYS).await;
-        }
-        // Elsewhere a group may have members that are not known here.
-        if private.len() == parts.len() && parts.iter().all(|part| self.keeps_all(part)) {
-            self.delete_unused_groups().await;
-        }
-    }
-
-    fn keeps_all(&self, part: &Part) -> bool {
-        let known = part.known.lock();
-        let mut due = known.table.due_after(Bound::Unbounded);
-        due.all(|(due, client)| *due != ALWAYS || known.claim(client).is_none())
-    }
-
-    async fn delete_unused_groups(&self) {
-        for part in self.owners.parts() {
-            let names: Vec<String> = part.known.lock().table.group_names().cloned().collect();
-            for name in names {
-                if !self.groups.contains_key(name.as_str()) {
-                    self.delete_group_record(&name).await;
-                }
-            }
         }
     }
 

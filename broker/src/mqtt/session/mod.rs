@@ -6,9 +6,8 @@
 //!
 //! Locks, in the order in which they may be taken: `control` (connect, subscribe, disconnect: one at
 //! a time), `writes` (records go to the log in the order in which the state changed), `state`
-//! (short, never across an await; the dispatcher of a partition takes it to push). A share group's
-//! lock comes before the `state` of its members. The subscription trie is never locked inside any
-//! of them but `control`.
+//! (short, never across an await; the dispatcher of a partition takes it to push). The subscription
+//! trie is never locked inside any of them but `control`.
 
 mod acquire;
 mod admission;
@@ -45,7 +44,6 @@ mod ticket;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    ops::Bound,
     sync::{Arc, Weak},
 };
 
@@ -273,13 +271,6 @@ impl State {
     /// Whether it outlives its connection, and so must outlive the process.
     pub(crate) fn is_persistent(&self) -> bool {
         self.expiry_s > 0
-    }
-
-    /// Its subscriptions to `$share/…`.
-    pub(crate) fn shared_subscriptions(&self) -> impl Iterator<Item = &Arc<Subscription>> {
-        let range = (Bound::Included("$share/"), Bound::Excluded("$share0"));
-        let shared = self.subscriptions.range::<str, _>(range);
-        shared.map(|(_, subscription)| subscription)
     }
 
     /// Stops following the partitions that are not open. Those that still exist keep their cursors,

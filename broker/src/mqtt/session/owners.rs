@@ -32,7 +32,7 @@ use tokio_util::sync::DropGuard;
 
 use super::{
     admission::Admitted,
-    records::{Key, claim_of, decode_group, packed::Packer, vector::Position},
+    records::{Key, claim_of, packed::Packer},
     replay::ReplayedSession,
     table::{Stored, Table},
 };
@@ -42,6 +42,7 @@ use crate::{
     mqtt::{
         limits::{APPLY_WAIT, RELEASES_AT_ONCE},
         rules::User,
+        share::Shares,
     },
     routing::wire::Claim,
 };
@@ -122,7 +123,7 @@ impl Owners {
         self.parts.get(usize::try_from(index.0).ok()?)
     }
 
-    /// The partition of a client id or of a share group's name.
+    /// The partition of a client id.
     pub(super) fn part_of(&self, name: &str) -> &Part {
         let index = self.store.partition_of(name.as_bytes());
         &self.parts[index.0.unsigned_abs() as usize]
@@ -174,13 +175,6 @@ impl Owners {
         Some(session)
     }
 
-    /// The applied positions of a share group.
-    pub(super) fn group(&self, name: &str) -> Vec<Position> {
-        let known = self.part_of(name).known.lock();
-        let positions = known.table.group(name).and_then(decode_group);
-        positions.unwrap_or_default()
-    }
-
     /// Makes the positions in a batch of a session refer to shared offset vectors.
     pub(super) fn pack(&self, client: &str, batch: &mut Vec<KeyValue>, is_online: bool) {
         let part = self.part_of(client);
@@ -207,12 +201,14 @@ impl Owners {
         part: &Part,
         loading: DropGuard,
         learned: impl Fn(&str, Claim) + Sync,
+        shares: &Shares,
     ) {
         let mut each = |record: ReplayRecord<'_>| {
             let applied = part.known.lock().table.apply(record.key, record.value);
             if applied.is_none() {
                 tracing::error!(offset = %record.offset, "skipped session record with a corrupt key");
             }
+            shares.apply(&record);
             if let Some(Key::Claim { client }) = Key::decode(record.key)
                 && let Some(claim) = record.value.and_then(claim_of)
             {
@@ -243,6 +239,25 @@ impl Owners {
         let waiting = self.store.core.env.timeout(APPLY_WAIT, part.applied(end));
         let waited = waiting.await;
         waited.map_err(|_| ErrorCode::CoordinatorLoadInProgress)
+    }
+
+    /// As [`Owners::applied_to`], for the partition with this index.
+    pub(crate) async fn wait_applied(
+        &self,
+        index: PartitionIndex,
+        end: Offset,
+    ) -> Result<(), ErrorCode> {
+        let part = self.part(index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        self.applied_to(part, end).await
+    }
+
+    /// [`Owners::apply_committed`] for every partition, also after one has failed.
+    pub(crate) async fn apply_all_committed(&self) -> Result<(), ErrorCode> {
+        let mut result = Ok(());
+        for part in &self.parts {
+            result = result.and(self.apply_committed(part).await);
+        }
+        result
     }
 
     /// Waits until all is applied that the leader of a partition has committed; not for ever.

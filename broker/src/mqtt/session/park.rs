@@ -20,8 +20,8 @@ const RETIRED_AT_ONCE: usize = 1024;
 // === impl State ===
 
 impl State {
-    /// Whether its records say all of it, and only its expiry is to come. A will has a timer, a share
-    /// group knows its members, and of QoS 2 and of retained messages more is known than is written.
+    /// Whether its records say all of it, and only its expiry is to come. A will has a timer,
+    /// and of QoS 2 and of retained messages more is known than is written.
     fn is_parkable(&self) -> bool {
         !self.online
             && !self.gone
@@ -30,7 +30,6 @@ impl State {
             && self.inbound.is_empty()
             && self.inbox.retained_jobs.is_empty()
             && !self.inbox.has_deliverable(1)
-            && self.shared_subscriptions().next().is_none()
     }
 
     /// Drops the starts that the cursors have reached: nothing below a cursor is delivered anyway.

@@ -21,6 +21,7 @@ use crate::{
     mqtt::{
         hub::Hub,
         rules::User,
+        share::ShareGroup,
         topic::{self, ParsedFilter},
     },
     routing::wire::Claim,
@@ -56,7 +57,7 @@ impl ReplayedSession {
                 let (claim, user) = decode_claim(value)?;
                 (self.claim, self.claimed_for) = (Some(claim), user.map(Arc::new));
             }
-            Key::Group { .. } | Key::Vector { .. } => return None,
+            Key::Vector { .. } => return None,
         }
         Some(())
     }
@@ -150,7 +151,7 @@ impl Hub {
             if *starts != *record.starts {
                 starts = record.starts.into();
             }
-            let restored = self.restore_subscription((client, &filter), record.options, &starts);
+            let restored = self.restore_subscription(&filter, record.options, &starts);
             let restored = restored.map(|it| (it.full.clone(), Arc::new(it)));
             state.subscriptions.extend(restored);
         }
@@ -160,18 +161,14 @@ impl Hub {
 
     fn restore_subscription(
         &self,
-        (client, full): (&str, &str),
+        full: &str,
         options: Options,
         starts: &Arc<[(PartitionId, Offset)]>,
     ) -> Option<Subscription> {
         let (filter, group) = match topic::parse_filter(full)? {
             ParsedFilter::Plain(filter) => (filter, None),
             ParsedFilter::Shared { group, filter } => {
-                let shared = self.group(group, filter, starts);
-                if let Some(shared) = &shared {
-                    shared.restore(client, &self.owners.group(&shared.name));
-                }
-                (filter, shared)
+                (filter, Some(ShareGroup::new(group, filter)))
             }
         };
         Some(Subscription {

@@ -31,7 +31,7 @@ impl State {
 impl Hub {
     /// The present ends of the partitions that a filter may match, exposed or not: what is below is
     /// not part of a subscription that is made now.
-    pub(super) async fn starts(
+    pub(crate) async fn starts(
         &self,
         image: &Image,
         filter: &str,

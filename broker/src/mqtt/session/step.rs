@@ -9,7 +9,7 @@ use crate::mqtt::{
     Delivery, SessionEvent,
     delivery::{Origin, ReplayReader, Token},
     drops::Dropped,
-    share::ShareGroup,
+    share::renew_credit,
     topic,
 };
 
@@ -27,8 +27,6 @@ enum Step {
     Replay(Box<ReplayReader>),
     /// Queue retained messages.
     Retained(RetainedJob),
-    /// A shared subscription has something to give out.
-    Share(Arc<ShareGroup>),
     /// All that waited has expired or is denied: there is room for more.
     Again,
     /// Wait.
@@ -54,9 +52,8 @@ impl Session {
     /// would make the task of each of them larger for good.
     pub async fn next_within(&self, window: usize, bytes_max: usize) -> SessionEvent {
         self.entry.state.lock().inbox.forget_handed();
-        let mut is_share_idle = false;
         loop {
-            match self.step(window, bytes_max, is_share_idle) {
+            match self.step(window, bytes_max) {
                 Step::Event(event) => return event,
                 Step::CatchUp(partition, from) => {
                     Box::pin(async {
@@ -91,21 +88,16 @@ impl Session {
                     self.deliver_retained(job);
                     tokio::task::yield_now().await;
                 }
-                Step::Share(group) => {
-                    let driving = Box::pin(group.drive(&self.hub, &self.entry));
-                    is_share_idle = !driving.await;
-                }
-                Step::Again => is_share_idle = false,
+                Step::Again => {}
                 Step::Wait => {
                     let _waiting = Waiting(&self.entry);
                     self.entry.notify.notified().await;
-                    is_share_idle = false;
                 }
             }
         }
     }
 
-    fn step(&self, window: usize, bytes_max: usize, is_share_idle: bool) -> Step {
+    fn step(&self, window: usize, bytes_max: usize) -> Step {
         let now_ms = self.hub.core.env.wall_ms();
         let mut state = self.entry.state.lock();
         if state.epoch != self.epoch || !state.online {
@@ -123,6 +115,7 @@ impl Session {
             return Step::Event(SessionEvent::SlowConsumer);
         }
         if state.inbox.room() > 0 {
+            renew_credit(&mut state.inbox);
             if let Some(job) = state.inbox.first_retained() {
                 return Step::Retained(job.clone());
             }
@@ -132,12 +125,6 @@ impl Session {
             }
             if let Some(job) = state.inbox.retained_jobs.front() {
                 return Step::Retained(job.clone());
-            }
-            let mut groups = state
-                .shared_subscriptions()
-                .filter_map(|sub| sub.group.as_ref().filter(|_| sub.is_granted()));
-            if !is_share_idle && let Some(group) = groups.find(|group| group.has_work()) {
-                return Step::Share(group.clone());
             }
         }
         if !state.inbox.has_deliverable(window) {

@@ -27,6 +27,7 @@ use crate::{
             FILTER_LEVEL_BYTES, FILTERS_PER_STEP, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX,
         },
         replay,
+        share::ShareGroup,
         topic::{self, ParsedFilter},
     },
     security::MqttRights,
@@ -156,9 +157,10 @@ impl Hub {
         answers.resize(asked, Err(QUOTA_EXCEEDED));
         for (at, subscription) in added.iter().enumerate() {
             pace(at).await;
-            self.go_live(entry, subscription, &image);
+            self.go_live(entry, subscription);
         }
         self.follow_added(entry, &added);
+        self.shares.members.subscribed(self, entry, &added).await?;
         self.write_subscriptions(entry, epoch, &added).await?;
         // The last job of a filter replaces those before it.
         let mut renewed = HashSet::new();
@@ -318,17 +320,11 @@ impl Hub {
             known_starts.insert(level.to_owned(), subscription.starts.clone());
         }
         if let Some(group) = group {
-            subscription.group = self.group(group, plain, &subscription.starts);
-            if subscription.group.is_none() {
+            let group = ShareGroup::new(group, plain);
+            if former.is_none() && !self.shares.has_room_for(&group) {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
-        }
-        // Many clients subscribe again at each connect.
-        if let Some(same) = former
-            .as_ref()
-            .filter(|it| it.options == subscription.options)
-        {
-            return Ok(Ok((same.clone(), false)));
+            subscription.group = Some(group);
         }
         let subscription = Arc::new(subscription);
         self.insert_subscription(entry, &subscription, bytes, slot);
@@ -383,15 +379,9 @@ impl Hub {
         Ok(self.narrowed(plain, granted))
     }
 
-    fn go_live(
-        self: &Arc<Self>,
-        entry: &Arc<SessionEntry>,
-        subscription: &Arc<Subscription>,
-        image: &Image,
-    ) {
+    fn go_live(self: &Arc<Self>, entry: &Arc<SessionEntry>, subscription: &Arc<Subscription>) {
         if subscription.group.is_some() {
-            self.join_group(entry, subscription, image);
-            return;
+            return self.shares.members.join(self, entry, subscription);
         }
         self.relist(entry, None, Some(subscription));
     }
@@ -421,7 +411,7 @@ impl Hub {
             };
             self.metrics.subscriptions.dec();
             match &subscription.group {
-                Some(group) => self.leave_group(group, entry, false),
+                Some(group) => self.shares.members.leave(entry, group),
                 None => self.relist(entry, Some(&subscription), None),
             }
             removed.push(subscription);

@@ -15,8 +15,7 @@ use bytes::Bytes;
 use mainstem_record::Member;
 
 use super::records::{
-    CLAIM, GROUP, SESSION, SUBSCRIPTION, SessionHead, SessionRecord, VECTOR, claim_of,
-    decode_claim, is_of_client,
+    CLAIM, SESSION, SessionHead, SessionRecord, VECTOR, claim_of, decode_claim, is_of_client,
     packed::{reference, unpack},
     vector::VectorId,
 };
@@ -44,8 +43,6 @@ pub(super) struct Table {
     /// The number of offline sessions, by the owner that their claim names.
     offline: BTreeMap<Option<Member>, usize>,
     vectors: BTreeMap<VectorId, Vector>,
-    /// The positions of shared subscriptions, by name.
-    groups: BTreeMap<String, Box<[u8]>>,
 }
 
 /// An offset vector. After compaction, references to it may come before it.
@@ -82,13 +79,6 @@ impl Table {
             VECTOR => {
                 let id = VectorId(reader.id()?);
                 self.change_vector(id, |vector| vector.encoded = value.map(Box::from));
-            }
-            GROUP => {
-                let name = reader.text()?;
-                match value {
-                    Some(value) => self.groups.insert(name.to_owned(), value.into()),
-                    None => self.groups.remove(name),
-                };
             }
             kind if is_of_client(kind) => {
                 let client = reader.text()?;
@@ -205,14 +195,6 @@ impl Table {
         let unused = self.vectors.iter().filter(|(_, it)| it.references == 0);
         unused.map(|(id, _)| *id)
     }
-
-    pub(super) fn group(&self, name: &str) -> Option<&[u8]> {
-        self.groups.get(name).map(|value| &**value)
-    }
-
-    pub(super) fn group_names(&self) -> impl Iterator<Item = &String> {
-        self.groups.keys()
-    }
 }
 
 // === impl Stored ===
@@ -246,7 +228,7 @@ impl Stored {
         let head = self.value(SESSION).and_then(SessionHead::decode);
         let since_ms = head.and_then(|head| head.offline_since_ms);
         let due = match head.zip(since_ms) {
-            Some((head, since_ms)) if !head.has_will && !self.is_in_a_group() => {
+            Some((head, since_ms)) if !head.has_will => {
                 let expiry_ms = i64::from(head.expiry_s) * 1000;
                 (head.expiry_s != u32::MAX).then(|| since_ms.saturating_add(expiry_ms))
             }
@@ -257,12 +239,6 @@ impl Stored {
             is_offline: since_ms.is_some(),
             owner: self.claim().map(|claim| claim.owner),
         }
-    }
-
-    fn is_in_a_group(&self) -> bool {
-        const SHARED: [u8; 8] = [SUBSCRIPTION, b'$', b's', b'h', b'a', b'r', b'e', b'/'];
-        let first = self.first_from(&SHARED);
-        first.is_some_and(|record| record.key().starts_with(&SHARED))
     }
 
     /// The value of the one record of a kind.

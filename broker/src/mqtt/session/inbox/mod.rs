@@ -28,7 +28,7 @@ mod withdraw;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 use mainstem_metadata::Image;
@@ -50,7 +50,7 @@ use crate::mqtt::{
     Delivery, QoS,
     delivery::{Origin, Token},
     limits::BROADCAST_RESERVE,
-    share::ShareGroup,
+    share::Member,
 };
 
 /// How much may wait.
@@ -79,6 +79,8 @@ pub(crate) struct Inbox {
     pub(super) flights: u64,
     /// Retained messages that are still to be queued.
     pub(crate) retained_jobs: VecDeque<RetainedJob>,
+    /// Memberships of share groups that get new credit when there is room.
+    pub(crate) uncredited: Vec<Weak<Member>>,
 }
 
 /// What a push did.
@@ -93,7 +95,7 @@ pub(crate) struct Pushed {
 }
 
 /// Records of shared subscriptions that others must get.
-pub(crate) type Returned = Vec<(Arc<ShareGroup>, PartitionId, Offset)>;
+pub(crate) type Returned = Vec<(Arc<Member>, PartitionId, Offset)>;
 
 // === impl Inbox ===
 
@@ -109,6 +111,7 @@ impl Inbox {
             inflight: BTreeMap::new(),
             flights: 0,
             retained_jobs: VecDeque::new(),
+            uncredited: Vec::new(),
         }
     }
 
@@ -336,6 +339,7 @@ impl Inbox {
         });
         self.flow = Flow::default();
         self.backlog = None;
+        self.uncredited = Vec::new();
         for job in &mut self.retained_jobs {
             job.is_new = false;
         }

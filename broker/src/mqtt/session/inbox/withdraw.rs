@@ -4,7 +4,7 @@ use super::{Inbox, Returned};
 use crate::mqtt::{
     Delivery,
     delivery::{Origin, Token},
-    share::ShareGroup,
+    share::Member,
 };
 
 impl Inbox {
@@ -21,7 +21,7 @@ impl Inbox {
     }
 
     /// Takes what is queued of the share groups that `is_lost` names, for their other members.
-    pub(crate) fn withdraw_shared(&mut self, is_lost: impl Fn(&ShareGroup) -> bool) -> Returned {
+    pub(crate) fn withdraw_shared(&mut self, is_lost: impl Fn(&Member) -> bool) -> Returned {
         let mut returned = Returned::new();
         self.own
             .remove(|_, Delivery { token, .. }| match &token.origin {

@@ -12,7 +12,7 @@
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
 //!                         the replays: each one's filter, FROM and positions
-//! 4 group/filter       -> a shared subscription's positions
+//! 4, 8, 9              -> share groups: see `share/records.rs`
 //! 5 client             -> a claim: who owns the session, and its term; then, unless
 //!                         it is anonymous, its user
 //! 6 vector id          -> an offset vector ([`vector`]), to which records of kinds 1 and 3 of its
@@ -42,7 +42,6 @@ pub(super) const SESSION: u8 = 0;
 pub(super) const SUBSCRIPTION: u8 = 1;
 const INTENT: u8 = 2;
 const OUTBOUND: u8 = 3;
-pub(super) const GROUP: u8 = 4;
 pub(super) const CLAIM: u8 = 5;
 pub(super) const VECTOR: u8 = 6;
 
@@ -57,8 +56,6 @@ pub(crate) enum Key<'a> {
     Intent { client: &'a str, packet_id: u16 },
     /// Outbound state.
     Outbound { client: &'a str },
-    /// A shared subscription: `{group}/{filter}`.
-    Group { name: &'a str },
     /// Who owns a session.
     Claim { client: &'a str },
     /// An offset vector.
@@ -158,7 +155,6 @@ impl<'a> Key<'a> {
             Self::Subscription { client, .. } => (SUBSCRIPTION, client),
             Self::Intent { client, .. } => (INTENT, client),
             Self::Outbound { client } => (OUTBOUND, client),
-            Self::Group { name } => (GROUP, name),
             Self::Claim { client } => (CLAIM, client),
             Self::Vector { id } => return [&[VECTOR], &id.0[..]].concat().into(),
         };
@@ -195,7 +191,6 @@ impl<'a> Key<'a> {
                 packet_id: reader.u16()?,
             },
             OUTBOUND => Self::Outbound { client: name },
-            GROUP => Self::Group { name },
             CLAIM => Self::Claim { client: name },
             _ => return None,
         })
@@ -419,17 +414,6 @@ impl Intent {
             is_stored: reader.u8() == Some(1),
         })
     }
-}
-
-/// The value of [`Key::Group`].
-pub(crate) fn encode_group(positions: &[(PartitionId, Offset)]) -> Bytes {
-    let mut writer = Writer::new(FORMAT);
-    write_positions(&mut writer, positions);
-    writer.finish()
-}
-
-pub(crate) fn decode_group(bytes: &[u8]) -> Option<Vec<(PartitionId, Offset)>> {
-    read_positions(&mut open(bytes)?)
 }
 
 /// The value of [`Key::Claim`].

@@ -103,7 +103,7 @@ proptest! {
         let options = Options { qos, no_local, retain_as_published, subscription_id };
         let subscription = SubscriptionRecord { options, starts: starts.clone() };
         prop_assert_eq!(SubscriptionRecord::decode(&subscription.encode()), Some(subscription));
-        let outbound = OutboundRecord { feeds: starts.clone(), inflight, replays: Vec::new() };
+        let outbound = OutboundRecord { feeds: starts, inflight, replays: Vec::new() };
         prop_assert_eq!(OutboundRecord::decode(&outbound.encode()), Some(outbound));
         let intent = Intent { sequence, is_stored: no_local };
         prop_assert_eq!(Intent::decode(&intent.encode()), Some(intent));
@@ -111,7 +111,6 @@ proptest! {
         let claim = Claim { term: epoch, owner };
         let user = user.map(|(user, _)| user);
         prop_assert_eq!(decode_claim(&encode_claim(claim, user.as_ref())), Some((claim, user)));
-        prop_assert_eq!(decode_group(&encode_group(&starts)), Some(starts));
     }
 
     #[test]
@@ -121,7 +120,6 @@ proptest! {
             Key::Subscription { client: &client, filter: &filter },
             Key::Intent { client: &client, packet_id },
             Key::Outbound { client: &client },
-            Key::Group { name: &client },
             Key::Claim { client: &client },
         ];
         let mut encoded: Vec<Bytes> = keys.iter().map(Key::encode).collect();
@@ -137,7 +135,7 @@ proptest! {
         let mut with_format = vec![FORMAT];
         with_format.extend(&bytes);
         for bytes in [&bytes, &with_format] {
-            let _ = (Key::decode(bytes), SessionRecord::decode(bytes), decode_group(bytes));
+            let _ = (Key::decode(bytes), SessionRecord::decode(bytes));
             let _ = (SubscriptionRecord::decode(bytes), OutboundRecord::decode(bytes));
             let _ = decode_claim(bytes);
         }

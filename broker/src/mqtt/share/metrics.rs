@@ -1,0 +1,55 @@
+//! The metrics of shared subscriptions.
+
+use prometheus::{IntCounter, IntGauge, Registry};
+
+/// Handles on them. All but `joining` are of the groups that this node coordinates.
+pub(super) struct ShareMetrics {
+    pub(super) groups: IntGauge,
+    pub(super) members: IntGauge,
+    pub(super) unacknowledged: IntGauge,
+    pub(super) lag: IntGauge,
+    pub(super) released: IntCounter,
+    pub(super) joining: IntGauge,
+}
+
+impl ShareMetrics {
+    pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let gauge = |name: &str, help: &str| {
+            let gauge = IntGauge::new(name, help)?;
+            registry.register(Box::new(gauge.clone()))?;
+            Ok::<_, prometheus::Error>(gauge)
+        };
+        let released = IntCounter::new(
+            "mainstem_mqtt_share_released_total",
+            "Messages of shared subscriptions that are assigned again, because their member left, \
+             was lost, had no room or may not read them.",
+        )?;
+        registry.register(Box::new(released.clone()))?;
+        Ok(Self {
+            groups: gauge(
+                "mainstem_mqtt_share_groups",
+                "Share groups with a connected member that this node coordinates.",
+            )?,
+            members: gauge(
+                "mainstem_mqtt_share_members",
+                "Connected members, at any node, of the share groups that this node coordinates.",
+            )?,
+            unacknowledged: gauge(
+                "mainstem_mqtt_share_unacknowledged",
+                "Messages that the share groups of this node have assigned and that no member has \
+                 acknowledged.",
+            )?,
+            lag: gauge(
+                "mainstem_mqtt_share_lag_records",
+                "Records, matching or not, that the share groups of this node with a connected \
+                 member have yet to read.",
+            )?,
+            released,
+            joining: gauge(
+                "mainstem_mqtt_share_joining_members",
+                "Shared subscriptions of this node's clients that are waiting for their group's \
+                 coordinator.",
+            )?,
+        })
+    }
+}

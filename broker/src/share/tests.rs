@@ -1,0 +1,92 @@
+use std::collections::BTreeSet;
+
+use mainstem_record::{PartitionIndex, TopicId};
+use proptest::prelude::*;
+use uuid::Uuid;
+
+use super::*;
+
+const P: PartitionId = PartitionId {
+    topic: TopicId(Uuid::from_u128(1)),
+    index: PartitionIndex(0),
+};
+const A: MemberId = MemberId(1);
+const B: MemberId = MemberId(2);
+
+fn at(offset: i64) -> (PartitionId, Offset) {
+    (P, Offset(offset))
+}
+
+fn ledger(in_flight_max: usize) -> Ledger {
+    Ledger::new(&[Progress::at(P, Offset::ZERO)], in_flight_max)
+}
+
+#[test]
+fn only_the_holder_settles_a_record() {
+    let mut ledger = ledger(10);
+    assert!(ledger.acquire(at(3), A, 0));
+    assert!(!ledger.acquire(at(3), B, 0) && !ledger.acquire(at(2), B, 0));
+    assert!(!ledger.settle(at(3), B, Outcome::Acknowledged));
+    assert_eq!(ledger.progress()[0].start(), Offset(3));
+    assert!(ledger.settle(at(3), A, Outcome::Acknowledged));
+    assert!(!ledger.settle(at(3), A, Outcome::Released));
+    assert_eq!(ledger.progress(), [Progress::at(P, Offset(4))]);
+}
+
+#[test]
+fn full_window_admits_only_released_records() {
+    let mut ledger = ledger(2);
+    assert!(ledger.acquire(at(0), A, 0) && ledger.acquire(at(1), A, 1));
+    assert!(!ledger.acquire(at(2), B, 0));
+    assert_eq!(ledger.held_by(A, 1), [at(1)]);
+    assert!(ledger.settle(at(1), A, Outcome::Declined));
+    assert_eq!(ledger.available(P, Offset(1)), Some(&[A][..]));
+    assert!(ledger.acquire(at(1), B, 0) && !ledger.acquire(at(2), B, 1));
+    assert!(ledger.settle(at(1), B, Outcome::Acknowledged));
+    assert!(ledger.acquire(at(2), B, 1));
+}
+
+#[test]
+fn rewinding_repeats_what_is_done_and_not_what_is_held() {
+    let mut ledger = ledger(10);
+    assert!(ledger.acquire(at(5), A, 0));
+    ledger.rewind(P, Offset(2));
+    assert_eq!(ledger.fetch_offset(P), Some(Offset(2)));
+    assert!(ledger.available(P, Offset(4)).is_some());
+    assert!(ledger.available(P, Offset(5)).is_none());
+}
+
+proptest! {
+    /// I-SHARE-1, against a set of the records that are not acknowledged.
+    #[test]
+    fn every_record_is_acknowledged_exactly_once(
+        steps in prop::collection::vec((0..6u8, 0..3u64, any::<usize>()), 0..300),
+    ) {
+        let mut ledger = ledger(8);
+        let mut open: BTreeSet<i64> = (0..300).collect();
+        for (step, member, pick) in steps {
+            let member = MemberId(member);
+            let held = ledger.held_by(member, 0);
+            let picked = held.get(pick % held.len().max(1)).copied();
+            match (step, picked) {
+                (0..=2, _) => {
+                    let next = ledger.fetch_offset(P).unwrap();
+                    prop_assert!(open.contains(&next.0));
+                    ledger.acquire((P, next), member, 0);
+                }
+                (3, Some(record)) => {
+                    prop_assert!(ledger.settle(record, member, Outcome::Acknowledged));
+                    prop_assert!(open.remove(&record.1.0));
+                }
+                (4, Some(record)) => prop_assert!(ledger.settle(record, member, Outcome::Released)),
+                (5, _) if pick % 8 == 0 => ledger = Ledger::new(&ledger.progress(), 8),
+                _ => {}
+            }
+            let progress = ledger.progress().remove(0);
+            let pending = progress.pending.iter().map(|offset| offset.0);
+            prop_assert_eq!(&pending.chain(progress.next.0..300).collect::<BTreeSet<_>>(), &open);
+            prop_assert_eq!(ledger.in_flight(), progress.pending.len());
+            prop_assert!(ledger.in_flight() <= 8);
+        }
+    }
+}
