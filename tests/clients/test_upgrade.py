@@ -190,3 +190,54 @@ def test_node_with_security_waits_for_the_last_upgrade(request, released, end_cl
     cluster.wait_formed()
     assert level_of(secured) == "2"
     end_cluster(cluster)
+
+
+def test_share_groups_of_single_nodes_become_one_and_lose_nothing(request, released, end_cluster):
+    cluster = Cluster(request.session.directory / "upgrade-shares", 3, {"cluster.secret": SECRET})
+    request.session.clusters.append(cluster)
+    for node in cluster.brokers():
+        run_release(node, released)
+    cluster.start()
+    cluster.create_topic("events", 1)
+    first, second, last = cluster.brokers()
+
+    def member(node, group, client_id=None, expiry=None, manual_ack=False):
+        device = Device(node, client_id, manual_ack=manual_ack).start(expiry=expiry)
+        assert device.subscribe(f"$share/{group}/events/#", qos=1) == [1]
+        return device
+
+    def payloads(*devices):
+        return [message.payload for device in devices for message in device.received]
+
+    member(last, "offline", "keeper", expiry=3600).stop()
+    produce(cluster, "events", [b"released"])
+    for node in (first, second):
+        upgrade(cluster, node)
+    # Below level 2 each node delivers everything.
+    online = [member(node, "online") for node in (first, second)]
+    silent = member(first, "silent", manual_ack=True)
+    produce(cluster, "events", [b"mixed"])
+    for device in (*online, silent):
+        device.expect_payloads(b"mixed")
+
+    upgrade(cluster, last)
+
+    def groups():
+        return sum(node.metric("mainstem_mqtt_share_groups") for node in cluster.brokers())
+
+    def members():
+        return sum(node.metric("mainstem_mqtt_share_members") for node in cluster.brokers())
+
+    until(lambda: (groups(), members()) == (2, 3), "each group has one coordinator", 30)
+    heir = member(last, "silent")
+    silent.drop()
+    heir.expect_payloads(b"mixed")
+    values = [b"%d" % number for number in range(100)]
+    produce(cluster, "events", values)
+    until(lambda: set(payloads(*online)) >= set(values), "all messages")
+    assert sorted(payloads(*online)) == sorted(values)
+    keeper = Device(second, "keeper").start(clean=False, expiry=3600)
+    keeper.expect_payloads(b"released", b"mixed", *values)
+    for device in (*online, heir, keeper):
+        device.stop()
+    end_cluster(cluster)

@@ -24,12 +24,17 @@ const SAFE: (&str, &str) = ("min.insync.replicas", "2");
 /// Retained messages. They are replaced one after another, so that each has to outlive some faults.
 const LAMPS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
+/// The start of the filter of the share group.
+const SHARED_GAUGES: &str = "$share/workers/gauges";
+
 /// All of them.
 pub(super) struct Clients {
     producers: Vec<Idempotent>,
     at_least_once: Publisher,
     exactly_once: Publisher,
     subscriber: Subscriber,
+    /// The members of a share group.
+    workers: [Subscriber; 2],
     consumer: Consumer,
     retained: Vec<Retained>,
 }
@@ -58,6 +63,7 @@ impl Clients {
             at_least_once: Publisher::new("qos1", "gauges", 1, seed()),
             exactly_once: Publisher::new("qos2", "meters", 2, seed()),
             subscriber: Subscriber::new("watcher", &[("gauges", 1), ("meters", 2)]),
+            workers: ["first", "second"].map(|name| Subscriber::new(name, &[(SHARED_GAUGES, 1)])),
             consumer: Consumer::new("readers", "shared", &[SAFE]),
             retained: LAMPS.map(Retained::new).into(),
         }
@@ -71,6 +77,7 @@ impl Clients {
             at_least_once,
             exactly_once,
             subscriber,
+            workers: [first, second],
             consumer,
             retained,
         } = self;
@@ -78,7 +85,9 @@ impl Clients {
             unreachable!("three producers");
         };
         // What is published before is not for it.
-        while env.timeout(PATIENCE, subscriber.begin(door)).await.is_err() {}
+        for one in [&mut *subscriber, &mut *first, &mut *second] {
+            while env.timeout(PATIENCE, one.begin(door)).await.is_err() {}
+        }
         tokio::join!(
             go_on(env, stops, async || one.live(door, 4).await),
             go_on(env, stops, async || two.live(door, 4).await),
@@ -91,6 +100,8 @@ impl Clients {
             }),
             go_on(env, stops, async || consumer.live(door, i64::MAX).await),
             go_on(env, stops, async || subscriber.live(door, |_| false).await),
+            go_on(env, stops, async || first.live(door, |_| false).await),
+            go_on(env, stops, async || second.live(door, |_| false).await),
         );
     }
 
@@ -138,6 +149,7 @@ impl Clients {
         self.subscriber.check("gauges", gauges.sent());
         self.subscriber.check("meters", meters.sent());
         assert!(delivered.is_ok(), "all has come, and the subscriber waits");
+        check_share_group(&mut self.workers, door, gauges.sent()).await;
         for retained in &self.retained {
             // What nobody waits for any more may still come.
             let settles = async {
@@ -152,6 +164,18 @@ impl Clients {
             assert!(settled.is_ok(), "a retained message is not everywhere");
         }
     }
+}
+
+/// Each message has reached a member, or reaches the one that still connects.
+async fn check_share_group([gone, last]: &mut [Subscriber; 2], door: &Door, sent: &[String]) {
+    let lacks =
+        |worker: &Subscriber, value: &String| !worker.has("gauges", std::slice::from_ref(value));
+    let mut left = sent.to_vec();
+    left.retain(|value| lacks(gone, value));
+    let living = last.live(door, |last| last.has("gauges", &left));
+    let _ = door.clients.timeout(FINISHES, living).await;
+    left.retain(|value| lacks(last, value));
+    assert!(left.is_empty(), "no member of the share group got {left:?}");
 }
 
 /// All records of a topic, by its leader.
