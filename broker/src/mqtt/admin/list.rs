@@ -6,22 +6,28 @@ use super::{
     api::{Selection, Session, Subscription},
     page::{Collector, Item, Range, Scan, split_subscription_key, subscription_key},
 };
-use crate::mqtt::{hub::Hub, session::describe, topic};
+use crate::mqtt::{
+    hub::Hub,
+    session::describe::{self, Scope, View},
+    topic,
+};
 
-/// The client ids or subscriptions that are read under a lock at once. Other tasks run in between.
+/// The subscriptions that are read under a lock at once. Other tasks run in between.
 const STEP: usize = 256;
 
 /// The client ids of this node's sessions, in order.
 struct ClientIds<'a> {
     hub: &'a Hub,
+    scope: Scope,
     from: Bound<Arc<str>>,
     read: vec::IntoIter<Arc<str>>,
 }
 
 impl<'a> ClientIds<'a> {
-    fn new(hub: &'a Hub, from: Bound<&str>) -> Self {
+    fn new(hub: &'a Hub, from: Bound<&str>, scope: Scope) -> Self {
         Self {
             hub,
+            scope,
             from: from.map(Arc::from),
             read: Vec::new().into_iter(),
         }
@@ -31,7 +37,7 @@ impl<'a> ClientIds<'a> {
         if self.read.len() == 0 {
             tokio::task::yield_now().await;
             let from = self.from.as_ref().map(|from| &**from);
-            let read = describe::client_ids(self.hub, from, STEP);
+            let read = describe::client_ids(self.hub, from, self.scope);
             self.from = Bound::Excluded(read.last()?.clone());
             self.read = read.into_iter();
         }
@@ -39,24 +45,32 @@ impl<'a> ClientIds<'a> {
     }
 }
 
-/// What `item` makes of the selected sessions.
+/// What `item` makes of the selected sessions within `scope`.
 pub(super) async fn sessions<T: Item>(
     hub: &Hub,
-    of: &Selection,
+    (of, scope): (&Selection, Scope),
     range: &Range,
     item: impl Fn(Session) -> Option<T>,
 ) -> Scan<T> {
     let after = range.after.as_deref().filter(|after| **after >= *of.prefix);
     let from = after.map_or(Bound::Included(of.prefix.as_str()), Bound::Excluded);
-    let (mut ids, mut collector) = (ClientIds::new(hub, from), Collector::new(range.limit));
+    let (mut ids, mut collector) = (
+        ClientIds::new(hub, from, scope),
+        Collector::new(range.limit),
+    );
     while let Some(id) = ids.next().await {
+        let mut decoded = 0;
         let select = || {
-            let is_selected = |session: &Session| of.user.is_none() || of.user == session.user;
-            item(describe::session(hub, &id).filter(is_selected)?)
+            let session = View::of(hub, &id, scope)?.session();
+            if !session.online {
+                decoded = session.subscriptions;
+            }
+            (of.user.is_none() || of.user == session.user).then(|| item(session))?
         };
         if !id.starts_with(&of.prefix) || !collector.examine(&id, select) {
             break;
         }
+        collector.charge(decoded);
     }
     collector.finish()
 }
@@ -70,7 +84,10 @@ pub(super) async fn subscriptions(
 ) -> Scan<Subscription> {
     let (last_id, last_filter) = split_subscription_key(range.after.as_deref().unwrap_or(""));
     let from = Bound::Included(last_id.max(client_id.unwrap_or("")));
-    let (mut ids, mut collector) = (ClientIds::new(hub, from), Collector::new(range.limit));
+    let (mut ids, mut collector) = (
+        ClientIds::new(hub, from, Scope::All),
+        Collector::new(range.limit),
+    );
     while let Some(id) = ids.next().await {
         let after = if *id == *last_id { last_filter } else { "" };
         if client_id.is_some_and(|wanted| *wanted != *id)
@@ -89,9 +106,10 @@ async fn subscriptions_of(
     topic: Option<&str>,
     collector: &mut Collector<Subscription>,
 ) -> bool {
-    let mut after = after.to_owned();
+    let (view, mut after) = (View::of(hub, id, Scope::All), after.to_owned());
     loop {
-        let read = describe::subscriptions(hub, id, &after, STEP);
+        let read = view.as_ref().map(|view| view.subscriptions(&after, STEP));
+        let read = read.unwrap_or_default();
         let Some((last, _)) = read.last() else {
             // A session without subscriptions is work too.
             return collector.examine(&subscription_key(id, &after), || None);

@@ -21,7 +21,11 @@ use self::{
     api::{Client, Ended, Error, Page, Paging, Selection, Session, Subscription},
     rpc::{Answer, Request},
 };
-use super::{hub::Hub, session::describe, topic};
+use super::{
+    hub::Hub,
+    session::describe::{self, Scope, View},
+    topic,
+};
 use crate::{caller::Caller, security::Security};
 
 /// The longest client identifier or string property: MQTT's strings carry a 16-bit length.
@@ -184,10 +188,11 @@ impl MqttAdmin {
         };
         Ok(match request {
             Request::Clients(of, range) => {
-                Answer::Clients(list::sessions(hub, &of, &range, |session| session.client).await)
+                let of = (&of, Scope::Unparked);
+                Answer::Clients(list::sessions(hub, of, &range, |session| session.client).await)
             }
             Request::Sessions(of, range) => {
-                Answer::Sessions(list::sessions(hub, &of, &range, Some).await)
+                Answer::Sessions(list::sessions(hub, (&of, Scope::All), &range, Some).await)
             }
             Request::Subscriptions {
                 client_id,
@@ -197,8 +202,10 @@ impl MqttAdmin {
                 let (client_id, topic) = (client_id.as_deref(), topic.as_deref());
                 Answer::Subscriptions(list::subscriptions(hub, client_id, topic, &range).await)
             }
-            Request::Session(client_id) => describe::session(hub, &client_id)
-                .map_or(Answer::Absent, |found| Answer::Session(Box::new(found))),
+            Request::Session(client_id) => View::of(hub, &client_id, Scope::All)
+                .map_or(Answer::Absent, |view| {
+                    Answer::Session(Box::new(view.session()))
+                }),
             Request::Kick(client_id) => done(describe::kick(hub, &client_id).await),
             Request::Delete(client_id) => match describe::delete(hub, &client_id).await {
                 Ok(is_found) => done(is_found),

@@ -144,6 +144,11 @@ impl<T: Item> Collector<T> {
         true
     }
 
+    /// Counts further work, in entries.
+    pub(super) fn charge(&mut self, entries: usize) {
+        self.examined += entries;
+    }
+
     /// Ends the page behind `key`, up to which all entries were examined.
     pub(super) fn stop_at(&mut self, key: &str) {
         key.clone_into(&mut self.last);

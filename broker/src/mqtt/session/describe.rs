@@ -8,6 +8,23 @@ use crate::mqtt::{Disconnect, PublishError, admin::api, hub::Hub};
 /// How long a kicked connection may take to close before it is fenced.
 const KICK_WAIT: Duration = Duration::from_secs(3);
 
+/// The client ids that are read from one shard or partition under its lock.
+const RUN_MAX: usize = 32;
+
+/// Which sessions are looked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Those with an entry, as every online one has.
+    Unparked,
+    All,
+}
+
+/// A session to be described: its entry, or of a parked one a copy that nothing else sees.
+pub(crate) struct View {
+    entry: Arc<SessionEntry>,
+    node: i32,
+}
+
 /// What only the protocol crate knows of a connection.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionInfo {
@@ -62,104 +79,106 @@ impl State {
     }
 }
 
-/// The entry of a session of this node; of a parked one a copy, which nothing else sees.
-fn view_of(hub: &Hub, client_id: &str) -> Option<Arc<SessionEntry>> {
-    hub.sessions.get(client_id).or_else(|| {
-        let state = hub.rebuild(client_id, hub.parked(client_id)?);
-        Some(Arc::new(SessionEntry::new(0, client_id.into(), state)))
-    })
+// === impl View ===
+
+impl View {
+    /// A session that this node owns.
+    pub(crate) fn of(hub: &Hub, client_id: &str, scope: Scope) -> Option<Self> {
+        let entry = hub.sessions.get(client_id).or_else(|| {
+            let parked = (scope == Scope::All).then(|| hub.parked(client_id))??;
+            let state = hub.rebuild(client_id, parked);
+            Some(Arc::new(SessionEntry::new(0, client_id.into(), state)))
+        })?;
+        let (is_over, node) = (entry.state.lock().is_over(), hub.core.node_id().0);
+        (!is_over).then_some(Self { entry, node })
+    }
+
+    pub(crate) fn session(&self) -> api::Session {
+        let (client_id, node) = (&self.entry.client_id, self.node);
+        let state = self.entry.state.lock();
+        let user = state.user.as_ref();
+        let user = user.map(|user| user.principal.name().to_owned());
+        let in_flight = state.inbox.inflight_count();
+        let offline_since_ms = (!state.online).then_some(state.offline_since_ms);
+        let expiry_ms = (state.expiry_s != u32::MAX).then(|| i64::from(state.expiry_s) * 1000);
+        let client = state.link.as_ref().map(|link| api::Client {
+            client_id: client_id.to_string(),
+            node,
+            address: state.caller.address,
+            user: user.clone(),
+            protocol: link.info.protocol.to_owned(),
+            transport: link.info.transport.to_owned(),
+            keep_alive_seconds: link.info.keep_alive_s,
+            connected_at_ms: link.connected_at_ms,
+            in_flight,
+            queued: state.inbox.queued(),
+        });
+        api::Session {
+            client_id: client_id.to_string(),
+            node,
+            user,
+            online: state.online,
+            expiry_seconds: state.expiry_s,
+            offline_since_ms,
+            expires_at_ms: offline_since_ms.and_then(|since| Some(since + expiry_ms?)),
+            subscriptions: state.subscriptions.len(),
+            in_flight,
+            awaiting_release: state.inbound.len(),
+            will: state.will.as_ref().map(|will| api::Will {
+                topic: will.topic.clone(),
+                qos: will.qos as u8,
+                retain: will.retain,
+                delay_seconds: will.delay_s,
+                payload_bytes: will.payload.len(),
+            }),
+            client,
+        }
+    }
+
+    /// The first `count` subscriptions whose filters come after `after`, in order. Each has the filter
+    /// that topics are matched with, which lacks a prefix such as `$share/GROUP/`.
+    pub(crate) fn subscriptions(
+        &self,
+        after: &str,
+        count: usize,
+    ) -> Vec<(api::Subscription, Arc<str>)> {
+        let state = self.entry.state.lock();
+        let range = (Bound::Excluded(after), Bound::Unbounded);
+        let found = state.subscriptions.range::<str, _>(range).take(count);
+        let described = found.map(|(full, subscription)| {
+            let options = &subscription.options;
+            let described = api::Subscription {
+                client_id: self.entry.client_id.to_string(),
+                filter: full.to_string(),
+                node: self.node,
+                online: state.online,
+                qos: options.qos as u8,
+                no_local: options.no_local,
+                retain_as_published: options.retain_as_published,
+                subscription_id: options.subscription_id,
+            };
+            (described, subscription.filter.clone())
+        });
+        described.collect()
+    }
 }
 
-/// The first `count` client ids from `from` on whose sessions this node owns, in order.
-pub(crate) fn client_ids(hub: &Hub, from: Bound<&str>, count: usize) -> Vec<Arc<str>> {
+/// The next client ids from `from` on, in order; none at the end. No session of this node within `scope`
+/// is skipped, but those of other nodes may be among them.
+pub(crate) fn client_ids(hub: &Hub, from: Bound<&str>, scope: Scope) -> Vec<Arc<str>> {
     // In this order, a session that is being parked is seen at least once.
-    let mut ids = hub.sessions.client_ids(from, count);
-    ids.extend(hub.offline_ids(from, count));
+    let mut runs = hub.sessions.client_ids(from, RUN_MAX);
+    if scope == Scope::All {
+        runs.extend(hub.stored_ids(from, RUN_MAX));
+    }
+    // Behind the end of a full run, its next ids are missing.
+    let full = runs.iter().filter(|run| run.len() == RUN_MAX);
+    let end = full.filter_map(|run| run.last()).min().cloned();
+    let mut ids: Vec<_> = runs.into_iter().flatten().collect();
+    ids.retain(|id| end.as_ref().is_none_or(|end| id <= end));
     ids.sort_unstable();
     ids.dedup();
-    ids.truncate(count);
     ids
-}
-
-/// A session that this node owns.
-pub(crate) fn session(hub: &Hub, client_id: &str) -> Option<api::Session> {
-    let entry = view_of(hub, client_id)?;
-    let state = entry.state.lock();
-    if state.is_over() {
-        return None;
-    }
-    let node = hub.core.node_id().0;
-    let user = state.user.as_ref();
-    let user = user.map(|user| user.principal.name().to_owned());
-    let in_flight = state.inbox.inflight_count();
-    let offline_since_ms = (!state.online).then_some(state.offline_since_ms);
-    let expiry_ms = (state.expiry_s != u32::MAX).then(|| i64::from(state.expiry_s) * 1000);
-    let client = state.link.as_ref().map(|link| api::Client {
-        client_id: client_id.to_owned(),
-        node,
-        address: state.caller.address,
-        user: user.clone(),
-        protocol: link.info.protocol.to_owned(),
-        transport: link.info.transport.to_owned(),
-        keep_alive_seconds: link.info.keep_alive_s,
-        connected_at_ms: link.connected_at_ms,
-        in_flight,
-        queued: state.inbox.queued(),
-    });
-    Some(api::Session {
-        client_id: client_id.to_owned(),
-        node,
-        user,
-        online: state.online,
-        expiry_seconds: state.expiry_s,
-        offline_since_ms,
-        expires_at_ms: offline_since_ms.and_then(|since| Some(since + expiry_ms?)),
-        subscriptions: state.subscriptions.len(),
-        in_flight,
-        awaiting_release: state.inbound.len(),
-        will: state.will.as_ref().map(|will| api::Will {
-            topic: will.topic.clone(),
-            qos: will.qos as u8,
-            retain: will.retain,
-            delay_seconds: will.delay_s,
-            payload_bytes: will.payload.len(),
-        }),
-        client,
-    })
-}
-
-/// The first `count` subscriptions of a session whose filters come after `after`, in order. Each has
-/// the filter that topics are matched with, which lacks a prefix such as `$share/GROUP/`.
-pub(crate) fn subscriptions(
-    hub: &Hub,
-    client_id: &str,
-    after: &str,
-    count: usize,
-) -> Vec<(api::Subscription, Arc<str>)> {
-    let Some(entry) = view_of(hub, client_id) else {
-        return Vec::new();
-    };
-    let state = entry.state.lock();
-    if state.is_over() {
-        return Vec::new();
-    }
-    let range = (Bound::Excluded(after), Bound::Unbounded);
-    let found = state.subscriptions.range::<str, _>(range).take(count);
-    let described = found.map(|(full, subscription)| {
-        let options = &subscription.options;
-        let described = api::Subscription {
-            client_id: client_id.to_owned(),
-            filter: full.to_string(),
-            node: hub.core.node_id().0,
-            online: state.online,
-            qos: options.qos as u8,
-            no_local: options.no_local,
-            retain_as_published: options.retain_as_published,
-            subscription_id: options.subscription_id,
-        };
-        (described, subscription.filter.clone())
-    });
-    described.collect()
 }
 
 /// Closes a client's connection to this node; whether it had one. The session goes on as after any

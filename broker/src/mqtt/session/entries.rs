@@ -68,14 +68,13 @@ impl Entries {
         all
     }
 
-    /// Client ids from `from` on, in no order; the first `count` are among them.
-    pub(super) fn client_ids(&self, from: Bound<&str>, count: usize) -> Vec<Arc<str>> {
-        let mut ids = Vec::new();
-        for shard in &self.shards {
+    /// Of each shard, the first `count` client ids from `from` on.
+    pub(super) fn client_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
+        let first = |shard: &Shard| {
             let shard = shard.read();
             let first = shard.range::<str, _>((from, Bound::Unbounded)).take(count);
-            ids.extend(first.map(|(id, _)| id.clone()));
-        }
-        ids
+            first.map(|(id, _)| id.clone()).collect()
+        };
+        self.shards.iter().map(first).collect()
     }
 }

@@ -335,24 +335,19 @@ impl Hub {
         is_parked.then(|| self.owners.session(client))?
     }
 
-    /// Client ids of the offline sessions that this node keeps, in no order; the first `count` from
-    /// `from` on are among them.
-    pub(super) fn offline_ids(&self, from: Bound<&str>, count: usize) -> Vec<Arc<str>> {
-        let mut ids = Vec::new();
+    /// Of each partition in which this node keeps offline sessions, the first `count` client ids from
+    /// `from` on, whichever node has them.
+    pub(super) fn stored_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
+        let mut runs = Vec::new();
         for part in self.owners.parts() {
             let keeping = Keeping::of(self, part);
-            let known = part.known.lock();
-            if known
-                .table
-                .offline()
-                .any(|(owner, _)| keeping.keeps_for(owner))
-            {
-                let sessions = known.table.sessions(from);
-                let kept = sessions.filter(|(_, it)| it.is_offline() && keeping.keeps(it));
-                ids.extend(kept.take(count).map(|(client, _)| client.clone()));
+            let table = &part.known.lock().table;
+            if table.offline().any(|(owner, _)| keeping.keeps_for(owner)) {
+                let first = table.sessions(from).take(count);
+                runs.push(first.map(|(client, _)| client.clone()).collect());
             }
         }
-        ids
+        runs
     }
 
     /// The offline sessions that this node keeps and that `is_wanted`, with an entry or not.
