@@ -77,7 +77,7 @@ def test_scripts_exist():
 def test_commands_and_flags_exist():
     # "mainstem peers, ..." is a constant of the inter-node handshake.
     for line, page in cited(r"(?:^|[ (])mainstem (?!peers, )([a-z][^|;&>)]*)", MANUAL):
-        words = re.match(r"[a-z]+( [a-z]+(?![\w./-]))?", line).group().split()
+        words = re.match(r"(mqtt (?=route))?[a-z]+( [a-z]+(?![\w./-]))?", line).group().split()
         shown = subprocess.run([binary(), *words, "--help"], capture_output=True, text=True)
         assert shown.returncode == 0, f"{page}: mainstem {line}"
         for flag in re.findall(r"--[a-z-]+", line):

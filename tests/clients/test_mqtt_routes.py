@@ -3,6 +3,7 @@
 import itertools
 import json
 import subprocess
+import urllib.request
 
 import pytest
 from confluent_kafka import TopicPartition
@@ -71,7 +72,10 @@ class Fleet:
 
     def produce(self, topic, *records):
         """Each record is (key, value), or (key, value, the header mqtt.topic)."""
-        made = [Record(key.encode(), value, tuple(("mqtt.topic", it.encode()) for it in named)) for key, value, *named in records]
+        made = [
+            Record(key.encode(), value, tuple(("mqtt.topic", it.encode()) for it in named))
+            for key, value, *named in records
+        ]
         return self.kafka.produce(topic, made)
 
     def records(self, topic=None):
@@ -367,20 +371,44 @@ def test_nothing_is_lost_while_routes_change_under_load(three):
 
 
 @pytest.mark.long
-def test_a_node_that_was_down_follows_a_route_that_was_added_meanwhile(three):
-    name = f"/{three.name}/pump"
+def test_a_route_that_is_added_while_its_former_topic_is_down_is_completed_later(three):
+    level, name, admin = three.name, f"{three.name}/pump", three.admin()
+    topics = [NewTopic(level, 1, replica_assignment=[[3]]), NewTopic(three.topic, 1, replica_assignment=[[1]])]
+    for created in admin.create_topics(topics).values():
+        created.result(LIMIT_S)
     three.session("away", name).stop()
-    three.whole.create_topic(three.topic, 1)
-    three.outlet.kill()
-    add = [binary(), "mqtt", "route", "add", "--filter", name, "--topic", three.topic, "--from-now"]
-    add += ["--admin", f"{three.operator.host}:{three.operator.ports['admin']}"]
-    until(lambda: subprocess.run(add, capture_output=True).returncode == 0, "the route is added", 2 * LIMIT_S, 0.5)
+    three.produce(level, ("pump", b"before"))
+    three.outlet.stop()
+    assert "unavailable" in three.add(name, code=1)
+    three.add(name, "--from-now")
+    three.publish((name, b"after"))
     three.outlet.start()
     three.whole.wait_formed()
-    three.whole.wait_whole(three.topic)
-    three.publish((name, b"1"))
-    assert seen(three.session("away"), 1) == [(name, b"1")]
-    assert three.json("test", name, node=three.outlet)["topic"] == three.topic
+    assert seen(three.session("away"), 2) == [(name, b"before"), (name, b"after")]
+    subscriber = three.subscriber(f"{level}/#")
+
+    def is_diverted():
+        three.produce(level, ("pump", b"x"), ("last", b"x"))
+        until(lambda: any(message.topic != name for message in subscriber.received), "the last record", LIMIT_S)
+        return len(subscriber.take()) == 1
+
+    until(is_diverted, "producers of the former topic no longer reach the device", 2 * LIMIT_S, every_s=0.5)
+
+
+@pytest.mark.long
+def test_a_thousand_routes_work_and_one_more_is_rejected(make_broker):
+    node = make_broker("mqtt-routes-limit")
+    fleet, url = Fleet(node, [node]), f"http://{node.host}:{node.ports['admin']}/mqtt/routes/add"
+    for number in range(1000):
+        body = json.dumps({"filter": f"site/{number}/#", "topic": fleet.topic}).encode()
+        urllib.request.urlopen(urllib.request.Request(url, body, {"Content-Type": "application/json"})).close()
+    assert "at most 1000" in fleet.add("one/more", code=1)
+    subscriber = fleet.subscriber("site/+/x")
+    sent = [(f"site/{number}/x", b"x") for number in (0, 500, 999)]
+    fleet.publish(*sent)
+    assert seen(subscriber, 3) == sent
+    fleet.close()
+    node.stop()
 
 
 # === the commands ===

@@ -92,14 +92,15 @@ def test_a_filter_deny_closes_the_routes_topic_over_kafka_also_after_a_removal(s
 def test_changing_routes_needs_alter_on_the_cluster_and_is_audited(site):
     user = site.user("operator")
     headers = {**basic(user, site.passwords[user]), "Content-Type": "application/json"}
-    route = {"filter": f"{site.level}/#", "topic": site.topic}
+    removal = {"filter": f"{site.level}/#"}
+    route = {**removal, "topic": site.topic}
 
     def statuses():
         return [
             site.node.request("GET", "/mqtt/routes", headers)[0],
             site.node.request("GET", "/mqtt/routes/test?topic=a", headers)[0],
             site.node.request("POST", "/mqtt/routes/add", headers, json.dumps(route).encode())[0],
-            site.node.request("POST", "/mqtt/routes/remove", headers, json.dumps({"filter": route["filter"]}).encode())[0],
+            site.node.request("POST", "/mqtt/routes/remove", headers, json.dumps(removal).encode())[0],
         ]
 
     assert statuses() == [403, 403, 403, 403]

@@ -141,7 +141,8 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
         group = {"resource_type": 32, "resource_name": "g"}
         assert wire.call("IncrementalAlterConfigs v1", resources=[group])["responses"][0]["error_code"] == 40
         assert wire.call("ElectLeaders v2", topic_partitions=None)["error_code"] == 42
-        route = ["mqtt", "route", "add", "--filter", "/a", "--topic", "a", "--admin", f"{node.host}:{node.ports['admin']}"]
+        route = ["mqtt", "route", "add", "--filter", "/a", "--topic", "a"]
+        route += ["--admin", f"{node.host}:{node.ports['admin']}"]
         assert "upgrade all nodes" in subprocess.run([binary(), *route], capture_output=True, text=True).stderr
 
     # A node that is down may be of any release. With it down, an upgraded node leads the metadata.
