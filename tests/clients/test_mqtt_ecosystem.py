@@ -134,7 +134,7 @@ def test_the_migration_guides_bridge_copies_more_retained_messages_than_mosquitt
     watcher = connect((node.host, node.mqtt_port), "watcher", level=5)
     subscribe_as_published(watcher, "moved/#")
     guide = (ROOT / "docs/mqtt.md").read_text().partition("## Moving from Mosquitto")[2]
-    lines = re.search(r"```\n(.*?)```", guide, re.S).group(1).replace("mainstem-1:1883", f"{node.host}:{node.mqtt_port}")
+    lines = re.search(r"```\n(.*?)```", guide, re.S)[1].replace("mainstem-1:1883", f"{node.host}:{node.mqtt_port}")
     mosquitto(*persistence, *map(str.strip, lines.splitlines()))
     assert {watcher.message() for _ in expected} == expected
 
