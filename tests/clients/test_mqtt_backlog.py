@@ -1,13 +1,16 @@
 """The limits on a session's backlog, and what subscribers cost that do not read."""
 
+import contextlib
 import itertools
 import socket
 import time
+from pathlib import Path
 
 import pytest
 
 from harness.history import Client, create_topic, numbered, produce
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
+from harness.packet_client import connect_packet, field, packet
 from harness.wait import until
 
 COUNT_MAX, BYTES_MAX, HOUR_MS = 30, 5000, 3_600_000
@@ -150,3 +153,37 @@ def test_without_budget_the_window_opens_with_the_first_acknowledgement(without_
     client.send(held[0][0])
     held += [client.hold() for _ in range(168)]
     assert [payload for _, payload in held] == numbered(0, 200)
+
+
+def anonymous_mb(node):
+    lines = Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1000
+
+
+def never_reading(node, client_id, qos):
+    """A subscriber of `feed/all` whose socket buffers hold less than 100 kB."""
+    connection = socket.socket()
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+    connection.connect(node.mqtt_addresses()[0])
+    connection.sendall(connect_packet(client_id) + packet(0x82, b"\0\1" + field("feed/all") + bytes([qos])))
+    assert connection.recv(9, socket.MSG_WAITALL)[-1] == qos
+    return connection
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("qos", [0, 1])
+def test_1000_subscribers_that_never_read_add_under_50_mb(make_broker, qos):
+    node = make_broker(f"never-read-{qos}", {"mqtt.write.stall.ms": 600_000})
+    publisher, reader, payloads = Client(node), Client(node), numbered(0, 3000, 1000)
+    publisher.store("feed/all", [b"creates the topic"])
+    assert reader.subscribe("feed/all", qos=qos) == [qos]
+    before = anonymous_mb(node)
+    with contextlib.ExitStack() as subscribers:
+        for number in range(1000):
+            subscribers.enter_context(never_reading(node, f"idle-{number}", qos))
+        publisher.store("feed/all", payloads)
+        assert reader.payloads(len(payloads)) == payloads
+        assert node.metric("mainstem_mqtt_connections") == 1002
+        assert anonymous_mb(node) - before < 50
+    node.stop()

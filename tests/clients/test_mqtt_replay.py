@@ -10,6 +10,7 @@ import time
 
 import pytest
 
+from harness.admin_wire import Wire
 from harness.device import Device
 from harness.history import Client, create_topic, numbered, produce
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho, PahoV311
@@ -173,6 +174,17 @@ def test_a_topic_that_is_created_later_is_followed(connect, t):
     assert client.subscribe(f"$replay/1h/{t}/#") == [1]
     connect().store(f"{t}/a", numbered(0, 3))
     assert client.payloads(3) == numbered(0, 3)
+
+
+def test_a_topic_that_is_closed_to_mqtt_has_no_history(broker, connect, t):
+    (outcome,) = Wire(broker.bootstrap).create_topics({t: 1}, {"mqtt.access": "write"})
+    assert outcome.code == 0
+    publisher, client = connect(), connect()
+    publisher.store(f"{t}/{t}", [b"closed"])
+    assert client.subscribe(f"$replay/earliest/+/{t}") == [1]
+    for payload in (b"first", b"second"):
+        publisher.store(f"{t}-open/{t}", [payload])
+        assert client.payloads(1) == [payload]
 
 
 def test_unsubscribe_ends_it_and_a_new_subscription_starts_again(connect, t):

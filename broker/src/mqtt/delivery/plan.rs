@@ -22,6 +22,9 @@ use crate::mqtt::{
 /// Lists of deliveries that are kept for the next read.
 const SPARE_LISTS_MAX: usize = 64;
 
+/// The place of a session that reads the records itself.
+const BEHIND: usize = usize::MAX;
+
 /// Who gets what. Kept between reads, so that its memory is.
 #[derive(Default)]
 pub(super) struct Plan {
@@ -104,22 +107,13 @@ impl Plan {
         if options.no_local && current.is_from(&entry.client_id) {
             return;
         }
+        let Some(place) = self.place_of(entry, subscription, current.partition) else {
+            return;
+        };
         // Even if it has expired: whether it is this session's to drop and count, and not that of its
         // catching up, only its queue knows.
         let message = current.message(&entry.client_id);
-        let Self {
-            places,
-            sessions,
-            spare,
-            ..
-        } = self;
-        // A replay has its own feeds, and gets its own copy.
-        let lane = subscription.replay_number().unwrap_or(entry.number);
-        let place = *places.entry(lane).or_insert_with(|| {
-            sessions.push((entry.clone(), spare.pop().unwrap_or_default()));
-            sessions.len() - 1
-        });
-        let deliveries = &mut sessions[place].1;
+        let deliveries = &mut self.sessions[place].1;
         match deliveries.last_mut() {
             Some(last) if last.token.offset == offset => last.merge(subscription),
             _ => {
@@ -132,6 +126,27 @@ impl Plan {
                 self.planned += 1;
             }
         }
+    }
+
+    /// The place in `sessions` for a subscription's deliveries; a replay has its own. `None` if its
+    /// feed is behind: that goes live only above all that the dispatcher has begun.
+    fn place_of(
+        &mut self,
+        entry: &Arc<SessionEntry>,
+        subscription: &Subscription,
+        partition: PartitionId,
+    ) -> Option<usize> {
+        let replay = subscription.replay_number();
+        let place = self.places.entry(replay.unwrap_or(entry.number));
+        let place = *place.or_insert_with(|| {
+            if entry.state.lock().inbox.is_behind((replay, partition)) {
+                return BEHIND;
+            }
+            let deliveries = self.spare.pop().unwrap_or_default();
+            self.sessions.push((entry.clone(), deliveries));
+            self.sessions.len() - 1
+        });
+        (place != BEHIND).then_some(place)
     }
 
     fn add_group(&mut self, group: &Arc<Group>, current: &mut Current<'_>) {

@@ -205,6 +205,13 @@ impl Inbox {
         self.own.retain_feeds(keep);
     }
 
+    /// Whether a feed of a replay, or else of the plain subscriptions, is behind.
+    pub(crate) fn is_behind(&mut self, (replay, partition): (Option<u64>, PartitionId)) -> bool {
+        let lane = self.lane_mut(replay).filter(|lane| !lane.behind.is_empty());
+        let feed = lane.and_then(|lane| lane.feeds.get(&partition));
+        feed.is_some_and(|feed| matches!(feed.mode, Mode::Behind(_)))
+    }
+
     /// Forgets the feed of a partition that is gone.
     pub(crate) fn remove_feed(&mut self, (replay, partition): (Option<u64>, PartitionId)) {
         if let Some(lane) = self.lane_mut(replay) {
