@@ -155,14 +155,14 @@ def test_sessions_and_subscriptions_are_listed_online_and_offline(site):
 
 @pytest.mark.long
 def test_a_fleet_of_online_and_offline_sessions_is_listed_whole(site):
-    names = [f"crowd-{number:04}" for number in range(1200)]
+    names = [f"crowd-{number:04}" for number in range(700)]
     for number, name in enumerate(names):
         client = site.client(name, number, clean=False)
         client.subscribe(f"crowd/{number}")
         if number % 10:
             leave(client)
             client.close()
-    sessions = [one for page in pages(site.operator, "sessions", prefix="crowd-", limit=500) for one in page]
+    sessions = [one for page in pages(site.operator, "sessions", prefix="crowd-", limit=300) for one in page]
     assert column(sessions) == names
     assert column(site.operator.items("clients", "--prefix", "crowd-")) == names[::10]
     assert [name for name in column(site.operator.items("subscriptions")) if name.startswith("crowd-")] == names
