@@ -72,15 +72,6 @@ impl BatchKind {
 // === impl InternalTopic ===
 
 impl InternalTopic {
-    /// Gives every committed record of every partition to `each`, in the order of the partition. One
-    /// that cannot be read to its end fails: nothing is served of its keys, so that what was kept of
-    /// them is not taken for gone; the rest of the node serves.
-    pub(crate) async fn replay(&self, each: &mut (dyn FnMut(ReplayRecord<'_>) + Send)) {
-        for index in (0..self.partition_count()).map(PartitionIndex) {
-            self.load(index, each).await;
-        }
-    }
-
     /// Whether all of a partition is on this node alone, so that no other can help to read it.
     pub(crate) fn can_load(&self, index: PartitionIndex) -> bool {
         let (id, image) = (self.partition_id(index), self.core.image());
@@ -92,7 +83,9 @@ impl InternalTopic {
         is_whole && is_decided && self.is_only_here(index)
     }
 
-    /// As [`InternalTopic::replay`], for one partition. Returns where it ends, unless it has failed.
+    /// Gives every committed record of a partition to `each`, in order, and returns where it ends. One
+    /// that cannot be read to its end fails: nothing is served of its keys, so that what was kept of
+    /// them is not taken for gone; the rest of the node serves.
     pub(crate) async fn load(
         &self,
         index: PartitionIndex,

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use mainstem_env::BoxFuture;
-use mainstem_log::{AppendError, Appended, Partition};
+use mainstem_log::{AppendError, Partition};
 use mainstem_record::PartitionId;
 
-use super::{PublishError, hub::Hub, mapping::is_retained, retained::Pending, session::Admission};
+use super::{hub::Hub, mapping::is_retained, retained::Pending, session::Admission};
 use crate::routing::{
-    AccessTicket, Appender, Enqueued, Leader, Outcome, Then, is_undecided,
+    AccessTicket, Appender, Enqueued, Leader, Then, is_undecided,
     wire::{Item, What},
 };
 
@@ -68,7 +68,7 @@ impl Hub {
             What::Records(_) => false,
         };
         let retained = match is_retained {
-            true => match self.begin_retained(partition).await {
+            true => match self.retained.begin(partition).await {
                 Ok(pending) => Some(pending),
                 Err(_) => return LocalAppend::failed(AppendError::NotLeader),
             },
@@ -87,33 +87,6 @@ impl Hub {
             });
         LocalAppend { ticket, retained }
     }
-
-    /// What is retained has its entry before its append is answered.
-    fn then_retain(self: &Arc<Self>, id: PartitionId, append: LocalAppend) -> Enqueued {
-        let then = append.retained.map(|pending| {
-            let hub = self.clone();
-            let then: Then =
-                Box::new(move |appended| Box::pin(hub.retain_stored(id, appended, pending)));
-            then
-        });
-        let ticket = append.ticket;
-        Enqueued { ticket, then }
-    }
-
-    async fn retain_stored(
-        self: Arc<Self>,
-        id: PartitionId,
-        appended: Appended,
-        pending: Pending,
-    ) -> Outcome {
-        match self.retain_appended(id, appended.base_offset).await {
-            Err(PublishError::Transient(_)) => Err(AppendError::NotLeader),
-            _ => {
-                pending.finish();
-                Ok(appended)
-            }
-        }
-    }
 }
 
 impl Appender for Hub {
@@ -128,9 +101,7 @@ impl Appender for Hub {
     ) -> BoxFuture<'static, Vec<Enqueued>> {
         Box::pin(async move {
             let appends = self.enqueue_items(partition, items).await.into_iter();
-            appends
-                .map(|append| self.then_retain(partition, append))
-                .collect()
+            appends.map(LocalAppend::into_enqueued).collect()
         })
     }
 }
@@ -138,6 +109,22 @@ impl Appender for Hub {
 // === impl LocalAppend ===
 
 impl LocalAppend {
+    /// A retained publish is answered when its entry is durable.
+    fn into_enqueued(self) -> Enqueued {
+        let then = self.retained.map(|pending| -> Then {
+            Box::new(|appended| {
+                Box::pin(async move {
+                    let stored = pending.stored_at(appended.base_offset).await;
+                    stored
+                        .map(|()| appended)
+                        .map_err(|_| AppendError::NotLeader)
+                })
+            })
+        });
+        let ticket = self.ticket;
+        Enqueued { ticket, then }
+    }
+
     fn failed(error: AppendError) -> Self {
         Self {
             ticket: Err(error),

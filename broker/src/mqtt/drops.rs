@@ -21,7 +21,7 @@ pub(crate) enum Dropped {
     Header,
     /// A QoS 0 publish that its partition rejected.
     Shed,
-    /// A new retained topic beyond the limit; the message itself is stored.
+    /// A new retained topic beyond the limit, or a last value that is too large; the message itself is stored.
     RetainedLimit,
     /// A will that could not be stored.
     Will,

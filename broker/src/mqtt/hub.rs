@@ -30,8 +30,6 @@ use crate::{
 
 /// The internal topic of sessions.
 const SESSIONS_TOPIC: &str = "__mqtt_sessions";
-/// The internal topic of retained messages.
-const RETAINED_TOPIC: &str = "__mqtt_retained";
 /// One day in milliseconds.
 const DAY_MS: i64 = 86_400_000;
 
@@ -50,7 +48,7 @@ pub(crate) struct Hub {
     pub(crate) trie: RwLock<Trie<Target>>,
     pub(crate) delivery: Deliverer,
     pub(crate) shares: Shares,
-    pub(crate) retained: Retained,
+    pub(crate) retained: Arc<Retained>,
     /// `__mqtt_sessions`.
     pub(crate) store: InternalTopic,
     /// What all nodes write to it.
@@ -77,9 +75,8 @@ impl Hub {
     ) -> Result<Arc<Self>, BrokerError> {
         let config = &core.config.mqtt;
         let store = InternalTopic::open(core, SESSIONS_TOPIC, config.sessions_partitions).await?;
-        let retained =
-            InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
         let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
+        let retained = Retained::open(core, metrics.clone()).await?;
         let hub = Arc::new(Self {
             core: core.clone(),
             delivery: Deliverer::new(core, &metrics),
@@ -91,7 +88,7 @@ impl Hub {
             online: DashMap::new(),
             trie: RwLock::default(),
             shares: Shares::new(&store)?,
-            retained: Retained::new(retained, config.retained_messages_max),
+            retained,
             owners: Owners::new(store.clone()),
             store,
             timers: Timers::new(core.env.clone()),
@@ -104,11 +101,7 @@ impl Hub {
         });
         let appender = Arc::downgrade(&hub);
         hub.core.serve_appends(appender);
-        if !core.is_cluster() {
-            hub.retained.replay().await;
-            hub.repair_retained().await;
-        }
-        core.spawn("mqtt retained", hub.clone().follow_retained_in_cluster());
+        hub.retained.start().await;
         hub.load_sessions().await;
         hub.serve_releases();
         core.spawn("mqtt stalls", hub.clone().watch_for_stalls());
@@ -118,20 +111,8 @@ impl Hub {
         Shares::start(&hub);
         core.spawn("mqtt metadata", hub.follow_metadata());
         core.spawn("mqtt timers", hub.clone().run_timers());
-        core.spawn("mqtt retained", hub.clone().keep_retained());
         core.spawn("mqtt checkpoints", hub.clone().run_checkpoints());
         Ok(hub)
-    }
-
-    async fn follow_retained_in_cluster(self: Arc<Self>) {
-        let mut changes = self.core.metadata.changes();
-        while !self.core.is_cluster() {
-            let changed = self.core.stop.run_until_cancelled(changes.changed()).await;
-            if !matches!(changed, Some(Ok(()))) {
-                return;
-            }
-        }
-        self.follow_retained();
     }
 
     /// A topic keeps the retention that it was created with, and one day may as well be an

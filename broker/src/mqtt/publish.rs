@@ -220,9 +220,8 @@ impl Hub {
         })
     }
 
-    /// Appends. A publish that is to be retained is seen to by a task, so that the retained view
-    /// follows the log even if the connection ends meanwhile; the leader of the partition derives
-    /// the entry, so that one node at a time decides for a topic.
+    /// Appends. A task waits for the entry of a retained publish, so that it keeps its place within the
+    /// limits even if the connection ends meanwhile.
     pub(crate) async fn enqueue(
         self: &Arc<Self>,
         access: &PartitionAccess,
@@ -238,41 +237,27 @@ impl Hub {
                 .map_err(failed);
         };
         let room = self.retained.room_for(&candidate).await;
-        let leader = match access {
-            PartitionAccess::Local(partition) => Some(partition.clone()),
-            PartitionAccess::Remote(forwarder) => match self.core.leader(forwarder.id()) {
-                Leader::Here(partition) => Some(partition),
-                _ => None,
-            },
-        };
-        // The first one of a partition takes long: others in the queue must not wait for it.
-        let pending = match &leader {
-            Some(partition) => Some(self.begin_retained(partition).await?),
-            None => None,
+        let pending = match access {
+            PartitionAccess::Local(partition) => Some(self.retained.begin(partition).await?),
+            // The leader answers when the entry is durable. The first retained publish to a partition
+            // takes long, and others in the forwarding queue must not wait for it.
+            PartitionAccess::Remote(forwarder) => {
+                if let Leader::Here(partition) = self.core.leader(forwarder.id()) {
+                    self.retained.begin(&partition).await?.cancel();
+                }
+                None
+            }
         };
         let ticket = access.append(append).await.map_err(failed)?;
         let (reply, receiver) = oneshot::channel();
-        let (hub, access) = (self.clone(), access.clone());
         self.core.spawn("mqtt retained", async move {
-            let result = match (ticket.await, access) {
-                (Err(error), _) => Err(append_error(&error)),
-                (Ok(appended), PartitionAccess::Local(partition)) => {
-                    hub.retain(candidate, partition.id(), &appended).await
-                }
-                // Whoever has appended it has derived its entry.
-                (Ok(appended), PartitionAccess::Remote(forwarder)) => {
-                    hub.retained_by_leader(candidate, forwarder.id(), &appended);
-                    Ok(())
-                }
+            let result = match (ticket.await, pending) {
+                (Ok(appended), Some(pending)) => pending.stored_at(appended.base_offset).await,
+                (outcome, _) => outcome.map(drop).map_err(failed),
             };
-            if let Some(pending) = pending
-                && !matches!(result, Err(PublishError::Transient(_)))
-            {
-                pending.finish();
-            }
+            drop((candidate, room));
             // Nobody waits any more if the connection has ended.
             let _ = reply.send(result);
-            drop(room);
         });
         Ok(Enqueued::Task(receiver))
     }

@@ -106,7 +106,8 @@ impl Hub {
         let user = self.author_of(user);
         let partition = self.partition(&destination, &publish.topic)?;
         let candidate = self
-            .admit_retained(&mut publish, (&caller.client_id, user), may_be_rejected)
+            .retained
+            .admit(&mut publish, &caller.client_id, may_be_rejected)
             .await?;
         let record = encode(&Encode {
             key: destination.key(&publish.topic),

@@ -1,4 +1,4 @@
-//! Retained messages. Every node knows all of them, so no other is asked.
+//! Retained messages. Every node has an index of all of them.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::{
 use crate::{
     caller::Caller,
     mqtt::{
-        MessageProperties, Publish, QoS, SubscribeFilter,
+        MessageProperties, Publish, PublishError, QoS,
         limits::RETAINED_SCAN_STEP,
         retained::RetainedEntry,
         topic::{self, ParsedFilter},
@@ -22,6 +22,10 @@ use crate::{
 };
 
 const INCOMPLETE: &str = "some retained messages are not loaded";
+
+fn unreadable(error: PublishError) -> Error {
+    Error::Unavailable(format!("failed to read retained messages: {error}"))
+}
 
 impl MqttAdmin {
     /// The retained messages that `filter` matches, by topic.
@@ -39,13 +43,12 @@ impl MqttAdmin {
         let mut collector = Collector::new(range.limit);
         let mut after: Option<Arc<str>> = range.after.map(Arc::from);
         for step in 1.. {
-            let (found, now_ms) = (
-                hub.retained.page(filter, after.as_ref()),
-                hub.core.env.wall_ms(),
-            );
+            // One more than fits tells the collector that another page follows.
+            let found = hub.retained.page(filter, after.as_deref(), range.limit + 1);
+            let found = found.await.map_err(unreadable)?;
             let has_room = found.entries.iter().all(|entry| {
                 collector.examine(&entry.topic, || {
-                    (!entry.message.is_expired(now_ms)).then(|| Retained {
+                    Some(Retained {
                         topic: entry.topic.to_string(),
                         qos: entry.message.qos as u8,
                         payload_bytes: entry.message.payload.len(),
@@ -127,8 +130,8 @@ impl MqttAdmin {
     async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {
         check_topic(name)?;
         let (hub, is_complete) = (&self.0.hub, self.load_retained(name).await);
-        let entry = hub.retained.page(name, None).entries.pop();
-        let entry = entry.filter(|entry| !entry.message.is_expired(hub.core.env.wall_ms()));
+        let page = hub.retained.page(name, None, 1).await;
+        let entry = page.map_err(unreadable)?.entries.pop();
         entry.ok_or_else(|| match is_complete {
             true => Error::NotFound("this topic has no retained message".to_owned()),
             false => Error::Unavailable(INCOMPLETE.to_owned()),
@@ -137,15 +140,8 @@ impl MqttAdmin {
 
     /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
     async fn load_retained(&self, filter: &str) -> bool {
-        let filter = SubscribeFilter {
-            filter: filter.to_owned(),
-            qos: QoS::AtMostOnce,
-            no_local: false,
-            retain_as_published: false,
-            retain_handling: 0,
-            subscription_id: None,
-        };
-        self.0.hub.retained_known(&[filter]).await;
-        !self.0.hub.retained.is_any_silent()
+        let retained = &self.0.hub.retained;
+        retained.catch_up(&[filter]).await;
+        !retained.is_any_silent()
     }
 }

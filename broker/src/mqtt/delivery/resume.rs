@@ -165,9 +165,10 @@ impl Hub {
         match &flight.source {
             // A retained message that was replaced since has come as an ordinary one.
             FlightSource::Retained(topic) => {
-                Ok(self
+                let message = self
                     .retained
-                    .message(topic, flight.partition, flight.offset))
+                    .message(topic, flight.partition, flight.offset);
+                Box::pin(message).await.map_err(drop)
             }
             FlightSource::Feed | FlightSource::Shared(_) => {
                 self.delivery

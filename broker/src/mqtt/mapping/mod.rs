@@ -11,7 +11,7 @@ mod reach;
 mod record;
 mod topic_of;
 
-use mainstem_config::{MqttAccess, OVERFLOW_TOPIC, TopicConfig};
+use mainstem_config::{MqttAccess, MqttRetained, OVERFLOW_TOPIC, TopicConfig};
 use mainstem_metadata::{Image, RouteTarget, Topic};
 
 pub(crate) use handover::{Handovers, shares_topics};
@@ -72,12 +72,13 @@ pub(crate) fn goes_to_overflow(image: &Image, mqtt_topic: &str) -> bool {
 
 /// What MQTT clients may do with a Kafka topic. Without `mqtt.access`: everything, except with
 /// internal topics, names that begin with `_`, and compacted topics, which hold other people's
-/// configuration and changelogs.
+/// configuration and changelogs unless `mqtt.retained` says that they are for MQTT.
 pub(crate) fn access(topic: &Topic, config: &TopicConfig) -> MqttAccess {
     if topic.internal {
         return MqttAccess::None;
     }
-    let closed = topic.name.starts_with('_') || config.cleanup.compact;
+    let is_last_value = config.mqtt_retained == MqttRetained::LastValue;
+    let closed = topic.name.starts_with('_') || (config.cleanup.compact && !is_last_value);
     config.mqtt_access.unwrap_or(if closed {
         MqttAccess::None
     } else {

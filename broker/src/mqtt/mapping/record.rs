@@ -172,7 +172,12 @@ impl<'a> View<'a> {
         QoS::from_bits((self.record.attributes >> QOS_SHIFT) & 0b11).unwrap_or(QoS::AtLeastOnce)
     }
 
-    /// Only an MQTT publish is retained.
+    /// Whether the record has a key, even an empty one.
+    pub(crate) fn has_key(&self) -> bool {
+        self.record.key.is_some()
+    }
+
+    /// The RETAIN flag, which only an MQTT publish has.
     pub(crate) fn retain(&self) -> bool {
         self.is_mqtt && self.record.attributes & RETAIN_BIT != 0
     }

@@ -1,404 +1,415 @@
-//! From the log to the retained view.
+//! From the records of a partition to entries. One task per partition does it on the leader, in the
+//! order of the log and in batches.
+//!
+//! The task has two cursors. Records with the RETAIN flag are derived up to the high watermark, because
+//! their publishers wait for that. With `mqtt.retained=last-value`, all keyed records are derived up to
+//! the last stable offset.
 
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
-use mainstem_log::{Appended, Partition};
-use mainstem_record::{Offset, PartitionId, TimestampMs, murmur2};
+use mainstem_config::MqttRetained;
+use mainstem_log::{Chunk, Partition, Read};
+use mainstem_metadata::Topic;
+use mainstem_record::{BatchHeader, Batches, LeaderEpoch, Offset, PartitionId, TimestampMs};
 
 use super::{
-    Candidate, Place, Retained,
-    records::{Key, decode_entry, decode_mark, encode_entry},
-    view::{Change, RetainedEntry},
+    Place, Retained,
+    admit::Reservation,
+    records::{Entry, Key, encode_progress},
+    source::{Source, has_led_since},
+    store::{Writes, Written, advanced, bytes_of, unavailable},
 };
 use crate::{
-    coordinator::{KeyValue, ReplayRecord},
+    Isolation,
+    coordinator::KeyValue,
     mqtt::{
         PublishError,
-        delivery::{Reading, Scan, Scanned, scan},
-        hub::Hub,
-        limits::{
-            FOLLOW_READ_BYTES, RETAINED_SCAN_STEP, RETAINED_STRIPES, RETAINED_SWEEP_INTERVAL,
-            RETRY_PAUSE,
-        },
-        session::append_error,
+        delivery::{Scan, Scanned, partitions_of, scan},
+        drops::Dropped,
+        limits::{FOLLOW_READ_BYTES, RETAINED_PAGE_BYTES, RETRY_PAUSE, STORED_PACKET_BYTES_MAX},
+        mapping,
     },
-    routing::Leader,
 };
 
-// === impl Hub ===
-
-impl Hub {
-    /// A retained publish is committed: its entry is durable when this returns.
-    pub(crate) async fn retain(
-        &self,
-        mut candidate: Candidate,
-        partition: PartitionId,
-        appended: &Appended,
-    ) -> Result<(), PublishError> {
-        let _held = (candidate.reservation.take(), candidate.turn.take());
-        match self.entry_of(candidate, partition, appended) {
-            Some(entry) => self.derive_surely(entry).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Tries again as long as this node leads the partition: the record is there, and a repeat of its
-    /// publish would not be derived.
-    async fn derive_surely(&self, entry: RetainedEntry) -> Result<(), PublishError> {
-        loop {
-            let derived = self.derive(entry.clone()).await;
-            let may_pass = matches!(derived, Err(PublishError::Transient(_)));
-            if !may_pass || self.core.stop.is_cancelled() || !self.core.leads(entry.partition) {
-                return derived;
-            }
-            self.core.env.sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// A retained publish was committed by whoever leads, who has derived its entry: who subscribes
-    /// here next gets it, although the entry may still be on its way.
-    pub(crate) fn retained_by_leader(
-        &self,
-        mut candidate: Candidate,
-        partition: PartitionId,
-        appended: &Appended,
-    ) {
-        let _held = (candidate.reservation.take(), candidate.turn.take());
-        if let Some(entry) = self.entry_of(candidate, partition, appended) {
-            let _ = self.take_retained(entry);
-        }
-    }
-
-    /// Takes an entry into the view.
-    fn take_retained(&self, entry: RetainedEntry) -> Change {
-        let retained = &self.retained;
-        let change = retained.view.write().apply(entry);
-        self.metrics.retained.set(retained.len() as i64);
-        change
-    }
-
-    /// `None` for a repeat of QoS 2 whose place is no longer known: its entry was derived with it.
-    fn entry_of(
-        &self,
-        candidate: Candidate,
-        partition: PartitionId,
-        appended: &Appended,
-    ) -> Option<RetainedEntry> {
-        let now = TimestampMs(self.core.env.wall_ms());
-        let place = Place {
-            partition,
-            offset: appended.base_offset,
-            timestamp: appended.log_append_time.unwrap_or(now),
-        };
-        (place.offset >= Offset::ZERO).then(|| candidate.into_entry(place))
-    }
-
-    async fn derive(&self, mut entry: RetainedEntry) -> Result<(), PublishError> {
-        let retained = &self.retained;
-        let topic = entry.topic.clone();
-        let stripe = murmur2(topic.as_bytes()).unsigned_abs() as usize % RETAINED_STRIPES;
-        let ticket = {
-            let _order = retained.stripes[stripe].lock().await;
-            match self.take_retained(entry.clone()) {
-                Change::Set | Change::Deleted => {}
-                // Another node may have read more of the log than this one.
-                Change::Absent if self.core.is_cluster() => {}
-                // Who subscribes elsewhere must find what replaced it, which may still be on its way.
-                Change::Nothing if self.core.is_cluster() => match retained.unlogged(&topic) {
-                    Some(standing) => entry = standing,
-                    None => return Ok(()),
-                },
-                Change::Absent | Change::Nothing | Change::Late => return Ok(()),
-            }
-            let partition = retained.store.partition_of(topic.as_bytes());
-            let ticket = retained
-                .store
-                .append_anywhere(partition, records_of(&entry))
-                .await;
-            ticket
-                .map_err(|code| self.unavailable(retained.store.partition_id(partition), &code))?
-        };
-        ticket
-            .await
-            .map(|_| ())
-            .map_err(|error| append_error(&error))
-    }
-
-    /// Derives the entries of what is committed from `from` on.
-    pub(super) async fn repair_partition(
-        &self,
-        opened: &Partition,
-        mut from: Offset,
-    ) -> Result<(), PublishError> {
-        let partition = opened.id();
-        let end = opened.ends().committed_end;
-        // The latest of each topic: others must not see again what was replaced long ago.
-        let mut latest = BTreeMap::new();
-        while from < end {
-            let chunk = match self
-                .delivery
-                .read_log(partition, from, FOLLOW_READ_BYTES)
-                .await
-            {
-                Reading::Chunk(chunk) if chunk.next > from => chunk,
-                Reading::Gap(next, _) if next > from => {
-                    from = next;
-                    continue;
-                }
-                Reading::Retry => {
-                    return Err(self.unavailable(partition, &"failed to read the log"));
-                }
-                _ => break,
-            };
-            for entry in self.retained_in(partition, from, &chunk) {
-                latest.insert(entry.topic.clone(), entry);
-            }
-            from = chunk.next;
-            if latest.len() >= self.retained.messages_max {
-                self.derive_all(std::mem::take(&mut latest)).await?;
-            }
-        }
-        self.derive_all(latest).await
-    }
-
-    async fn derive_all(
-        &self,
-        entries: BTreeMap<Arc<str>, RetainedEntry>,
-    ) -> Result<(), PublishError> {
-        for entry in entries.into_values() {
-            self.derive(entry).await?;
-        }
-        Ok(())
-    }
-
-    /// Derives the entry of a retained record that is committed at `offset`.
-    pub(crate) async fn retain_appended(
-        &self,
-        id: PartitionId,
-        offset: Offset,
-    ) -> Result<(), PublishError> {
-        if self.core.partition(id).is_err() {
-            return Err(self.unavailable(id, &"this node is no longer the leader"));
-        }
-        if offset < Offset::ZERO {
-            // A repeat of QoS 2 whose place is no longer known: its entry was derived with it.
-            return Ok(());
-        }
-        let chunk = match self.delivery.read_log(id, offset, 1).await {
-            Reading::Chunk(chunk) => chunk,
-            Reading::Retry => {
-                return Err(self.unavailable(id, &"failed to read the log"));
-            }
-            Reading::Gap(..) | Reading::Gone => return Ok(()),
-        };
-        let entries = self.retained_in(id, offset, &chunk);
-        match entries.into_iter().find(|entry| entry.offset == offset) {
-            Some(entry) => self.derive_surely(entry).await,
-            None => Ok(()),
-        }
-    }
-
-    fn retained_in(
-        &self,
-        partition: PartitionId,
-        from: Offset,
-        chunk: &mainstem_log::Chunk,
-    ) -> Vec<RetainedEntry> {
-        let mut found = Vec::new();
-        let image = self.core.image();
-        let Some(topic) = image.topic_by_id(partition.topic) else {
-            return found;
-        };
-        let how = Scan {
-            kafka_topic: &topic.name,
-            partition,
-            image: &image,
-            decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
-            metrics: &self.metrics,
-        };
-        scan(&how, chunk, from, &mut String::new(), |scanned| {
-            if scanned.view.retain() {
-                let candidate = Candidate::from_record(scanned);
-                let place = Place {
-                    partition,
-                    offset: scanned.offset,
-                    timestamp: scanned.timestamp,
-                };
-                found.push(candidate.into_entry(place));
-            }
-            ControlFlow::Continue(())
-        });
-        found
-    }
-
-    /// Looks at what former leaders have left, moves marks up and sweeps expired messages, until the
-    /// node ends.
-    pub(crate) async fn keep_retained(self: Arc<Self>) {
-        let mut after = None;
-        let mut led = self.core.led_changes();
-        let mut due = self.core.env.now() + RETAINED_SWEEP_INTERVAL;
-        loop {
-            let pause = due.saturating_sub(self.core.env.now());
-            let is_due = tokio::select! {
-                biased;
-                () = self.core.stop.cancelled() => return,
-                () = self.core.env.sleep(pause) => true,
-                () = self.retained.has_overtaken.notified() => {
-                    self.write_overtaken().await;
-                    continue;
-                }
-                changed = led.changed() => match changed {
-                    Ok(()) => false,
-                    Err(_) => return,
-                },
-            };
-            self.repair_retained().await;
-            if !is_due {
-                continue;
-            }
-            due = self.core.env.now() + RETAINED_SWEEP_INTERVAL;
-            self.write_overtaken().await;
-            self.advance_marks().await;
-            self.forget_marks().await;
-            loop {
-                let now_ms = self.core.env.wall_ms();
-                let (expired, next) =
-                    self.retained
-                        .view
-                        .read()
-                        .expired(after.as_ref(), RETAINED_SCAN_STEP, now_ms);
-                for entry in expired {
-                    self.forget_expired(entry).await;
-                }
-                after = next;
-                if after.is_none() || self.core.stop.is_cancelled() {
-                    break;
-                }
-                tokio::task::yield_now().await;
-            }
-        }
-    }
-
-    /// Writes the latest of those topics once more of which the log has something earlier behind it.
-    async fn write_overtaken(&self) {
-        let topics = std::mem::take(&mut *self.retained.overtaken.lock());
-        for topic in topics {
-            let stripe = murmur2(topic.as_bytes()).unsigned_abs() as usize % RETAINED_STRIPES;
-            let _order = self.retained.stripes[stripe].lock().await;
-            let standing = self.retained.view.read().standing(&topic);
-            let records = match &standing {
-                Some(entry) => records_of(entry),
-                None => vec![tombstone(&topic)],
-            };
-            let store = &self.retained.store;
-            let partition = store.partition_of(topic.as_bytes());
-            if store.append_anywhere(partition, records).await.is_err() {
-                // With the next sweep.
-                self.retained.overtaken.lock().insert(topic);
-            }
-        }
-    }
-
-    async fn forget_expired(&self, entry: RetainedEntry) {
-        if let Leader::At(_) | Leader::Nobody = self.core.leader(entry.partition) {
-            // Who leads the partition does it for all.
-            return;
-        }
-        let topic = entry.topic.clone();
-        let stripe = murmur2(topic.as_bytes()).unsigned_abs() as usize % RETAINED_STRIPES;
-        let _order = self.retained.stripes[stripe].lock().await;
-        {
-            let mut view = self.retained.view.write();
-            // A newer one may have come meanwhile.
-            if view
-                .get(&topic)
-                .is_none_or(|known| known.place() != entry.place())
-            {
-                return;
-            }
-            view.remove(&topic);
-            self.metrics.retained.set(view.len() as i64);
-        }
-        let records = records_of(&RetainedEntry::deletion(&topic, entry.place()));
-        let partition = self.retained.store.partition_of(topic.as_bytes());
-        // What remains has expired, and is swept again after the next start.
-        let _ = self
-            .retained
-            .store
-            .append_anywhere(partition, records)
-            .await;
-    }
+/// The topics whose last values are retained, as of a version of the metadata.
+#[derive(Default)]
+pub(super) struct LastValueTopics {
+    version: Option<u64>,
+    topics: Arc<[Arc<Topic>]>,
 }
 
-/// What `__mqtt_retained` gets of an entry. Of a deletion first what has deleted the message: who still learns
-/// of an earlier publish knows then that it is over. Compaction leaves the tombstone, and in the end nothing.
-fn records_of(entry: &RetainedEntry) -> Vec<KeyValue> {
-    let mut records = vec![KeyValue {
-        key: Key::Topic(&entry.topic).encode(),
-        value: Some(encode_entry(entry)),
-    }];
-    if entry.message.payload.is_empty() {
-        records.push(tombstone(&entry.topic));
-    }
-    records
+/// Which records a pass over the log derives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Those with the RETAIN flag.
+    Flagged,
+    /// Keyed ones below the last stable offset, unless they were aborted.
+    Stable,
+    /// Keyed ones that belong to no transaction, up to the high watermark.
+    Ahead,
 }
 
-fn tombstone(topic: &str) -> KeyValue {
-    KeyValue {
-        key: Key::Topic(topic).encode(),
-        value: None,
-    }
+/// The latest record of an MQTT topic in one read.
+struct Derived {
+    place: Place,
+    records: Vec<KeyValue>,
+    is_deletion: bool,
+    /// It was checked against the limits when it was published.
+    is_admitted: bool,
 }
 
-// === impl Candidate ===
+/// By MQTT topic.
+type Latest = BTreeMap<String, Derived>;
 
-impl Candidate {
-    fn from_record(scanned: &Scanned<'_>) -> Self {
-        let message = scanned.message("");
-        let publisher = scanned.view.publisher().unwrap_or_default();
-        Self {
-            topic: message.topic,
-            payload: message.payload,
-            qos: message.qos,
-            properties: message.properties,
-            publisher: String::from_utf8_lossy(publisher).into_owned(),
-            user: scanned.view.user(),
-            reservation: None,
-            turn: None,
+// === impl Pass ===
+
+impl Pass {
+    fn isolation(self) -> Isolation {
+        match self {
+            Self::Stable => Isolation::ReadCommitted,
+            Self::Flagged | Self::Ahead => Isolation::ReadUncommitted,
         }
+    }
+
+    /// Removes the batches that have nothing for this pass, so that they are not decoded.
+    fn narrow(self, chunk: &mut Chunk) {
+        let is_wanted = |header: &BatchHeader| match self {
+            Self::Flagged => header.attributes.is_mqtt(),
+            Self::Stable => true,
+            Self::Ahead => !header.attributes.is_transactional(),
+        };
+        let batches = chunk.batches.drain(..).flat_map(Batches::new).flatten();
+        let wanted = batches.filter_map(|(header, bytes)| is_wanted(&header).then_some(bytes));
+        chunk.batches = wanted.collect();
     }
 }
 
 // === impl Retained ===
 
 impl Retained {
-    /// `leads`: whether this node leads a partition, and so knows best what is retained of it.
-    pub(super) fn apply_record(
-        &self,
-        record: &ReplayRecord<'_>,
-        leads: impl Fn(PartitionId) -> bool,
-    ) -> Option<()> {
-        match (Key::decode(record.key)?, record.value) {
-            (Key::Topic(topic), Some(value)) => {
-                let entry = decode_entry(topic, value)?;
-                let mut view = self.view.write();
-                let is_ours = |latest: Place| leads(latest.partition);
-                if view.apply(entry) == Change::Late && view.latest(topic).is_some_and(is_ours) {
-                    self.overtaken.lock().insert(topic.into());
-                    self.has_overtaken.notify_one();
+    /// The topics with `mqtt.retained=last-value` that subscribers may read.
+    pub(super) fn last_value_topics(&self) -> Arc<[Arc<Topic>]> {
+        let image = self.core.image();
+        let mut known = self.last_value_topics.lock();
+        if known.version < Some(image.version) {
+            let topics = image.topics_by_id.values();
+            let topics = topics.filter(|topic| self.retains_last_values(topic));
+            known.topics = topics.cloned().collect();
+            known.version = Some(image.version);
+        }
+        known.topics.clone()
+    }
+
+    fn retains_last_values(&self, topic: &Topic) -> bool {
+        // Most topics do not have the key, and their configs need not be resolved.
+        topic.configs.contains_key("mqtt.retained") && {
+            let config = self.core.topic_config(topic);
+            config.mqtt_retained == MqttRetained::LastValue
+                && mapping::is_readable(mapping::access(topic, &config))
+        }
+    }
+
+    pub(super) fn reads_uncommitted(&self, topic: &Topic) -> bool {
+        self.core.topic_config(topic).mqtt_isolation == mainstem_config::Isolation::ReadUncommitted
+    }
+
+    /// Where a subscription starts in a partition that ends at `end`. Last values behind an open
+    /// transaction are not retained yet, so it starts before them; it would never get them otherwise.
+    pub(crate) async fn start_of(&self, topic: &Topic, id: PartitionId, end: Offset) -> Offset {
+        if !self.retains_last_values(topic) || self.reads_uncommitted(topic) {
+            return end;
+        }
+        let ends = Box::pin(self.core.leader_ends(id)).await;
+        ends.map_or(end, |ends| ends.stable_end.min(end))
+    }
+
+    /// Wakes the tasks and the sweep when leaders, topics or configs change.
+    pub(super) async fn watch_metadata(self: Arc<Self>) {
+        let (mut metadata, mut led) = (self.core.metadata.changes(), self.core.led_changes());
+        loop {
+            for topic in self.last_value_topics().iter() {
+                for id in partitions_of(topic).filter(|id| self.core.leads(*id)) {
+                    self.source(id);
                 }
             }
-            (Key::Topic(topic), None) => {
-                self.view.write().remove_logged(topic);
+            for source in self.all_sources() {
+                source.wake.notify_one();
             }
-            (Key::Mark(partition), Some(value)) => {
-                self.learn_mark(partition, Some(decode_mark(value)?));
-            }
-            (Key::Mark(partition), None) => {
-                self.learn_mark(partition, None);
-                self.view.write().forget_partition(partition);
+            self.sweep.notify_one();
+            let changed = tokio::select! {
+                biased;
+                changed = metadata.changed() => changed,
+                changed = led.changed() => changed,
+            };
+            if changed.is_err() {
+                return;
             }
         }
-        Some(())
+    }
+
+    /// The task of a source.
+    pub(super) async fn derive(self: Arc<Self>, source: Arc<Source>) {
+        let mut loaded_since = None;
+        loop {
+            let Ok(partition) = self.core.partition(source.id) else {
+                source.wake.notified().await;
+                continue;
+            };
+            if let Err(error) = self.step(&source, &partition, &mut loaded_since).await {
+                if self.core.leads(source.id) {
+                    tracing::warn!(
+                        %error,
+                        partition = %self.core.partition_name(source.id),
+                        "failed to store retained messages; retrying"
+                    );
+                }
+                self.core.env.sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Derives one read for each cursor that is behind, or waits until there may be more.
+    async fn step(
+        self: &Arc<Self>,
+        source: &Source,
+        partition: &Partition,
+        loaded_since: &mut Option<LeaderEpoch>,
+    ) -> Result<(), PublishError> {
+        if !loaded_since.is_some_and(|since| has_led_since(&self.core, source.id, since)) {
+            // Where the former leader has stopped, and which entries it has written.
+            let (store, epoch) = (&self.store, partition.epoch());
+            store.reach_all(store.indexes()).await;
+            store.reach(source.store_index).await?;
+            *loaded_since = Some(epoch);
+        }
+        let topic = self.core.image().topic_by_id(source.id.topic).cloned();
+        let last_values = topic.filter(|topic| self.retains_last_values(topic));
+        let unscanned = source.unscanned(&self.core, partition);
+        let follows = last_values.is_some() || unscanned.is_some();
+        let _subscription = follows.then(|| partition.subscribe(&source.wake));
+        let mut has_worked = false;
+        if let Some(from) = unscanned.filter(|from| *from < partition.ends().committed_end) {
+            let (next, written) = self.pass(partition, Pass::Flagged, from).await?;
+            source.advance(next);
+            if last_values.is_some() {
+                // The other cursor skips what the index has.
+                self.store.wait_for(written).await;
+            }
+            has_worked = true;
+        }
+        if let Some(topic) = &last_values {
+            has_worked |= self.derive_last_values(source, partition, topic).await?;
+        }
+        if let Some(at) = source.take_due_mark() {
+            self.write_mark(source, at).await?;
+        }
+        match has_worked {
+            true => tokio::task::yield_now().await,
+            false => source.wake.notified().await,
+        }
+        Ok(())
+    }
+
+    /// Returns whether there was anything to read.
+    async fn derive_last_values(
+        self: &Arc<Self>,
+        source: &Source,
+        partition: &Partition,
+        topic: &Topic,
+    ) -> Result<bool, PublishError> {
+        let (mut progress, ends) = (*source.progress().borrow(), partition.ends());
+        if progress.stable < ends.stable_end {
+            (progress.stable, _) = self.pass(partition, Pass::Stable, progress.stable).await?;
+            progress.seen = progress.seen.max(progress.stable);
+        } else if progress.seen < ends.committed_end && self.reads_uncommitted(topic) {
+            let written;
+            (progress.seen, written) = self.pass(partition, Pass::Ahead, progress.seen).await?;
+            // The stable pass must see these, because it finds earlier records.
+            self.store.wait_for(written).await;
+        } else {
+            return Ok(false);
+        }
+        let record = Key::Progress(source.id).record(Some(encode_progress(progress)));
+        self.store
+            .write_batch(source.store_index, vec![record])
+            .await?;
+        source.learn_progress(progress);
+        Ok(true)
+    }
+
+    /// Reads once from `from` on and stores the entries. Returns where to continue.
+    async fn pass(
+        self: &Arc<Self>,
+        partition: &Partition,
+        pass: Pass,
+        from: Offset,
+    ) -> Result<(Offset, Written), PublishError> {
+        let (id, isolation) = (partition.id(), pass.isolation());
+        let read = Read {
+            from,
+            bytes_max: FOLLOW_READ_BYTES,
+            at_least_one_batch: true,
+            end: isolation.end_of(&partition.ends()),
+        };
+        let found = self.core.read_replica_isolated(partition, read, isolation);
+        let Some((mut chunk, is_corrupt)) = advanced(found.await, from) else {
+            return Err(unavailable(&self.core, id, &"failed to read the log"));
+        };
+        if is_corrupt {
+            tracing::error!(
+                partition = %self.core.partition_name(id),
+                %from,
+                end = %chunk.next,
+                "skipped corrupt records; retained messages among them are lost"
+            );
+        }
+        pass.narrow(&mut chunk);
+        let (mut latest, next) = self.collect(id, pass, &chunk, from);
+        self.drop_superseded(id, &mut latest).await?;
+        let _reservations = match pass {
+            Pass::Flagged => Vec::new(),
+            Pass::Stable | Pass::Ahead => self.enforce_limits(&mut latest).await,
+        };
+        let mut writes = Writes::default();
+        for (topic, derived) in latest {
+            let index = self.store.index_of(&topic);
+            // No publish waits for a partition that has failed to load, and it must not hold up others.
+            if pass != Pass::Flagged || self.store.check(index).is_ok() {
+                writes.push(index, derived.records);
+            }
+        }
+        Ok((next, self.store.write(writes).await?))
+    }
+
+    /// The latest record of each topic in `chunk`, and where to continue. It stops early if the chunk
+    /// decompresses to much.
+    fn collect(
+        &self,
+        id: PartitionId,
+        pass: Pass,
+        chunk: &Chunk,
+        from: Offset,
+    ) -> (Latest, Offset) {
+        let (mut latest, mut next, mut bytes) = (Latest::new(), chunk.next, 0);
+        let image = self.core.image();
+        let Some(topic) = image.topic_by_id(id.topic) else {
+            return (latest, next);
+        };
+        let how = Scan {
+            kafka_topic: &topic.name,
+            partition: id,
+            image: &image,
+            decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
+            metrics: &self.metrics,
+        };
+        scan(&how, chunk, from, &mut String::new(), |scanned| {
+            // A record whose key cannot be part of an MQTT topic goes by the name of its Kafka topic.
+            let is_keyed = scanned.view.has_key() && scanned.topic != topic.name;
+            if !scanned.view.retain() && (pass == Pass::Flagged || !is_keyed) {
+                return ControlFlow::Continue(());
+            }
+            if bytes >= RETAINED_PAGE_BYTES {
+                next = scanned.offset;
+                return ControlFlow::Break(());
+            }
+            let derived = self.derived(id, scanned);
+            bytes += bytes_of(&derived.records);
+            latest.insert(scanned.topic.to_owned(), derived);
+            ControlFlow::Continue(())
+        });
+        (latest, next)
+    }
+
+    fn derived(&self, partition: PartitionId, scanned: &Scanned<'_>) -> Derived {
+        let place = Place {
+            partition,
+            offset: scanned.offset,
+            // A producer must not choose the timestamp that marks a removal.
+            timestamp: scanned.timestamp.max(TimestampMs::NONE),
+        };
+        let message = scanned.message("");
+        let is_admitted = message.retain;
+        let is_too_large = message.payload.len() > self.core.config.mqtt.retained_bytes_max
+            || message.queued_bytes() > STORED_PACKET_BYTES_MAX;
+        let publisher = String::from_utf8_lossy(scanned.view.publisher().unwrap_or_default());
+        let entry = if is_too_large && !is_admitted {
+            // The former value must not pass for the last one.
+            let why = Dropped::RetainedLimit;
+            self.metrics.record_drop(why, &publisher, 1, &scanned.topic);
+            Entry::deletion(place)
+        } else {
+            Entry {
+                place,
+                publisher: &publisher,
+                qos: message.qos,
+                properties: message.properties,
+                payload: &message.payload,
+                user: scanned.view.user(),
+            }
+        };
+        Derived {
+            place,
+            records: entry.records(scanned.topic),
+            is_deletion: entry.is_deletion(),
+            is_admitted,
+        }
+    }
+
+    /// Removes the records that the index has, or has a later one for. A message of a deleted Kafka
+    /// topic does not count, whatever its timestamp, and is removed ahead of the new one.
+    async fn drop_superseded(
+        &self,
+        id: PartitionId,
+        latest: &mut Latest,
+    ) -> Result<(), PublishError> {
+        let later = |(topic, derived): (&String, &Derived)| {
+            let known = self.index.read().latest(topic)?;
+            (!derived.place.is_after(&known)).then(|| (topic.clone(), known))
+        };
+        let superseded: Vec<(String, Place)> = latest.iter().filter_map(later).collect();
+        let is_gone = |known: &Place| {
+            let topic = known.partition.topic;
+            topic != id.topic && self.core.image().topic_by_id(topic).is_none()
+        };
+        let needs_metadata = superseded.iter().any(|(_, known)| is_gone(known));
+        if needs_metadata && !self.has_fresh_metadata().await {
+            return Err(unavailable(&self.core, id, &"the metadata is unavailable"));
+        }
+        for (topic, known) in superseded {
+            match latest.get_mut(&topic) {
+                Some(derived) if is_gone(&known) => {
+                    let removal = Entry::deletion(known.removal()).records(&topic);
+                    derived.records.splice(..0, removal);
+                }
+                _ => drop(latest.remove(&topic)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the new topics that exceed the limits, and reserves the places of the others.
+    async fn enforce_limits(self: &Arc<Self>, latest: &mut Latest) -> Vec<Reservation> {
+        let mut unchecked: Vec<(&String, &Derived)> = latest.iter().collect();
+        let clears = |(topic, derived): &&(&String, &Derived)| {
+            derived.is_deletion && self.index.read().contains(topic)
+        };
+        let freed = unchecked.iter().filter(clears).count();
+        unchecked.retain(|(_, derived)| !derived.is_deletion && !derived.is_admitted);
+        // The earlier records get the free places.
+        unchecked.sort_unstable_by_key(|(_, derived)| derived.place.offset);
+        let topics: Vec<&str> = unchecked.iter().map(|(topic, _)| topic.as_str()).collect();
+        let reserved = self.reserve(&topics, freed).await;
+        let answers = topics.iter().zip(&reserved);
+        let rejected = answers.filter(|(_, reservation)| reservation.is_none());
+        let rejected: Vec<String> = rejected.map(|(topic, _)| (*topic).to_owned()).collect();
+        if let Some(first) = rejected.first() {
+            let count = rejected.len() as u64;
+            self.metrics
+                .record_drop(Dropped::RetainedLimit, "", count, first);
+        }
+        for topic in &rejected {
+            latest.remove(topic);
+        }
+        reserved.into_iter().flatten().collect()
     }
 }

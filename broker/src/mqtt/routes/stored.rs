@@ -152,14 +152,14 @@ impl Search<'_> {
 
     /// A retained message outlives its record.
     async fn search_retained(&self) -> Result<(), AdminError> {
-        let mut after = None;
+        let (retained, mut after) = (&self.hub.retained, None);
+        retained.catch_up(&[self.filter]).await;
         loop {
-            let page = self.hub.retained.page(self.filter, after.as_ref());
-            let mut topics = page.entries.iter().map(|entry| &*entry.topic);
-            if let Some(moved) = topics.find(|topic| self.would_move(topic)) {
+            let (topics, next) = retained.topics(self.filter, after.as_deref());
+            if let Some(moved) = topics.iter().find(|topic| self.would_move(topic)) {
                 return Err(found(moved, "with a retained message"));
             }
-            after = page.next;
+            after = next;
             if after.is_none() {
                 return Ok(());
             }

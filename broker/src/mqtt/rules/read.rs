@@ -52,7 +52,7 @@ enum Store {
     /// In a Kafka topic whose first level goes to the overflow topic. Unless a route led there, the rules
     /// for writing its MQTT topic did not bind its producer, so nobody gets it.
     Misrouted(Arc<Topic>),
-    /// In a topic that is not known here: a retained message outlives its topic.
+    /// In a topic that is not known here: it is new, or was deleted while the message was queued.
     Unknown,
 }
 
@@ -236,7 +236,6 @@ impl Hub {
     /// `mqtt.access` closes their topic. This also compiles the publishers' rights, so that the read
     /// check need not do that under a session's lock.
     pub(crate) fn withhold_retained(&self, entries: &mut Vec<RetainedEntry>) {
-        let Some(rules) = &self.rules else { return };
         let (before, mut last, mut open) = (entries.len(), None, None);
         entries.retain(|entry| {
             let store = Store::cached(&mut last, self, entry.partition.topic);
@@ -248,8 +247,11 @@ impl Hub {
                 }
                 open = Some(topic.id);
             }
-            rules.is_authorized(&entry.message, store.name(self, &entry.message))
+            let (rules, message) = (self.rules.as_ref(), &entry.message);
+            rules.is_none_or(|rules| rules.is_authorized(message, store.name(self, message)))
         });
-        rules.count_skipped(before - entries.len());
+        if let Some(rules) = &self.rules {
+            rules.count_skipped(before - entries.len());
+        }
     }
 }

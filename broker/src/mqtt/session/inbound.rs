@@ -192,8 +192,10 @@ impl Session {
         // A repeat of QoS 2 may be stored already.
         let may_be_rejected =
             self.is_v5 && publish.qos > QoS::AtMostOnce && begun.is_none_or(|turn| turn.is_first);
-        let publisher = (self.client_id(), self.hub.author_of(self.user.as_deref()));
-        let admitted = self.hub.admit_retained(publish, publisher, may_be_rejected);
+        let admitted = self
+            .hub
+            .retained
+            .admit(publish, self.client_id(), may_be_rejected);
         let mut candidate = admitted.await?;
         if let Some(candidate) = &mut candidate {
             let retaining = self.retaining.get_or_init(Arc::default);

@@ -55,7 +55,10 @@ impl Hub {
         let mut ends = Vec::new();
         for id in partitions_of(topic) {
             match self.core.reader_when_open(id).await {
-                Ok(partition) => ends.push((id, self.present_end(id, &partition, may_ask).await)),
+                Ok(partition) => {
+                    let end = self.present_end(id, &partition, may_ask).await;
+                    ends.push((id, self.retained.start_of(topic, id, end).await));
+                }
                 // A partition whose end is not known would be taken for one that is made later,
                 // and be given from its beginning.
                 Err(code @ ErrorCode::LeaderNotAvailable) => {

@@ -1,17 +1,9 @@
 //! What [`Session::next`] does until it has something for the connection.
 
-use std::sync::Arc;
-
 use mainstem_record::{Offset, PartitionId};
 
 use super::{RetainedJob, Session, SessionEntry, State};
-use crate::mqtt::{
-    Delivery, SessionEvent,
-    delivery::{Origin, ReplayReader, Token},
-    drops::Dropped,
-    share::renew_credit,
-    topic,
-};
+use crate::mqtt::{SessionEvent, delivery::ReplayReader, drops::Dropped, share::renew_credit};
 
 /// One thing to do.
 enum Step {
@@ -85,7 +77,7 @@ impl Session {
                     self.hub.core.spawn("mqtt replay", reading);
                 }
                 Step::Retained(job) => {
-                    self.deliver_retained(job);
+                    Box::pin(self.deliver_retained(job)).await;
                     tokio::task::yield_now().await;
                 }
                 Step::Again => {}
@@ -116,14 +108,19 @@ impl Session {
         }
         if state.inbox.room() > 0 {
             renew_credit(&mut state.inbox);
-            if let Some(job) = state.inbox.first_retained() {
+            if let Some(job) = state.inbox.first_retained().filter(|job| job.is_ready()) {
                 return Step::Retained(job.clone());
             }
             // Before the queue is handed out: else one that never runs empty would never catch up.
             if let Some((partition, from)) = state.inbox.next_behind(|| self.hub.core.image()) {
                 return Step::CatchUp(partition, from);
             }
-            if let Some(job) = state.inbox.retained_jobs.front() {
+            if let Some(job) = state
+                .inbox
+                .retained_jobs
+                .front()
+                .filter(|job| job.is_ready())
+            {
                 return Step::Retained(job.clone());
             }
         }
@@ -169,64 +166,6 @@ impl Session {
                 .next_to_count()
                 .map(|(id, from)| Step::Count(id, from)),
             skipped => Some(Step::Skipped(skipped)),
-        }
-    }
-
-    /// Queues some of the retained messages of a subscription.
-    fn deliver_retained(&self, job: RetainedJob) {
-        let filters = job.subscription.filters();
-        let mut page = self
-            .hub
-            .retained
-            .page(&filters[job.part], job.after.as_ref());
-        // What an earlier filter of the subscription matches has been queued with that.
-        let earlier = &filters[..job.part];
-        let is_new = |name: &str| !earlier.iter().any(|filter| topic::matches(filter, name));
-        page.entries.retain(|entry| is_new(&entry.topic));
-        self.hub.withhold_retained(&mut page.entries);
-        let now_ms = self.hub.core.env.wall_ms();
-        let mut after = job.after;
-        let mut is_full = false;
-        let mut state = self.entry.state.lock();
-        for entry in page.entries {
-            let options = &job.subscription.options;
-            let is_own = options.no_local && *entry.publisher == *self.entry.client_id;
-            if is_own || entry.message.is_expired(now_ms) {
-                after = Some(entry.topic.clone());
-                continue;
-            }
-            let token = Token {
-                origin: Origin::Retained,
-                partition: entry.partition,
-                offset: entry.offset,
-            };
-            let mut delivery = Delivery::new(entry.message.clone(), options, token);
-            delivery.retain = true;
-            // Published since the subscription was made: it comes with the rest of its partition.
-            let comes_later = job.is_new
-                && job.subscription.covers(entry.partition, entry.offset)
-                && state.inbox.will_read(&delivery);
-            if !comes_later && state.inbox.push(delivery).is_err() {
-                is_full = true;
-                break;
-            }
-            after = Some(entry.topic.clone());
-        }
-        let is_done = !is_full && page.next.is_none();
-        let jobs = &mut state.inbox.retained_jobs;
-        // It may have been replaced or removed meanwhile.
-        let Some(front) = jobs.front_mut() else {
-            return;
-        };
-        if !Arc::ptr_eq(&front.subscription, &job.subscription) {
-            return;
-        }
-        if is_done && job.part + 1 < filters.len() {
-            (front.part, front.after) = (job.part + 1, None);
-        } else if is_done {
-            jobs.pop_front();
-        } else {
-            front.after = if is_full { after } else { page.next };
         }
     }
 }

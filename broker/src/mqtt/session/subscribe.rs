@@ -116,7 +116,7 @@ impl Hub {
         epoch: u32,
         filters: Vec<SubscribeFilter>,
     ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
-        self.retained_known(&filters).await;
+        Box::pin(self.retained.catch_up_for(&filters)).await;
         let _control = entry.control.lock().await;
         if entry.state.lock().epoch != epoch {
             return Err(PublishError::Fenced);
@@ -142,12 +142,7 @@ impl Hub {
                         _ => false,
                     };
                     if wanted && subscription.is_plain() {
-                        jobs.push(RetainedJob {
-                            subscription: subscription.clone(),
-                            is_new,
-                            part: 0,
-                            after: None,
-                        });
+                        jobs.push(RetainedJob::new(subscription.clone(), is_new));
                     }
                     added.push(subscription);
                 }
@@ -166,6 +161,12 @@ impl Hub {
         let mut renewed = HashSet::new();
         jobs.reverse();
         jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
+        // After the subscriptions have their starts, so that no value falls between the two.
+        let is_asked = |topic: &Topic| {
+            let mut filters = jobs.iter().map(|job| &job.subscription.filter);
+            filters.any(|filter| self.is_relevant(&image, filter, topic))
+        };
+        Box::pin(self.retained.catch_up_last_values(is_asked)).await;
         for job in jobs.iter().rev() {
             self.broadcasts.send_latest(self, entry, &job.subscription);
         }

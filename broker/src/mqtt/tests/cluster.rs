@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_log::Appended;
 use mainstem_metadata::{ClusterOptions, TopicOrigin, transport::PeersTransport};
 use mainstem_peers::{Peers, PeersOptions, TlsMode};
 use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex};
 
 use super::*;
-use crate::{
-    mqtt::retained::Candidate,
-    topics::{NewTopic, Replicas},
-};
+use crate::topics::{NewTopic, Replicas};
 
 /// Three nodes, numbered from 1.
 pub(super) struct Cluster {
@@ -303,38 +299,26 @@ async fn retained_messages_are_the_same_on_every_node() {
     }
 }
 
-/// Two publishes may be committed at once, and their entries derived in either order.
+/// Two publishes may be committed at once, and share one entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_message_is_acknowledged_when_its_successor_is_stored() {
     let cluster = Box::pin(Cluster::start()).await;
-    let partition = cluster.topic_of("t", 2, TopicOrigin::Admin).await;
-    let hub = &cluster.nodes[&2].mqtt.hub;
-    let retain = |payload: &str, offset| {
-        let publish = publish("t/a", payload, QoS::AtLeastOnce, 1);
-        let candidate = Candidate::of(&publish, "p", None);
-        let appended = Appended {
-            base_offset: Offset(offset),
-            last_offset: Offset(offset),
-            log_append_time: None,
-            log_start: Offset::ZERO,
-            duplicate: false,
+    cluster.topic("t", 2).await;
+    let publisher = cluster.connect(1, "p", 0).await.session;
+    let mut tickets = Vec::new();
+    for number in 0..50 {
+        let retained = Publish {
+            retain: true,
+            ..publish("t/a", &number.to_string(), QoS::AtLeastOnce, 1)
         };
-        async move { hub.retain(candidate, partition, &appended).await }
-    };
-    let stored = || {
-        let topic = hub.core.image().topic("__mqtt_retained").expect("made").id;
-        let index = PartitionIndex(0);
-        let id = PartitionId { topic, index };
-        let led = cluster.nodes.values().find(|node| node.core.leads(id));
-        let led = led.expect("led").core.partition(id).expect("open");
-        led.ends().committed_end
-    };
-    retain("old", 0).await.expect("stored");
-    let before = stored();
-    let replaced = async {
-        retain("first", 1).await.expect("stored");
-        assert!(stored() > before);
-    };
-    let (later, ()) = tokio::join!(retain("second", 2), replaced);
-    later.expect("stored");
+        tickets.push(publisher.publish(retained).await.expect("taken"));
+    }
+    let retained = &cluster.nodes[&3].mqtt.hub.retained;
+    for (number, ticket) in (0..).zip(tickets) {
+        ticket.await.expect("stored");
+        retained.catch_up(&["t/a"]).await;
+        let page = retained.page("t/a", None, 1).await.expect("read");
+        assert!(page.entries[0].offset >= Offset(number));
+    }
+    assert_eq!(retained_at(&cluster, 2, 1).await, ["49"]);
 }

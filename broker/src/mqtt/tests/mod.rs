@@ -482,11 +482,12 @@ async fn retained_message_is_delivered_replaced_deleted_and_survives() {
         .await
         .expect("stored");
     assert_eq!(texts(&take(&subscriber, 1).await), [""]);
+    node.mqtt().hub.retained.catch_up(&["#"]).await;
     assert_eq!(node.mqtt().stats().retained, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_kept_to_repair_retained_messages_goes_with_their_topic() {
+async fn retained_messages_and_their_marks_go_with_their_topic() {
     let mut node = Node::start().await;
     let publisher = node.connect("p", 0).await.session;
     let retained = Publish {
@@ -495,17 +496,28 @@ async fn what_is_kept_to_repair_retained_messages_goes_with_their_topic() {
     };
     let stored = publisher.publish(retained).await.expect("published");
     stored.await.expect("stored");
-    node.mqtt().hub.forget_marks().await;
-    assert_eq!(node.mqtt().hub.retained.mark_count(), 1);
+    node.mqtt()
+        .hub
+        .retained
+        .sweep_once(false)
+        .await
+        .expect("swept");
+    assert_eq!(node.mqtt().hub.retained.source_count(), 1);
     let image = node.metadata.image();
     let mut topics = image.topics_by_id.values();
     let topic = topics.find(|topic| !topic.internal).expect("made");
     let deleted = Command::DeleteTopic { id: topic.id };
     node.metadata.propose(deleted).await.expect("deleted");
-    node.mqtt().hub.forget_marks().await;
-    assert_eq!(node.mqtt().hub.retained.mark_count(), 0);
+    node.mqtt()
+        .hub
+        .retained
+        .sweep_once(false)
+        .await
+        .expect("swept");
+    assert_eq!(node.mqtt().hub.retained.source_count(), 0);
     node.crash().await;
-    assert_eq!(node.mqtt().hub.retained.mark_count(), 0);
+    assert_eq!(node.mqtt().hub.retained.source_count(), 0);
+    assert_eq!(node.mqtt().stats().retained, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -280,7 +280,7 @@ async fn compacted_internal_topic_replays_each_key_once() {
     );
     let (mut count, mut newest) = (0, 0);
     topic
-        .replay(&mut |record| {
+        .load(id.index, &mut |record| {
             count += 1;
             newest += u32::from(record.value == Some(&[VERSIONS - 1; 60]));
         })

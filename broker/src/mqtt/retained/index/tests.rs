@@ -1,0 +1,172 @@
+use mainstem_record::PartitionIndex;
+use proptest::prelude::*;
+use uuid::Uuid;
+
+use super::*;
+
+const BYTES: usize = 10;
+
+/// An index, and the end of the log that it applies.
+#[derive(Default)]
+struct Applied {
+    index: Index,
+    end: i64,
+}
+
+fn place(kafka_topic: u128, offset: i64, timestamp: i64) -> Place {
+    Place {
+        partition: PartitionId {
+            topic: TopicId(Uuid::from_u128(kafka_topic)),
+            index: PartitionIndex(0),
+        },
+        offset: Offset(offset),
+        timestamp: TimestampMs(timestamp),
+    }
+}
+
+fn at(offset: i64) -> Place {
+    place(1, offset, offset)
+}
+
+impl Applied {
+    /// Applies the records of an entry; returns whether the topic is left as compaction would leave it.
+    fn write(&mut self, topic: &str, payload: &str, place: Place) -> bool {
+        let entry = Entry {
+            payload: payload.as_bytes(),
+            ..Entry::deletion(place)
+        };
+        let is_in_order = self.index.apply(topic, &entry, Offset(self.end), BYTES);
+        self.end += 1;
+        if entry.is_deletion() {
+            self.index.apply_tombstone(topic, Offset(self.end));
+            self.end += 1;
+        }
+        is_in_order
+    }
+
+    fn place_of(&self, topic: &str) -> Option<Place> {
+        self.index.get(topic).map(|slot| slot.place)
+    }
+
+    fn overtaken(&self) -> Vec<Place> {
+        self.index.overtaken().map(|(_, place)| place).collect()
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_latest_place_wins_in_any_order(
+        records in prop::collection::vec(("[ab]", "[xy]?"), 1..40)
+            .prop_map(|records| (0..).zip(records).collect::<Vec<(i64, _)>>())
+            .prop_shuffle(),
+    ) {
+        let mut applied = Applied::default();
+        for (offset, (topic, payload)) in &records {
+            applied.write(topic, payload, at(*offset));
+        }
+        for topic in ["a", "b"] {
+            let own = || records.iter().filter(|(_, (other, _))| other == topic);
+            let retained = |record: Option<&(i64, (String, String))>| {
+                record.filter(|(_, (_, payload))| !payload.is_empty()).map(|(offset, _)| at(*offset))
+            };
+            let expected = retained(own().max());
+            prop_assert_eq!(applied.place_of(topic), expected);
+            let is_overtaken = applied.index.overtaken.contains_key(topic);
+            prop_assert_eq!(is_overtaken, retained(own().next_back()) != expected);
+        }
+        prop_assert_eq!(applied.index.stored_bytes(), (applied.index.len() * BYTES) as u64);
+    }
+
+    /// Pages give each matching topic once, in order, whatever the budget.
+    #[test]
+    fn pages_cover_exactly_what_matches(
+        topics in prop::collection::btree_set("[ab]?(/[ab]?){0,2}", 1..30),
+        filter in prop::sample::select(vec!["#", "+", "a/#", "a/+", "+/b", "a/b", "/#"]),
+        (examined, messages, bytes) in (1..9usize, 1..9usize, 1..90usize),
+    ) {
+        let mut applied = Applied::default();
+        let topics: Vec<String> = topics.into_iter().filter(|topic| !topic.is_empty()).collect();
+        for topic in &topics {
+            applied.write(topic, "x", at(1));
+        }
+        let budget = Budget { topics: examined, messages, bytes };
+        let (mut found, mut after) = (Vec::new(), None::<Arc<str>>);
+        loop {
+            let page = applied.index.matching(filter, after.as_deref(), budget, |_, _| true);
+            prop_assert!(page.found.len() <= messages);
+            found.extend(page.found.into_iter().map(|(topic, _)| topic.to_string()));
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        let expected = topics.into_iter().filter(|topic| topic::matches(filter, topic));
+        prop_assert_eq!(found, expected.collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_rewritten_entry_moves_and_is_no_longer_overtaken() {
+    let mut applied = Applied::default();
+    assert!(applied.write("a", "new", at(5)));
+    assert!(!applied.write("a", "old", at(4)));
+    assert_eq!(applied.overtaken(), [at(5)]);
+    assert!(applied.write("a", "new", at(5)));
+    assert_eq!(applied.overtaken(), []);
+    assert_eq!(applied.index.get("a").expect("kept").location, Offset(2));
+    assert_eq!(applied.index.passed(at(0).partition), Offset(6));
+}
+
+#[test]
+fn a_removed_message_does_not_return() {
+    let mut applied = Applied::default();
+    applied.write("a", "x", at(5));
+    assert!(applied.write("a", "", at(5).removal()));
+    assert!(!applied.write("a", "x", at(5)));
+    assert_eq!(applied.place_of("a"), None);
+    assert_eq!(applied.index.kafka_topics().count(), 0);
+}
+
+#[test]
+fn a_removal_takes_only_its_own_message() {
+    let (deleted, reused) = (place(1, 9, 2000), place(2, 0, 1000));
+    let mut applied = Applied::default();
+    applied.write("a", "old", deleted);
+    // The writer of the new topic removes the old message first, because its timestamp is higher.
+    applied.write("a", "", deleted.removal());
+    assert!(applied.write("a", "new", reused));
+    // So does the sweep, at the same time.
+    assert!(!applied.write("a", "", deleted.removal()));
+    assert_eq!(applied.place_of("a"), Some(reused));
+    assert_eq!(applied.overtaken(), [reused]);
+    let topics: Vec<TopicId> = applied.index.kafka_topics().collect();
+    assert_eq!(topics, [reused.partition.topic]);
+}
+
+#[test]
+fn a_tombstone_that_compaction_has_left_deletes() {
+    let mut applied = Applied::default();
+    applied.write("a", "new", at(5));
+    applied.write("a", "old", at(4));
+    applied.index.apply_tombstone("a", Offset(7));
+    assert_eq!((applied.place_of("a"), applied.overtaken()), (None, vec![]));
+}
+
+#[test]
+fn a_slot_keeps_its_deadline_and_any_timestamp() {
+    let mut index = Index::default();
+    for timestamp in [-1, 0, i64::MAX] {
+        let mut entry = Entry {
+            payload: b"x",
+            ..Entry::deletion(place(1, timestamp.saturating_add(1), timestamp))
+        };
+        entry.properties.expiry_s = Some(2);
+        index.apply("a", &entry, Offset(i64::MAX), usize::MAX / 2);
+        let slot = index.get("a").expect("retained");
+        assert_eq!(slot.place, entry.place);
+        assert_eq!(slot.deadline_ms, Some(timestamp.saturating_add(2000)));
+    }
+    assert!(index.has_expiring());
+    index.remove("a");
+    assert!(!index.has_expiring());
+}
