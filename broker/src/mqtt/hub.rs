@@ -196,6 +196,9 @@ impl Hub {
         self.metrics
             .sessions_offline
             .set(stats.sessions_offline as i64);
+        self.metrics.sessions_loaded.set(self.sessions.len() as i64);
+        let vectors = self.owners.vector_count();
+        self.metrics.offset_vectors.set(vectors as i64);
     }
 
     pub(crate) fn stats(&self) -> MqttStats {

@@ -9,6 +9,9 @@ pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
     pub(crate) sessions_offline: IntGauge,
     pub(crate) sessions_expired: IntCounter,
+    /// Sessions that are not parked.
+    pub(crate) sessions_loaded: IntGauge,
+    pub(crate) offset_vectors: IntGauge,
     pub(crate) subscriptions: IntGauge,
     pub(crate) inflight: IntGauge,
     pub(crate) retained: IntGauge,
@@ -102,6 +105,14 @@ impl MqttMetrics {
             sessions_online: sessions.with_label_values(&["online"]),
             sessions_offline: sessions.with_label_values(&["offline"]),
             sessions_expired,
+            sessions_loaded: gauge(
+                "mainstem_mqtt_sessions_loaded",
+                "MQTT sessions that are online, or offline and not reduced to their stored records.",
+            )?,
+            offset_vectors: gauge(
+                "mainstem_mqtt_offset_vectors",
+                "Stored offset vectors, which the positions of MQTT sessions share.",
+            )?,
             subscriptions: gauge(
                 "mainstem_mqtt_subscriptions",
                 "Subscriptions of connected MQTT sessions.",

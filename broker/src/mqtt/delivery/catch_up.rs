@@ -300,19 +300,35 @@ impl OwnFilters {
         if self.version == Some(state.subscriptions_version) {
             return;
         }
-        self.version = Some(state.subscriptions_version);
+        let known = self.version.replace(state.subscriptions_version);
         self.looked_up.clear();
-        let mut trie = Trie::default();
-        let own = state
-            .subscriptions
-            .values()
-            .filter(|each| each.group.is_none() && each.replay_number() == self.replay);
-        for (number, subscription) in own.enumerate() {
-            for filter in subscription.filters() {
-                trie.insert(filter, number as u64, subscription.clone());
+        let replay = self.replay;
+        let is_own = |it: &&Arc<Subscription>| it.group.is_none() && it.replay_number() == replay;
+        // The trie keeps a subscription alive, so no other has its address.
+        let id = |subscription: &Arc<Subscription>| Arc::as_ptr(subscription).addr() as u64;
+        let insert = |trie: &mut Trie<_>, added: &Arc<Subscription>| {
+            for filter in added.filters() {
+                trie.insert(filter, id(added), added.clone());
+            }
+        };
+        let changes = known.and_then(|version| state.changes_since(version));
+        let Some((changes, trie)) = changes.zip(Arc::get_mut(&mut self.trie)) else {
+            let mut trie = Trie::default();
+            let own = state.subscriptions.values().filter(is_own);
+            own.for_each(|subscription| insert(&mut trie, subscription));
+            self.trie = Arc::new(trie);
+            return;
+        };
+        for change in changes {
+            if let Some(removed) = change.removed.as_ref().filter(is_own) {
+                for filter in removed.filters() {
+                    trie.remove(filter, id(removed));
+                }
+            }
+            if let Some(added) = change.added.as_ref().filter(is_own) {
+                insert(trie, added);
             }
         }
-        self.trie = Arc::new(trie);
     }
 
     /// Says which labels, that is MQTT topics, one of the filters matches.

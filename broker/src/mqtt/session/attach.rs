@@ -234,6 +234,7 @@ impl Hub {
     fn reset(&self, state: &mut State) {
         state.id = self.core.env.random_uuid();
         state.subscriptions.clear();
+        state.changes.clear();
         state.subscriptions_version += 1;
         state.inbound.clear();
         state.cursors.clear();

@@ -12,6 +12,7 @@
 mod acquire;
 mod admission;
 mod attach;
+mod changes;
 pub(crate) mod describe;
 mod detach;
 mod entries;
@@ -130,6 +131,8 @@ pub(crate) struct State {
     pub(crate) subscriptions: BTreeMap<Arc<str>, Arc<Subscription>>,
     /// Raised when the subscriptions change.
     pub(crate) subscriptions_version: u64,
+    /// The latest of those changes.
+    changes: changes::Changes,
     /// Their estimated memory, and the version of which that is true.
     pub(crate) subscription_bytes: Option<(usize, u64)>,
     /// The starts of the last new subscription.
@@ -253,6 +256,7 @@ impl State {
             rights: None,
             subscriptions: BTreeMap::new(),
             subscriptions_version: 0,
+            changes: changes::Changes::new(),
             subscription_bytes: None,
             last_starts: None,
             inbound: HashMap::new(),

@@ -182,6 +182,11 @@ impl Owners {
         part.packer.lock().pack(batch, is_online, is_in_use);
     }
 
+    pub(crate) fn vector_count(&self) -> usize {
+        let count = |part: &Part| part.known.lock().table.vector_count();
+        self.parts.iter().map(count).sum()
+    }
+
     /// Another node wants a session that this one owns without a claim.
     pub(super) fn contest(&self, client: Arc<str>) {
         self.contested.lock().insert(client);

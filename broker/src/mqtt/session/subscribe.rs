@@ -93,9 +93,8 @@ fn total_cost(client_id: &str, state: &mut State) -> usize {
 /// Takes a subscription out of the state, and its cost out of the total.
 fn remove(client_id: &str, state: &mut State, filter: &str) -> Option<Arc<Subscription>> {
     let total = total_cost(client_id, state);
-    let removed = state.subscriptions.remove(filter)?;
+    let removed = state.set_subscription(filter, None)?;
     state.inbox.remove_replay(filter);
-    state.subscriptions_version += 1;
     let total = total.saturating_sub(cost(client_id, &removed));
     state.subscription_bytes = Some((total, state.subscriptions_version));
     Some(removed)
@@ -343,13 +342,10 @@ impl Hub {
     ) {
         let (full, is_new_replay) = (subscription.full.clone(), slot.is_some());
         let mut state = entry.state.lock();
-        let replaced = state
-            .subscriptions
-            .insert(full.clone(), subscription.clone());
+        let replaced = state.set_subscription(&full, Some(subscription.clone()));
         if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
             state.inbox.add_replay((full, start), &[], slot);
         }
-        state.subscriptions_version += 1;
         state.subscription_bytes = Some((bytes, state.subscriptions_version));
         drop(state);
         match replaced {

@@ -190,6 +190,10 @@ impl Table {
         vector.is_some_and(|vector| vector.encoded.is_some() && vector.references > 0)
     }
 
+    pub(super) fn vector_count(&self) -> usize {
+        self.vectors.len()
+    }
+
     /// The vectors that no record refers to.
     pub(super) fn unused_vectors(&self) -> impl Iterator<Item = VectorId> {
         let unused = self.vectors.iter().filter(|(_, it)| it.references == 0);
