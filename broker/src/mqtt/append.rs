@@ -31,10 +31,11 @@ impl Hub {
         let mut appends = Vec::with_capacity(items.len());
         let mut admission = None;
         let mut is_led = true;
-        if id == self.store.partition_id(id.index)
+        if id == self.sessions.store.partition_id(id.index)
             && let Leader::Here(partition) = self.core.leader(id)
         {
-            admission = self.owners.admission(id.index, &partition).await.ok();
+            let owners = &self.sessions.owners;
+            admission = owners.admission(id.index, &partition).await.ok();
             is_led = admission.is_some();
         }
         for item in items {

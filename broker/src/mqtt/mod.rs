@@ -5,6 +5,7 @@
 //! - [`trie`], [`topic`] (pure): subscriptions and their matching.
 //! - [`replay`] (pure): the syntax of `$replay/FROM/FILTER`.
 //! - [`session`]: what is known of a client. Its durable part is the records of `__mqtt_sessions`.
+//!   An offline session is only those records, with positions in shared offset vectors.
 //! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
 //!   partition, so nothing is copied for those who are away.
 //! - [`routes`]: which Kafka topic a publish goes to; [`publish`]: its checks and its append.
@@ -41,6 +42,7 @@ mod overflow;
 mod publish;
 pub(crate) mod replay;
 mod retained;
+mod retention;
 pub(crate) mod routes;
 mod rules;
 mod session;

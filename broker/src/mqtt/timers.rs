@@ -88,13 +88,13 @@ impl Hub {
     /// Runs timers until the node ends.
     pub(crate) async fn run_timers(self: Arc<Self>) {
         loop {
-            match self.timers.take_due() {
+            match self.sessions.timers.take_due() {
                 Ok(Timer { entry, epoch, kind }) => self.timer_fired(entry, epoch, kind).await,
                 Err(wait) => tokio::select! {
                     biased;
                     () = self.core.stop.cancelled() => return,
                     () = self.core.env.sleep(wait) => {}
-                    () = self.timers.changed.notified() => {}
+                    () = self.sessions.timers.changed.notified() => {}
                 },
             }
             if self.core.stop.is_cancelled() {

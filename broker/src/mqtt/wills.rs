@@ -45,7 +45,7 @@ impl Hub {
         }
         let error = loop {
             // Closed never: the semaphore lives as long as the hub.
-            let turn = self.will_turns.acquire().await;
+            let turn = self.sessions.will_turns.acquire().await;
             if entry.state.lock().gone {
                 return false;
             }

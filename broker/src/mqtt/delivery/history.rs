@@ -129,7 +129,7 @@ impl ReplayReader {
                 continue;
             }
             self.filters.push(&hub, &entry, (partition, from), fetched);
-            hub.mark_dirty(&entry);
+            hub.sessions.mark_dirty(&entry);
             entry.notify.notify_one();
         }
     }

@@ -137,7 +137,7 @@ impl Hub {
             opened.extend(image.topic_by_id(*id).map(|topic| (topic.clone(), start)));
         }
         if closed {
-            for entry in &self.online {
+            for entry in &self.sessions.online {
                 let mut state = entry.state.lock();
                 state.close_feeds(image, |partition| is_open(&partition.topic));
                 state.inbox.close_replay_feeds(
@@ -156,7 +156,7 @@ impl Hub {
         if topics.is_empty() {
             return;
         }
-        for entry in self.all_online() {
+        for entry in self.sessions.all_online() {
             for (topic, start) in topics {
                 self.add_feeds(&entry, image, topic, *start);
             }

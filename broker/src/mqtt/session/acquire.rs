@@ -42,13 +42,14 @@ impl Hub {
         guard: Guard,
         records: &[KeyValue],
     ) -> Result<AccessTicket, AppendError> {
-        let index = self.store.partition_of(guard.client.as_bytes());
-        let append = self.store.append_of(records, Ack::Durable);
-        let access = self.store.writer(index);
+        let index = self.sessions.store.partition_of(guard.client.as_bytes());
+        let append = self.sessions.store.append_of(records, Ack::Durable);
+        let access = self.sessions.store.writer(index);
         match access.map_err(|_| AppendError::NotLeader)? {
             PartitionAccess::Local(_) => {
                 let item = Item::new(append, Some(guard))?;
-                let appends = self.enqueue_items(self.store.partition_id(index), vec![item]);
+                let appends =
+                    self.enqueue_items(self.sessions.store.partition_id(index), vec![item]);
                 let append = appends.await.pop().ok_or(AppendError::NotLeader)?;
                 append.ticket
             }
@@ -68,8 +69,8 @@ impl Hub {
         for attempt in 0..CLAIM_ATTEMPTS_MAX {
             // Outside the lock, which the other node's request would wait for in turn.
             let released = self.request_release(client, user.map(Arc::as_ref)).await;
-            let _turn = self.owners.acquiring(client).lock().await;
-            if let Some(entry) = self.sessions.get(client) {
+            let _turn = self.sessions.owners.acquiring(client).lock().await;
+            if let Some(entry) = self.sessions.entries.get(client) {
                 self.register(&entry).await;
                 return Ok(entry);
             }
@@ -77,10 +78,12 @@ impl Hub {
                 return Err(self.reject_foreign(caller));
             }
             let offline = usize::try_from(self.metrics.sessions_offline.get()).unwrap_or(0);
-            if self.sessions.len() + offline >= SESSIONS_MAX && !self.owners.has(client) {
+            if self.sessions.entries.len() + offline >= SESSIONS_MAX
+                && !self.sessions.owners.has(client)
+            {
                 return Err(ConnectError::TooManySessions);
             }
-            let known = self.owners.claim(client);
+            let known = self.sessions.owners.claim(client);
             // Only the claim that was released is replaced, unless the client keeps connecting to
             // several nodes at once.
             if attempt < CLAIM_ATTEMPTS_MAX / 2 {
@@ -95,9 +98,12 @@ impl Hub {
                 Ok(entry) => return Ok(entry),
                 // Another node has claimed it.
                 Err(ErrorCode::NotCoordinator) => {
-                    let applied = self.owners.apply_committed(self.owners.part_of(client));
+                    let applied = self
+                        .sessions
+                        .owners
+                        .apply_committed(self.sessions.owners.part_of(client));
                     applied.await.map_err(|_| ConnectError::Unavailable)?;
-                    if self.owners.claim(client) == known {
+                    if self.sessions.owners.claim(client) == known {
                         self.core.env.sleep(CLAIM_PAUSE).await;
                     }
                 }
@@ -114,14 +120,17 @@ impl Hub {
         claimant: Option<&User>,
     ) -> Result<bool, ConnectError> {
         let seems_foreign = || {
-            let user = self.owners.user(client);
+            let user = self.sessions.owners.user(client);
             self.standing_of(user.as_deref(), claimant) == Standing::Foreign
         };
         if self.rules.is_none() || !seems_foreign() {
             return Ok(false);
         }
         // It may just have ended.
-        let applied = self.owners.apply_committed(self.owners.part_of(client));
+        let applied = self
+            .sessions
+            .owners
+            .apply_committed(self.sessions.owners.part_of(client));
         applied.await.map_err(|_| ConnectError::Unavailable)?;
         Ok(seems_foreign())
     }
@@ -135,16 +144,20 @@ impl Hub {
         caller: Option<&Caller>,
         user: Option<Arc<User>>,
     ) -> Result<Arc<SessionEntry>, ErrorCode> {
-        let (part, owner) = (self.owners.part_of(client), self.core.me());
-        let mut claim = self.owners.claim(client).filter(|it| it.owner == owner);
-        if claim.is_none() && !self.owners.needs_no_claim(client) {
+        let (part, owner) = (self.sessions.owners.part_of(client), self.core.me());
+        let mut claim = self
+            .sessions
+            .owners
+            .claim(client)
+            .filter(|it| it.owner == owner);
+        if claim.is_none() && !self.sessions.owners.needs_no_claim(client) {
             let new = Claim { term, owner };
             let at = Box::pin(self.claim(client, new, user.as_deref())).await?;
             // Nobody else has written after the claim: what is applied then is what its owner left.
-            self.owners.applied_to(part, at.next()).await?;
+            self.sessions.owners.applied_to(part, at.next()).await?;
             claim = Some(new);
         }
-        let session = self.owners.session(client).unwrap_or_default();
+        let session = self.sessions.owners.session(client).unwrap_or_default();
         if session.claim != claim {
             return Err(ErrorCode::NotCoordinator);
         }
@@ -158,7 +171,7 @@ impl Hub {
                     state.claimed_for = session.claimed_for;
                 }
                 let entry = Arc::new(SessionEntry::new(self.next_number(), client.clone(), state));
-                self.sessions.insert(entry.clone());
+                self.sessions.entries.insert(entry.clone());
                 entry
             }
             None => Box::pin(self.restore(client, session)).await,
@@ -269,8 +282,9 @@ impl Hub {
         let is_claimed = entry.state.lock().claim.is_some();
         if !is_claimed
             && !self
+                .sessions
                 .owners
-                .is_private(self.owners.part_of(&entry.client_id))
+                .is_private(self.sessions.owners.part_of(&entry.client_id))
         {
             Box::pin(self.claim_entry(entry)).await;
         }
@@ -315,7 +329,7 @@ impl Hub {
         if claim.owner == self.core.me() {
             return;
         }
-        let Some(entry) = self.sessions.get(client) else {
+        let Some(entry) = self.sessions.entries.get(client) else {
             return;
         };
         let is_newer = {
@@ -340,9 +354,9 @@ impl Hub {
             state.raise_epoch();
             state.will = None;
             state.appends = None;
-            self.timers.cancel(&mut state.timers);
+            self.sessions.timers.cancel(&mut state.timers);
         }
-        self.sessions.remove(entry);
+        self.sessions.entries.remove(entry);
         entry.notify.notify_one();
         entry.handover.notify_waiters();
         let (hub, entry) = (self.clone(), entry.clone());

@@ -10,6 +10,7 @@ use mainstem_log::Partition;
 use mainstem_record::{EncodedRecord, LeaderEpoch, PartitionIndex, varint::read_varint};
 
 use super::{
+    Sessions,
     owners::{Known, Owners, Part},
     records::{Key, decode_claim, packed::reference, vector::VectorId},
 };
@@ -18,7 +19,7 @@ use crate::{
     error_code::ErrorCode,
     mqtt::{
         hub::Hub,
-        limits::APPLY_WAIT,
+        limits::{APPLY_WAIT, SWEEP_INTERVAL},
         rules::{Standing, User},
     },
     routing::wire::{Claim, Guard, GuardKind, What},
@@ -85,16 +86,34 @@ impl Owners {
     }
 }
 
-// === impl Hub ===
+// === impl Sessions ===
 
-impl Hub {
+impl Sessions {
+    /// Deletes the offset vectors that were unused at two looks in a row: a node that has not seen the
+    /// last reference go yet may still write another one.
+    pub(super) async fn collect_vectors(&self) {
+        let parts = self.owners.parts();
+        let mut earlier: Vec<BTreeSet<VectorId>> = vec![BTreeSet::new(); parts.len()];
+        loop {
+            self.core.env.sleep(SWEEP_INTERVAL).await;
+            for (part, earlier) in parts.iter().zip(&mut earlier) {
+                let unused: BTreeSet<_> = part.known.lock().table.unused_vectors().collect();
+                earlier.retain(|id| unused.contains(id));
+                let leads = self.core.leads(self.store.partition_id(part.index));
+                if leads
+                    && !earlier.is_empty()
+                    && self.delete_vectors(part, earlier).await.is_none()
+                {
+                    tracing::debug!("failed to delete unused offset vectors; will retry");
+                }
+                *earlier = unused;
+            }
+        }
+    }
+
     /// Deletes those of the `unused` vectors that still are, from a partition that this node leads.
     /// Nothing else is admitted meanwhile, so no reference to one of them is in flight.
-    pub(super) async fn delete_vectors(
-        &self,
-        part: &Part,
-        unused: &BTreeSet<VectorId>,
-    ) -> Option<()> {
+    async fn delete_vectors(&self, part: &Part, unused: &BTreeSet<VectorId>) -> Option<()> {
         let partition = self
             .core
             .partition(self.store.partition_id(part.index))
@@ -175,10 +194,10 @@ impl Admission<'_> {
 /// Whether this node has a session without a claim. It then writes one, so that the node which wants
 /// the session learns whom to ask for it.
 fn is_contested(hub: &Hub, client: &str) -> bool {
-    let entry = hub.sessions.get(client);
+    let entry = hub.sessions.entries.get(client);
     let entry = entry.filter(|entry| entry.state.lock().claim.is_none());
     entry
-        .map(|entry| hub.owners.contest(entry.client_id.clone()))
+        .map(|entry| hub.sessions.owners.contest(entry.client_id.clone()))
         .is_some()
 }
 

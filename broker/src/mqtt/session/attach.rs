@@ -96,7 +96,9 @@ impl Hub {
             return Err(ConnectError::ClientIdentifier);
         }
         // What was kept of the session is not known: it must not begin as a new one.
-        if !request.client_id.is_empty() && !self.store.serves(request.client_id.as_bytes()) {
+        if !request.client_id.is_empty()
+            && !self.sessions.store.serves(request.client_id.as_bytes())
+        {
             return Err(ConnectError::Unavailable);
         }
         match &request.will {
@@ -142,7 +144,7 @@ impl Hub {
         }
         state.gone = true;
         drop(state);
-        self.sessions.remove(entry);
+        self.sessions.entries.remove(entry);
     }
 
     async fn connect_entry(
@@ -160,7 +162,7 @@ impl Hub {
         }
         let epoch = {
             let mut state = entry.state.lock();
-            self.timers.cancel(&mut state.timers);
+            self.sessions.timers.cancel(&mut state.timers);
             state.raise_epoch();
             if !session_present && expiry_s == 0 {
                 state.id = Qos2Id::transient_session(state.id);
@@ -179,7 +181,7 @@ impl Hub {
             state.online = true;
             state.epoch
         };
-        self.online.insert(entry.number, entry.clone());
+        self.sessions.online.insert(entry.number, entry.clone());
         let outbound = match self.record_owner(entry, epoch, expiry_s).await {
             Ok(()) => self.resume(entry).await.ok_or(ConnectError::Unavailable),
             Err(error) => Err(error),

@@ -84,8 +84,8 @@ impl State {
 impl View {
     /// A session that this node owns.
     pub(crate) fn of(hub: &Hub, client_id: &str, scope: Scope) -> Option<Self> {
-        let entry = hub.sessions.get(client_id).or_else(|| {
-            let parked = (scope == Scope::All).then(|| hub.parked(client_id))??;
+        let entry = hub.sessions.entries.get(client_id).or_else(|| {
+            let parked = (scope == Scope::All).then(|| hub.sessions.parked(client_id))??;
             let state = hub.rebuild(client_id, parked);
             Some(Arc::new(SessionEntry::new(0, client_id.into(), state)))
         })?;
@@ -167,9 +167,9 @@ impl View {
 /// is skipped, but those of other nodes may be among them.
 pub(crate) fn client_ids(hub: &Hub, from: Bound<&str>, scope: Scope) -> Vec<Arc<str>> {
     // In this order, a session that is being parked is seen at least once.
-    let mut runs = hub.sessions.client_ids(from, RUN_MAX);
+    let mut runs = hub.sessions.entries.client_ids(from, RUN_MAX);
     if scope == Scope::All {
-        runs.extend(hub.stored_ids(from, RUN_MAX));
+        runs.extend(hub.sessions.stored_ids(from, RUN_MAX));
     }
     // Behind the end of a full run, its next ids are missing.
     let full = runs.iter().filter(|run| run.len() == RUN_MAX);
@@ -184,7 +184,7 @@ pub(crate) fn client_ids(hub: &Hub, from: Bound<&str>, scope: Scope) -> Vec<Arc<
 /// Closes a client's connection to this node; whether it had one. The session goes on as after any
 /// lost connection.
 pub(crate) async fn kick(hub: &Arc<Hub>, client_id: &str) -> bool {
-    let Some(entry) = hub.sessions.get(client_id) else {
+    let Some(entry) = hub.sessions.entries.get(client_id) else {
         return false;
     };
     let epoch = {
@@ -218,9 +218,9 @@ pub(crate) async fn delete(hub: &Arc<Hub>, client_id: &str) -> Result<bool, Publ
     let control = loop {
         let woken = hub.wake(client_id).await;
         woken.map_err(|code| PublishError::Transient(code.to_string()))?;
-        entry = match hub.sessions.get(client_id) {
+        entry = match hub.sessions.entries.get(client_id) {
             Some(entry) => entry,
-            None if hub.parked(client_id).is_some() => continue,
+            None if hub.sessions.parked(client_id).is_some() => continue,
             None => return Ok(was_connected),
         };
         let control = entry.control.lock().await;

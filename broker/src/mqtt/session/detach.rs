@@ -29,7 +29,7 @@ impl Hub {
     /// Takes the session out of the live path: trie, groups, feeds. What it has to go on from is
     /// kept in its state.
     pub(super) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        self.online.remove(&entry.number);
+        self.sessions.online.remove(&entry.number);
         let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
         for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
             self.relist(entry, Some(subscription), None);
@@ -116,14 +116,16 @@ impl Hub {
         if let Some(delay_s) = delay_s {
             let after = remaining(delay_s.min(expiry_s));
             keys.push(
-                self.timers
+                self.sessions
+                    .timers
                     .start(after, (entry.clone(), epoch), TimerKind::Will),
             );
         }
         if expiry_s != u32::MAX {
             let after = remaining(expiry_s);
             keys.push(
-                self.timers
+                self.sessions
+                    .timers
                     .start(after, (entry.clone(), epoch), TimerKind::Expiry),
             );
         }
@@ -163,7 +165,7 @@ impl Hub {
             return;
         };
         let (hub, entry) = (self.clone(), entry.clone());
-        self.spawn_ending("mqtt will", async move {
+        self.sessions.spawn_ending("mqtt will", async move {
             pending.wait().await;
             // Fenced: a new connection has replaced the will already.
             if let Ok(Some(stored)) = hub.store_offline(&entry, epoch).await {
@@ -181,7 +183,7 @@ impl Hub {
                 return;
             }
             state.expiry_s = 0;
-            self.timers.cancel(&mut state.timers);
+            self.sessions.timers.cancel(&mut state.timers);
             (state.epoch, state.will.take(), state.claim.is_some())
         };
         let pending = self.wind_up(entry, will);
@@ -189,7 +191,7 @@ impl Hub {
             return self.remove_session(entry, epoch).await;
         }
         let (hub, entry) = (self.clone(), entry.clone());
-        self.spawn_ending("mqtt session end", async move {
+        self.sessions.spawn_ending("mqtt session end", async move {
             if let Some(pending) = pending {
                 pending.wait().await;
             }
@@ -221,7 +223,7 @@ impl Hub {
         };
         let _unlist = Unlist { hub: self, entry };
         let Some(keys) = keys else { return };
-        let part = self.owners.part_of(&entry.client_id);
+        let part = self.sessions.owners.part_of(&entry.client_id);
         if claim.is_none() {
             let ended = &mut part.known.lock().ended;
             ended.insert(entry.client_id.clone(), entry.number);
@@ -234,7 +236,13 @@ impl Hub {
         }
         // The next claim must not find them.
         match ticket.await {
-            Ok(last) => _ = self.owners.applied_to(part, last.last_offset.next()).await,
+            Ok(last) => {
+                _ = self
+                    .sessions
+                    .owners
+                    .applied_to(part, last.last_offset.next())
+                    .await
+            }
             Err(error) => tracing::warn!(%error, "failed to delete session records"),
         }
     }
@@ -245,7 +253,7 @@ impl Hub {
         let (hub, client, number) = (self.clone(), entry.client_id.clone(), entry.number);
         self.core.spawn("mqtt session end", async move {
             let Ok(last) = tombstones.await else { return };
-            let part = hub.owners.part_of(&client);
+            let part = hub.sessions.owners.part_of(&client);
             let applied = part.applied(last.last_offset.next());
             if hub.core.stop.run_until_cancelled(applied).await.is_some() {
                 let ended = &mut part.known.lock().ended;
@@ -266,6 +274,6 @@ struct Unlist<'a> {
 
 impl Drop for Unlist<'_> {
     fn drop(&mut self) {
-        self.hub.sessions.remove(self.entry);
+        self.hub.sessions.entries.remove(self.entry);
     }
 }

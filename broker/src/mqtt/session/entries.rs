@@ -20,7 +20,7 @@ type Shard = RwLock<BTreeMap<Arc<str>, Arc<SessionEntry>>>;
 
 /// The sessions that are online, and the offline ones that are not parked.
 #[derive(Default)]
-pub(crate) struct Entries {
+pub(super) struct Entries {
     shards: [Shard; SHARDS],
     len: AtomicUsize,
 }
@@ -31,11 +31,11 @@ impl Entries {
         &self.shards[hash % SHARDS]
     }
 
-    pub(crate) fn get(&self, client: &str) -> Option<Arc<SessionEntry>> {
+    pub(super) fn get(&self, client: &str) -> Option<Arc<SessionEntry>> {
         self.shard(client).read().get(client).cloned()
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.len.load(Ordering::Relaxed)
     }
 

@@ -150,7 +150,7 @@ impl Hub {
     /// Makes the subscriptions of all online sessions follow the present rules.
     pub(crate) async fn regrant_all(self: &Arc<Self>) {
         let mut ends = PresentEnds::default();
-        for (at, entry) in self.all_online().into_iter().enumerate() {
+        for (at, entry) in self.sessions.all_online().into_iter().enumerate() {
             pace(at).await;
             if let Ok(_control) = entry.control.try_lock() {
                 if !entry.state.lock().subscriptions.is_empty() {
@@ -266,7 +266,7 @@ impl Hub {
             self.add_feeds(entry, &image, topic, StartAt::Left);
         }
         self.skip_ungranted(entry);
-        self.mark_dirty(entry);
+        self.sessions.mark_dirty(entry);
     }
 
     /// Replaces the feeds of partitions that are asked for and not granted by cursors at their ends.

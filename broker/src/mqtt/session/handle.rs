@@ -68,7 +68,7 @@ impl Session {
             is_v5,
             appends,
             earlier,
-            confirmed_stall: AtomicU64::new(hub.last_stall()),
+            confirmed_stall: AtomicU64::new(hub.sessions.last_stall()),
             hub,
             entry,
             epoch,
@@ -199,7 +199,7 @@ impl Session {
         };
         match is_exact {
             true => self.hub.write_outbound(&self.entry, self.epoch).await?,
-            false => self.hub.mark_dirty(&self.entry),
+            false => self.hub.sessions.mark_dirty(&self.entry),
         }
         // No other member of a share group may get these, even if this node is lost (MQTT 5.0
         // section 4.8.2).
@@ -251,7 +251,7 @@ impl Session {
         }
         drop(state);
         self.hub.metrics.inflight.sub(known as i64);
-        self.hub.mark_dirty(&self.entry);
+        self.hub.sessions.mark_dirty(&self.entry);
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 //! will, and else when it expires. So a restart or a failover claims and writes
 //! nothing for a parked session.
 
-use std::{collections::BTreeSet, ops::Bound, sync::Arc, time::Duration};
+use std::{ops::Bound, sync::Arc, time::Duration};
 
 use mainstem_metadata::Image;
 use mainstem_record::{Member, PartitionIndex};
@@ -13,9 +13,8 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    SessionEntry,
+    SessionEntry, Sessions,
     owners::Part,
-    records::vector::VectorId,
     replay::ReplayedSession,
     table::{ALWAYS, Due, Stored},
 };
@@ -50,11 +49,11 @@ pub(super) fn is_cared_for(image: &Image, owner: Member) -> bool {
 // === impl Keeping ===
 
 impl Keeping {
-    fn of(hub: &Hub, part: &Part) -> Self {
+    fn of(sessions: &Sessions, part: &Part) -> Self {
         Self {
-            image: hub.core.image(),
-            me: hub.core.me(),
-            leads: hub.core.leads(hub.store.partition_id(part.index)),
+            image: sessions.core.image(),
+            me: sessions.core.me(),
+            leads: sessions.core.leads(sessions.store.partition_id(part.index)),
         }
     }
 
@@ -70,88 +69,9 @@ impl Keeping {
     }
 }
 
-// === impl Hub ===
+// === impl Sessions ===
 
-impl Hub {
-    /// Starts to apply `__mqtt_sessions`. The partitions that only this node has are read, and their
-    /// sessions that are due have their entries, when it returns.
-    pub(crate) async fn load_sessions(self: &Arc<Self>) {
-        let mut loads = Vec::new();
-        for at in 0..self.owners.parts().len() {
-            let (hub, loaded) = (self.clone(), CancellationToken::new());
-            let loading = loaded.clone().drop_guard();
-            self.core.spawn("mqtt sessions", async move {
-                let learned = |client: &str, claim| hub.learned_claim(client, claim);
-                let part = &hub.owners.parts()[at];
-                hub.owners.apply(part, loading, learned, &hub.shares).await;
-            });
-            loads.push(loaded);
-        }
-        for loaded in loads {
-            loaded.cancelled().await;
-        }
-        let parts = self.owners.parts();
-        let private = parts.iter().filter(|part| self.owners.is_private(part));
-        for part in private.collect::<Vec<_>>() {
-            self.attend(part, ALWAYS..=ALWAYS).await;
-        }
-    }
-
-    /// Runs until the node ends.
-    pub(crate) async fn keep_sessions(self: Arc<Self>) {
-        tokio::select! {
-            biased;
-            () = self.core.stop.cancelled() => {}
-            () = self.answer_contests() => {}
-            () = self.attend_all() => {}
-            () = self.collect_vectors() => {}
-        }
-    }
-
-    async fn answer_contests(self: &Arc<Self>) {
-        loop {
-            let clients = self.owners.contested().await;
-            let entries = clients
-                .iter()
-                .filter_map(|client| self.sessions.get(client));
-            self.register_all(entries.collect()).await;
-        }
-    }
-
-    async fn register_all(self: &Arc<Self>, entries: Vec<Arc<SessionEntry>>) -> bool {
-        let register = |entry| {
-            let hub = self.clone();
-            async move { hub.claim_entry(&entry).await }
-        };
-        self.run_all(entries, register).await
-    }
-
-    async fn attend_all(self: &Arc<Self>) {
-        let mut changes = self.core.metadata.changes();
-        let (mut seen, mut swept) = (None, Duration::ZERO);
-        loop {
-            changes.borrow_and_update();
-            let (situation, now) = (Some(self.situation()), self.core.env.now());
-            // The last records of an owner may come after it was found to be gone.
-            let sweeps = situation != seen || now >= swept + SWEEP_INTERVAL;
-            let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
-            if sweeps {
-                let is_done = self.register_all(self.unclaimed()).await;
-                (seen, swept) = (situation.filter(|_| is_done), now);
-            }
-            for part in self.owners.parts() {
-                if !self.attend(part, earliest..=self.core.env.wall_ms()).await {
-                    seen = None;
-                }
-            }
-            tokio::select! {
-                biased;
-                changed = changes.changed() => if changed.is_err() { return },
-                () = self.core.env.sleep(ADOPT_INTERVAL) => {}
-            }
-        }
-    }
-
+impl Sessions {
     fn situation(&self) -> Situation {
         let image = self.core.image();
         let brokers = image.brokers.values();
@@ -169,105 +89,10 @@ impl Hub {
         if owners.parts().iter().all(|part| owners.is_private(part)) {
             return Vec::new();
         }
-        self.sessions.find(|entry| {
+        self.entries.find(|entry| {
             let is_claimed = entry.state.lock().claim.is_some();
             !is_claimed && !owners.is_private(owners.part_of(&entry.client_id))
         })
-    }
-
-    /// Gives an entry to each session that this node keeps and that is due within `times`. Whether all
-    /// have got one.
-    async fn attend(self: &Arc<Self>, part: &Part, times: std::ops::RangeInclusive<i64>) -> bool {
-        if self.core.is_broken(self.store.partition_id(part.index)) {
-            return true;
-        }
-        let keeping = Keeping::of(self, part);
-        let is_sweep = *times.start() == ALWAYS && keeping.leads;
-        if is_sweep && self.owners.apply_committed(part).await.is_err() {
-            return false;
-        }
-        let mut from: Bound<Due> = Bound::Included((*times.start(), Arc::from("")));
-        let mut is_done = true;
-        loop {
-            let mut wanted = Vec::new();
-            {
-                let known = part.known.lock();
-                let step = known.table.due_after(from.as_ref()).take(SCAN_STEP);
-                let step: Vec<&Due> = step.take_while(|(due, _)| due <= times.end()).collect();
-                let Some(&last) = step.last() else {
-                    return is_done;
-                };
-                from = Bound::Excluded(last.clone());
-                for (_, client) in step {
-                    let is_kept = known.session(client).is_some_and(|it| keeping.keeps(it));
-                    if is_kept && self.sessions.get(client).is_none() {
-                        wanted.push(client.clone());
-                    }
-                }
-            }
-            let adopt = |client: Arc<str>| {
-                let hub = self.clone();
-                async move { hub.adopt_due(&client).await }
-            };
-            is_done &= self.run_all(wanted, adopt).await;
-            tokio::task::yield_now().await;
-        }
-    }
-
-    async fn adopt_due(self: &Arc<Self>, client: &Arc<str>) -> bool {
-        let now_ms = self.core.env.wall_ms();
-        let is_due = |stored: &Stored| stored.due().is_some_and(|due| due <= now_ms);
-        match self.adopt(client, is_due).await {
-            Ok(Some(entry)) => self.record_offline(&entry).await,
-            Ok(None) => {}
-            Err(code) => {
-                tracing::debug!(%code, "failed to adopt session; will retry");
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Records that an adopted session has no connection, so that it can be parked.
-    async fn record_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let _control = entry.control.lock().await;
-        let epoch = match &mut *entry.state.lock() {
-            // A will that is being published must stay in the record until it is stored.
-            state if state.is_persistent() => state.pending().is_none().then_some(state.epoch),
-            _ => None,
-        };
-        if let Some(epoch) = epoch
-            && let Err(error) = self.store_offline(entry, epoch).await
-        {
-            tracing::debug!(%error, "failed to persist the state of an adopted session");
-        }
-    }
-
-    /// Gives a session that this node keeps its entry, if it has none.
-    pub(crate) async fn wake(self: &Arc<Self>, client: &str) -> Result<(), ErrorCode> {
-        self.adopt(&Arc::from(client), |_| true).await.map(drop)
-    }
-
-    async fn adopt(
-        self: &Arc<Self>,
-        client: &Arc<str>,
-        is_wanted: impl Fn(&Stored) -> bool,
-    ) -> Result<Option<Arc<SessionEntry>>, ErrorCode> {
-        let _turn = self.owners.acquiring(client).lock().await;
-        let part = self.owners.part_of(client);
-        let keeping = Keeping::of(self, part);
-        // In this order: what an entry has written is in the table before the entry goes.
-        let is_adoptable = self.sessions.get(client).is_none() && {
-            let known = part.known.lock();
-            let stored = known.session(client);
-            stored.is_some_and(|stored| keeping.keeps(stored) && is_wanted(stored))
-        };
-        if !is_adoptable {
-            return Ok(None);
-        }
-        let term = self.owners.claim(client).map_or(0, |claim| claim.term) + 1;
-        let user = self.owners.user(client);
-        self.take_session(client, term, None, user).await.map(Some)
     }
 
     /// Runs a task for each item, a bounded number at once. Whether all have succeeded.
@@ -290,28 +115,6 @@ impl Hub {
         }
         drop(turns.acquire_many(ADOPTIONS_AT_ONCE).await);
         !failed.is_cancelled()
-    }
-
-    /// Deletes the offset vectors that were unused at two looks in a row: a node that has not seen the
-    /// last reference go yet may still write another one.
-    async fn collect_vectors(&self) {
-        let parts = self.owners.parts();
-        let mut earlier: Vec<BTreeSet<VectorId>> = vec![BTreeSet::new(); parts.len()];
-        loop {
-            self.core.env.sleep(SWEEP_INTERVAL).await;
-            for (part, earlier) in parts.iter().zip(&mut earlier) {
-                let unused: BTreeSet<_> = part.known.lock().table.unused_vectors().collect();
-                earlier.retain(|id| unused.contains(id));
-                let leads = self.core.leads(self.store.partition_id(part.index));
-                if leads
-                    && !earlier.is_empty()
-                    && self.delete_vectors(part, earlier).await.is_none()
-                {
-                    tracing::debug!("failed to delete unused offset vectors; will retry");
-                }
-                *earlier = unused;
-            }
-        }
     }
 
     /// The number of offline sessions that this node keeps.
@@ -372,5 +175,196 @@ impl Hub {
             }
         }
         found
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Starts to apply `__mqtt_sessions`. The partitions that only this node has are read, and their
+    /// sessions that are due have their entries, when it returns.
+    pub(super) async fn load_sessions(self: &Arc<Self>) {
+        let mut loads = Vec::new();
+        for at in 0..self.sessions.owners.parts().len() {
+            let (hub, loaded) = (self.clone(), CancellationToken::new());
+            let loading = loaded.clone().drop_guard();
+            self.core.spawn("mqtt sessions", async move {
+                let learned = |client: &str, claim| hub.learned_claim(client, claim);
+                let part = &hub.sessions.owners.parts()[at];
+                hub.sessions
+                    .owners
+                    .apply(part, loading, learned, &hub.shares)
+                    .await;
+            });
+            loads.push(loaded);
+        }
+        for loaded in loads {
+            loaded.cancelled().await;
+        }
+        let parts = self.sessions.owners.parts();
+        let private = parts
+            .iter()
+            .filter(|part| self.sessions.owners.is_private(part));
+        for part in private.collect::<Vec<_>>() {
+            self.attend(part, ALWAYS..=ALWAYS).await;
+        }
+    }
+
+    /// Runs until the node ends.
+    pub(super) async fn keep_sessions(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            () = self.core.stop.cancelled() => {}
+            () = self.answer_contests() => {}
+            () = self.attend_all() => {}
+            () = self.sessions.collect_vectors() => {}
+        }
+    }
+
+    async fn answer_contests(self: &Arc<Self>) {
+        loop {
+            let clients = self.sessions.owners.contested().await;
+            let entries = clients
+                .iter()
+                .filter_map(|client| self.sessions.entries.get(client));
+            self.register_all(entries.collect()).await;
+        }
+    }
+
+    async fn register_all(self: &Arc<Self>, entries: Vec<Arc<SessionEntry>>) -> bool {
+        let register = |entry| {
+            let hub = self.clone();
+            async move { hub.claim_entry(&entry).await }
+        };
+        self.sessions.run_all(entries, register).await
+    }
+
+    async fn attend_all(self: &Arc<Self>) {
+        let mut changes = self.core.metadata.changes();
+        let (mut seen, mut swept) = (None, Duration::ZERO);
+        loop {
+            changes.borrow_and_update();
+            let (situation, now) = (Some(self.sessions.situation()), self.core.env.now());
+            // The last records of an owner may come after it was found to be gone.
+            let sweeps = situation != seen || now >= swept + SWEEP_INTERVAL;
+            let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
+            if sweeps {
+                let is_done = self.register_all(self.sessions.unclaimed()).await;
+                (seen, swept) = (situation.filter(|_| is_done), now);
+            }
+            for part in self.sessions.owners.parts() {
+                if !self.attend(part, earliest..=self.core.env.wall_ms()).await {
+                    seen = None;
+                }
+            }
+            tokio::select! {
+                biased;
+                changed = changes.changed() => if changed.is_err() { return },
+                () = self.core.env.sleep(ADOPT_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Gives an entry to each session that this node keeps and that is due within `times`. Whether all
+    /// have got one.
+    async fn attend(self: &Arc<Self>, part: &Part, times: std::ops::RangeInclusive<i64>) -> bool {
+        if self
+            .core
+            .is_broken(self.sessions.store.partition_id(part.index))
+        {
+            return true;
+        }
+        let keeping = Keeping::of(&self.sessions, part);
+        let is_sweep = *times.start() == ALWAYS && keeping.leads;
+        if is_sweep && self.sessions.owners.apply_committed(part).await.is_err() {
+            return false;
+        }
+        let mut from: Bound<Due> = Bound::Included((*times.start(), Arc::from("")));
+        let mut is_done = true;
+        loop {
+            let mut wanted = Vec::new();
+            {
+                let known = part.known.lock();
+                let step = known.table.due_after(from.as_ref()).take(SCAN_STEP);
+                let step: Vec<&Due> = step.take_while(|(due, _)| due <= times.end()).collect();
+                let Some(&last) = step.last() else {
+                    return is_done;
+                };
+                from = Bound::Excluded(last.clone());
+                for (_, client) in step {
+                    let is_kept = known.session(client).is_some_and(|it| keeping.keeps(it));
+                    if is_kept && self.sessions.entries.get(client).is_none() {
+                        wanted.push(client.clone());
+                    }
+                }
+            }
+            let adopt = |client: Arc<str>| {
+                let hub = self.clone();
+                async move { hub.adopt_due(&client).await }
+            };
+            is_done &= self.sessions.run_all(wanted, adopt).await;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn adopt_due(self: &Arc<Self>, client: &Arc<str>) -> bool {
+        let now_ms = self.core.env.wall_ms();
+        let is_due = |stored: &Stored| stored.due().is_some_and(|due| due <= now_ms);
+        match self.adopt(client, is_due).await {
+            Ok(Some(entry)) => self.record_offline(&entry).await,
+            Ok(None) => {}
+            Err(code) => {
+                tracing::debug!(%code, "failed to adopt session; will retry");
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Records that an adopted session has no connection, so that it can be parked.
+    async fn record_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let _control = entry.control.lock().await;
+        let epoch = match &mut *entry.state.lock() {
+            // A will that is being published must stay in the record until it is stored.
+            state if state.is_persistent() => state.pending().is_none().then_some(state.epoch),
+            _ => None,
+        };
+        if let Some(epoch) = epoch
+            && let Err(error) = self.store_offline(entry, epoch).await
+        {
+            tracing::debug!(%error, "failed to persist the state of an adopted session");
+        }
+    }
+
+    /// Gives a session that this node keeps its entry, if it has none.
+    pub(crate) async fn wake(self: &Arc<Self>, client: &str) -> Result<(), ErrorCode> {
+        self.adopt(&Arc::from(client), |_| true).await.map(drop)
+    }
+
+    async fn adopt(
+        self: &Arc<Self>,
+        client: &Arc<str>,
+        is_wanted: impl Fn(&Stored) -> bool,
+    ) -> Result<Option<Arc<SessionEntry>>, ErrorCode> {
+        let _turn = self.sessions.owners.acquiring(client).lock().await;
+        let part = self.sessions.owners.part_of(client);
+        let keeping = Keeping::of(&self.sessions, part);
+        // In this order: what an entry has written is in the table before the entry goes.
+        let is_adoptable = self.sessions.entries.get(client).is_none() && {
+            let known = part.known.lock();
+            let stored = known.session(client);
+            stored.is_some_and(|stored| keeping.keeps(stored) && is_wanted(stored))
+        };
+        if !is_adoptable {
+            return Ok(None);
+        }
+        let term = self
+            .sessions
+            .owners
+            .claim(client)
+            .map_or(0, |claim| claim.term)
+            + 1;
+        let user = self.sessions.owners.user(client);
+        self.take_session(client, term, None, user).await.map(Some)
     }
 }

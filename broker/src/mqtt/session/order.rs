@@ -100,16 +100,6 @@ impl State {
 // === impl Hub ===
 
 impl Hub {
-    /// Starts what follows the end of a connection. A stopping node waits for it: a will that is stored
-    /// but still in its session's record would be published again by the next owner.
-    pub(super) fn spawn_ending(
-        &self,
-        name: &'static str,
-        future: impl Future<Output = ()> + Send + 'static,
-    ) {
-        self.core.spawn(name, self.endings.track_future(future));
-    }
-
     /// Completes the publishes of the connection that has ended, and then publishes `will`, in the
     /// background. Returns what has to be waited for, if anything.
     pub(super) fn wind_up(
@@ -129,7 +119,7 @@ impl Hub {
         drop(state);
         let done = pending.0.clone().drop_guard();
         let (hub, entry, due) = (self.clone(), entry.clone(), self.core.env.now());
-        self.spawn_ending("mqtt will", async move {
+        self.sessions.spawn_ending("mqtt will", async move {
             let _done = done;
             if let Some(earlier) = earlier {
                 earlier.wait().await;

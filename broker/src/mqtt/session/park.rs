@@ -107,7 +107,7 @@ impl Hub {
     }
 
     async fn park(&self, entry: &SessionEntry, epoch: u32, last_record: Offset) {
-        let part = self.owners.part_of(&entry.client_id);
+        let part = self.sessions.owners.part_of(&entry.client_id);
         part.applied(last_record.next()).await;
         let pending = entry.state.lock().pending();
         if let Some(pending) = pending {
@@ -120,10 +120,10 @@ impl Hub {
                 return;
             }
             state.gone = true;
-            self.timers.cancel(&mut state.timers);
+            self.sessions.timers.cancel(&mut state.timers);
         }
         // The tombstones of an earlier session are before these records.
         part.known.lock().ended.remove(&entry.client_id);
-        self.sessions.remove(entry);
+        self.sessions.entries.remove(entry);
     }
 }

@@ -43,7 +43,7 @@ struct Releases(Weak<Hub>);
 
 impl Hub {
     /// Releases sessions to other nodes from now on.
-    pub(crate) fn serve_releases(self: &Arc<Self>) {
+    pub(super) fn serve_releases(self: &Arc<Self>) {
         if let Some(access) = self.core.access() {
             let releases = Releases(Arc::downgrade(self));
             access
@@ -55,21 +55,22 @@ impl Hub {
     /// Has the node that owns a client's session release it, if that is another one. Returns the
     /// claim that was found.
     pub(super) async fn request_release(&self, client: &str, user: Option<&User>) -> Option<Claim> {
-        let here = self.sessions.get(client);
+        let here = self.sessions.entries.get(client);
         let may_be_elsewhere = match here {
             Some(entry) => entry.state.lock().is_released,
             // A claim that is not applied here yet shows when ours is rejected.
-            None => self.owners.claim(client).is_some(),
+            None => self.sessions.owners.claim(client).is_some(),
         };
         if !may_be_elsewhere {
             return None;
         }
         // If the leader cannot be asked now, the claim that is applied is the best guess.
         let _ = self
+            .sessions
             .owners
-            .apply_committed(self.owners.part_of(client))
+            .apply_committed(self.sessions.owners.part_of(client))
             .await;
-        let claim = self.owners.claim(client)?;
+        let claim = self.sessions.owners.claim(client)?;
         let image = self.core.image();
         if claim.owner != self.core.me()
             && is_cared_for(&image, claim.owner)
@@ -85,7 +86,7 @@ impl Hub {
             return;
         };
         // It is never closed.
-        let _turn = self.owners.releases.acquire().await;
+        let _turn = self.sessions.owners.releases.acquire().await;
         let mut body = Writer::new(VERSION);
         body.text(client);
         if let Some(user) = user {
@@ -103,8 +104,8 @@ impl Hub {
     /// Returns when all effects of the client's connections to this node are stored.
     async fn release_session(self: &Arc<Self>, client: &str, claimant: Option<&User>) {
         // One that is being acquired here has its entry afterwards.
-        drop(self.owners.acquiring(client).lock().await);
-        let Some(entry) = self.sessions.get(client) else {
+        drop(self.sessions.owners.acquiring(client).lock().await);
+        let Some(entry) = self.sessions.entries.get(client) else {
             return;
         };
         self.drain_connection(&entry, claimant).await;

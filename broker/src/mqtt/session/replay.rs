@@ -108,7 +108,7 @@ impl Hub {
         let entry = Arc::new(SessionEntry::new(self.next_number(), client.clone(), state));
         // Before a connection can find it.
         let control = entry.control.lock().await;
-        self.sessions.insert(entry.clone());
+        self.sessions.entries.insert(entry.clone());
         if expiry_s != u32::MAX && elapsed_s >= expiry_s {
             self.metrics.sessions_expired.inc_by((expiry_s > 0).into());
             self.end_session(&entry).await;

@@ -29,13 +29,15 @@ impl Hub {
 
     /// Applies removals and bans to all offline sessions of this node.
     pub(crate) async fn revoke_offline(self: &Arc<Self>) {
-        let revoked = self.sessions.find(|entry| self.is_revoked(entry));
+        let revoked = self.sessions.entries.find(|entry| self.is_revoked(entry));
         for (at, entry) in revoked.into_iter().enumerate() {
             pace(at).await;
             self.revoke_session(&entry).await;
         }
         // A parked session has no will, and ends as it gets its entry.
-        let removed = self.find_offline(|stored| self.is_removed(stored.user().as_ref()));
+        let removed = self
+            .sessions
+            .find_offline(|stored| self.is_removed(stored.user().as_ref()));
         for client in removed.await {
             if let Err(code) = self.wake(&client).await {
                 tracing::warn!(client_id = %client, %code, "failed to end a removed user's session");

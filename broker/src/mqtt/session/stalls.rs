@@ -5,15 +5,12 @@
 //! claim before it publishes again.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
 use super::Session;
-use crate::mqtt::{PublishError, hub::Hub};
+use crate::{core::Core, mqtt::PublishError};
 
 /// How often the node shows that it runs.
 const TICK: Duration = Duration::from_millis(250);
@@ -22,7 +19,7 @@ const STALL_MIN: Duration = Duration::from_secs(1);
 
 /// The stalls of this node.
 #[derive(Debug, Default)]
-pub(crate) struct Stalls {
+pub(super) struct Stalls {
     /// When the node was last seen to run, in milliseconds.
     tick_ms: AtomicU64,
     /// When the last stall ended, in milliseconds; 0 if there was none.
@@ -42,6 +39,17 @@ impl Stalls {
         self.ended_ms.load(Ordering::SeqCst)
     }
 
+    /// Runs until the node ends.
+    pub(super) async fn watch(&self, core: &Core) {
+        let ticking = async {
+            loop {
+                self.tick(core.env.now());
+                core.env.sleep(TICK).await;
+            }
+        };
+        core.stop.run_until_cancelled(ticking).await;
+    }
+
     fn tick(&self, now: Duration) {
         self.last(now);
         self.tick_ms.fetch_max(millis(now), Ordering::SeqCst);
@@ -52,32 +60,12 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-// === impl Hub ===
-
-impl Hub {
-    /// Runs until the node ends.
-    pub(crate) async fn watch_for_stalls(self: Arc<Self>) {
-        let ticking = async {
-            loop {
-                self.stalls.tick(self.core.env.now());
-                self.core.env.sleep(TICK).await;
-            }
-        };
-        self.core.stop.run_until_cancelled(ticking).await;
-    }
-
-    /// Identifies the last stall after which claims must be confirmed.
-    pub(super) fn last_stall(&self) -> u64 {
-        self.stalls.last(self.core.env.now())
-    }
-}
-
 // === impl Session ===
 
 impl Session {
     /// Fails if the session went to another node while this one stood still.
     pub(super) async fn confirm_after_stall(&self) -> Result<(), PublishError> {
-        let stall = self.hub.last_stall();
+        let stall = self.hub.sessions.last_stall();
         if self.confirmed_stall.load(Ordering::Relaxed) != stall {
             Box::pin(self.hub.confirm_claim(&self.entry)).await?;
             self.confirmed_stall.store(stall, Ordering::Relaxed);

@@ -70,7 +70,7 @@ impl Session {
                 Step::Skipped(count) => {
                     let metrics = &self.hub.metrics;
                     metrics.record_drop(Dropped::Backlog, self.client_id(), count, &"oldest");
-                    self.hub.mark_dirty(&self.entry);
+                    self.hub.sessions.mark_dirty(&self.entry);
                 }
                 Step::Replay(reader) => {
                     let reading = reader.run(self.hub.clone(), self.entry.clone(), self.epoch);
@@ -139,7 +139,7 @@ impl Session {
         }
         // Nothing else reports the progress of a replay at QoS 0.
         if deliveries.len() < taken || has_replays {
-            self.hub.mark_dirty(&self.entry);
+            self.hub.sessions.mark_dirty(&self.entry);
         }
         if expired > 0 {
             let metrics = &self.hub.metrics;

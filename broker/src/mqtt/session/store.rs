@@ -42,7 +42,9 @@ impl Hub {
             return Ok(None);
         }
         if self.core.image().feature_level >= FeatureLevel::V2 {
-            self.owners.pack(&entry.client_id, &mut records, is_online);
+            self.sessions
+                .owners
+                .pack(&entry.client_id, &mut records, is_online);
         }
         let guard = Guard {
             client: entry.client_id.to_string(),
@@ -78,17 +80,6 @@ impl Hub {
         let client = entry.client_id.clone();
         self.write_durable(entry, epoch, move |state| vec![outbound(&client, state)])
             .await
-    }
-
-    /// As [`Hub::write_outbound`], without waiting: an older checkpoint only repeats QoS 1.
-    pub(crate) async fn checkpoint_session(&self, entry: &SessionEntry, epoch: u32) {
-        let client = entry.client_id.clone();
-        let write = self
-            .write(entry, epoch, move |state| vec![outbound(&client, state)])
-            .await;
-        if let Err(error @ PublishError::Transient(_)) = write {
-            tracing::debug!(%error, "failed to checkpoint session offsets");
-        }
     }
 
     /// Enqueues tombstones for the records of a session, and returns the ticket of the last. The caller

@@ -137,6 +137,7 @@ impl Lifecycle<'_> {
                 .core
                 .partition(registry.store.partition_id(index))?;
             self.hub
+                .sessions
                 .owners
                 .wait_applied(index, partition.ends().log_end)
                 .await?;
@@ -145,7 +146,7 @@ impl Lifecycle<'_> {
         }
         if !is_complete {
             // A partition without a leader must not keep all groups from starting.
-            let _ = registry.catch_up(&self.hub.owners).await;
+            let _ = registry.catch_up(&self.hub.sessions.owners).await;
         }
         self.merge(registry.records(name, |_, _| true));
         let state = &mut *self.group.state.lock();
@@ -220,7 +221,12 @@ impl Lifecycle<'_> {
             return true;
         }
         // The subscription of the member that has just left may not be applied here yet.
-        if self.registry.catch_up(&self.hub.owners).await.is_err() {
+        if self
+            .registry
+            .catch_up(&self.hub.sessions.owners)
+            .await
+            .is_err()
+        {
             return false;
         }
         if is_vacant() {
