@@ -40,11 +40,15 @@ def judge(kind, outcomes, is_complete=True):
     unexplained = [(name, outcome) for name, outcome in outcomes if outcome]
     wrong = []
     for entry in DIFFERENCES[kind]:
-        prefixes, count = tuple(entry["tests"]), entry.get("count", len(entry["tests"]))
-        found = [each for each in unexplained if each[0].startswith(prefixes) and each[1] == entry["outcome"]]
+        named, count = tuple(entry["tests"]), entry.get("count", len(entry["tests"]))
+        found = [
+            (name, outcome)
+            for name, outcome in unexplained
+            if outcome == entry["outcome"] and (name.startswith(named) if kind == "corpus" else name in named)
+        ]
         unexplained = [each for each in unexplained if each not in found]
         if is_complete and len(found) != count:
-            wrong.append(f"{prefixes}: {len(found)} tests end with '{entry['outcome']}', not {count}")
+            wrong.append(f"{named}: {len(found)} tests end with '{entry['outcome']}', not {count}")
     wrong += [f"{name}: {outcome}" for name, outcome in unexplained]
     assert not wrong, "not as in differences.toml:\n" + "\n".join(wrong)
     different = sum(outcome is not None for _, outcome in outcomes)

@@ -1,9 +1,10 @@
 """A client's socket that compares the broker's packets with Mosquitto's by meaning (see `packets`).
 
-Four more choices are the server's:
+These further choices are the server's:
 
 - its packet ids (2.2.1). The client's acknowledgements are translated, and a resend must keep its id;
 - a Server Keep Alive or Session Expiry Interval in CONNACK, where Mosquitto sets none (3.2.2.3.2, 3.2.2.3.14);
+- whether it delivers a message before or after it acknowledges it (4.3.2, 4.3.3);
 - whether PUBACK and PUBREC say that there are no matching subscribers, or plain success (3.4.2.1, 3.5.2.1);
 - whether it says why it closes the connection of an MQTT 5 client, where Mosquitto does not (4.13.1).
 """
@@ -36,7 +37,7 @@ class Received:
     """A packet that a script reads by itself. It equals the bytes that mean the same."""
 
     def __init__(self, link: "Link") -> None:
-        self.link, self.found = link, link.read()
+        self.link, self.found = link, link.read_for()
 
     def __eq__(self, data: object) -> bool:
         assert isinstance(data, bytes)
@@ -105,21 +106,29 @@ class Link:
         except TimeoutError:
             return "silence"
 
-    def read_topic(self, topic: bytes) -> Packet | str:
-        """As `read`, but keeps the messages of other topics for later."""
-        while not (ready := [each for each in self.early if each.topic == topic]):
-            found = self.read()
-            if isinstance(found, str) or found.kind != PUBLISH:
+    def read_for(self, expected: Packet | None = None) -> Packet | str:
+        """As `read`, but a message that may overtake the expected packet is kept for the next call."""
+        found: Packet | str
+        for found in self.early:
+            if not self.may_overtake(found, expected):
+                self.early.remove(found)
                 return found
+        while isinstance(found := self.read(), Packet) and self.may_overtake(found, expected):
             self.early.append(found)
-        self.early.remove(ready[0])
-        return ready[0]
+        return found
+
+    def may_overtake(self, found: Packet, expected: Packet | None) -> bool:
+        if found.kind != PUBLISH or expected is None:
+            return False
+        if expected.kind == PUBLISH:
+            return not self.topics_in_order and found.topic != expected.topic
+        return expected.kind in (PUBACK, PUBREC, PUBCOMP)
 
     def expect(self, data: bytes, in_order: bool = True) -> None:
         """Reads the packets that Mosquitto sends as `data`."""
         waiting = packets.decode_all(data, self.is_v5)
         while waiting:
-            found = self.read() if self.topics_in_order else self.read_topic(waiting[0].topic)
+            found = self.read_for(waiting[0])
             candidates = waiting[:1] if in_order else waiting
             matched = next((each for each in candidates if self.matches(each, found)), None)
             if matched is None:
@@ -127,7 +136,7 @@ class Link:
             waiting.remove(matched)
 
     def expect_close(self) -> None:
-        found = self.read()
+        found = self.read_for()
         if self.is_v5 and isinstance(found, Packet) and found.is_rejection():
             found = self.read()
         if found != CLOSE:
