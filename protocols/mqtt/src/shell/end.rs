@@ -83,8 +83,8 @@ pub(crate) struct Remains {
 impl Remains {
     /// Warns of a forced disconnect, unless its cause is logged already: a rejected PUBLISH, or the
     /// node's shutdown.
-    pub(crate) fn log(&self, client_id: &str, connection: u64, peer: SocketAddr) {
-        let end = &self.end;
+    pub(crate) fn log(&self, client_id: &str, connection: u64) {
+        let (end, peer) = (&self.end, self.address);
         let is_quiet = match end {
             End::Client { .. } | End::Lost | End::Shutdown => true,
             End::Protocol(error) => error.what == PUBLISH_REJECTED,

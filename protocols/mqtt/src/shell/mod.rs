@@ -187,7 +187,7 @@ impl std::fmt::Debug for MqttProtocol {
 
 /// Serves one connection from its first byte to its last.
 async fn serve(context: Arc<Context>, connection: Box<Connection>, transport: Transport) {
-    let (id, address, drain) = (connection.id, connection.peer, connection.drain.clone());
+    let (id, drain) = (connection.id, connection.drain.clone());
     // Boxed, as is the end: what an idle connection keeps is only what lies between.
     let opening = Box::pin(connect::open(&context, connection, transport));
     let Some(Opened {
@@ -198,7 +198,7 @@ async fn serve(context: Arc<Context>, connection: Box<Connection>, transport: Tr
     else {
         return;
     };
-    tracing::debug!(connection = id, peer = %address, "mqtt client connected");
+    tracing::debug!(connection = id, peer = %start.address, "mqtt client connected");
     let live = context.metrics.live(peer.version);
     let remains = {
         let mut shell = Shell::new(&context, &session, start);
@@ -206,7 +206,7 @@ async fn serve(context: Arc<Context>, connection: Box<Connection>, transport: Tr
         Box::pin(shell.settle()).await;
         Box::new(shell.into_remains())
     };
-    remains.log(session.client_id(), id, address);
+    remains.log(session.client_id(), id);
     Box::pin(end::finish(&context, session, remains)).await;
     drop(live);
 }

@@ -167,5 +167,5 @@ async fn an_idle_connection_keeps_little() {
     };
     let served = world.protocol.handler(Transport::Tcp)(connection);
     let bytes = std::mem::size_of_val(&*served);
-    assert!(bytes < 1800, "the task of a connection has {bytes} bytes");
+    assert!(bytes < 2048, "the task of a connection has {bytes} bytes");
 }

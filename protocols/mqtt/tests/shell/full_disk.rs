@@ -81,20 +81,19 @@ impl Fs for Disk {
     }
 }
 
-/// Fills the disk, and returns when the log knows.
+/// Fills the disk, and returns when the log rejects a publish. That the disk was asked for its space is
+/// not enough: retention asks too.
 async fn fill(world: &World, disk: &Disk, other: &mut Client) {
     disk.is_full.store(true, Ordering::SeqCst);
-    until_told(world, disk, 1, async || {
+    while shed(world) < 1.0 {
         other.send(&publish(4, 0, "full/a", (0, b"probe"))).await;
-    })
-    .await;
+        world.env.sleep(Duration::from_millis(20)).await;
+        other.ping().await;
+    }
 }
 
-async fn until_told(world: &World, disk: &Disk, count: usize, mut ask: impl AsyncFnMut()) {
-    while disk.told.load(Ordering::SeqCst) < count {
-        ask().await;
-        world.env.sleep(Duration::from_millis(20)).await;
-    }
+fn shed(world: &World) -> f64 {
+    world.counted("mainstem_mqtt_dropped_total", "shed")
 }
 
 #[tokio::test]
@@ -113,7 +112,9 @@ async fn what_finds_the_disk_full_is_stored_in_order_when_there_is_space() {
         bytes.extend_from_slice(&publish(5, flags, "full/a", (id, &[id as u8])));
     }
     sender.send(&bytes).await;
-    until_told(&world, &disk, 4, async || {}).await;
+    while disk.told.load(Ordering::SeqCst) < 4 {
+        world.env.sleep(Duration::from_millis(20)).await;
+    }
     disk.is_full.store(false, Ordering::SeqCst);
     for (first, id) in [(0x40, 2), (0x50, 3), (0x40, 4), (0x50, 5), (0x40, 6)] {
         assert_eq!(sender.packet().await, (first, vec![0, id]));
@@ -136,8 +137,9 @@ async fn qos_0_that_finds_the_disk_full_is_counted() {
     sender.send(&publish(4, 2, "full/a", (1, b"first"))).await;
     assert_eq!(sender.packet().await, (0x40, vec![0, 1]));
     fill(&world, &disk, &mut sender).await;
+    let before = shed(&world);
     sender.send(&publish(4, 0, "full/a", (0, b"lost"))).await;
-    while world.counted("mainstem_mqtt_dropped_total", "shed") < 1.0 {
+    while shed(&world) <= before {
         sender.ping().await;
         world.env.sleep(Duration::from_millis(20)).await;
     }

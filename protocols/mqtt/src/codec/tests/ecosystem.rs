@@ -75,7 +75,10 @@ fn control_characters_are_rejected_in_every_name() {
 #[test]
 fn rejected_connect_still_names_its_client() {
     for base in [RawConnect::v31(), RawConnect::v311(), RawConnect::v5()] {
-        let connect = RawConnect { flags: 3, ..base };
+        let connect = RawConnect {
+            flags: 0x22,
+            ..base
+        };
         assert_eq!(reason(connect.decode()), MALFORMED);
         assert_eq!(claimed_client_id(&connect.body()).unwrap(), &b"id"[..]);
     }
