@@ -300,6 +300,14 @@ def test_a_retained_message_survives_each_move_and_is_replaced_after_it(fleet):
     assert retained() == {state: b"back"}
 
 
+def test_a_producer_sets_a_retained_message_through_a_route_into_a_last_value_topic(fleet):
+    fleet.create(fleet.topic, config={"cleanup.policy": "compact", "mqtt.retained": "last-value"})
+    fleet.add(f"/{fleet.name}/" + "{d}/config", "--key", "{d}")
+    fleet.produce(fleet.topic, ("pump", b"old"), ("pump", b"new"))
+    (message,) = fleet.subscriber(f"/{fleet.name}/#").expect(1, LIMIT_S)
+    assert (message.topic, message.payload, message.retain) == (f"/{fleet.name}/pump/config", b"new", True)
+
+
 def test_the_first_match_wins_and_a_removal_hands_over_to_the_next(single):
     level, second = single.name, f"{single.name}-second"
     single.add(level + "/a/{x}")
