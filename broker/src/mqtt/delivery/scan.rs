@@ -12,6 +12,7 @@ use mainstem_record::{
 use crate::mqtt::{
     Message,
     drops::Dropped,
+    limits::SHARED_BATCH_BYTES_MAX,
     mapping::{Source, TopicOf, View},
     metrics::MqttMetrics,
 };
@@ -73,6 +74,10 @@ pub(crate) fn scan(
             .record_drop(Dropped::Unreadable, "", 1, &scan.kafka_topic)
     };
     for run in &chunk.batches {
+        // A payload that is shared keeps all of its read in memory, not just its batch. A short run
+        // from the disk may be what is left of a long read.
+        let is_whole = chunk.from_cache || run.len() > SHARED_BATCH_BYTES_MAX;
+        let shared = if is_whole { run } else { &Bytes::new() };
         for batch in Batches::new(run.clone()) {
             let Ok((header, bytes)) = batch else {
                 unreadable();
@@ -84,7 +89,7 @@ pub(crate) fn scan(
             {
                 continue;
             }
-            match scan_batch(scan, (&header, &bytes), from, topic, &mut visit) {
+            match scan_batch(scan, (&header, &bytes), shared, from, topic, &mut visit) {
                 Some(ControlFlow::Continue(())) => {}
                 Some(ControlFlow::Break(())) => return,
                 None => unreadable(),
@@ -93,10 +98,11 @@ pub(crate) fn scan(
     }
 }
 
-/// `None` if the batch cannot be read to its end.
+/// `None` if the batch cannot be read to its end. Payloads may share the memory of `shared`.
 fn scan_batch(
     scan: &Scan<'_>,
     (header, bytes): (&BatchHeader, &Bytes),
+    shared: &Bytes,
     from: Offset,
     topic: &mut String,
     visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
@@ -119,7 +125,7 @@ fn scan_batch(
             offset: record.offset,
             timestamp: record.timestamp,
             view: View::new(&record, is_mqtt),
-            batch: bytes,
+            batch: shared,
             metrics: scan.metrics,
         };
         if visit(&scanned).is_break() {

@@ -111,6 +111,8 @@ impl Session {
             if let Some(job) = state.inbox.first_retained().filter(|job| job.is_ready()) {
                 return Step::Retained(job.clone());
             }
+        }
+        if state.inbox.room() > 0 && !state.inbox.has_first_batch() {
             // Before the queue is handed out: else one that never runs empty would never catch up.
             if let Some((partition, from)) = state.inbox.next_behind(|| self.hub.core.image()) {
                 return Step::CatchUp(partition, from);

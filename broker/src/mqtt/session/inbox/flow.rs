@@ -145,6 +145,12 @@ impl Inbox {
         !std::mem::replace(&mut self.flow.has_acknowledged, true)
     }
 
+    /// Whether a whole batch waits for a client that has not shown that it reads. Nothing more is
+    /// read for it then: many such sessions may be waiting for their reads at once.
+    pub(crate) fn has_first_batch(&self) -> bool {
+        self.own.bytes > self.flow.batch_bytes_max()
+    }
+
     /// Whether the connection waits for messages.
     pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
         self.flow.is_waiting = is_waiting;
