@@ -146,35 +146,40 @@ impl Retained {
         matches!(self.core.env.timeout(APPLY_WAIT, barrier).await, Ok(Ok(())))
     }
 
-    /// Waits, within limits, until this node knows the present last values of the topics with
-    /// `mqtt.retained=last-value` that are relevant: a producer's acknowledgement does not wait for
-    /// them.
-    pub(crate) async fn catch_up_last_values(
-        self: &Arc<Self>,
-        is_relevant: impl Fn(&Topic) -> bool,
-    ) {
+    /// Comes after a new subscription has its starts. A record below them that has no entry yet would
+    /// reach it neither live nor retained. So this waits, within limits, for the entries of the relevant
+    /// topics: of all last values, and of the publishes to partitions that this node leads.
+    pub(crate) async fn catch_up_derived(self: &Arc<Self>, is_relevant: impl Fn(&Topic) -> bool) {
         let topics = self.last_value_topics();
-        let relevant: Vec<_> = topics.iter().filter(|topic| is_relevant(topic)).collect();
-        if relevant.is_empty() {
-            return;
+        let topics: Vec<_> = topics.iter().filter(|topic| is_relevant(topic)).collect();
+        let image = self.core.image();
+        let mut busy = self.busy_sources();
+        busy.retain(|it| {
+            image
+                .topic_by_id(it.id.topic)
+                .is_some_and(|it| is_relevant(it))
+        });
+        if topics.is_empty() && (busy.is_empty() || self.is_any_silent()) {
+            return self.store.reach_all(self.store.led()).await;
         }
         let derived = async {
-            for topic in relevant {
+            let mut is_complete = true;
+            for source in &busy {
+                is_complete = is_complete && source.reach_end(&self.core).await;
+            }
+            for topic in topics {
                 for id in partitions_of(topic) {
-                    if !self.reach_last_values(topic, id).await {
-                        return false;
-                    }
+                    is_complete &= self.reach_last_values(topic, id).await;
                 }
             }
-            true
+            is_complete
         };
         let derived = self.core.env.timeout(RETAINED_WAIT_MAX, derived).await;
         if !matches!(derived, Ok(true)) {
             tracing::warn!(
-                "timed out waiting for last values to be retained; a new subscription may miss some"
+                "failed to wait for retained messages to be stored; a new subscription may miss some"
             );
         }
-        // Their entries were durable before the progress was written, but in other partitions.
         self.store.reach_all(self.store.indexes()).await;
     }
 

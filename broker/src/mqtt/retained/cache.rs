@@ -44,6 +44,11 @@ impl Cache {
         }
     }
 
+    /// Whether there is room for `count` messages whose entries have `stored_bytes` in all.
+    pub(super) fn could_hold(&self, count: usize, stored_bytes: u64) -> bool {
+        2 * stored_bytes + (count * OVERHEAD_BYTES) as u64 <= self.bytes_max as u64
+    }
+
     pub(super) fn get(&mut self, location: Location) -> Option<RetainedEntry> {
         let cached = self.cached.get_mut(&location)?;
         cached.is_used = true;

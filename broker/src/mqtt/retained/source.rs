@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Retained,
     records::{Key, encode_mark},
-    store::unavailable,
+    store::{unavailable, wait_while_moving},
 };
 use crate::{
     core::{Core, leads_since},
@@ -103,11 +103,7 @@ impl Pending {
     pub(crate) async fn stored_at(mut self, offset: Offset) -> Result<(), PublishError> {
         let (core, source) = (&self.core, &self.source);
         let mut flagged = source.flagged.subscribe();
-        {
-            let mut state = source.state.lock();
-            state.awaited = state.awaited.max(Some(offset));
-        }
-        source.wake.notify_one();
+        source.request_scan(offset);
         while *flagged.borrow_and_update() <= offset {
             if core.stop.is_cancelled() || !core.leads(source.id) {
                 let reason = "this node is no longer the leader";
@@ -182,6 +178,24 @@ impl Source {
         });
     }
 
+    /// Asks the task to scan up to and including `offset`.
+    fn request_scan(&self, offset: Offset) {
+        let mut state = self.state.lock();
+        state.awaited = state.awaited.max(Some(offset));
+        self.wake.notify_one();
+    }
+
+    /// Waits until the committed records with the RETAIN flag have their entries, if this node leads
+    /// the partition. Returns `false` if that makes no progress.
+    pub(super) async fn reach_end(&self, core: &Core) -> bool {
+        let Ok(partition) = core.led(self.id) else {
+            return true;
+        };
+        let end = partition.ends().committed_end;
+        self.request_scan(end.plus(-1));
+        wait_while_moving(core, self.flagged.subscribe(), |flagged| *flagged >= end).await
+    }
+
     /// From where the leader must scan for records with the RETAIN flag; `None` if there are none.
     pub(super) fn unscanned(&self, core: &Core, partition: &Partition) -> Option<Offset> {
         let mut state = self.state.lock();
@@ -246,6 +260,13 @@ impl Retained {
 
     pub(super) fn all_sources(&self) -> Vec<Arc<Source>> {
         self.sources.read().values().cloned().collect()
+    }
+
+    /// The sources that have publishes in flight.
+    pub(super) fn busy_sources(&self) -> Vec<Arc<Source>> {
+        let sources = self.sources.read();
+        let busy = sources.values().filter(|it| it.state.lock().pending > 0);
+        busy.cloned().collect()
     }
 
     /// A partition was deleted.
@@ -318,11 +339,7 @@ impl Retained {
     pub(super) async fn recovered(&self) {
         let all = async {
             for source in self.all_sources().iter().filter(|it| it.has_mark()) {
-                if let Ok(partition) = self.core.led(source.id) {
-                    let end = partition.ends().committed_end;
-                    // The sender lives as long as `source`.
-                    let _ = source.flagged.subscribe().wait_for(|it| *it >= end).await;
-                }
+                source.reach_end(&self.core).await;
             }
         };
         // The tasks go on, and report what fails.

@@ -234,6 +234,12 @@ impl Store {
     pub(super) async fn reach(&self, index: PartitionIndex) -> Result<(), PublishError> {
         self.check(index)?;
         let (core, id) = (self.core(), self.topic.partition_id(index));
+        if core
+            .led(id)
+            .is_ok_and(|led| self.applied(index) >= led.ends().committed_end)
+        {
+            return Ok(());
+        }
         let asking = async {
             loop {
                 match core.leader_end(id).await {

@@ -9,7 +9,7 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use mainstem_record::{Offset, PartitionIndex};
 
-use super::{Retained, RetainedEntry, index::Slot};
+use super::{Retained, RetainedEntry, index::Slot, records::Entry};
 use crate::mqtt::{PublishError, topic};
 
 /// A read of a few entries costs about as much as this many bytes of a sequential read.
@@ -150,6 +150,12 @@ impl Retained {
         if is_corrupt {
             self.report_corrupt(&self.store.topic.partition_name(index));
         }
+        let (count, stored_bytes) = {
+            let index = self.index.read();
+            (index.len(), index.stored_bytes())
+        };
+        // A scan of more than the cache holds would only evict what other subscriptions use.
+        let is_cached = self.cache.lock().could_hold(count, stored_bytes);
         let (is_live, mut next) = (self.liveness(), chunk.next);
         self.each_entry(&chunk, from, |name, location, value| {
             if location >= end || entries.len() >= limit {
@@ -161,7 +167,10 @@ impl Retained {
                 && topic::matches(filter, name)
                 && self.index.read().get(name).is_some_and(is_current);
             if is_wanted {
-                entries.extend(self.decode((index, location), name, value));
+                entries.extend(match is_cached {
+                    true => self.decode((index, location), name, value),
+                    false => Entry::decode(value).map(|entry| entry.into_retained(name, location)),
+                });
             }
             ControlFlow::Continue(())
         });

@@ -1,11 +1,14 @@
 //! The delivery of retained messages to a new subscription, in steps.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
-use super::{Session, State, Subscription};
+use mainstem_metadata::Topic;
+
+use super::{Session, SessionEntry, State, Subscription};
 use crate::mqtt::{
     Delivery, PublishError, QoS,
     delivery::{Origin, Token},
+    hub::Hub,
     limits::RETRY_PAUSE,
     retained::{RetainedEntry, Walk},
     topic,
@@ -23,6 +26,37 @@ pub(crate) struct RetainedJob {
     walk: Walk,
     /// A read has failed. Other messages are delivered until it is retried.
     is_paused: bool,
+}
+
+/// Queues the jobs of one SUBSCRIBE, whose subscriptions have their starts.
+pub(super) async fn queue_retained(
+    hub: &Arc<Hub>,
+    entry: &Arc<SessionEntry>,
+    mut jobs: Vec<RetainedJob>,
+) {
+    // The last job of a filter replaces those before it.
+    let mut renewed = HashSet::new();
+    jobs.reverse();
+    jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
+    if !jobs.is_empty() {
+        let image = hub.core.image();
+        let is_asked = |topic: &Topic| {
+            let mut filters = jobs.iter().map(|job| &job.subscription.filter);
+            filters.any(|filter| hub.is_relevant(&image, filter, topic))
+        };
+        hub.retained.catch_up_derived(is_asked).await;
+    }
+    for job in jobs.iter().rev() {
+        hub.broadcasts.send_latest(hub, entry, &job.subscription);
+    }
+    let mut state = entry.state.lock();
+    let queued = &mut state.inbox.retained_jobs;
+    if jobs.iter().any(|job| !job.is_new) {
+        queued.retain(|job| !renewed.contains(&job.subscription.full));
+    }
+    queued.extend(jobs.into_iter().rev());
+    drop(state);
+    entry.notify.notify_one();
 }
 
 // === impl RetainedJob ===

@@ -15,6 +15,7 @@ use super::{
     grants::{Narrowed, PresentEnds, granted_filters},
     history,
     records::{Key, Options},
+    retained_job::queue_retained,
     store,
 };
 use crate::{
@@ -156,27 +157,7 @@ impl Hub {
         self.follow_added(entry, &added);
         self.shares.members.subscribed(self, entry, &added).await?;
         self.write_subscriptions(entry, epoch, &added).await?;
-        // The last job of a filter replaces those before it.
-        let mut renewed = HashSet::new();
-        jobs.reverse();
-        jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
-        // After the subscriptions have their starts, so that no value falls between the two.
-        let is_asked = |topic: &Topic| {
-            let mut filters = jobs.iter().map(|job| &job.subscription.filter);
-            filters.any(|filter| self.is_relevant(&image, filter, topic))
-        };
-        Box::pin(self.retained.catch_up_last_values(is_asked)).await;
-        for job in jobs.iter().rev() {
-            self.broadcasts.send_latest(self, entry, &job.subscription);
-        }
-        let mut state = entry.state.lock();
-        let queued = &mut state.inbox.retained_jobs;
-        if jobs.iter().any(|job| !job.is_new) {
-            queued.retain(|job| !renewed.contains(&job.subscription.full));
-        }
-        queued.extend(jobs.into_iter().rev());
-        drop(state);
-        entry.notify.notify_one();
+        Box::pin(queue_retained(self, entry, jobs)).await;
         Ok(answers)
     }
 
