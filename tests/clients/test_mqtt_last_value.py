@@ -1,0 +1,295 @@
+"""With `mqtt.retained=last-value` keyed records are retained messages, and they go with their Kafka topic."""
+
+import itertools
+import random
+
+import pytest
+from confluent_kafka import Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from harness.admin_wire import TOPIC, Wire
+from harness.device import Device
+from harness.mqtt_clients import Mosquitto, MqttJs, Paho
+from harness.records import Message
+from harness.ruled import Site
+from harness.secured import ADMIN
+from harness.wait import until
+
+LIMIT_S = 60
+INVALID_CONFIG = 40
+LAST_VALUE = {"mqtt.retained": "last-value"}
+STORE = "__mqtt_retained"
+COUNT = "mainstem_mqtt_retained_messages"
+RESTARTABLE = True
+# Without a cache, every retained message is read from the log.
+SETTINGS = {"mqtt.retained.cache.bytes": "0", "log.cleaner.backoff.ms": "100"}
+_numbers = itertools.count(1)
+
+
+class Table:
+    """A Kafka topic of some nodes, with a producer."""
+
+    def __init__(self, nodes, configs=LAST_VALUE, partitions=1, name=None):
+        self.nodes, self.name = nodes, name or f"table{next(_numbers)}"
+        self.wire = Wire(nodes[0].bootstrap)
+        (outcome,) = self.wire.create_topics({self.name: partitions}, configs)
+        assert outcome.code == 0, outcome
+        self.writer = self.producer()
+
+    def producer(self, **settings):
+        servers = ",".join(node.bootstrap for node in self.nodes)
+        usual = {"partitioner": "murmur2", "linger.ms": 1, "retry.backoff.ms": 10, "log_level": 0}
+        producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True, **usual, **settings})
+        producer.list_topics(self.name, timeout=LIMIT_S)
+        return producer
+
+    def transaction(self):
+        producer = self.producer(**{"transactional.id": f"writer{next(_numbers)}"})
+        producer.init_transactions(LIMIT_S)
+        producer.begin_transaction()
+        return producer
+
+    def put(self, values, producer=None, **options):
+        """Returns when the (key, value) pairs are acknowledged."""
+        errors, producer = [], self.writer if producer is None else producer
+        for key, value in values.items() if isinstance(values, dict) else values:
+            producer.produce(self.name, value, key, on_delivery=lambda error, _: errors.append(error), **options)
+        assert producer.flush(LIMIT_S) == 0 and not any(errors), errors
+
+    def configure(self, key, value):
+        assert self.wire.alter(TOPIC, self.name, key, value).code == 0
+
+    def delete(self):
+        assert self.wire.delete_topics(self.name) == [0]
+
+    def publish(self, key, payload, **options):
+        device = Device(self.nodes[-1]).start()
+        assert device.publish(f"{self.name}/{key}", payload, **options) == 0
+        device.drop()
+
+    def retained(self, node, count=0):
+        """What a new subscriber gets as retained, by key; it first waits for `count` messages."""
+        device = Device(node).start()
+        device.subscribe(f"{self.name}/#", qos=0)
+        until(lambda: len(device.received) >= count, lambda: f"{count}, not {len(device.received)}", LIMIT_S)
+        messages = [message for message in device.settled() if message.retain]
+        device.drop()
+        found = {message.topic.removeprefix(f"{self.name}/"): message.payload for message in messages}
+        assert len(found) == len(messages), "a topic came twice"
+        return found
+
+    def expect(self, values):
+        for node in self.nodes:
+            assert self.retained(node, len(values)) == values
+
+    def expect_soon(self, values):
+        """For what follows a change of the metadata or a commit, which nodes learn of at different times."""
+        for node in self.nodes:
+            until(lambda node=node: self.retained(node) == values, f"retained: {values}", LIMIT_S)
+
+
+@pytest.fixture(scope="module")
+def three(make_cluster):
+    return make_cluster("last-value", 3, SETTINGS)
+
+
+@pytest.fixture(params=["one node", "three nodes"])
+def nodes(request):
+    if request.param == "one node":
+        return [request.getfixturevalue("broker")]
+    return list(request.getfixturevalue("three").nodes.values())
+
+
+def test_records_of_either_side_set_and_clear(nodes):
+    table = Table(nodes, {**LAST_VALUE, "cleanup.policy": "compact"}, partitions=3)
+    table.put([("a", b"old"), ("a", b"kafka"), ("b/c", b"old"), ("tombstone", b"x"), ("empty", b"x"), ("mqtt", b"x")])
+    table.put({"zipped": b"z" * 1000, "tombstone": None, "empty": b""}, table.producer(**{"compression.type": "zstd"}))
+    table.publish("b/c", b"unflagged")
+    table.publish("flagged", b"old", retain=True)
+    table.publish("mqtt", b"")
+    table.put({"flagged": b"replaced"})
+    table.expect({"a": b"kafka", "b/c": b"unflagged", "zipped": b"z" * 1000, "flagged": b"replaced"})
+
+
+def test_a_subscriber_gets_the_value_that_was_just_acknowledged(nodes):
+    table = Table(nodes)
+    for number, node in zip(range(6), itertools.cycle(nodes)):
+        table.put({"a": b"%d" % number})
+        assert table.retained(node) == {"a": b"%d" % number}
+
+
+def test_a_subscriber_gets_a_retained_publish_that_is_not_acknowledged_yet(broker, devices):
+    publisher, subscriber = devices().start(), devices().start()
+    for number in range(30):
+        topic = f"racing/{number}"
+        publisher.send(Message(topic, b"x", 1, True))
+        subscriber.subscribe(topic)
+        until(lambda topic=topic: any(m.topic == topic for m in subscriber.received), f"{topic}, live or retained")
+
+
+@pytest.mark.parametrize("kind", [Paho, MqttJs, Mosquitto], ids=lambda kind: kind.name)
+def test_every_client_gets_it_with_its_properties(nodes, kind, tmp_path):
+    table = Table(nodes)
+    table.put({"lamp": b"on"}, headers=[("content-type", "text/plain"), ("unit", "none")])
+    client = kind(nodes[-1], tmp_path)
+    try:
+        client.subscribe([f"{table.name}/+"])
+        (message,) = until(client.messages, "the retained message")
+    finally:
+        client.close()
+    assert message == Message(f"{table.name}/lamp", b"on", 1, True, (("unit", "none"),), "text/plain")
+
+
+def test_existing_records_count_once_it_is_set_and_later_ones_not_once_it_is_unset(nodes):
+    table = Table(nodes, {}, partitions=2)
+    assert table.wire.describe(TOPIC, table.name)["mqtt.retained"].value == "flagged"
+    assert table.wire.alter(TOPIC, table.name, "mqtt.retained", "always").code == INVALID_CONFIG
+    unusable = [(None, b"x"), (b"\xff", b"x"), ("a/#", b"x")]
+    table.put([("a", b"1"), ("a", b"2"), ("b", b"1"), ("b", None), ("c", b"1"), *unusable])
+    table.expect({})
+    table.configure("mqtt.retained", "last-value")
+    table.expect_soon({"a": b"2", "c": b"1"})
+
+    table.configure("mqtt.retained", "flagged")
+    for node in nodes:
+        wire = Wire(node.bootstrap)
+        until(lambda wire=wire: wire.describe(TOPIC, table.name)["mqtt.retained"].value == "flagged", "it is unset")
+    table.put({"a": b"3"})
+    table.publish("d", b"flagged", retain=True)
+    table.expect({"a": b"2", "c": b"1", "d": b"flagged"})
+    table.configure("mqtt.access", "write")
+    table.expect_soon({})
+
+
+def test_only_committed_records_count(nodes):
+    table = Table(nodes)
+    table.put({"a": b"old", "b": b"old"})
+    writer = table.transaction()
+    table.put({"a": b"aborted", "b": None}, writer)
+    writer.abort_transaction(LIMIT_S)
+    writer.begin_transaction()
+    table.put({"b": b"committed"}, writer)
+    table.put({"c": b"behind"})
+    table.expect({"a": b"old", "b": b"old"})
+
+    # One that subscribes meanwhile gets what is held back as it becomes stable.
+    device = Device(nodes[-1]).start()
+    device.subscribe(f"{table.name}/b", f"{table.name}/c")
+    device.expect_payloads(b"old")
+    writer.commit_transaction(LIMIT_S)
+    device.expect_payloads(b"committed", b"behind")
+    device.drop()
+    table.expect_soon({"a": b"old", "b": b"committed", "c": b"behind"})
+
+
+def test_with_read_uncommitted_a_transaction_holds_back_only_its_own_records(broker):
+    table = Table([broker], {**LAST_VALUE, "mqtt.isolation": "read_uncommitted"})
+    aborted, committed = table.transaction(), table.transaction()
+    table.put({"a": b"aborted"}, aborted)
+    table.put({"b": b"earlier", "c": b"committed", "d": b"earlier"}, committed)
+    table.put({"b": b"later", "d": None})
+    table.expect({"b": b"later"})
+    aborted.abort_transaction(LIMIT_S)
+    committed.commit_transaction(LIMIT_S)
+    table.expect_soon({"b": b"later", "c": b"committed"})
+
+
+def test_deleting_the_topic_deletes_them_and_its_name_starts_empty(nodes):
+    table = Table(nodes)
+    table.put({"a": b"old", "b": b"old"})
+    table.publish("c", b"flagged", retain=True)
+    table.expect({"a": b"old", "b": b"old", "c": b"flagged"})
+    counts = [node.metric(COUNT) for node in nodes]
+    table.delete()
+    table = Table(nodes, name=table.name)
+    table.put({"a": b"new"}, timestamp=1)
+    table.expect_soon({"a": b"new"})
+    until(lambda: [node.metric(COUNT) + 2 for node in nodes] == counts, "two fewer", LIMIT_S)
+
+
+def test_values_and_deletions_survive_a_crash_and_compaction(broker):
+    kept, deleted, wire = Table([broker]), Table([broker]), Wire(broker.bootstrap)
+    for key, value in {"internal.segment.bytes": "16384", "min.cleanable.dirty.ratio": "0.01"}.items():
+        assert wire.alter(TOPIC, STORE, key, value).code == 0
+    kept.put({"first": b"1", "cleared": b"1"})
+    deleted.put({"a": b"1"})
+    deleted.expect({"a": b"1"})
+    kept.put({"cleared": None})
+
+    def is_compacted():
+        kept.put({f"busy/{number}": b"x" * 5000 for number in range(8)})
+        return broker.metric("mainstem_compaction_runs_total") >= 4
+
+    until(is_compacted, "compaction", LIMIT_S)
+    values = {"first": b"1", **{f"busy/{number}": b"x" * 5000 for number in range(8)}}
+    kept.expect(values)
+    kept.put({"last": b"1"})
+    deleted.delete()
+    broker.kill()
+    broker.start()
+    kept.expect({**values, "last": b"1"})
+    Table([broker], name=deleted.name).expect({})
+
+
+def test_the_limits_apply(make_broker):
+    limits = {"mqtt.retained.max.messages": "3", "mqtt.retained.max.payload.bytes": "10"}
+    node = make_broker("last-value-limits", limits)
+    table = Table([node])
+    table.put([(key, b"1") for key in "dcbae"])
+    table.expect({"b": b"1", "c": b"1", "d": b"1"})
+    table.put([("b", b"2"), ("c", None), ("f", b"1")])
+    table.expect({"b": b"2", "d": b"1", "f": b"1"})
+    table.put({"d": b"far too large"})
+    table.expect({"b": b"2", "f": b"1"})
+    assert node.metric("mainstem_mqtt_dropped_total", reason="retained_limit") == 3
+    node.stop()
+
+
+def test_acls_decide_who_gets_them(secured):
+    site = Site(secured, "state")
+    reader = site.user("reader", "read", "state/open/#", "state/z")
+    admin = AdminClient(secured.librdkafka())
+    admin.create_topics([NewTopic("state", 1, config=LAST_VALUE)])["state"].result(LIMIT_S)
+    site.connect().store("state/z")
+    for key in ("closed/a", "open/a"):
+        site.produce(ADMIN, "state", key)
+    assert site.retained(ADMIN, "state/#", "state/z") == ["state/closed/a", "state/open/a"]
+    assert site.retained(reader, "state/#", "state/z") == ["state/open/a"]
+    site.close()
+
+
+@pytest.mark.long
+def test_they_survive_a_killed_leader_and_a_deletion_reaches_a_node_that_was_down(three):
+    nodes = list(three.nodes.values())
+    kept, deleted = Table(nodes, partitions=3), Table(nodes)
+    deleted.put({"a": b"1"})
+    deleted.expect({"a": b"1"})
+    victim = three.nodes[three.topic(kept.name)[0].leader]
+    kept.put({str(number): b"before" for number in range(300)})
+    victim.kill()
+    survivors = [node for node in nodes if node is not victim]
+    kept.put({str(number): b"after" for number in range(100)})
+    values = {str(number): b"after" if number < 100 else b"before" for number in range(300)}
+    kept.nodes, deleted.wire = survivors, Wire(survivors[0].bootstrap)
+    kept.expect_soon(values)
+    deleted.delete()
+    three.heal()
+    kept.nodes = nodes
+    kept.expect_soon(values)
+    deleted.expect({})
+
+
+@pytest.mark.long
+def test_many_scattered_messages_come_once_each_also_at_a_node_without_replicas(three):
+    table = Table(list(three.nodes.values()))
+    values = {f"{number:05}": b"%0100d" % number for number in range(10_000)}
+    shuffled = random.Random(1).sample(sorted(values.items()), len(values))
+    for at in range(0, len(shuffled), 500):
+        table.put(shuffled[at : at + 500])
+    table.put({key: b"replaced" for key, _ in shuffled[:500]})
+    values.update({key: b"replaced" for key, _ in shuffled[:500]})
+    joined = three.add(SETTINGS).start()
+    for node in (table.nodes[0], joined):
+        found = table.retained(node, len(values))
+        assert found == values
+        assert list(found) != sorted(found), "most are read in the order of the log"
