@@ -266,7 +266,7 @@ def test_sessions_lose_nothing_when_a_route_comes_and_goes(fleet, prefix):
     fleet.produce(fleet.topic, ("pump", b"no longer routed", name))
     send(home, key)
     assert seen(fleet.session("away"), 6) == sent
-    assert sorted(seen(fleet.session("member"), 6)) == sent
+    assert seen(fleet.session("member"), 6) == sent
     assert seen(fleet.subscriber(f"$replay/earliest/{level}/#"), 6) == sent
     assert [record.value for record in fleet.records()] == [b"2", b"3", b"no longer routed"]
 

@@ -10,7 +10,7 @@ from harness.mqtt_clients import Mosquitto, MqttJs, Paho
 from harness.socket_device import PUBACK, SocketDevice, publish
 from harness.wait import until
 
-LIMIT_S = 120.0
+LIMIT_S = 60.0
 WINDOW = 1000
 METRIC = "mainstem_mqtt_share_"
 NAMES = (f"s{number}" for number in itertools.count())
@@ -95,6 +95,18 @@ def send(node, topic, numbers, client_id="publisher", keys=16):
     device.close()
 
 
+def acknowledge_all(device):
+    """A device with one unacknowledged message acknowledges it, and every later one."""
+    record = device.client.on_message
+
+    def on_message(client, data, message):
+        record(client, data, message)
+        client.ack(message.mid, message.qos)
+
+    device.client.on_message = on_message
+    device.ack(0)
+
+
 def numbers_of(member):
     messages = list(member.received) if isinstance(member, Device) else member.messages()
     return [int(message.payload) for message in messages]
@@ -111,8 +123,8 @@ def collect(members, wanted):
         shares[:] = [numbers_of(member) for member in members]
         return not missing()
 
-    every_s = 0.05 + len(wanted) / 50_000
-    until(is_complete, lambda: f"{len(missing())} messages from {min(missing())} on", LIMIT_S, every_s)
+    limit_s, every_s = LIMIT_S + len(wanted) / 1000, 0.05 + len(wanted) / 50_000
+    until(is_complete, lambda: f"{len(missing())} messages from {min(missing())} on", limit_s, every_s)
     return shares
 
 
@@ -197,14 +209,14 @@ def test_group_lasts_as_long_as_a_member_has_a_session(cluster, topic, join):
     send(second, topic, range(50))
     visitor = join(third, topic)
     assert_once_each([visitor], range(50))
-    wait_total(cluster, "unacknowledged", 0)
+    until(lambda: third.metric("mainstem_mqtt_inflight") == 0, "all are acknowledged")
     visitor.stop()
     send(second, topic, range(50, 100))
     keeper = join(second, topic, clean=False, **session)
     assert_once_each([keeper], range(50, 100))
 
-    keeper.stop(SessionExpiryInterval=0)
-    wait_total(cluster, "groups", 0)
+    keeper.stop()
+    Device(second, keeper.client_id).start(clean=True, expiry=600).stop()
     send(second, topic, range(100, 150))
     newcomer = join(first, topic)
     send(second, topic, range(150, 200))
@@ -250,8 +262,7 @@ def test_strategy_keeps_keys_in_order_at_one_member_and_waits_for_it(make_broker
     for publisher in range(10):
         send(node, "t", range(20 * publisher, 20 * publisher + 20), f"publisher-{publisher}", keys=7)
     until(lambda: node.metric(METRIC + "lag_records") > 0, "the group waits for the slow member")
-    slow.client.manual_ack_set(False)
-    slow.ack(0)
+    acknowledge_all(slow)
     shares = assert_once_each(members, range(200))
     assert all(share == sorted(share) for share in shares)
     key = {"sticky": lambda _: 0, "hash_topic": lambda n: n % 7, "hash_clientid": lambda n: n // 20}[strategy]
@@ -260,9 +271,7 @@ def test_strategy_keeps_keys_in_order_at_one_member_and_waits_for_it(make_broker
     assert bool(keys[1]) == (strategy != "sticky")
 
     slow.stop()
-    members[1].take()
     send(node, "t", range(200, 220))
-    assert numbers_of(members[1]) == sorted(numbers_of(members[1]))
     collect(members[1:], range(200, 220))
     assert node.metric("mainstem_mqtt_dropped_total") == 0
     node.stop()

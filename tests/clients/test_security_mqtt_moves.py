@@ -117,3 +117,23 @@ def test_what_stays_allowed_comes_once_and_in_order_while_other_rules_change(sit
     assert [int(plain.message().payload) for _ in range(count)] == list(range(count))
     received = [shared[1].message(), *(shared[0].message() for _ in range(count - 1))]
     assert sorted(int(message.payload) for message in received) == list(range(count))
+
+
+def test_a_share_group_serves_only_the_members_with_the_right_at_any_node(sites):
+    first, t = sites[0], sites[0].level
+    users = [first.user(name, "read", f"{t}/#") for name in "abc"]
+    rights = [(f"User:{user}", "read", "--group", f"mqtt:{t}") for user in users]
+    for right in rights:
+        first.node.allow(*right)
+    spread()
+    members = [site.subscriber(user, f"$share/{t}/{t}/#") for site, user in zip(sites, users, strict=True)]
+    publisher = first.connect()
+    for keeper, member in enumerate(members):
+        first.node.allow(*rights[keeper])
+        for loser in range(keeper + 1, 3) if keeper == 0 else [keeper - 1]:
+            first.node.revoke(*rights[loser])
+        spread()
+        topics = [f"{t}/{keeper}/{number}" for number in range(6)]
+        for topic in topics:
+            publisher.store(topic)
+        assert [member.message().topic for _ in topics] == topics

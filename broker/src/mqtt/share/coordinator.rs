@@ -266,7 +266,7 @@ impl Peer {
     pub(super) fn lose(&self, hub: &Hub) {
         let members = std::mem::take(&mut *self.members.lock());
         for (group, member) in members.into_values() {
-            group.lose_member(hub, member, self.node);
+            group.handle(hub, member, Request::Close);
         }
     }
 }

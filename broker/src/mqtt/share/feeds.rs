@@ -2,7 +2,7 @@
 //!
 //! As for a session, a live feed is pushed by the partition's dispatcher, and one that is behind is read
 //! until it has caught up. A feed falls behind when no member has credit, and when a record is
-//! released. The ledger has the offset to read from.
+//! released. The ledger has the offset to read from, so that in a feed's [`Mode`] is not used.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -17,13 +17,22 @@ use crate::mqtt::{
     drops::Dropped,
     hub::Hub,
     limits::RETRY_PAUSE,
-    mapping,
+    mapping::{self, Handovers},
     session::{
         StartAt,
         inbox::{Feed, Mode, Qos0},
     },
     topic,
 };
+
+/// One read for a feed that is behind.
+#[derive(Clone, Copy)]
+struct Fetch {
+    partition: PartitionId,
+    from: Offset,
+    /// Where it must stop, for the order across a change of the routes.
+    limit: Option<Offset>,
+}
 
 // === impl Group ===
 
@@ -134,9 +143,9 @@ impl Group {
     pub(super) async fn catch_up(&self, hub: &Hub) {
         let mut retry_at = None;
         loop {
-            let next = self.state.lock().next_behind();
-            if let Some((partition, from)) = next {
-                if !Box::pin(self.read(hub, partition, from)).await {
+            let next = self.state.lock().next_behind(hub);
+            if let Some(fetch) = next {
+                if !Box::pin(self.read(hub, fetch)).await {
                     retry_at.get_or_insert(hub.core.env.now() + RETRY_PAUSE);
                 }
                 tokio::task::yield_now().await;
@@ -155,7 +164,8 @@ impl Group {
     }
 
     /// One read for the first feed that is behind. Returns `false` if it has to be tried again later.
-    async fn read(&self, hub: &Hub, partition: PartitionId, from: Offset) -> bool {
+    async fn read(&self, hub: &Hub, fetch: Fetch) -> bool {
+        let (partition, from) = (fetch.partition, fetch.from);
         // It is never closed.
         let _turn = hub.shares.coordinator.reads.acquire().await;
         let reading = hub.delivery.read_behind(partition, from).await;
@@ -168,7 +178,7 @@ impl Group {
         state.behind.pop_front();
         let client_id = state.client_id();
         let (goes_on, is_read) = match reading {
-            Reading::Chunk(chunk) => (self.assign_chunk(hub, state, partition, &chunk), true),
+            Reading::Chunk(chunk) => (self.assign_chunk(hub, state, fetch, &chunk), true),
             Reading::Gap(next, why) => {
                 hub.delivery
                     .record_gap(&client_id, partition, from..next, why);
@@ -192,11 +202,13 @@ impl Group {
     }
 
     /// Assigns the available records of a chunk. Returns whether it got to the end.
-    fn assign_chunk(&self, hub: &Hub, state: &mut State, id: PartitionId, chunk: &Chunk) -> bool {
+    fn assign_chunk(&self, hub: &Hub, state: &mut State, fetch: Fetch, chunk: &Chunk) -> bool {
+        let (id, from) = (fetch.partition, fetch.from);
+        let end = fetch
+            .limit
+            .map_or(chunk.next, |limit| limit.min(chunk.next));
         let image = hub.core.image();
-        let (Some(kafka_topic), Some(from)) =
-            (image.topic_by_id(id.topic), state.ledger.fetch_offset(id))
-        else {
+        let Some(kafka_topic) = image.topic_by_id(id.topic) else {
             return false;
         };
         let how = Scan {
@@ -214,6 +226,9 @@ impl Group {
         let (mut blocked_at, mut shed, mut expired) = (None, 0, 0);
         scan(&how, chunk, from, &mut String::new(), |scanned| {
             let offset = scanned.offset;
+            if offset >= end {
+                return ControlFlow::Break(());
+            }
             if state.ledger.available(id, offset).is_none()
                 || !topic::matches(filter, scanned.topic)
             {
@@ -237,7 +252,7 @@ impl Group {
             }
             ControlFlow::Continue(())
         });
-        state.ledger.skip_to(id, blocked_at.unwrap_or(chunk.next));
+        state.ledger.skip_to(id, blocked_at.unwrap_or(end));
         state.members.flush();
         hub.delivery
             .record_drops(Dropped::Behind, &client_id, shed, id);
@@ -296,21 +311,38 @@ impl State {
         self.blocked.retain(|partition| keep(*partition));
     }
 
-    /// The first feed that is behind and where to read it, if a member has credit. Feeds that have
-    /// caught up become live on the way.
-    fn next_behind(&mut self) -> Option<(PartitionId, Offset)> {
-        loop {
+    /// Where a feed has records to read, if it has any.
+    fn unread(&self, partition: PartitionId) -> Option<Offset> {
+        let feed = self.feeds.get(&partition).filter(|feed| !is_live(feed))?;
+        let from = self.ledger.fetch_offset(partition)?;
+        (from < feed.position.begun()).then_some(from)
+    }
+
+    /// The next read, if a member has credit; its feed is the first of `behind`. Feeds that have caught
+    /// up become live on the way. One waits at a change of the routes for those that lead up to it.
+    fn next_behind(&mut self, hub: &Hub) -> Option<Fetch> {
+        let image = hub.core.image();
+        let handovers = (self.behind.len() + self.blocked.len() > 1)
+            .then(|| Handovers::new(&image, |partition| self.unread(partition)));
+        for _ in 0..self.behind.len() {
             let partition = *self.behind.front()?;
-            if let Some(feed) = self.feeds.get_mut(&partition)
-                && let Some(from) = self.ledger.fetch_offset(partition)
-            {
-                if from < feed.position.begun() {
-                    return self.members.has_room().then_some((partition, from));
-                }
-                feed.mode = Mode::Live(from);
+            let limit = handovers.as_ref().and_then(|all| all.limit(partition));
+            let is_allowed = |from: &Offset| limit.is_none_or(|limit| *from < limit);
+            if let Some(from) = self.unread(partition).filter(is_allowed) {
+                return self.members.has_room().then_some(Fetch {
+                    partition,
+                    from,
+                    limit,
+                });
             }
             self.behind.pop_front();
+            if limit.is_some() {
+                self.behind.push_back(partition);
+            } else if let Some(feed) = self.feeds.get_mut(&partition) {
+                feed.mode = Mode::Live(Offset::ZERO);
+            }
         }
+        None
     }
 
     /// The records that its feeds have yet to read.

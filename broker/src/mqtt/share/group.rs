@@ -127,32 +127,24 @@ impl Group {
                 self.settle(hub, state, (member, outcome), &records);
             }
             Request::Leave => _ = self.remove_member(state, member),
-            Request::Close => _ = self.close_member(hub, state, member),
+            Request::Close => {
+                let held = state.ledger.held_by(member, 0);
+                self.settle(hub, state, (member, Outcome::Released), &held);
+                // One that has not left is still connected at its node, and looks for the group again.
+                if let Some(lost) = self.remove_member(state, member) {
+                    state.expect(hub, lost.peer.node);
+                }
+            }
         }
         self.resume(state);
     }
 
-    /// The link to a member's node has ended. The member may still be connected there.
-    pub(super) fn lose_member(&self, hub: &Hub, member: MemberId, node: Node) {
-        let state = &mut *self.state.lock();
-        if self.close_member(hub, state, member) {
-            state.expect(hub, node);
-        }
-        self.resume(state);
-    }
-
-    /// Returns whether it was taking records.
-    fn remove_member(&self, state: &mut State, member: MemberId) -> bool {
+    /// Returns it, if it was taking records.
+    fn remove_member(&self, state: &mut State, member: MemberId) -> Option<Consumer> {
         state.joining.retain(|joining| joining.id != member);
         state.is_dirty = true;
         self.changed.notify_one();
-        state.members.remove(member).is_some()
-    }
-
-    fn close_member(&self, hub: &Hub, state: &mut State, member: MemberId) -> bool {
-        let held = state.ledger.held_by(member, 0);
-        self.settle(hub, state, (member, Outcome::Released), &held);
-        self.remove_member(state, member)
+        state.members.remove(member)
     }
 
     fn settle(
@@ -190,7 +182,7 @@ impl Group {
         }
     }
 
-    /// Ends it if this node has lost the lead. One of a single node hands over first.
+    /// Ends it if its term is over. A node's own group hands its position over first.
     pub(super) fn check_term(&self, hub: &Hub) {
         match self.term {
             term if term.holds(hub) => {}

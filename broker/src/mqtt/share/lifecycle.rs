@@ -148,7 +148,9 @@ impl Lifecycle<'_> {
             // A partition without a leader must not keep all groups from starting.
             let _ = registry.catch_up(&self.hub.sessions.owners).await;
         }
-        self.merge(registry.records(name, |_, _| true));
+        // This node may not know yet that the level has risen, and must not replace the coordinator's.
+        let is_own = |kind, _| self.group.term != Term::Node || kind == Kind::Positions;
+        self.merge(registry.records(name, is_own));
         let state = &mut *self.group.state.lock();
         if !state.exists
             && let Some(starts) = registry.starts(name)
@@ -212,24 +214,23 @@ impl Lifecycle<'_> {
     /// Forgets the position of a group without connected members, if it has no others either. Returns
     /// `false` if that cannot be known at the moment.
     async fn remove_if_vacant(&self) -> bool {
-        let is_vacant = || {
-            let has_subscribers = self.registry.has_subscribers(&self.group.name);
+        let (registry, name) = (self.registry, &self.group.name);
+        let (may_be_vacant, has_joining) = {
             let state = self.group.state.lock();
-            state.exists && state.expected.is_empty() && !has_subscribers
+            (
+                state.exists && state.expected.is_empty(),
+                !state.joining.is_empty(),
+            )
         };
-        if !is_vacant() {
+        // A subscription that is deleted later wakes the group, but a new member cannot wait for that.
+        if !may_be_vacant || (!has_joining && registry.has_subscribers(name)) {
             return true;
         }
-        // The subscription of the member that has just left may not be applied here yet.
-        if self
-            .registry
-            .catch_up(&self.hub.sessions.owners)
-            .await
-            .is_err()
-        {
+        // The last change of a subscription may not be applied here yet.
+        if registry.catch_up(&self.hub.sessions.owners).await.is_err() {
             return false;
         }
-        if is_vacant() {
+        if !registry.has_subscribers(name) {
             let state = &mut *self.group.state.lock();
             state.ledger = Ledger::new(&[], SHARE_OUTSTANDING_MAX);
             state.exists = false;

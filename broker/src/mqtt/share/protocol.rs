@@ -243,7 +243,7 @@ impl Assigned {
         writer.text(&message.topic).bytes(&message.payload);
         writer.u8(message.qos as u8).u8(message.retain.into());
         writer.properties(&message.properties);
-        writer.optional(message.deadline_ms, |writer, at| _ = writer.i64(at));
+        writer.i64(message.timestamp_ms);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -252,8 +252,7 @@ impl Assigned {
         // A copy, so that a queued message does not keep the whole body in memory.
         let payload = Bytes::copy_from_slice(reader.bytes()?);
         let flags = (reader.qos()?, reader.bool()?);
-        let mut message = Message::new(topic, payload, flags, reader.properties()?, 0);
-        message.deadline_ms = reader.optional(Reader::i64)?;
+        let message = Message::new(topic, payload, flags, reader.properties()?, reader.i64()?);
         Some(Self {
             partition,
             offset,
