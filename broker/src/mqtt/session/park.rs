@@ -16,6 +16,8 @@ use crate::{
 
 /// Subscriptions whose starts are dropped at the end of one connection.
 const RETIRED_AT_ONCE: usize = 1024;
+/// Subscriptions whose pending retained messages are looked for at the end of one connection.
+const JOBS_EXAMINED_MAX: usize = 64;
 
 // === impl State ===
 
@@ -67,6 +69,22 @@ impl State {
 // === impl Hub ===
 
 impl Hub {
+    /// Drops the retained jobs of an offline session that would deliver nothing, and would keep it from
+    /// being parked: its client has left right after a SUBACK. The caller holds `control`.
+    pub(super) fn drop_empty_retained_jobs(&self, entry: &SessionEntry) {
+        let has_none = |filter: &Arc<str>| {
+            let (topics, next) = self.retained.topics(filter, None);
+            topics.is_empty() && next.is_none()
+        };
+        for _ in 0..JOBS_EXAMINED_MAX {
+            let first = entry.state.lock().inbox.retained_jobs.front().cloned();
+            if !first.is_some_and(|job| job.subscription.filters().iter().all(has_none)) {
+                return;
+            }
+            entry.state.lock().inbox.retained_jobs.pop_front();
+        }
+    }
+
     /// Writes the state of an offline session, and parks it when that is applied, if it can be. The token
     /// is cancelled when the write is over; there is none if the session is online again.
     pub(super) async fn store_offline(

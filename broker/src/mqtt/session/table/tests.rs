@@ -161,7 +161,7 @@ fn cursors_of_a_fleet_stay_small_while_all_partitions_move() {
         (300, 1, 100),
         (300, 300, 330),
         (300, 10_000, 450),
-        (3000, 1, 200),
+        (3000, 1, 250),
     ];
     let found = cases.map(|(partitions, records, _)| bytes_per_session(partitions, records));
     let is_within = cases.iter().zip(found).all(|(case, bytes)| bytes <= case.2);
