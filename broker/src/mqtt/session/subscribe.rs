@@ -27,7 +27,7 @@ use crate::{
         limits::{
             FILTER_LEVEL_BYTES, FILTERS_PER_STEP, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX,
         },
-        replay,
+        replay::{self, Since},
         share::ShareGroup,
         topic::{self, ParsedFilter},
     },
@@ -99,6 +99,24 @@ fn remove(client_id: &str, state: &mut State, filter: &str) -> Option<Arc<Subscr
     let total = total.saturating_sub(cost(client_id, &removed));
     state.subscription_bytes = Some((total, state.subscriptions_version));
     Some(removed)
+}
+
+/// The FROM, the filter and the share group that `full` names; `None` if it is not acceptable.
+fn parse(full: &str, levels_max: usize) -> Option<(Option<Since>, &str, Option<&str>)> {
+    let (since, plain, group) = match replay::parse_subscription(full)? {
+        (since, ParsedFilter::Plain(filter)) => (since, filter, None),
+        (since, ParsedFilter::Shared { group, filter }) => (since, filter, Some(group)),
+    };
+    (topic::level_count(plain) <= levels_max).then_some((since, plain, group))
+}
+
+fn options_of(asked: &SubscribeFilter) -> Options {
+    Options {
+        qos: asked.qos,
+        no_local: asked.no_local,
+        retain_as_published: asked.retain_as_published,
+        subscription_id: asked.subscription_id,
+    }
 }
 
 /// Lets others run now and then: a packet may have hundreds of thousands of filters.
@@ -240,16 +258,9 @@ impl Hub {
         known_starts: &mut Starts,
     ) -> Result<Result<(Arc<Subscription>, bool), u8>, PublishError> {
         let config = &self.core.config.mqtt;
-        let Some((since, parsed)) = replay::parse_subscription(&asked.filter) else {
+        let Some((since, plain, group)) = parse(&asked.filter, config.topic_levels_max) else {
             return Ok(Err(TOPIC_FILTER_INVALID));
         };
-        let (plain, group) = match parsed {
-            ParsedFilter::Plain(filter) => (filter, None),
-            ParsedFilter::Shared { group, filter } => (filter, Some(group)),
-        };
-        if topic::level_count(plain) > config.topic_levels_max {
-            return Ok(Err(TOPIC_FILTER_INVALID));
-        }
         let (former, mut bytes) = {
             let mut state = entry.state.lock();
             let former = state.subscriptions.get(asked.filter.as_str()).cloned();
@@ -285,12 +296,7 @@ impl Hub {
             narrowed,
             group: None,
             replay,
-            options: Options {
-                qos: asked.qos,
-                no_local: asked.no_local,
-                retain_as_published: asked.retain_as_published,
-                subscription_id: asked.subscription_id,
-            },
+            options: options_of(asked),
             starts,
         };
         if former.is_none() {
