@@ -5,6 +5,7 @@ working directory. If the script fails, the last line of output is `outcome: ` a
 """
 
 import runpy
+import shutil
 import sys
 import traceback
 from importlib import import_module
@@ -31,9 +32,17 @@ class Node(Broker):
     """A node with the methods of the Popen that the scripts expect."""
 
     returncode = 0
+    is_persistent = False
 
     def terminate(self) -> None:
         self.stop()  # type: ignore[no-untyped-call]
+        if not self.is_persistent:
+            self.discard()
+
+    def discard(self) -> None:
+        """Keeps only the log: the preallocated journals of a whole run would take 12 GB."""
+        self.kill()  # type: ignore[no-untyped-call]
+        shutil.rmtree(self.data_dir, ignore_errors=True)
 
     def wait(self, timeout: float | None = None) -> int:
         return 0
@@ -64,7 +73,7 @@ class Helpers:
             elif not line.startswith(IMPLIED):
                 settings |= dict.fromkeys(KEYS[option], value)
         node = Node(Path(directory).resolve(), settings)  # type: ignore[no-untyped-call]
-        node.ports["mqtt"] = self.port
+        node.ports["mqtt"], node.is_persistent = self.port, "persistence true" in lines
         self.nodes.append(node)
         node.start()  # type: ignore[no-untyped-call]
         return node
@@ -106,7 +115,7 @@ def main(script: Path, port: int) -> int:
         failure = repr(error)
     finally:
         for node in ours.nodes:
-            node.kill()  # type: ignore[no-untyped-call]
+            node.discard()
     # Some scripts lose their own exit code, so a mismatch counts by itself. A script may accept a close, though.
     if failure or (ours.mismatch and not isinstance(ours.mismatch, BrokenPipeError)):
         print(f"outcome: {ours.mismatch or failure}")
