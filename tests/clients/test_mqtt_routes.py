@@ -502,3 +502,19 @@ def test_the_banner_and_the_overflow_warning_suggest_a_route(single):
     single.publish((f"/{single.name}", b"x"))
     assert "mainstem mqtt route add" in single.operator.banner()
     until(lambda: "mainstem mqtt route add" in single.operator.log_path.read_text(), "the warning")
+
+
+@pytest.mark.parametrize("before, after", [("route", "key"), ("default", "key"), ("key", "default")])
+def test_a_resumed_session_keeps_the_order_when_only_the_key_changes(single, before, after):
+    name, route = single.name, single.name + "/{d}/#"
+    options = {"route": (), "key": ("--key", "{d}")}
+    single.create(name, 8)
+    single.session("away", f"{name}/#").stop()
+    topics = [f"{name}/device-{number}/state" for number in range(8)]
+    for payload, rule in ((b"1", before), (b"2", after)):
+        if payload == b"2" and before != "default":
+            single.remove(route)
+        if rule != "default":
+            single.add(route, *options[rule], "--from-now", topic=name)
+        single.publish(*((topic, payload) for topic in topics))
+    assert [payload for _, payload in seen(single.session("away"), 16)] == [b"1"] * 8 + [b"2"] * 8

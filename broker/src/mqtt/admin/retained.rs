@@ -140,7 +140,10 @@ impl MqttAdmin {
 
     /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
     async fn load_retained(&self, filter: &str) -> bool {
-        let retained = &self.0.hub.retained;
+        let hub = &self.0.hub;
+        let (retained, image) = (&hub.retained, hub.core.image());
+        let is_relevant = |topic: &_| hub.is_relevant(&image, filter, topic);
+        retained.catch_up_derived(is_relevant).await;
         retained.catch_up(&[filter]).await;
         !retained.is_any_silent()
     }

@@ -1,7 +1,8 @@
 //! Order across a change of the routes.
 //!
 //! The change moves MQTT topics from one partition to another. A subscriber that is behind in both reads
-//! the former up to the change before it reads the latter past it.
+//! the former up to the change before it reads the latter past it. The route's own Kafka topic counts on
+//! both sides: under another key, an MQTT topic moves between its partitions.
 
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
@@ -50,7 +51,7 @@ impl<'i> Handovers<'i> {
             for (boundary, is_addition) in addition.into_iter().chain(removal) {
                 let target = image.topics.get(&route.topic);
                 let topics = boundary.offsets.iter();
-                let mut losers = topics.filter(|(id, _)| (target == Some(*id)) != is_addition);
+                let mut losers = topics.filter(|(id, _)| is_addition || target == Some(*id));
                 let unread = losers.find_map(|(topic, ends)| {
                     let mut ends = (0..).map(PartitionIndex).zip(ends);
                     ends.find_map(|(index, end)| {
@@ -75,13 +76,10 @@ impl<'i> Handovers<'i> {
     pub(crate) fn limit(&self, partition: PartitionId) -> Option<Offset> {
         let first = self.pending.first()?;
         let topic = self.image.topic_by_id(partition.topic)?;
-        let gained = self
-            .pending
-            .iter()
-            .filter(|change| match change.is_addition {
-                true => topic.name == change.route.topic,
-                false => shares_topics(self.image, change.route, topic),
-            });
+        let gained = self.pending.iter().filter(|change| {
+            topic.name == change.route.topic
+                || !change.is_addition && shares_topics(self.image, change.route, topic)
+        });
         let limit = gained
             .map(|change| change.boundary.offset(partition))
             .min()?;
