@@ -168,6 +168,28 @@ def test_every_message_arrives_when_a_node_is_killed(cluster, topic, three_clien
     assert sum(map(len, shares)) < count * 1.25
 
 
+@pytest.mark.long
+def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(cluster, topic, join):
+    first = join(cluster.nodes[1], topic)
+    leader = coordinator(cluster)
+    paused = next(node for node in cluster.brokers() if node is not leader)
+    slow = join(paused, topic, manual_ack=True, receive_maximum=1)
+    first.unsubscribe(f"$share/g/{topic}/#")
+    send(leader, topic, range(30))
+    wait_total(cluster, "unacknowledged", 30)
+    until(lambda: slow.received, "the first message")
+    other = join(leader, topic)
+    paused.pause()
+    assert_once_each([other], range(30))
+    wait_total(cluster, "members", 1)
+    paused.resume()
+    wait_total(cluster, "members", 2)
+    other.unsubscribe(f"$share/g/{topic}/#")
+    acknowledge_all(slow)
+    send(leader, topic, range(30, 31))
+    assert collect([slow], [30])[0][1:] == [30]
+
+
 def test_nothing_is_lost_or_repeated_while_members_join_and_leave(cluster, topic, join):
     nodes = cluster.brokers()
     members, sent = [join(nodes[0], topic)], 0

@@ -52,6 +52,8 @@ pub(crate) struct Progress {
 #[derive(Debug)]
 pub(crate) struct Ledger {
     partitions: BTreeMap<PartitionId, SharePartition>,
+    /// The acquired records, by member and sequence.
+    held: BTreeMap<(MemberId, u64), (PartitionId, Offset)>,
     /// The records that are acquired or released, in all partitions.
     in_flight: usize,
     in_flight_max: usize,
@@ -107,6 +109,7 @@ impl Ledger {
         Self {
             in_flight: partitions.values().map(SharePartition::in_flight).sum(),
             partitions,
+            held: BTreeMap::new(),
             in_flight_max,
         }
     }
@@ -120,6 +123,7 @@ impl Ledger {
     /// Forgets the partitions that `keep` rejects.
     pub(crate) fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
         self.partitions.retain(|id, _| keep(*id));
+        self.held.retain(|_, (id, _)| keep(*id));
         let kept = self.partitions.values();
         self.in_flight = kept.map(SharePartition::in_flight).sum();
     }
@@ -148,8 +152,8 @@ impl Ledger {
         released.or(is_new.then_some(&[]))
     }
 
-    /// Acquires an available record and skips the available ones below it. `sequence` counts the
-    /// member's acquisitions, for [`Ledger::held_by`]. Returns `false` if the record is not
+    /// Acquires an available record and skips the available ones below it. `sequence` must be above
+    /// those of the records that the member holds. Returns `false` if the record is not
     /// available or the window is full.
     pub(crate) fn acquire(
         &mut self,
@@ -178,6 +182,7 @@ impl Ledger {
             declined_by,
         };
         partition.acquired.insert(offset, acquired);
+        self.held.insert((member, sequence), (id, offset));
         partition.next = partition.next.max(offset.next());
         true
     }
@@ -218,6 +223,7 @@ impl Ledger {
             Entry::Occupied(held) if held.get().member == member => held.remove(),
             _ => return false,
         };
+        self.held.remove(&(member, acquired.sequence));
         if outcome == Outcome::Acknowledged {
             self.in_flight -= 1;
             return true;
@@ -231,13 +237,8 @@ impl Ledger {
 
     /// The records that a member holds, from its acquisition `sequence` on.
     pub(crate) fn held_by(&self, member: MemberId, sequence: u64) -> Vec<(PartitionId, Offset)> {
-        let mut held = Vec::new();
-        for (id, partition) in &self.partitions {
-            let all = partition.acquired.iter();
-            let own = all.filter(|(_, one)| one.member == member && one.sequence >= sequence);
-            held.extend(own.map(|(offset, _)| (*id, *offset)));
-        }
-        held
+        let held = self.held.range((member, sequence)..=(member, u64::MAX));
+        held.map(|(_, record)| *record).collect()
     }
 
     /// What a successor needs to deliver every record that is not done, by partition.

@@ -64,7 +64,7 @@ proptest! {
     ) {
         let mut ledger = ledger(8);
         let mut open: BTreeSet<i64> = (0..300).collect();
-        for (step, member, pick) in steps {
+        for (sequence, (step, member, pick)) in (0..).zip(steps) {
             let member = MemberId(member);
             let held = ledger.held_by(member, 0);
             let picked = held.get(pick % held.len().max(1)).copied();
@@ -72,7 +72,7 @@ proptest! {
                 (0..=2, _) => {
                     let next = ledger.fetch_offset(P).unwrap();
                     prop_assert!(open.contains(&next.0));
-                    ledger.acquire((P, next), member, 0);
+                    ledger.acquire((P, next), member, sequence);
                 }
                 (3, Some(record)) => {
                     prop_assert!(ledger.settle(record, member, Outcome::Acknowledged));

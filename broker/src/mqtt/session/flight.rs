@@ -116,13 +116,18 @@ impl Inbox {
             return false;
         };
         flight.released = true;
-        // The client has it: the group need not wait for it any more.
-        if let FlightSource::Shared(group) = &mut flight.source
-            && let Some(group) = group.take()
-        {
-            group.acknowledge(flight.partition, flight.offset);
-        }
         true
+    }
+
+    /// A QoS 2 flight is stored and about to be sent. Its share group is done with it: no other member
+    /// may get it, even if this node is lost (MQTT 5.0 section 4.8.2).
+    pub(crate) fn take_from_group(&mut self, packet_id: u16) {
+        if let Some(flight) = self.inflight.get_mut(&packet_id)
+            && let FlightSource::Shared(member) = &mut flight.source
+            && let Some(member) = member.take()
+        {
+            member.acknowledge(flight.partition, flight.offset);
+        }
     }
 
     /// The client is done with it. Whether it was in flight.

@@ -201,11 +201,17 @@ impl Session {
             true => self.hub.write_outbound(&self.entry, self.epoch).await?,
             false => self.hub.sessions.mark_dirty(&self.entry),
         }
-        // No other member of a share group may get these, even if this node is lost (MQTT 5.0
-        // section 4.8.2).
-        for (_, Delivery { qos, token, .. }) in &sent {
-            if let (QoS::ExactlyOnce, Origin::Shared(member)) = (qos, &token.origin) {
-                member.acknowledge(token.partition, token.offset);
+        let mut pinned = sent.iter().filter(|(_, delivery)| {
+            delivery.qos == QoS::ExactlyOnce && matches!(delivery.token.origin, Origin::Shared(_))
+        });
+        if let Some(first) = pinned.next() {
+            let mut state = self.entry.state.lock();
+            // The connection was detached during the write, and other members get them.
+            if state.epoch != self.epoch || !state.online {
+                return Err(PublishError::Fenced);
+            }
+            for (packet_id, _) in std::iter::once(first).chain(pinned) {
+                state.inbox.take_from_group(*packet_id);
             }
         }
         Ok(())

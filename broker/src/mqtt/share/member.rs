@@ -154,14 +154,21 @@ impl Member {
         }
     }
 
-    /// Gives up the route `id`. Returns whether it has to join again.
+    /// Gives up the route `id` and what is queued from it, which the group assigns again. Returns
+    /// whether it has to join again.
     pub(super) fn close_route(&self, id: JoinId) -> bool {
+        let entry = self.entry.upgrade();
+        let mut session = entry.as_ref().map(|entry| entry.state.lock());
         let mut state = self.state.lock();
-        let is_closed = state.route.take_if(|route| route.id == id).is_some();
-        if is_closed {
-            self.is_joined.send_replace(false);
+        if state.route.take_if(|route| route.id == id).is_none() {
+            return false;
         }
-        is_closed && !state.has_left
+        self.is_joined.send_replace(false);
+        if let Some((entry, session)) = entry.as_ref().zip(session.as_mut()) {
+            session.inbox.discard_shared(self);
+            entry.notify.notify_one();
+        }
+        !state.has_left
     }
 
     /// The node that it has asked to coordinate it.

@@ -168,8 +168,8 @@ impl Members {
 
     /// Gives up the route `id` of a member, which joins again after a pause.
     fn rejoin(&self, member: &Arc<Member>, id: JoinId) {
-        let mut table = self.table.lock();
         if member.close_route(id) {
+            let mut table = self.table.lock();
             table.waiting.insert(member.number, Arc::downgrade(member));
             self.rejoin.notify_one();
         }

@@ -578,6 +578,27 @@ async fn shared_subscription_takes_turns_and_gives_on_what_was_not_acknowledged(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_qos_2_whose_flight_is_not_stored_goes_to_another_member() {
+    let node = Node::start().await;
+    let publisher = node.connect("p", 0).await.session;
+    let first = node.connect("a", 1000).await.session;
+    subscribe(&first, "$share/g/t/#", QoS::ExactlyOnce).await;
+    put(&publisher, "t/a", "1", QoS::ExactlyOnce).await;
+    let held = next(&first).await;
+    let second = node.connect("b", 0).await.session;
+    subscribe(&second, "$share/g/t/#", QoS::ExactlyOnce).await;
+    let writes = first.entry.writes.lock().await;
+    tokio::select! {
+        biased;
+        _ = first.sent(vec![(1, held[0].clone())]) => panic!("stored without the lock"),
+        () = std::future::ready(()) => {}
+    }
+    drop(writes);
+    drop(first);
+    assert_eq!(texts(&take(&second, 1).await), ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_are_permanent_ones() {
     let node = Node::start().await;
     let session = node.connect("p", 0).await.session;

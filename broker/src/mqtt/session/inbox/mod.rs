@@ -328,8 +328,7 @@ impl Inbox {
                 returned.push((group, token.partition, token.offset));
             }
         }
-        // QoS 1 goes to another member; QoS 2 must be finished with this client
-        // (MQTT 5.0 section 4.8.2), so the group need not wait for it.
+        // What a group still waits for goes to another member: QoS 1, and QoS 2 that was not sent.
         self.inflight.retain(|_, flight| {
             let FlightSource::Shared(group) = &mut flight.source else {
                 return true;
@@ -337,10 +336,6 @@ impl Inbox {
             let Some(group) = group.take() else {
                 return true;
             };
-            if flight.qos == QoS::ExactlyOnce {
-                group.acknowledge(flight.partition, flight.offset);
-                return true;
-            }
             returned.push((group, flight.partition, flight.offset));
             false
         });

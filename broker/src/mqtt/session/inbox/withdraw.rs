@@ -2,7 +2,7 @@
 
 use super::{Inbox, Returned};
 use crate::mqtt::{
-    Delivery,
+    Delivery, QoS,
     delivery::{Origin, Token},
     share::Member,
 };
@@ -18,6 +18,15 @@ impl Inbox {
         if let Some(at) = self.handed.iter().position(is_same) {
             self.handed.remove(at);
         }
+    }
+
+    /// Drops the QoS 1 and 2 messages that are queued for a membership: its group has released them.
+    pub(crate) fn discard_shared(&mut self, member: &Member) {
+        self.own.remove(|_, Delivery { qos, token, .. }| {
+            let is_its = matches!(&token.origin, Origin::Shared(of) if of.number == member.number);
+            is_its && *qos > QoS::AtMostOnce
+        });
+        self.settle();
     }
 
     /// Takes what is queued of the share groups that `is_lost` names, for their other members.
