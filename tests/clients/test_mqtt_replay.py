@@ -304,6 +304,18 @@ def test_progress_moves_with_the_session(cluster, connect, t):
         assert [number for number in found if number % 3 == partition] == list(range(partition, 300, 3))
 
 
+def test_a_node_without_a_replica_does_not_fetch_what_is_before_from(cluster, connect, t):
+    cluster.create_topic(t, 1, replicas=1)
+    holder, now = cluster.topic(t)[0].leader, now_ms()
+    other = next(node for node in cluster.brokers() if node.number != holder)
+    produce(cluster, t, [(0, bytes(100_000), now - 2 * HOUR_MS)] * 80 + [(0, b"recent", now)])
+    before = other.metric("mainstem_peers_received_bytes_total")
+    client = connect(node=other)
+    assert client.subscribe(f"$replay/1h/{t}/#") == [1]
+    assert client.payloads(1) == [b"recent"]
+    assert other.metric("mainstem_peers_received_bytes_total") - before < 4_000_000
+
+
 @pytest.mark.long
 def test_qos_2_history_comes_once_across_a_killed_node(cluster, t):
     cluster.create_topic(t, 1)
