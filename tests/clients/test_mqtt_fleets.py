@@ -247,6 +247,21 @@ def test_unsubscribing_some_filters_of_a_topic_keeps_the_others(broker):
     assert_resume_exactly([broker], fleet, {fleet.name: first})
 
 
+def test_a_subscription_removed_without_an_expiry_does_not_return(nodes):
+    fleet = Fleet(nodes)
+    ((client_id, _),) = leave_one_by_one(nodes, fleet, 1).items()
+    last = resumed(nodes[0], client_id, expiry=0)
+    last.unsubscribe(f"{fleet.name}/all")
+    device = resumed(nodes[0], client_id)
+    assert not device.session_present
+    last.wait_closed()
+    device.subscribe(f"{fleet.name}/to/{client_id}", qos=1)
+    device.stop()
+    wait_parked(nodes)
+    fleet.move()
+    assert_resume_exactly(nodes, fleet, {client_id: len(fleet.sent)})
+
+
 def test_a_session_that_is_behind_follows_changes_of_many_subscriptions(broker):
     fleet = Fleet([broker])
     device = Device(broker, fleet.name, manual_ack=True).start(receive_maximum=1)

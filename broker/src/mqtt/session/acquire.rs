@@ -166,7 +166,8 @@ impl Hub {
                 let id = self.core.env.random_uuid();
                 let mut state = State::new(id, caller.clone(), user, self.queue_limits());
                 state.claim = claim;
-                state.durable = claim.is_some();
+                state.undeleted = self.sessions.owners.undeleted(client);
+                state.durable = claim.is_some() || !state.undeleted.is_empty();
                 if claim.is_some() {
                     state.claimed_for = session.claimed_for;
                 }

@@ -157,8 +157,9 @@ impl Hub {
             .session_expiry_s
             .min(self.core.config.mqtt.session_expiry_s_max);
         let session_present = self.take_over(entry, request.clean_start).await;
-        if !session_present {
-            self.start_anew(entry).await;
+        if !session_present && !self.start_anew(entry, expiry_s > 0).await {
+            self.end_session(entry).await;
+            return Err(ConnectError::Unavailable);
         }
         let epoch = {
             let mut state = entry.state.lock();
@@ -169,6 +170,7 @@ impl Hub {
             }
             state.publishes = 0;
             state.expiry_s = expiry_s;
+            state.was_persistent |= expiry_s > 0;
             state.caller = caller.clone();
             state.user = user;
             self.grant_stored(&mut state);
@@ -216,25 +218,39 @@ impl Hub {
         })
     }
 
-    /// Forgets all that is known of an earlier session.
-    async fn start_anew(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let (keys, claim) = {
+    /// Forgets all that is known of an earlier session; `false` if that has failed. A new session that
+    /// `is_persistent` will be read from its records, so none of the earlier one's may remain.
+    async fn start_anew(&self, entry: &SessionEntry, is_persistent: bool) -> bool {
+        let (keys, claim, must_wait) = {
             let mut state = entry.state.lock();
-            let claim = state.claim;
-            let keys = state
-                .durable
-                .then(|| store::all_keys(&entry.client_id, &state));
+            let keys = match state.durable {
+                true => store::all_keys(&entry.client_id, &state),
+                false => Vec::new(),
+            };
+            if state.was_persistent {
+                state.undeleted.clone_from(&keys);
+            }
             self.reset(&mut state);
-            (keys, claim)
+            let must_wait = is_persistent && !state.undeleted.is_empty();
+            (keys, state.claim, must_wait)
         };
-        if let Some(keys) = keys {
-            // The session's record follows them, and is waited for.
-            let _ = self.delete_records(entry, keys, (claim, false)).await;
+        let tombstones = self.delete_records(entry, keys, (claim, false)).await;
+        if !must_wait {
+            return true;
         }
+        let Some(tombstones) = tombstones else {
+            return false;
+        };
+        let is_deleted = tombstones.await.is_ok();
+        if is_deleted {
+            entry.state.lock().undeleted = Vec::new();
+        }
+        is_deleted
     }
 
     fn reset(&self, state: &mut State) {
         state.id = self.core.env.random_uuid();
+        (state.expiry_s, state.was_persistent) = (0, false);
         state.subscriptions.clear();
         state.changes.clear();
         state.subscriptions_version += 1;

@@ -120,6 +120,10 @@ pub(crate) struct State {
     pub(crate) expiry_s: u32,
     /// Records of it may be in the log.
     pub(crate) durable: bool,
+    /// It has been persistent, so its subscriptions may have records.
+    was_persistent: bool,
+    /// Keys of an earlier session of its client whose tombstones may not be stored.
+    undeleted: Vec<bytes::Bytes>,
     /// The will of the present or the last connection, until it is published or dropped.
     pub(crate) will: Option<Will>,
     /// Who connected last.
@@ -251,6 +255,8 @@ impl State {
             offline_since_ms: 0,
             expiry_s: 0,
             durable: false,
+            was_persistent: false,
+            undeleted: Vec::new(),
             will: None,
             caller,
             user,

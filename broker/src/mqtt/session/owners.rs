@@ -25,6 +25,7 @@ use std::{
     },
 };
 
+use bytes::Bytes;
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -49,6 +50,8 @@ use crate::{
 
 /// Locks over which clients are spread while they are acquired.
 const ACQUIRING_STRIPES: usize = 1024;
+/// Applied records of a partition that stay in the tail cache, for other nodes that read them.
+const CACHED_RECORDS: i64 = 1024;
 
 /// What the log says of all sessions.
 pub(crate) struct Owners {
@@ -175,6 +178,19 @@ impl Owners {
         Some(session)
     }
 
+    /// The keys of an ended session's subscriptions and intents whose tombstones are not applied.
+    pub(super) fn undeleted(&self, client: &str) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        let known = self.part_of(client).known.lock();
+        known.table.read(client, |key, _| {
+            if let Some(Key::Subscription { .. } | Key::Intent { .. }) = Key::decode(key) {
+                keys.push(Bytes::copy_from_slice(key));
+            }
+            true
+        });
+        keys
+    }
+
     /// Makes the positions in a batch of a session refer to shared offset vectors.
     pub(super) fn pack(&self, client: &str, batch: &mut Vec<KeyValue>, is_online: bool) {
         let part = self.part_of(client);
@@ -220,8 +236,13 @@ impl Owners {
                 learned(client, claim);
             }
         };
+        let id = self.store.partition_id(part.index);
         let reached = |at: Offset| {
             part.reached.send_replace(at);
+            // The table has them: in the tail cache they would double what a session costs.
+            if let Some(replica) = self.store.core.log.partition(id) {
+                replica.uncache(Offset(at.0.saturating_sub(CACHED_RECORDS)));
+            }
         };
         let mut from = Offset::ZERO;
         if self.store.can_load(part.index) {

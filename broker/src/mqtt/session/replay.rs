@@ -126,6 +126,7 @@ impl Hub {
         let mut state = State::new([0; 16], caller, user, self.queue_limits());
         state.claimed_for = session.claimed_for.or(state.claimed_for);
         state.durable = true;
+        state.was_persistent = !session.subscriptions.is_empty();
         state.claim = session.claim;
         state.offline_since_ms = self.core.env.wall_ms();
         if let Some(record) = session.record {

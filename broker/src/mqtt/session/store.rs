@@ -154,9 +154,8 @@ pub(super) fn subscription(client: &str, subscription: &super::Subscription) -> 
 /// a session that is deleted again, not parts without one.
 pub(super) fn all_keys(client: &str, state: &State) -> Vec<bytes::Bytes> {
     let filters = state.subscriptions.keys();
-    let mut keys: Vec<bytes::Bytes> = filters
-        .map(|filter| Key::Subscription { client, filter }.encode())
-        .collect();
+    let mut keys = state.undeleted.clone();
+    keys.extend(filters.map(|filter| Key::Subscription { client, filter }.encode()));
     let mut packet_ids: Vec<u16> = state.inbound.keys().copied().collect();
     packet_ids.sort_unstable();
     let intents = packet_ids.into_iter();

@@ -217,7 +217,7 @@ impl Hub {
         self.write_in_batches(entry, epoch, records, last).await
     }
 
-    /// Writes the records of a persistent session durably, in batches of a bounded size. The last
+    /// Writes the records of a session that has been persistent durably, in batches of a bounded size. The last
     /// batch also has the record of `last`.
     async fn write_in_batches(
         &self,
@@ -230,7 +230,7 @@ impl Hub {
         while !is_done {
             let build = |state: &mut State| {
                 let (mut batch, mut bytes) = (Vec::new(), 0);
-                while state.is_persistent()
+                while state.was_persistent
                     && bytes < SUBSCRIPTION_BATCH_BYTES
                     && let Some(record) = records.next()
                 {
@@ -381,6 +381,19 @@ impl Hub {
         if entry.state.lock().epoch != epoch {
             return Err(PublishError::Fenced);
         }
+        // The tombstones first: a subscription that is only in the log would return without its cursors.
+        let client = &entry.client_id;
+        let known: Vec<&String> = {
+            let state = entry.state.lock();
+            let is_known = |filter: &&String| state.subscriptions.contains_key(filter.as_str());
+            filters.iter().filter(is_known).collect()
+        };
+        let tombstones = known.iter().map(|filter| KeyValue {
+            key: Key::Subscription { client, filter }.encode(),
+            value: None,
+        });
+        self.write_in_batches(entry, epoch, tombstones, |_| None)
+            .await?;
         let mut removed = Vec::new();
         let mut answers = Vec::with_capacity(filters.len());
         let named: HashSet<&str> = filters.iter().map(String::as_str).collect();
@@ -401,17 +414,6 @@ impl Hub {
             removed.push(subscription);
         }
         self.drop_unwanted_feeds(entry, &removed);
-        let client = &entry.client_id;
-        let forgotten = removed.iter().map(|subscription| KeyValue {
-            key: Key::Subscription {
-                client,
-                filter: &subscription.full,
-            }
-            .encode(),
-            value: None,
-        });
-        self.write_in_batches(entry, epoch, forgotten, |_| None)
-            .await?;
         Ok(answers)
     }
 

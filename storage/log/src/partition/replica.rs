@@ -97,6 +97,12 @@ impl Partition {
         reader::cached_tail(shared, tools, (from, bytes_max), at_least_one_batch)
     }
 
+    /// Drops the batches that begin below `end` from the tail cache. The shard's limit counts them
+    /// until they would have been evicted.
+    pub fn uncache(&self, end: Offset) {
+        self.inner.shared.cache.lock().pop(end);
+    }
+
     /// Where the batch with the base offset `base` lies in the file of the active segment, if that is known
     /// without reading, and if it is neither committed nor synced: such a batch is fresh, and in the page cache.
     /// A cut may take it out of the file at any time.
