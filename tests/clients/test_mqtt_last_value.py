@@ -245,6 +245,26 @@ def test_the_limits_apply(make_broker):
     node.stop()
 
 
+@pytest.mark.long
+def test_large_replacements_take_no_memory(make_broker):
+    small = str(4 << 20)
+    node = make_broker("retained-memory", {"mqtt.retained.cache.bytes": small, "mainstem.tail.cache.bytes": small})
+    device = Device(node).start()
+
+    def replace(numbers, payload):
+        for number in numbers:
+            assert device.publish(f"large/{number}", payload, retain=True) == 0
+        return node.metric("mainstem_process_resident_memory_bytes")
+
+    replace(range(250), b"x")
+    before = replace(range(50), bytes(1_000_000))
+    assert replace(range(50, 250), bytes(1_000_000)) - before < 100_000_000
+    device.subscribe("large/0")
+    device.expect_payloads(bytes(1_000_000))
+    device.drop()
+    node.stop()
+
+
 def test_acls_decide_who_gets_them(secured):
     site = Site(secured, "state")
     reader = site.user("reader", "read", "state/open/#", "state/z")

@@ -1,6 +1,6 @@
 //! A damaged partition of an internal topic costs its own keys, not the start.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::*;
 
@@ -43,7 +43,11 @@ async fn stop(node: &mut Node) -> PathBuf {
 
 /// Ends the life and flips a bit of the one segment, active or sealed, that holds the session of `a0`.
 async fn stop_and_flip(node: &mut Node, active: bool) {
-    let dir = stop(node).await;
+    flip(&stop(node).await, active);
+}
+
+/// Flips a bit of the one segment, active or sealed, that has records in a partition's directory.
+pub(super) fn flip(dir: &Path, active: bool) {
     let mut damaged = 0;
     for entry in std::fs::read_dir(dir).expect("the partition") {
         let path = entry.expect("an entry").path();

@@ -6,6 +6,7 @@ mod counts;
 mod dictionary;
 mod limits;
 mod remote_read;
+mod retained;
 mod waiting;
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
