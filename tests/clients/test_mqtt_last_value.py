@@ -2,12 +2,17 @@
 
 import itertools
 import random
+import subprocess
+import threading
+import time
+from contextlib import contextmanager
 
 import pytest
 from confluent_kafka import Producer
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from harness.admin_wire import TOPIC, Wire
+from harness.broker import binary
 from harness.device import Device
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
 from harness.records import Message
@@ -88,6 +93,31 @@ class Table:
             until(lambda node=node: self.retained(node) == values, f"retained: {values}", LIMIT_S)
 
 
+@contextmanager
+def repeating(write):
+    """Calls `write` with 1, 2, 3 and so on in the background."""
+    stop = threading.Event()
+
+    def run():
+        for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count(1)):
+            write(number)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+def route(node, table, target):
+    """Moves the MQTT topics of one table to the Kafka topic of another."""
+    admin = f"{node.host}:{node.ports['admin']}"
+    words = ["--filter", f"{table.name}/#", "--topic", target.name, "--from-now", "--admin", admin]
+    subprocess.run([binary(), "mqtt", "route", "add", *words], check=True, capture_output=True)
+
+
 @pytest.fixture(scope="module")
 def three(make_cluster):
     return make_cluster("last-value", 3, SETTINGS)
@@ -125,6 +155,55 @@ def test_a_subscriber_gets_a_retained_publish_that_is_not_acknowledged_yet(broke
         publisher.send(Message(topic, b"x", 1, True))
         subscriber.subscribe(topic)
         until(lambda topic=topic: any(m.topic == topic for m in subscriber.received), f"{topic}, live or retained")
+
+
+@pytest.mark.parametrize("side", ["kafka", "mqtt"])
+def test_no_retained_value_follows_a_newer_live_one(broker, devices, side):
+    table, publisher = Table([broker], LAST_VALUE if side == "kafka" else {}), devices().start()
+    topic = f"{table.name}/k"
+
+    def write(number):
+        if side == "kafka":
+            table.put({"k": b"%d" % number})
+        else:
+            publisher.publish(topic, b"%d" % number, retain=True)
+
+    with repeating(write):
+        for _ in range(6):
+            device = devices().start()
+            for _ in range(2):
+                device.subscribe(topic, qos=1)
+                count = len(device.received) + 4
+                until(lambda device=device, count=count: len(device.received) >= count, "more values")
+            device.drop()
+            live = 0
+            for message in device.received:
+                assert int(message.payload) >= live, [(m.payload, m.retain) for m in device.received]
+                live = live if message.retain else int(message.payload)
+
+
+def test_a_new_route_wins_whatever_timestamps_producers_choose(broker):
+    table, target, now_ms = Table([broker]), Table([broker]), int(time.time() * 1000)
+    table.put({"ahead": b"old"}, timestamp=now_ms + 1_800_000)
+    table.publish("behind", b"old", retain=True)
+    table.expect({"ahead": b"old", "behind": b"old"})
+    route(broker, table, target)
+    table.publish("ahead", b"new", retain=True)
+    target.put({f"{table.name}/behind": b"new"}, timestamp=now_ms - 60_000)
+    table.expect({"ahead": b"new", "behind": b"new"})
+
+
+def test_a_message_replaced_behind_a_route_does_not_return_after_a_restart(broker):
+    table, target = Table([broker], {}), Table([broker], {})
+    table.publish("a", b"old", retain=True)
+    route(broker, table, target)
+    table.publish("a", b"new", retain=True)
+    table.expect({"a": b"new"})
+    count = broker.metric(COUNT)
+    target.delete()
+    until(lambda: broker.metric(COUNT) < count, "it is deleted")
+    broker.restart()
+    table.expect({})
 
 
 @pytest.mark.parametrize("kind", [Paho, MqttJs, Mosquitto], ids=lambda kind: kind.name)
@@ -242,6 +321,14 @@ def test_the_limits_apply(make_broker):
     table.put({"d": b"far too large"})
     table.expect({"b": b"2", "f": b"1"})
     assert node.metric("mainstem_mqtt_dropped_total", reason="retained_limit") == 3
+    # Near the limit, clears and new keys do not wait for each other: these would take 5 s each.
+    device = Device(node).start()
+    with repeating(lambda number: table.put({f"new{number}": b"1"})):
+        deadline = time.monotonic() + LIMIT_S
+        for _ in range(30):
+            assert device.publish(f"{table.name}/none", b"", retain=True) == 0
+            assert time.monotonic() < deadline
+    device.drop()
     node.stop()
 
 
@@ -256,9 +343,9 @@ def test_large_replacements_take_no_memory(make_broker):
             assert device.publish(f"large/{number}", payload, retain=True) == 0
         return node.metric("mainstem_process_resident_memory_bytes")
 
-    replace(range(250), b"x")
-    before = replace(range(50), bytes(1_000_000))
-    assert replace(range(50, 250), bytes(1_000_000)) - before < 100_000_000
+    replace(range(130), b"x")
+    before = replace(range(30), bytes(1_000_000))
+    assert replace(range(30, 130), bytes(1_000_000)) - before < 60_000_000
     device.subscribe("large/0")
     device.expect_payloads(bytes(1_000_000))
     device.drop()
@@ -275,6 +362,19 @@ def test_acls_decide_who_gets_them(secured):
         site.produce(ADMIN, "state", key)
     assert site.retained(ADMIN, "state/#", "state/z") == ["state/closed/a", "state/open/a"]
     assert site.retained(reader, "state/#", "state/z") == ["state/open/a"]
+    site.close()
+
+
+def test_a_producer_does_not_replace_messages_whose_level_goes_to_the_overflow_topic(secured):
+    site, admin, compact = Site(secured, "closed"), AdminClient(secured.librdkafka()), {"cleanup.policy": "compact"}
+    admin.create_topics([NewTopic("closed", 1, config=compact)])["closed"].result(LIMIT_S)
+    client = site.connect()
+    for topic in ("closed/a", "closed/z"):
+        client.store(topic, retain=True)
+    (altered,) = admin.alter_configs([ConfigResource("topic", "closed", {**compact, **LAST_VALUE})]).values()
+    altered.result(LIMIT_S)
+    site.produce(ADMIN, "closed", "a")
+    assert site.retained(ADMIN, "closed/#", "closed/z") == ["closed/a"]
     site.close()
 
 

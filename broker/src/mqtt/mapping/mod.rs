@@ -70,6 +70,23 @@ pub(crate) fn goes_to_overflow(image: &Image, mqtt_topic: &str) -> bool {
     }
 }
 
+/// Whether an operator's route sends `mqtt_topic` to another topic than `kafka_topic` at present.
+pub(crate) fn is_routed_away(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool {
+    let route = image.mqtt_routes.find(mqtt_topic);
+    route.is_some_and(|route| route.topic != kafka_topic)
+}
+
+/// Whether publishes to `mqtt_topic` go to the overflow topic, although a producer's record in
+/// `kafka_topic` has that topic. The rules for writing `mqtt_topic` do not bind such a producer.
+pub(crate) fn is_misrouted(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool {
+    let routes = &image.mqtt_routes;
+    may_have_own_topic(kafka_topic)
+        && goes_to_overflow(image, kafka_topic)
+        && routes
+            .first(mqtt_topic, |route| route.topic == kafka_topic)
+            .is_none()
+}
+
 /// What MQTT clients may do with a Kafka topic. Without `mqtt.access`: everything, except with
 /// internal topics, names that begin with `_`, and compacted topics, which hold other people's
 /// configuration and changelogs unless `mqtt.retained` says that they are for MQTT.

@@ -118,7 +118,13 @@ impl Retained {
         if publish.payload.is_empty() {
             clearing = Some(self.admitted.clearing.clone().read_owned().await);
         } else {
-            setting = self.reserve(&[&publish.topic], 0).await.pop().flatten();
+            let topics = [publish.topic.as_str()];
+            if !self.surely_fit(&topics, self.core.config.mqtt.retained_messages_max) {
+                // An earlier clear may make room. The derive task must not wait so: clears wait for it.
+                let cleared = self.admitted.clearing.write();
+                drop(Box::pin(self.core.env.timeout(APPLY_WAIT, cleared)).await);
+            }
+            setting = self.reserve(&topics, 0).await.pop().flatten();
         }
         if setting.is_some() || clearing.is_some() {
             return Ok(Some(Candidate {
@@ -191,8 +197,6 @@ impl Retained {
 
     /// Applies what was published before, which may make room or make a topic a known one.
     async fn settle_claims(&self) {
-        let cleared = self.admitted.clearing.write();
-        drop(self.core.env.timeout(APPLY_WAIT, cleared).await);
         let ended = self.admitted.claims.lock().ended;
         self.store.reach_all(self.store.indexes()).await;
         let mut claims = self.admitted.claims.lock();

@@ -56,6 +56,8 @@ struct Derived {
     is_deletion: bool,
     /// It was checked against the limits when it was published.
     is_admitted: bool,
+    /// A Kafka producer wrote it, and chose its timestamp.
+    is_produced: bool,
 }
 
 /// By MQTT topic.
@@ -98,6 +100,14 @@ impl Retained {
             known.version = Some(image.version);
         }
         known.topics.clone()
+    }
+
+    /// Whether every keyed record of a partition is retained.
+    pub(crate) fn is_last_value(&self, id: PartitionId) -> bool {
+        let image = self.core.image();
+        image
+            .topic_by_id(id.topic)
+            .is_some_and(|topic| self.retains_last_values(topic))
     }
 
     fn retains_last_values(&self, topic: &Topic) -> bool {
@@ -308,6 +318,10 @@ impl Retained {
             if !scanned.view.retain() && (pass == Pass::Flagged || !is_keyed) {
                 return ControlFlow::Continue(());
             }
+            let is_produced = scanned.view.publisher().is_none();
+            if is_produced && mapping::is_misrouted(&image, scanned.topic, &topic.name) {
+                return ControlFlow::Continue(());
+            }
             if bytes >= RETAINED_PAGE_BYTES {
                 next = scanned.offset;
                 return ControlFlow::Break(());
@@ -321,11 +335,12 @@ impl Retained {
     }
 
     fn derived(&self, partition: PartitionId, scanned: &Scanned<'_>) -> Derived {
+        let now = TimestampMs(self.core.env.wall_ms());
         let place = Place {
             partition,
             offset: scanned.offset,
-            // A producer must not choose the timestamp that marks a removal.
-            timestamp: scanned.timestamp.max(TimestampMs::NONE),
+            // A producer must not mark a removal, or outlast the publishes to other partitions.
+            timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
         };
         let message = scanned.message("");
         let is_admitted = message.retain;
@@ -352,36 +367,57 @@ impl Retained {
             records: entry.records(scanned.topic),
             is_deletion: entry.is_deletion(),
             is_admitted,
+            is_produced: scanned.view.publisher().is_none(),
         }
     }
 
-    /// Removes the records that the index has, or has a later one for. A message of a deleted Kafka
-    /// topic does not count, whatever its timestamp, and is removed ahead of the new one.
+    /// Removes the records that the index has, or has a later one for. Where the later timestamp of
+    /// another Kafka topic does not count, that message is removed ahead of the new one.
     async fn drop_superseded(
         &self,
         id: PartitionId,
         latest: &mut Latest,
     ) -> Result<(), PublishError> {
-        let later = |(topic, derived): (&String, &Derived)| {
+        let is_foreign = |known: &Place| known.partition.topic != id.topic;
+        let rival = |(topic, derived): (&String, &Derived)| {
             let known = self.index.read().latest(topic)?;
-            (!derived.place.is_after(&known)).then(|| (topic.clone(), known))
+            let is_rival =
+                !derived.place.is_after(&known) || (is_foreign(&known) && known.is_removal());
+            is_rival.then(|| (topic.clone(), known))
         };
-        let superseded: Vec<(String, Place)> = latest.iter().filter_map(later).collect();
+        let rivals: Vec<(String, Place)> = latest.iter().filter_map(rival).collect();
         let is_gone = |known: &Place| {
-            let topic = known.partition.topic;
-            topic != id.topic && self.core.image().topic_by_id(topic).is_none()
+            is_foreign(known)
+                && self
+                    .core
+                    .image()
+                    .topic_by_id(known.partition.topic)
+                    .is_none()
         };
-        let needs_metadata = superseded.iter().any(|(_, known)| is_gone(known));
+        let needs_metadata = rivals.iter().any(|(_, it)| !it.is_removal() && is_gone(it));
         if needs_metadata && !self.has_fresh_metadata().await {
             return Err(unavailable(&self.core, id, &"the metadata is unavailable"));
         }
-        for (topic, known) in superseded {
-            match latest.get_mut(&topic) {
-                Some(derived) if is_gone(&known) => {
-                    let removal = Entry::deletion(known.removal()).records(&topic);
-                    derived.records.splice(..0, removal);
+        let image = self.core.image();
+        let name = image.topic_by_id(id.topic).map_or("", |topic| &topic.name);
+        for (topic, known) in rivals {
+            let Some(derived) = latest.get_mut(&topic) else {
+                continue;
+            };
+            if is_foreign(&known) && known.is_removal() {
+                // A scan after a crash must not bring back what was replaced behind a new route.
+                if mapping::is_routed_away(&image, &topic, name) {
+                    latest.remove(&topic);
                 }
-                _ => drop(latest.remove(&topic)),
+            } else if is_gone(&known)
+                || (is_foreign(&known)
+                    && derived.is_produced
+                    && !mapping::is_routed_away(&image, &topic, name))
+            {
+                let removal = Entry::deletion(known.removal()).records(&topic);
+                derived.records.splice(..0, removal);
+            } else {
+                latest.remove(&topic);
             }
         }
         Ok(())

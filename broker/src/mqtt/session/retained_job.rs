@@ -10,7 +10,7 @@ use crate::mqtt::{
     delivery::{Origin, Token},
     hub::Hub,
     limits::RETRY_PAUSE,
-    retained::{RetainedEntry, Walk},
+    retained::{Retained, RetainedEntry, Walk},
     topic,
 };
 
@@ -83,7 +83,7 @@ impl RetainedJob {
     }
 
     /// Queues a message unless the subscription does not get it this way; `false` if there is no room.
-    fn offer(&self, state: &mut State, entry: &RetainedEntry) -> bool {
+    fn offer(&self, retained: &Retained, state: &mut State, entry: &RetainedEntry) -> bool {
         let token = Token {
             origin: Origin::Retained,
             partition: entry.partition,
@@ -92,12 +92,19 @@ impl RetainedJob {
         let options = &self.subscription.options;
         let mut delivery = Delivery::new(entry.message.clone(), options, token);
         delivery.retain = true;
+        let overtaker = state
+            .inbox
+            .overtaker(&entry.topic, |id| retained.is_last_value(id));
+        let is_replaced = overtaker.is_some_and(|(partition, offset)| {
+            partition != entry.partition || offset > entry.offset
+        });
         // Published since the subscription was made: it comes with the rest of its partition.
         let is_live = self.is_new
             && self.subscription.covers(entry.partition, entry.offset)
-            && (state.inbox.will_read(&delivery)
+            && (overtaker == Some((entry.partition, entry.offset))
+                || state.inbox.will_read(&delivery)
                 || (self.walk.is_revisiting() && delivery.qos > QoS::AtMostOnce));
-        is_live || state.inbox.push(delivery).is_ok()
+        is_replaced || is_live || state.inbox.push(delivery).is_ok()
     }
 }
 
@@ -130,7 +137,9 @@ impl Session {
             return;
         }
         let entries = stride.entries.iter();
-        let taken = entries.take_while(|entry| job.offer(state, entry)).count();
+        let taken = entries
+            .take_while(|entry| job.offer(&self.hub.retained, state, entry))
+            .count();
         let Some(queued) = job.queued(state) else {
             return;
         };

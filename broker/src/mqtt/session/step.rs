@@ -106,6 +106,7 @@ impl Session {
             self.hub.metrics.dropped_slow.inc();
             return Step::Event(SessionEvent::SlowConsumer);
         }
+        state.inbox.settle_retained();
         if state.inbox.room() > 0 {
             renew_credit(&mut state.inbox);
             if let Some(job) = state.inbox.first_retained().filter(|job| job.is_ready()) {

@@ -168,6 +168,9 @@ impl Hub {
             }
         }
         answers.resize(asked, Err(QUOTA_EXCEEDED));
+        if !jobs.is_empty() {
+            entry.state.lock().inbox.expect_retained();
+        }
         for (at, subscription) in added.iter().enumerate() {
             pace(at).await;
             self.go_live(entry, subscription);

@@ -33,6 +33,8 @@ pub(super) struct Lane {
     pub(super) behind: VecDeque<PartitionId>,
     /// Where the read that is in flight must stop, for the order across a change of the routes.
     read_limit: Option<Offset>,
+    /// Present while retained messages are to come.
+    pub(super) overtakers: Option<Box<super::overtakers::Overtakers>>,
 }
 
 /// What one call hands out, from all lanes.
@@ -78,6 +80,7 @@ impl Lane {
             feeds: HashMap::new(),
             behind: VecDeque::new(),
             read_limit: None,
+            overtakers: None,
         }
     }
 
@@ -105,6 +108,9 @@ impl Lane {
     }
 
     pub(super) fn enqueue(&mut self, delivery: Delivery) {
+        if let Some(overtakers) = &mut self.overtakers {
+            overtakers.note(&delivery);
+        }
         self.bytes += delivery.message.queued_bytes();
         self.sequence += 1;
         let queue = match delivery.qos {

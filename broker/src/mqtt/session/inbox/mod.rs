@@ -23,6 +23,7 @@
 mod backlog;
 mod flow;
 mod lane;
+mod overtakers;
 mod replays;
 mod withdraw;
 
@@ -152,12 +153,15 @@ impl Inbox {
         fits
     }
 
-    /// Whether the session itself will read the record of a delivery from the log, and not drop it.
+    /// Whether the record of a delivery is still to come from its feed, and will not be dropped.
     pub(crate) fn will_read(&self, delivery: &Delivery) -> bool {
         let token = &delivery.token;
         self.own.feeds.get(&token.partition).is_some_and(|feed| {
             feed.fate_of(delivery, self.own.limits.lag) == Qos0::Deliver
-                && matches!(feed.mode, Mode::Behind(next) if next <= token.offset)
+                && match feed.mode {
+                    Mode::Behind(next) => next <= token.offset,
+                    Mode::Live(next) => next.max(feed.position.begun()) <= token.offset,
+                }
         })
     }
 

@@ -1,0 +1,75 @@
+//! The live messages that a session has queued while retained ones are still to come. A retained
+//! message must not follow the message that has replaced it.
+
+use std::{
+    collections::HashMap,
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use mainstem_record::{Offset, PartitionId};
+
+use super::Inbox;
+use crate::mqtt::{Delivery, delivery::Origin, limits::RETAINED_OVERTAKERS_MAX};
+
+/// By a hash of the topic, so that long topics take no more memory.
+#[derive(Debug, Default)]
+pub(super) struct Overtakers(HashMap<u64, Latest>);
+
+/// The latest live messages of a topic.
+#[derive(Debug, Default)]
+struct Latest {
+    any: Option<(PartitionId, Offset)>,
+    with_retain: Option<(PartitionId, Offset)>,
+}
+
+fn hash(topic: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    topic.hash(&mut hasher);
+    hasher.finish()
+}
+
+// === impl Overtakers ===
+
+impl Overtakers {
+    pub(super) fn note(&mut self, delivery: &Delivery) {
+        let (key, token) = (hash(&delivery.message.topic), &delivery.token);
+        let has_room = self.0.len() < RETAINED_OVERTAKERS_MAX || self.0.contains_key(&key);
+        if matches!(token.origin, Origin::Feed) && has_room {
+            let latest = self.0.entry(key).or_default();
+            latest.any = Some((token.partition, token.offset));
+            if delivery.message.retain {
+                latest.with_retain = latest.any;
+            }
+        }
+    }
+}
+
+// === impl Inbox ===
+
+impl Inbox {
+    /// Starts noting live messages, before a subscription that gets retained ones goes live.
+    pub(crate) fn expect_retained(&mut self) {
+        self.own.overtakers.get_or_insert_default();
+    }
+
+    /// Stops noting them if no retained message is to come. Not to be called during a SUBSCRIBE.
+    pub(crate) fn settle_retained(&mut self) {
+        if self.retained_jobs.is_empty() {
+            self.own.overtakers = None;
+        }
+    }
+
+    /// The record of the latest live message that set or cleared the retained message of `topic`.
+    /// Those without RETAIN do so only if `is_last_value` holds for their partition.
+    pub(crate) fn overtaker(
+        &self,
+        topic: &str,
+        is_last_value: impl Fn(PartitionId) -> bool,
+    ) -> Option<(PartitionId, Offset)> {
+        let latest = self.own.overtakers.as_ref()?.0.get(&hash(topic))?;
+        let any = latest
+            .any
+            .filter(|(partition, _)| is_last_value(*partition));
+        any.or(latest.with_retain)
+    }
+}
