@@ -169,7 +169,9 @@ def test_every_message_arrives_when_a_node_is_killed(cluster, topic, three_clien
 
 
 @pytest.mark.long
-def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(cluster, topic, join):
+def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(make_cluster, end_cluster, join):
+    # The node is not fenced, so it keeps its sessions.
+    cluster, topic = make_cluster("share-pause", 3, {"broker.session.timeout.ms": "120000"}), "t"
     first = join(cluster.nodes[1], topic)
     leader = coordinator(cluster)
     paused = next(node for node in cluster.brokers() if node is not leader)
@@ -188,6 +190,7 @@ def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(cluster, 
     acknowledge_all(slow)
     send(leader, topic, range(30, 31))
     assert collect([slow], [30])[0][1:] == [30]
+    end_cluster(cluster)
 
 
 def test_nothing_is_lost_or_repeated_while_members_join_and_leave(cluster, topic, join):
