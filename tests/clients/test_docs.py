@@ -56,6 +56,7 @@ def test_the_readme_tour_runs_as_written(broker):
         assert done.returncode == 0, f"{line}: {done.stderr}"
         printed.append(done.stdout)
     assert [text for text in printed if text][:3] == ["kitchen/temp 21.5\n", "21.5\n19\n", "sensors/attic/temp 14\n"]
+    assert printed[-3] == "sensors/kitchen/temp 21.5\nsensors/attic/temp 14\n"
     assert "mainstem_uptime_seconds" in printed[-2] and '"ready": true' in printed[-1]
 
 

@@ -323,7 +323,7 @@ def test_bad_requests_are_rejected_with_the_reason(single):
     for change, status, reason in [
         ({"topic": "bad/+"}, 400, "topic name"),
         ({"topic": "bad/\x01"}, 400, "topic name invalid"),
-        ({"topic": "$SYS/broker/uptime"}, 403, "not authorized"),
+        ({"topic": "$SYS/broker/uptime"}, 403, "reserved for the broker"),
         ({"qos": 3}, 400, "QoS"),
         ({"payload": {"base64": "!"}}, 400, "base64"),
         ({"payload": {"text": "x" * 2_000_000}}, 400, "maximum packet size"),

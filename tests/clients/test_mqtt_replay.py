@@ -14,6 +14,7 @@ from harness.admin_wire import Wire
 from harness.device import Device
 from harness.history import Client, create_topic, numbered, produce
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho, PahoV311
+from harness.packet_client import PacketClient
 from harness.ruled import NOT_AUTHORIZED, Site
 from harness.transactional import Librdkafka
 from harness.wait import let_pass, until
@@ -240,6 +241,14 @@ def test_bad_replays_are_rejected_in_suback(connect, t, level, code):
     bad += ["$replay", "$replay/#", "$replay/1h", "$replay/1h/", "$replay/1h/a/#/b", "$replay/1h/" + "a" * 5000]
     bad += [f"$share/g/$replay/1h/{t}", f"$replay/1h/$share/g/{t}", f"$replay/1h/$replay/1h/{t}"]
     assert connect(level=level).subscribe(*bad, f"$replay/1h/{t}/a") == [*[code] * len(bad), 1]
+
+
+def test_the_log_names_a_rejected_filter(make_broker):
+    node = make_broker("rejected-filter")
+    client = PacketClient((node.host, node.mqtt_port), "careless", level=5)
+    assert client.subscribe("good/#", "$replay/yesterday/good/#") == [1, 0x8F]
+    until(lambda: 'filter="$replay/yesterday/good/#" filters=1' in node.log_tail(), node.log_tail)
+    client.close()
 
 
 def test_limits_per_session_and_per_node(broker, connect, t):

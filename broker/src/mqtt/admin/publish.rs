@@ -150,6 +150,9 @@ impl MqttAdmin {
     fn rejected(&self, caller: &Caller, publish: &Publish, why: Rejection) -> Error {
         let text = PublishError::Rejected(why).to_string();
         match why {
+            Rejection::NotAuthorized if topic::is_reserved(&publish.topic) => {
+                Error::Denied(format!("{text}: the topic is reserved for the broker"))
+            }
             Rejection::NotAuthorized => {
                 if let Some(rules) = &self.0.hub.rules {
                     rules.audit_denial(caller, "write", &publish.topic);

@@ -45,10 +45,7 @@ pub(crate) enum Step<'s> {
         began: Duration,
         future: BoxFuture<'s, Enqueued>,
     },
-    Subscribe {
-        packet_id: PacketId,
-        future: BoxFuture<'s, Result<Vec<Result<broker::QoS, u8>>, PublishError>>,
-    },
+    Subscribe(BoxFuture<'s, Stepped>),
     Unsubscribe {
         packet_id: PacketId,
         future: BoxFuture<'s, Result<Vec<bool>, PublishError>>,
@@ -62,7 +59,10 @@ pub(crate) enum Stepped {
         began: Duration,
         result: Result<PublishTicket, PublishError>,
     },
-    Subscribed(PacketId, Result<Vec<Result<broker::QoS, u8>>, PublishError>),
+    Subscribed(
+        Box<Subscribe>,
+        Result<Vec<Result<broker::QoS, u8>>, PublishError>,
+    ),
     Unsubscribed(PacketId, Result<Vec<bool>, PublishError>),
 }
 
@@ -99,7 +99,7 @@ impl<'s> Inbound<'s> {
 
     /// Whether a SUBSCRIBE is on its way. Its messages are better not sent before its SUBACK.
     pub(crate) fn is_subscribing(&self) -> bool {
-        matches!(self.step, Some(Step::Subscribe { .. }))
+        matches!(self.step, Some(Step::Subscribe(_)))
     }
 
     /// Whether nothing waits for the broker.
@@ -134,10 +134,10 @@ impl<'s> Inbound<'s> {
             .iter()
             .map(|subscription| convert::filter_up(subscription, id, is_bridge))
             .collect();
-        self.step = Some(Step::Subscribe {
-            packet_id: subscribe.packet_id,
-            future: Box::pin(session.subscribe(filters)),
-        });
+        let subscribe = Box::new(subscribe.clone());
+        self.step = Some(Step::Subscribe(Box::pin(async move {
+            Stepped::Subscribed(subscribe, session.subscribe(filters).await)
+        })));
     }
 
     pub(crate) fn unsubscribe(&mut self, session: &'s Session, unsubscribe: &Unsubscribe) {
@@ -188,10 +188,7 @@ impl<'s> Inbound<'s> {
                     result,
                 })
             }
-            Step::Subscribe { packet_id, future } => future
-                .as_mut()
-                .poll(task)
-                .map(|result| Stepped::Subscribed(*packet_id, result)),
+            Step::Subscribe(future) => future.as_mut().poll(task),
             Step::Unsubscribe { packet_id, future } => future
                 .as_mut()
                 .poll(task)

@@ -4,7 +4,7 @@ use mainstem_broker::{PublishError, Rejection};
 
 use super::{Shell, convert};
 use crate::{
-    codec::{ReasonCode, packet::PacketType},
+    codec::{ReasonCode, Subscribe, packet::PacketType},
     machine::InboundPublish,
     shell::{
         end::{End, protocol_label},
@@ -58,9 +58,9 @@ impl Shell<'_> {
                 }
                 (_, Err(error)) => self.failed(&error),
             },
-            Stepped::Subscribed(packet_id, Ok(granted)) => {
-                self.rejected_filters(&granted);
-                self.suback(packet_id, &granted);
+            Stepped::Subscribed(subscribe, Ok(granted)) => {
+                self.rejected_filters(&subscribe, &granted);
+                self.suback(subscribe.packet_id, &granted);
             }
             Stepped::Unsubscribed(packet_id, Ok(existed)) => self.unsuback(packet_id, &existed),
             Stepped::Subscribed(_, Err(error)) | Stepped::Unsubscribed(_, Err(error)) => {
@@ -118,18 +118,26 @@ impl Shell<'_> {
         );
     }
 
-    /// One line for each reason, however many filters of the packet it concerns.
-    fn rejected_filters(&self, granted: &[Result<mainstem_broker::QoS, u8>]) {
+    /// One line for each reason, with the first of the packet's filters that it concerns.
+    fn rejected_filters(
+        &self,
+        subscribe: &Subscribe,
+        granted: &[Result<mainstem_broker::QoS, u8>],
+    ) {
         let mut counts = std::collections::BTreeMap::new();
-        for code in granted.iter().filter_map(|granted| granted.err()) {
-            *counts.entry(protocol_label(ReasonCode(code))).or_insert(0) += 1;
+        for (asked, granted) in subscribe.subscriptions.iter().zip(granted) {
+            if let Err(code) = granted {
+                let reason = protocol_label(ReasonCode(*code));
+                counts.entry(reason).or_insert((asked.filter.as_str(), 0)).1 += 1;
+            }
         }
-        for (reason, filters) in counts {
+        for (reason, (filter, filters)) in counts {
             let metrics = &self.context.metrics;
             metrics.rejected(PacketType::Subscribe, reason, filters);
             tracing::warn!(
                 client_id = %self.session.client_id(),
                 reason,
+                filter,
                 filters,
                 "rejected mqtt subscription"
             );
