@@ -173,9 +173,10 @@ def test_other_clients_resume_a_parked_session(nodes, client):
 
 def test_a_client_that_leaves_with_its_subscribe_is_parked(broker):
     for number in range(20):
-        then = packet(0x82, b"\0\1" + field(f"hasty/{number}/#") + b"\1") + DISCONNECT
-        with closing(SocketDevice(broker, f"hasty-{number}", clean=False, then=then)) as device:
-            device.accepted().stream.read()
+        leave = packet(0x82, b"\0\1" + field(f"hasty/{number}/#") + b"\1") + DISCONNECT
+        with closing(SocketDevice(broker, f"hasty-{number}", clean=False)) as device:
+            device.accepted().send(leave)
+            device.stream.read()
     until(lambda: total([broker], "sessions", state="offline") >= 20, "all are offline", LIMIT_S)
     wait_parked([broker])
 
