@@ -245,8 +245,9 @@ impl Hub {
         loop {
             changes.borrow_and_update();
             let (situation, now) = (Some(self.sessions.situation()), self.core.env.now());
+            let has_changed = situation != seen;
             // The last records of an owner may come after it was found to be gone.
-            let sweeps = situation != seen || now >= swept + SWEEP_INTERVAL;
+            let sweeps = has_changed || now >= swept + SWEEP_INTERVAL;
             let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
             if sweeps {
                 let is_done = self.register_all(self.sessions.unclaimed()).await;
@@ -256,6 +257,10 @@ impl Hub {
                 if !self.attend(part, earliest..=self.core.env.wall_ms()).await {
                     seen = None;
                 }
+            }
+            // A user may have been removed while its sessions had no keeper.
+            if has_changed && self.rules.is_some() && !self.end_removed().await {
+                seen = None;
             }
             tokio::select! {
                 biased;

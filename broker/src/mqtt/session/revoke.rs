@@ -34,15 +34,23 @@ impl Hub {
             pace(at).await;
             self.revoke_session(&entry).await;
         }
-        // A parked session has no will, and ends as it gets its entry.
+        self.end_removed().await;
+    }
+
+    /// Ends the parked sessions of removed users that this node keeps; whether all have ended. They
+    /// have no will, and end as they get their entry.
+    pub(super) async fn end_removed(self: &Arc<Self>) -> bool {
+        let mut is_done = true;
         let removed = self
             .sessions
             .find_offline(|stored| self.is_removed(stored.user().as_ref()));
         for client in removed.await {
             if let Err(code) = self.wake(&client).await {
                 tracing::warn!(client_id = %client, %code, "failed to end a removed user's session");
+                is_done = false;
             }
         }
+        is_done
     }
 
     fn is_revoked(&self, entry: &SessionEntry) -> bool {
