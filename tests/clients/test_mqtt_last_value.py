@@ -111,11 +111,14 @@ def repeating(write):
         thread.join()
 
 
+def operate(node, *words):
+    admin = f"{node.host}:{node.ports['admin']}"
+    subprocess.run([binary(), "mqtt", *words, "--admin", admin], check=True, capture_output=True)
+
+
 def route(node, table, target):
     """Moves the MQTT topics of one table to the Kafka topic of another."""
-    admin = f"{node.host}:{node.ports['admin']}"
-    words = ["--filter", f"{table.name}/#", "--topic", target.name, "--from-now", "--admin", admin]
-    subprocess.run([binary(), "mqtt", "route", "add", *words], check=True, capture_output=True)
+    operate(node, "route", "add", "--filter", f"{table.name}/#", "--topic", target.name, "--from-now")
 
 
 @pytest.fixture(scope="module")
@@ -193,17 +196,30 @@ def test_a_new_route_wins_whatever_timestamps_producers_choose(broker):
     table.expect({"ahead": b"new", "behind": b"new"})
 
 
-def test_a_message_replaced_behind_a_route_does_not_return_after_a_restart(broker):
-    table, target = Table([broker], {}), Table([broker], {})
-    table.publish("a", b"old", retain=True)
+def test_messages_replaced_behind_a_change_of_routes_do_not_return_after_a_restart(broker):
+    table, target = Table([broker], {}), Table([broker])
+    for key in ("replaced", "cleared", "produced", "tombstone"):
+        table.publish(key, b"old", retain=True)
     route(broker, table, target)
-    table.publish("a", b"new", retain=True)
-    table.expect({"a": b"new"})
+    table.publish("replaced", b"new", retain=True)
+    table.publish("cleared", b"", retain=True)
+    target.put({f"{table.name}/produced": b"new", f"{table.name}/tombstone": None})
+    table.expect({"replaced": b"new", "produced": b"new"})
+
+    unrouted = Table([broker], {})
+    route(broker, unrouted, Table([broker], {}))
+    unrouted.publish("a", b"old", retain=True)
+    operate(broker, "route", "remove", "--filter", f"{unrouted.name}/#")
+    unrouted.publish("a", b"new", retain=True)
+    unrouted.expect({"a": b"new"})
+
     count = broker.metric(COUNT)
     target.delete()
-    until(lambda: broker.metric(COUNT) < count, "it is deleted")
+    unrouted.delete()
+    until(lambda: broker.metric(COUNT) == count - 3, "they are deleted")
     broker.restart()
     table.expect({})
+    unrouted.expect({})
 
 
 @pytest.mark.parametrize("kind", [Paho, MqttJs, Mosquitto], ids=lambda kind: kind.name)
@@ -408,8 +424,9 @@ def test_many_scattered_messages_come_once_each_also_at_a_node_without_replicas(
         table.put(shuffled[at : at + 500])
     table.put({key: b"replaced" for key, _ in shuffled[:500]})
     values.update({key: b"replaced" for key, _ in shuffled[:500]})
-    joined = three.add(SETTINGS).start()
-    for node in (table.nodes[0], joined):
-        found = table.retained(node, len(values))
-        assert found == values
-        assert list(found) != sorted(found), "most are read in the order of the log"
+    assert table.retained(table.nodes[0], len(values)) == values
+    # With small pages, no two entries are read together.
+    joined = three.add({**SETTINGS, "mqtt.max.queued.messages": "20"}).start()
+    found = table.retained(joined, len(values))
+    assert found == values
+    assert list(found) != sorted(found), "most are read in the order of the log"

@@ -70,10 +70,14 @@ pub(crate) fn goes_to_overflow(image: &Image, mqtt_topic: &str) -> bool {
     }
 }
 
-/// Whether an operator's route sends `mqtt_topic` to another topic than `kafka_topic` at present.
+/// Whether new records of `mqtt_topic` belong in another topic than `kafka_topic`.
 pub(crate) fn is_routed_away(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool {
-    let route = image.mqtt_routes.find(mqtt_topic);
-    route.is_some_and(|route| route.topic != kafka_topic)
+    if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+        return route.topic != kafka_topic;
+    }
+    // A topic such as `_x` has the producers' records of its level, while publishes overflow.
+    let is_own = topic::split_first_level(mqtt_topic).0 == kafka_topic;
+    !(is_own || (kafka_topic == OVERFLOW_TOPIC && goes_to_overflow(image, mqtt_topic)))
 }
 
 /// Whether publishes to `mqtt_topic` go to the overflow topic, although a producer's record in

@@ -404,16 +404,12 @@ impl Retained {
             let Some(derived) = latest.get_mut(&topic) else {
                 continue;
             };
-            if is_foreign(&known) && known.is_removal() {
-                // A scan after a crash must not bring back what was replaced behind a new route.
-                if mapping::is_routed_away(&image, &topic, name) {
-                    latest.remove(&topic);
-                }
-            } else if is_gone(&known)
-                || (is_foreign(&known)
-                    && derived.is_produced
-                    && !mapping::is_routed_away(&image, &topic, name))
-            {
+            // A scan after a crash must not bring back what was replaced behind a change of routes.
+            let may_win = is_foreign(&known) && !mapping::is_routed_away(&image, &topic, name);
+            if may_win && known.is_removal() {
+                continue;
+            }
+            if may_win && (derived.is_produced || is_gone(&known)) {
                 let removal = Entry::deletion(known.removal()).records(&topic);
                 derived.records.splice(..0, removal);
             } else {

@@ -54,7 +54,7 @@ pub(super) async fn queue_retained(
     if jobs.iter().any(|job| !job.is_new) {
         queued.retain(|job| !renewed.contains(&job.subscription.full));
     }
-    queued.extend(jobs.into_iter().rev());
+    state.inbox.queue_retained(jobs.into_iter().rev());
     drop(state);
     entry.notify.notify_one();
 }

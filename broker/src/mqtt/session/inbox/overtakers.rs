@@ -9,11 +9,17 @@ use std::{
 use mainstem_record::{Offset, PartitionId};
 
 use super::Inbox;
-use crate::mqtt::{Delivery, delivery::Origin, limits::RETAINED_OVERTAKERS_MAX};
+use crate::mqtt::{
+    Delivery, delivery::Origin, limits::RETAINED_OVERTAKERS_MAX, session::RetainedJob,
+};
 
-/// By a hash of the topic, so that long topics take no more memory.
 #[derive(Debug, Default)]
-pub(super) struct Overtakers(HashMap<u64, Latest>);
+pub(super) struct Overtakers {
+    /// By a hash of the topic, so that long topics take no more memory.
+    latest: HashMap<u64, Latest>,
+    /// A SUBSCRIBE has not queued its jobs yet.
+    is_expected: bool,
+}
 
 /// The latest live messages of a topic.
 #[derive(Debug, Default)]
@@ -33,9 +39,10 @@ fn hash(topic: &str) -> u64 {
 impl Overtakers {
     pub(super) fn note(&mut self, delivery: &Delivery) {
         let (key, token) = (hash(&delivery.message.topic), &delivery.token);
-        let has_room = self.0.len() < RETAINED_OVERTAKERS_MAX || self.0.contains_key(&key);
+        let has_room =
+            self.latest.len() < RETAINED_OVERTAKERS_MAX || self.latest.contains_key(&key);
         if matches!(token.origin, Origin::Feed) && has_room {
-            let latest = self.0.entry(key).or_default();
+            let latest = self.latest.entry(key).or_default();
             latest.any = Some((token.partition, token.offset));
             if delivery.message.retain {
                 latest.with_retain = latest.any;
@@ -49,13 +56,21 @@ impl Overtakers {
 impl Inbox {
     /// Starts noting live messages, before a subscription that gets retained ones goes live.
     pub(crate) fn expect_retained(&mut self) {
-        self.own.overtakers.get_or_insert_default();
+        self.own.overtakers.get_or_insert_default().is_expected = true;
     }
 
-    /// Stops noting them if no retained message is to come. Not to be called during a SUBSCRIBE.
+    /// Queues the jobs that were expected.
+    pub(crate) fn queue_retained(&mut self, jobs: impl Iterator<Item = RetainedJob>) {
+        self.retained_jobs.extend(jobs);
+        if let Some(overtakers) = &mut self.own.overtakers {
+            overtakers.is_expected = false;
+        }
+    }
+
+    /// Stops noting them if no retained message is to come.
     pub(crate) fn settle_retained(&mut self) {
         if self.retained_jobs.is_empty() {
-            self.own.overtakers = None;
+            self.own.overtakers.take_if(|it| !it.is_expected);
         }
     }
 
@@ -66,7 +81,7 @@ impl Inbox {
         topic: &str,
         is_last_value: impl Fn(PartitionId) -> bool,
     ) -> Option<(PartitionId, Offset)> {
-        let latest = self.own.overtakers.as_ref()?.0.get(&hash(topic))?;
+        let latest = self.own.overtakers.as_ref()?.latest.get(&hash(topic))?;
         let any = latest
             .any
             .filter(|(partition, _)| is_last_value(*partition));
