@@ -1,6 +1,6 @@
 //! From `__mqtt_retained` to the index, and what a new subscription waits for.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_metadata::Topic;
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
@@ -20,6 +20,11 @@ use crate::{
         topic::{self, ParsedFilter},
     },
 };
+
+/// How long the metadata counts as fresh after a check.
+const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long subscriptions go without a check after one has failed: without a quorum, each would wait.
+const METADATA_CHECK_BACKOFF: Duration = Duration::from_secs(30);
 
 // === impl Retained ===
 
@@ -113,8 +118,24 @@ impl Retained {
                 false => filters.iter().map(|it| self.store.index_of(it)).collect(),
             };
         if !indexes.is_empty() {
+            self.confirm_metadata().await;
             self.store.reach_all(indexes).await;
             self.find_deleted_topics().await;
+        }
+    }
+
+    /// A node that was cut off may still take itself for a leader or an in-sync replica, and so its logs
+    /// for complete. One check of the metadata serves all callers for a while.
+    async fn confirm_metadata(&self) {
+        let env = &self.core.env;
+        let asked = env.now();
+        let mut next_check = self.next_metadata_check.lock().await;
+        if asked >= *next_check {
+            let pause = match self.has_fresh_metadata().await {
+                true => METADATA_CHECK_INTERVAL,
+                false => METADATA_CHECK_BACKOFF,
+            };
+            *next_check = env.now() + pause;
         }
     }
 

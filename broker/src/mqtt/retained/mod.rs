@@ -35,6 +35,7 @@ mod walk;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
@@ -67,6 +68,8 @@ pub(crate) struct Retained {
     last_value_topics: Mutex<LastValueTopics>,
     /// The Kafka topics in the index that are known to be deleted, and not just newer than the image.
     deleted_topics: Mutex<BTreeSet<TopicId>>,
+    /// When a subscription next checks that the metadata is fresh; locked during the check.
+    next_metadata_check: tokio::sync::Mutex<Duration>,
     /// Wakes the sweep.
     sweep: Notify,
 }
@@ -154,6 +157,7 @@ impl Retained {
             sources: RwLock::default(),
             last_value_topics: Mutex::default(),
             deleted_topics: Mutex::default(),
+            next_metadata_check: tokio::sync::Mutex::default(),
             sweep: Notify::new(),
         }))
     }
