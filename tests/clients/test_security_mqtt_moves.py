@@ -8,7 +8,7 @@ import pytest
 from harness.ruled import NOT_AUTHORIZED, RuledClient, Site
 from harness.secured import ADMIN
 from harness.secured_cluster import SecuredCluster
-from harness.wait import let_pass
+from harness.wait import let_pass, until
 
 pytestmark = pytest.mark.long
 LEVELS = (f"m{number}" for number in itertools.count())
@@ -137,3 +137,20 @@ def test_a_share_group_serves_only_the_members_with_the_right_at_any_node(sites)
         for topic in topics:
             publisher.store(topic)
         assert [member.message().topic for _ in topics] == topics
+
+
+def test_a_removal_ends_the_parked_sessions_of_a_node_that_is_down(cluster, sites):
+    controller = cluster.controller()
+    owner = next(site for site in sites if site.node.number != controller)
+    other = next(site for site in sites if site is not owner)
+    user = other.user("parked", "read", f"{other.level}/#")
+    spread()
+    for number in range(8):
+        owner.subscriber(user, f"{other.level}/#", client_id=f"{user}-{number}", clean=False).leave()
+    until(lambda: owner.node.metric("mainstem_mqtt_sessions", state="offline") >= 8, "they are offline")
+    owner.node.pause()
+    other.node.cli("user", "remove", user)
+    owner.node.kill()
+    owner.node.start()
+    cluster.wait_formed()
+    until(lambda: user not in other.node.cli("mqtt", "sessions").stdout, "the sessions have ended", 60, every_s=0.5)
