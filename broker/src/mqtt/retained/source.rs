@@ -3,7 +3,7 @@
 //! Before the first retained publish to a partition, a *mark* is made durable: below it, every record
 //! with the RETAIN flag has its entry. A new leader scans from the mark, so a crash between a record
 //! and its entry loses nothing. After that it knows of each retained publish, and skips the records
-//! that are appended while none is in flight. The mark follows once a minute.
+//! that are appended while none is in flight. The mark follows once a minute, and sooner under load.
 //!
 //! Marks and [`Progress`] are written only when they are true, so the highest counts, whichever node
 //! wrote it.
@@ -28,6 +28,9 @@ use crate::{
         limits::{APPLY_WAIT, RETRY_PAUSE},
     },
 };
+
+/// The mark moves once it is this many records behind, which bounds the scan at a start.
+const MARK_LAG_MAX: i64 = 50_000;
 
 /// How far the records of a partition with `mqtt.retained=last-value` have their entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -227,12 +230,13 @@ impl Source {
         self.wake.notify_one();
     }
 
-    /// The mark to write, if one was requested and it has moved.
+    /// The mark to write, if it is far behind, or if one was requested and it has moved.
     pub(super) fn take_due_mark(&self) -> Option<Offset> {
         let mut state = self.state.lock();
         let is_due = std::mem::take(&mut state.is_mark_due);
         let flagged = *self.flagged.borrow();
-        (is_due && flagged > state.mark?).then_some(flagged)
+        let lag = flagged.0 - state.mark?.0;
+        (lag >= MARK_LAG_MAX || is_due && lag > 0).then_some(flagged)
     }
 }
 
@@ -344,5 +348,34 @@ impl Retained {
         };
         // The tasks go on, and report what fails.
         let _ = self.core.env.timeout(APPLY_WAIT, all).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::TopicId;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn mark_is_due_on_request_or_when_far_behind() {
+        let (topic, index) = (TopicId(Uuid::from_u128(1)), PartitionIndex(0));
+        let source = Source::new(
+            PartitionId { topic, index },
+            index,
+            CancellationToken::new(),
+        );
+        source.learn_mark(Offset(10));
+        source.request_mark();
+        assert_eq!(source.take_due_mark(), None);
+
+        let behind = Offset(10 + MARK_LAG_MAX);
+        source.advance(behind.plus(-1));
+        assert_eq!(source.take_due_mark(), None);
+        source.request_mark();
+        assert_eq!(source.take_due_mark(), Some(behind.plus(-1)));
+        source.advance(behind);
+        assert_eq!(source.take_due_mark(), Some(behind));
     }
 }
