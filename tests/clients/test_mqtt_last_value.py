@@ -14,6 +14,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 from harness.admin_wire import TOPIC, Wire
 from harness.broker import binary
 from harness.device import Device
+from harness.history import Client, numbered
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
 from harness.records import Message
 from harness.ruled import Site
@@ -220,6 +221,55 @@ def test_messages_replaced_behind_a_change_of_routes_do_not_return_after_a_resta
     broker.restart()
     table.expect({})
     unrouted.expect({})
+
+
+def test_records_from_before_a_removed_route_do_not_replace_newer_messages(broker):
+    table, target = Table([broker], {}), Table([broker], {})
+    table.put({"produced": b"old"}, timestamp=int(time.time() * 1000) - 3_600_000)
+    table.publish("cleared", b"old", retain=True)
+    route(broker, table, target)
+    table.publish("produced", b"new", retain=True)
+    table.publish("cleared", b"", retain=True)
+    operate(broker, "route", "remove", "--filter", f"{table.name}/#")
+    table.put({"later": b"1"})
+    table.configure("mqtt.retained", "last-value")
+    table.expect_soon({"produced": b"new", "later": b"1"})
+
+    target.delete()
+    table.expect_soon({"later": b"1"})
+    broker.restart()
+    table.expect({"later": b"1"})
+
+
+def test_a_backlog_in_the_former_topic_does_not_hide_the_retained_message(make_broker):
+    node = make_broker("retained-backlog", {"mqtt.max.queued.messages": 8})
+    table, subscriber = Table([node], {}), Client(node, "returning", clean=False)
+    assert subscriber.subscribe(f"{table.name}/#") == [1]
+    subscriber.leave()
+    Client(node).store(f"{table.name}/filler", numbered(0, 40))
+    table.publish("a", b"old", retain=True)
+    route(node, table, Table([node], {}))
+    Client(node).publish(f"{table.name}/a", b"new", qos=0, retain=True)
+    table.expect_soon({"a": b"new"})
+
+    subscriber = Client(node, "returning", clean=False, window=1)
+    puback, _ = subscriber.hold()
+    assert subscriber.subscribe(f"{table.name}/#") == [1]
+    subscriber.send(puback)
+    subscriber.payloads_until(b"new")
+    node.stop()
+
+
+def test_a_retained_message_that_waits_for_the_window_does_not_follow_its_replacement(broker):
+    table, subscriber, publisher = Table([broker], {}), Client(broker, window=1), Client(broker)
+    for key in "abc":
+        table.publish(key, key.encode(), retain=True)
+    assert subscriber.subscribe(f"{table.name}/#") == [1]
+    puback, _ = subscriber.hold()
+    publisher.publish(f"{table.name}/b", b"new", qos=0, retain=True)
+    assert subscriber.payloads(1) == [b"new"]
+    subscriber.send(puback)
+    assert subscriber.payloads(1) == [b"c"]
 
 
 @pytest.mark.parametrize("kind", [Paho, MqttJs, Mosquitto], ids=lambda kind: kind.name)

@@ -12,7 +12,8 @@ mod record;
 mod topic_of;
 
 use mainstem_config::{MqttAccess, MqttRetained, OVERFLOW_TOPIC, TopicConfig};
-use mainstem_metadata::{Image, RouteTarget, Topic};
+use mainstem_metadata::{Image, RouteTarget, Topic, mqtt_routes::MqttRoute};
+use mainstem_record::{Offset, PartitionId};
 
 pub(crate) use handover::{Handovers, shares_topics};
 pub(crate) use reach::{first_offset, is_routed_to, shares_first_level};
@@ -78,6 +79,17 @@ pub(crate) fn is_routed_away(image: &Image, mqtt_topic: &str, kafka_topic: &str)
     // A topic such as `_x` has the producers' records of its level, while publishes overflow.
     let is_own = topic::split_first_level(mqtt_topic).0 == kafka_topic;
     !(is_own || (kafka_topic == OVERFLOW_TOPIC && goes_to_overflow(image, mqtt_topic)))
+}
+
+/// Whether a record of `mqtt_topic` was written before a change of a route that matches that topic.
+pub(crate) fn precedes_route_change(
+    image: &Image,
+    mqtt_topic: &str,
+    partition: PartitionId,
+    offset: Offset,
+) -> bool {
+    let is_later = |route: &MqttRoute| offset < route.last_change().offset(partition);
+    image.mqtt_routes.first(mqtt_topic, is_later).is_some()
 }
 
 /// Whether publishes to `mqtt_topic` go to the overflow topic, although a producer's record in

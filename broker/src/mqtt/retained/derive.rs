@@ -136,7 +136,13 @@ impl Retained {
     /// Wakes the tasks and the sweep when leaders, topics or configs change.
     pub(super) async fn watch_metadata(self: Arc<Self>) {
         let (mut metadata, mut led) = (self.core.metadata.changes(), self.core.led_changes());
+        let mut routes_version = 0;
         loop {
+            let version = self.core.image().mqtt_routes.version();
+            if std::mem::replace(&mut routes_version, version) != version {
+                // A scan from an old mark would meet records that another Kafka topic has replaced.
+                self.all_sources().iter().for_each(|it| it.request_mark());
+            }
             for topic in self.last_value_topics().iter() {
                 for id in partitions_of(topic).filter(|id| self.core.leads(*id)) {
                     self.source(id);
@@ -405,7 +411,9 @@ impl Retained {
                 continue;
             };
             // A scan after a crash must not bring back what was replaced behind a change of routes.
-            let may_win = is_foreign(&known) && !mapping::is_routed_away(&image, &topic, name);
+            let may_win = is_foreign(&known)
+                && !mapping::is_routed_away(&image, &topic, name)
+                && !mapping::precedes_route_change(&image, &topic, id, derived.place.offset);
             if may_win && known.is_removal() {
                 continue;
             }

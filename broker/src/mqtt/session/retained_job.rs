@@ -96,7 +96,11 @@ impl RetainedJob {
             .inbox
             .overtaker(&entry.topic, |id| retained.is_last_value(id));
         let is_replaced = overtaker.is_some_and(|(partition, offset)| {
-            partition != entry.partition || offset > entry.offset
+            match partition == entry.partition {
+                true => offset > entry.offset,
+                // A backlog may be older than the entry; what follows a new subscription is not.
+                false => self.is_new && self.subscription.covers(partition, offset),
+            }
         });
         // Published since the subscription was made: it comes with the rest of its partition.
         let is_live = self.is_new

@@ -43,7 +43,13 @@ impl Session {
     /// Reading the log is boxed: most connections wait most of the time, and what is seldom done
     /// would make the task of each of them larger for good.
     pub async fn next_within(&self, window: usize, bytes_max: usize) -> SessionEvent {
-        self.entry.state.lock().inbox.forget_handed();
+        {
+            let mut state = self.entry.state.lock();
+            // After a takeover, what was handed out is the next connection's.
+            if state.epoch == self.epoch {
+                state.inbox.forget_handed();
+            }
+        }
         loop {
             match self.step(window, bytes_max) {
                 Step::Event(event) => return event,

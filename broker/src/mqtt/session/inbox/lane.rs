@@ -11,7 +11,10 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{Feed, Mode, Pushed, Qos0, QueueLimits};
 use crate::mqtt::{
-    Delivery, Message, QoS, delivery::Token, limits::DELIVERIES_PER_CALL_MAX, mapping::Handovers,
+    Delivery, Message, QoS,
+    delivery::{Origin, Token},
+    limits::DELIVERIES_PER_CALL_MAX,
+    mapping::Handovers,
 };
 
 /// A queue and the feeds that fill it.
@@ -24,6 +27,8 @@ pub(super) struct Lane {
     /// them among each other.
     pub(super) unacked_queue: VecDeque<(u64, Delivery)>,
     pub(super) acked_queue: VecDeque<(u64, Delivery)>,
+    /// Whether a retained message may be in `acked_queue`.
+    may_hold_retained: bool,
     sequence: u64,
     pub(super) bytes: usize,
     /// What is to come next did not fit; until some of the queue is taken.
@@ -74,6 +79,7 @@ impl Lane {
             is_ordered,
             unacked_queue: VecDeque::new(),
             acked_queue: VecDeque::new(),
+            may_hold_retained: false,
             sequence: 0,
             bytes: 0,
             is_full: false,
@@ -111,6 +117,7 @@ impl Lane {
         if let Some(overtakers) = &mut self.overtakers {
             overtakers.note(&delivery);
         }
+        self.withdraw_replaced(&delivery);
         self.bytes += delivery.message.queued_bytes();
         self.sequence += 1;
         let queue = match delivery.qos {
@@ -118,6 +125,24 @@ impl Lane {
             _ => &mut self.acked_queue,
         };
         queue.push_back((self.sequence, delivery));
+    }
+
+    /// QoS 0 passes what waits for the window, so the retained message that it replaces must not wait there.
+    fn withdraw_replaced(&mut self, new: &Delivery) {
+        let is_retained = |it: &Delivery| matches!(it.token.origin, Origin::Retained);
+        self.may_hold_retained =
+            is_retained(new) || (self.may_hold_retained && !self.acked_queue.is_empty());
+        let is_live = matches!(new.token.origin, Origin::Feed);
+        if self.may_hold_retained && is_live && new.qos == QoS::AtMostOnce && new.message.retain {
+            self.acked_queue.retain(|(_, old)| {
+                let is_replaced = is_retained(old)
+                    && old.message.topic == new.message.topic
+                    && old.token.partition == new.token.partition
+                    && old.token.offset < new.token.offset;
+                self.bytes -= usize::from(is_replaced) * old.message.queued_bytes();
+                !is_replaced
+            });
+        }
     }
 
     /// Queues a delivery; gives it back if it does not fit.
