@@ -24,6 +24,7 @@ ARGUMENTS = ("--set=mqtt.write.stall.ms=600000",)
 def measure(context: Context, section: str, rows: Sequence[str], count: int, load: Load, *settings: str) -> None:
     """Once, with `count` as N. `settings` are further lines of Mosquitto's configuration."""
     count = int(count * context.scale)
+    context.results.facts["rounds"] = 1
 
     def on_mainstem() -> dict[str, Rows]:
         node = targets.Mainstem(context.work / "mainstem", os.environ["BROKER_BINARY"], ARGUMENTS)
