@@ -323,8 +323,9 @@ class Cluster:
         def known():
             # Another client each time: librdkafka's goes on asking who was the coordinator at first.
             admin = self.admin()
-            with suppress(KafkaException):
-                futures = admin.describe_consumer_groups([group], request_timeout=ASK_LIMIT_S)
+            # A client that was sent to a dead coordinator keeps calling it until the request expires.
+            with suppress(KafkaException, TimeoutError):
+                futures = admin.describe_consumer_groups([group], request_timeout=ASK_LIMIT_S / 4)
                 described = futures[group].result(ASK_LIMIT_S)
                 return described.state != ConsumerGroupState.DEAD and described.coordinator.id
             return None
