@@ -14,6 +14,11 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("mainstem-config", &["mainstem-env", "mainstem-record"]),
     // The log is told what to do: it never reads metadata or the configuration.
     ("mainstem-log", &["mainstem-env", "mainstem-record"]),
+    // Nor does the tier.
+    (
+        "mainstem-tier",
+        &["mainstem-env", "mainstem-record", "mainstem-log"],
+    ),
     // Connections carry bodies that they do not read: no metadata and no log.
     ("mainstem-peers", &["mainstem-env", "mainstem-record"]),
     (
@@ -34,6 +39,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-config",
             "mainstem-peers",
             "mainstem-log",
+            "mainstem-tier",
             "mainstem-metadata",
         ],
     ),
@@ -44,6 +50,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-record",
             "mainstem-config",
             "mainstem-log",
+            "mainstem-tier",
             "mainstem-peers",
             "mainstem-metadata",
             "mainstem-replication",
@@ -63,6 +70,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-record",
             "mainstem-config",
             "mainstem-log",
+            "mainstem-tier",
             "mainstem-peers",
             "mainstem-metadata",
             "mainstem-replication",
@@ -87,6 +95,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-env",
             "mainstem-record",
             "mainstem-log",
+            "mainstem-tier",
             "mainstem-peers",
             "mainstem-replication",
             "mainstem-simulation",

@@ -1,0 +1,76 @@
+//! What tiering needs of an object store: put, ranged get, list and delete.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
+
+/// An object store. Keys are relative to its root, with `/` between their parts.
+///
+/// No call is retried, and a write that fails may still take effect, at any later time.
+pub trait Store: Send + Sync + 'static {
+    /// Writes a small object. It appears whole or not at all.
+    fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), StoreError>>;
+
+    /// Begins an object of any size.
+    fn upload<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Box<dyn Upload>, StoreError>>;
+
+    /// Reads a range of an object: fewer bytes, or none, only if the object ends before the range does.
+    fn get<'a>(
+        &'a self,
+        key: &'a str,
+        range: Range<u64>,
+    ) -> BoxFuture<'a, Result<Bytes, StoreError>>;
+
+    /// Lists a page of the objects at any depth under `prefix`, which is empty or ends with `/`.
+    /// `token` is the [`Page::next`] of the page before.
+    fn list<'a>(
+        &'a self,
+        prefix: &'a str,
+        token: Option<String>,
+    ) -> BoxFuture<'a, Result<Page, StoreError>>;
+
+    /// Deletes an object. One that does not exist is no error.
+    fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), StoreError>>;
+}
+
+/// An object that is being written. It appears whole, at [`Upload::finish`], or not at all.
+pub trait Upload: Send {
+    /// Appends bytes; waits while a part is being sent.
+    fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), StoreError>>;
+
+    /// Completes the object.
+    fn finish(self: Box<Self>) -> BoxFuture<'static, Result<(), StoreError>>;
+
+    /// Frees what was written, if the store answers.
+    fn abort(self: Box<Self>) -> BoxFuture<'static, ()>;
+}
+
+/// Part of a listing, in no order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// Its objects.
+    pub objects: Vec<Object>,
+    /// Continues the listing; `None` on the last page.
+    pub next: Option<String>,
+}
+
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Object {
+    /// Its key.
+    pub key: String,
+    /// Its size.
+    pub bytes: u64,
+}
+
+/// Why a request to the store failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StoreError {
+    /// The store answered that there is no such object.
+    #[error("no such object")]
+    NotFound,
+    /// The store is down, slow or full, or rejects the request. The text holds no secret.
+    #[error("{0}")]
+    Unavailable(String),
+}
