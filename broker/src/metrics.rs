@@ -26,6 +26,7 @@ struct Gauges {
     lag_seconds: GaugeVec,
     metadata_leader: IntGauge,
     metadata_unapplied: IntGauge,
+    metadata_snapshot_bytes: IntGauge,
     metadata_term: IntGauge,
     metadata_voters: IntGauge,
 }
@@ -111,6 +112,10 @@ impl Gauges {
                 "mainstem_metadata_unapplied_entries",
                 "Committed metadata log entries that this node has not applied yet.",
             )?,
+            metadata_snapshot_bytes: gauge(
+                "mainstem_metadata_snapshot_bytes",
+                "Size of the last metadata snapshot that this node has stored since it started.",
+            )?,
             metadata_term: gauge(
                 "mainstem_metadata_term",
                 "Raft term of the metadata quorum; increases with each election.",
@@ -162,6 +167,7 @@ impl Gauges {
         self.metadata_leader.set(i64::from(quorum.leader.is_some()));
         let unapplied = health.committed.saturating_sub(health.applied);
         self.metadata_unapplied.set(count(unapplied));
+        self.metadata_snapshot_bytes.set(count(core.metadata.snapshot_bytes()));
         self.metadata_term.set(count(health.term));
         let voters = quorum.members.iter().filter(|member| member.voter);
         self.metadata_voters.set(count(voters.count()));

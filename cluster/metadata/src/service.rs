@@ -349,6 +349,11 @@ impl Metadata {
         self.log.status()
     }
 
+    /// The size of the last snapshot that was stored since the start; 0 if there was none.
+    pub fn snapshot_bytes(&self) -> usize {
+        self.published.snapshot_bytes()
+    }
+
     /// How the service is.
     pub fn health(&self) -> MetadataHealth {
         self.log.health()

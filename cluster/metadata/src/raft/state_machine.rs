@@ -1,6 +1,6 @@
 //! openraft's state machine: the image in memory, snapshots in the store.
 
-use std::{io::Cursor, sync::Arc};
+use std::{io::Cursor, sync::{Arc, atomic::{AtomicUsize, Ordering::Relaxed}}};
 
 use arc_swap::ArcSwap;
 use mainstem_env::Env;
@@ -26,6 +26,7 @@ use crate::{
 pub(crate) struct Published {
     image: ArcSwap<Image>,
     version: watch::Sender<u64>,
+    snapshot_bytes: AtomicUsize,
 }
 
 /// The image as far as it was applied.
@@ -47,6 +48,7 @@ pub(super) struct State {
 
 /// Makes one snapshot, while the state machine goes on.
 pub(crate) struct SnapshotBuilder {
+    published: Arc<Published>,
     env: Env,
     store: Arc<dyn Store>,
     stored: Arc<StoredSnapshot>,
@@ -64,6 +66,10 @@ impl Published {
         self.version.subscribe()
     }
 
+    pub(crate) fn snapshot_bytes(&self) -> usize {
+        self.snapshot_bytes.load(Relaxed)
+    }
+
     fn publish(&self, image: &Image) {
         self.image.store(Arc::new(image.clone()));
         self.version.send_replace(image.version);
@@ -75,6 +81,7 @@ impl Default for Published {
         Self {
             image: ArcSwap::default(),
             version: watch::Sender::new(0),
+            snapshot_bytes: AtomicUsize::new(0),
         }
     }
 }
@@ -179,6 +186,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
+            published: Arc::clone(&self.published),
             env: self.env.clone(),
             store: Arc::clone(&self.store),
             stored: Arc::clone(&self.stored),
@@ -197,6 +205,7 @@ impl RaftStateMachine<Types> for StateMachine {
     ) -> StorageResult<()> {
         let stored = Arc::clone(&self.stored);
         let (described, data) = (meta.clone(), snapshot.into_inner());
+        let bytes = data.len();
         let image = on_store(&self.env, &self.store, move |store| {
             let image = snapshot::decode(&data)?;
             stored.replace(store, &described, &data)?;
@@ -210,6 +219,7 @@ impl RaftStateMachine<Types> for StateMachine {
             membership: meta.last_membership.clone(),
         };
         self.published.publish(&self.state.image);
+        self.published.snapshot_bytes.store(bytes, Relaxed);
         Ok(())
     }
 
@@ -246,6 +256,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         })
         .await
         .map_err(|error| Use::WriteSnapshot.failed(error))?;
+        self.published.snapshot_bytes.store(data.len(), Relaxed);
         Ok(Snapshot {
             meta,
             snapshot: Box::new(Cursor::new(data)),
