@@ -90,7 +90,7 @@ sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 fuzz: tools ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
 	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
-bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long); CASE=security, kafka or mqtt for other tables
+bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long); CASE=security, kafka, mqtt or tier for other tables
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench
 
 bench-log: tools ## docs/benchmarks.md: the log beside the disk by itself (12 minutes, 30 GB of disk)

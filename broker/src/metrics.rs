@@ -167,7 +167,8 @@ impl Gauges {
         self.metadata_leader.set(i64::from(quorum.leader.is_some()));
         let unapplied = health.committed.saturating_sub(health.applied);
         self.metadata_unapplied.set(count(unapplied));
-        self.metadata_snapshot_bytes.set(count(core.metadata.snapshot_bytes()));
+        self.metadata_snapshot_bytes
+            .set(count(core.metadata.snapshot_bytes()));
         self.metadata_term.set(count(health.term));
         let voters = quorum.members.iter().filter(|member| member.voter);
         self.metadata_voters.set(count(voters.count()));

@@ -1,6 +1,12 @@
 //! openraft's state machine: the image in memory, snapshots in the store.
 
-use std::{io::Cursor, sync::{Arc, atomic::{AtomicUsize, Ordering::Relaxed}}};
+use std::{
+    io::Cursor,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
 
 use arc_swap::ArcSwap;
 use mainstem_env::Env;

@@ -1,0 +1,54 @@
+"""The tables of the tier suite."""
+
+from ..core.results import Section
+
+TIERED, STORE, OF_STORE, CPU = "Fetch, MB/s", "GET, MB/s", "Fetch ÷ GET", "node CPU, s per GB"
+# Row: `max.partition.fetch.bytes`, and the MB/s to which the store is limited.
+COLD_READS = {
+    "store on loopback, fetches of 1 MiB": (1 << 20, None),
+    "store on loopback, fetches of 16 MiB": (16 << 20, None),
+    "store behind 20 ms and 100 MB/s a connection, fetches of 1 MiB": (1 << 20, 100),
+}
+
+LOCAL, UPLOADING, SLOWDOWN = "not tiered", "uploading", "uploading ÷ not tiered"
+S3, DIRECTORY = "S3", "directory"
+QUANTILES = {"p50": 0.5, "p99": 0.99}
+
+FEW, MANY, GROWTH = "100 segments", "10,000 segments", "10,000 ÷ 100"
+SNAPSHOT = "metadata snapshot, bytes"
+
+
+def latency_row(store: str, quantile: str) -> str:
+    return f"{store}, {quantile}, ms"
+
+
+SECTIONS = (
+    Section(
+        "cold-reads",
+        "Cold reads",
+        (TIERED, STORE, OF_STORE, CPU),
+        tuple(COLD_READS),
+        "One consumer reads 1 GB of one partition from MinIO, through an empty cache. GET is curl reading the packs.",
+    ),
+    Section(
+        "uploads",
+        "Produce latency while uploading",
+        (LOCAL, UPLOADING, SLOWDOWN),
+        tuple(latency_row(store, quantile) for store in (S3, DIRECTORY) for quantile in QUANTILES),
+        "500 records of 1 kB a second with acks=all, beside 50 MB/s to another partition of the topic.",
+    ),
+    Section(
+        "metadata",
+        "Metadata",
+        (FEW, MANY, GROWTH),
+        (SNAPSHOT,),
+        "One partition, all of whose sealed segments are in the store only.",
+    ),
+)
+
+AIMS = {
+    **dict.fromkeys(COLD_READS, (OF_STORE, "least", 0.7, "")),
+    **{latency_row(store, "p99"): (SLOWDOWN, "most", 1.2, "") for store in (S3, DIRECTORY)},
+    # Offsets and counters have more digits.
+    SNAPSHOT: (GROWTH, "most", 1.01, ""),
+}
