@@ -3,7 +3,7 @@
 
 use mainstem_record::UNCLEAN_GAP;
 
-use crate::image::{SegmentRecord, SegmentState};
+use crate::image::{PartitionRecord, SegmentRecord, SegmentState, TIER_HOLES_MAX};
 
 /// I-SEAL-4, of the segments of a partition, oldest first: each begins where the one before ended, or far
 /// above it after a lossy seal, and epochs grow.
@@ -58,6 +58,56 @@ pub fn check_change(was: &SegmentRecord, now: &SegmentRecord) -> Result<(), Stri
     if !is_step || !is_counted || was.version > now.version {
         return Err(format!(
             "I-SEAL-10: invalid segment state or version change: {was:?} became {now:?}"
+        ));
+    }
+    Ok(())
+}
+
+/// I-SEAL-12, of one partition: every offset from the log start on is in the chain, in the store or in a
+/// hole, and the tier ends between two sealed segments.
+///
+/// # Errors
+/// Says what is wrong.
+pub fn check_tier(partition: &PartitionRecord) -> Result<(), String> {
+    let (Some(tier), Some(front)) = (&partition.tier, partition.segments.front()) else {
+        return Ok(());
+    };
+    let fail = |what: &str| Err(format!("I-SEAL-12: {what}: {partition:?}"));
+    let is_reached = |hole: &crate::Hole| hole.start == tier.end && hole.next_base == front.base;
+    let has_gap = partition.tiered_range().is_some() && tier.end < front.base;
+    if has_gap && !tier.holes.last().is_some_and(is_reached) {
+        return fail("offsets are neither tiered nor local");
+    }
+    let is_split = |it: &SegmentRecord| it.base < tier.end && !partition.is_tiered(it);
+    if partition.segments.iter().any(is_split) {
+        return fail("the tier ends inside a segment");
+    }
+    if tier.manifest.is_none() && (tier.end.0 != 0 || tier.bytes != 0) {
+        return fail("records are tiered without a manifest");
+    }
+    if tier.holes.len() > TIER_HOLES_MAX || !tier.holes.is_sorted_by_key(|hole| hole.start) {
+        return fail("too many holes, or holes out of order");
+    }
+    Ok(())
+}
+
+/// I-SEAL-12, of one partition at two moments: a sequence number names one manifest and is never reused,
+/// and a segment leaves the chain only for the store, for a compacted segment, or below the log start.
+///
+/// # Errors
+/// Says what it was and what it became.
+pub fn check_tier_change(was: &PartitionRecord, now: &PartitionRecord) -> Result<(), String> {
+    let commit = |it: &PartitionRecord| (it.manifest().cloned(), it.tier_end());
+    let is_counted = was.tier_seq() < now.tier_seq()
+        || (was.tier_seq() == now.tier_seq() && commit(was) == commit(now));
+    let kept = now.log_start.max(now.tier_end());
+    let is_lost = |it: &SegmentRecord| it.end > Some(kept);
+    let front = now.segments.front().map(|front| front.base);
+    let mut left = was.segments.iter().filter(|it| Some(it.base) < front);
+    if !is_counted || left.any(is_lost) {
+        return Err(format!(
+            "I-SEAL-12: a segment was dropped before it was tiered, or a tier sequence number was \
+             reused: {was:?} became {now:?}"
         ));
     }
     Ok(())

@@ -42,17 +42,18 @@ pub use apply::{GROUP_CONFIGS_MAX, GROUP_NAME_BYTES_MAX, MIN_INSYNC_CONFIG, appl
 pub use chain::{Chain, ChainIter};
 pub use cluster::ClusterOptions;
 pub use command::{
-    AlterIsr, Answer, Applied, ApplyError, BeginSeal, Command, CommitSeal, EvictReplica,
-    NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment, SealAndOpen,
-    SealAndOpenSingle, SealReason, SegmentCopy,
+    AlterIsr, Answer, Applied, ApplyError, BeginSeal, Command, CommitSeal, CommitTier,
+    EvictReplica, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment, SealAndOpen,
+    SealAndOpenSingle, SealReason, SegmentCopy, TierChange,
 };
 pub use epoch_floors::EpochFloors;
 pub use error::{IdentityDamage, MetadataError, ProposeError, StoreError, Unavailability};
 pub use feature_level::FeatureLevel;
 pub use identity::Identity;
 pub use image::{
-    Broker, Compaction, Complete, Endpoint, EpochEnd, Image, NO_END, PartitionRecord, Roles, Route,
-    RouteTarget, SegmentFlush, SegmentRecord, SegmentState, Topic, TopicOrigin,
+    Broker, Compaction, Complete, Endpoint, EpochEnd, Hole, Image, ManifestRef, NO_END,
+    PartitionRecord, Roles, Route, RouteTarget, SegmentFlush, SegmentRecord, SegmentState,
+    TIER_HOLES_MAX, TierRecord, TierState, Topic, TopicOrigin,
 };
 pub use incarnation::{Claim, INCARNATION_FILE, IncarnationFile};
 pub use quorum::{Leadership, QuorumContact, QuorumMember, QuorumStatus};

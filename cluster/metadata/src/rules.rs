@@ -115,6 +115,8 @@ pub enum Rule {
     R37,
     /// A broker is not declared lost while its session lives.
     R38,
+    /// A segment leaves the brokers only after its upload is committed.
+    R40,
 }
 
 #[cfg(debug_assertions)]
@@ -123,7 +125,7 @@ mod choice {
 
     use super::Rule;
 
-    const _: () = assert!((Rule::R38 as u8) < u64::BITS as u8);
+    const _: () = assert!((Rule::R40 as u8) < u64::BITS as u8);
 
     thread_local! {
         static OFF: Cell<u64> = const { Cell::new(0) };

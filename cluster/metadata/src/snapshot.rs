@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     EpochFloors, FeatureLevel,
     error::StoreError,
-    image::{Broker, Complete, Image, Route, Topic},
+    image::{Broker, Complete, Image, Route, TierState, Topic},
     mqtt_routes::RouteTable,
     security::SecurityState,
 };
@@ -58,6 +58,8 @@ struct Form {
     security: SecurityState,
     #[serde(default, skip_serializing_if = "RouteTable::is_empty")]
     mqtt_routes: Arc<RouteTable>,
+    #[serde(default, skip_serializing_if = "TierState::is_unused")]
+    tier: TierState,
 }
 
 /// The bytes of an image.
@@ -77,6 +79,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         group_configs: image.group_configs.clone(),
         security: image.security.clone(),
         mqtt_routes: image.mqtt_routes.clone(),
+        tier: image.tier.clone(),
         routes: image
             .routes
             .iter()
@@ -128,6 +131,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         group_configs: form.group_configs,
         security: form.security,
         mqtt_routes: form.mqtt_routes,
+        tier: form.tier,
         routes: form.routes.into_iter().collect(),
     })
 }

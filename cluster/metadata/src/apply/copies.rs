@@ -45,11 +45,13 @@ pub(super) fn mark_durable(image: &mut Image, copy: &SegmentCopy) -> Result<(), 
 
 /// One copy of [`Command::RemoveComplete`](crate::Command::RemoveComplete).
 pub(super) fn remove(image: &mut Image, copy: &RemoveCopy) -> Result<(), ApplyError> {
-    let segment = find_sealed(find_partition(image, copy.partition)?, copy.segment)?;
+    let partition = find_partition(image, copy.partition)?;
+    let segment = find_sealed(partition, copy.segment)?;
     let member = copy.member;
     let index = find(segment, member).ok_or(ApplyError::NotComplete { member })?;
     let (have, need) = (segment.complete.len() - 1, segment.min_insync_count());
-    if !copy.corrupt && have < need && Rule::R35.holds() {
+    let is_needed = !copy.corrupt && !partition.is_tiered(segment);
+    if is_needed && have < need && Rule::R35.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
     let segment = sealed_mut(image, copy.partition, copy.segment)?;

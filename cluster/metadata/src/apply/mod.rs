@@ -13,6 +13,7 @@ mod mqtt_routes;
 mod seals;
 mod security;
 mod segments;
+mod tier;
 mod topics;
 
 #[cfg(test)]
@@ -25,6 +26,7 @@ use mainstem_record::{PartitionId, TopicId};
 pub use self::{
     mqtt_routes::{MQTT_ROUTE_OFFSETS_MAX, MQTT_ROUTES_KEPT_MAX, MQTT_ROUTES_MAX},
     security::{ACLS_MAX, BANS_MAX, QUOTA_ENTITIES_MAX},
+    tier::{DELETED_TIERED_TOPICS_MAX, MANIFEST_KEY_BYTES_MAX},
 };
 use crate::{
     command::{Applied, ApplyError, Command},
@@ -137,6 +139,13 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
             old,
             new,
         } => segments::replace(image, *partition, old, new),
+        Command::CommitTier { commit } => tier::commit(image, commit),
+        Command::DropLocal {
+            partition,
+            segments,
+        } => tier::drop_local(image, *partition, segments),
+        Command::MarkTierStore => Ok(tier::mark_store(image)),
+        Command::ForgetTieredTopic { id } => Ok(tier::forget_topic(image, *id)),
         Command::AllocateProducerIds { count } => allocate_producer_ids(image, *count),
         Command::DecideRoute { level, target } => decide_route(image, level, *target),
         Command::AlterMqttRoutes { change } => mqtt_routes::alter(image, change),

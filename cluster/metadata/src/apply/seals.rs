@@ -344,6 +344,7 @@ fn end(
         return Err(ApplyError::InvalidRange);
     }
     next.base = next.base.max(ending.end).max(partition.log_start);
+    let base = open.base;
 
     let partition = partition_mut(image, id)?;
     if ending.end < partition.log_start {
@@ -361,7 +362,11 @@ fn end(
         }
     }
     if partition.segments.is_empty() {
-        partition.log_start = next.base;
+        if partition.tiered_range().is_none() {
+            partition.log_start = next.base;
+        } else if next.base > base {
+            partition.record_hole(base, &next);
+        }
     }
     let opened = Opened {
         partition: id,

@@ -7,6 +7,7 @@ use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
 use super::{find_partition, isr::check_distinct, partition_mut};
 use crate::{
+    FeatureLevel,
     command::{Applied, ApplyError, ReplacementSegment},
     image::{Compaction, Complete, EpochEnd, Image, PartitionRecord, SegmentRecord},
     rules::Rule,
@@ -51,6 +52,10 @@ pub(super) fn replace(
     new: &ReplacementSegment,
 ) -> Result<Applied, ApplyError> {
     let partition = find_partition(image, id)?;
+    let topic = image.topic_by_id(id.topic);
+    if image.feature_level >= FeatureLevel::V2 && topic.is_some_and(|topic| topic.is_tiered()) {
+        return Err(ApplyError::TieredAndCompacted);
+    }
     let begins = old
         .first()
         .and_then(|first| {
@@ -171,7 +176,7 @@ fn earlier_epochs<'a>(
 }
 
 /// The end of the last of `segments`, if they lie in the chain from `begins` on and are all sealed.
-fn check_sealed_run(
+pub(super) fn check_sealed_run(
     partition: &PartitionRecord,
     begins: usize,
     segments: &[SegmentId],
@@ -191,7 +196,7 @@ fn check_sealed_run(
     end.ok_or(ApplyError::InvalidCount)
 }
 
-fn stale(partition: &PartitionRecord) -> ApplyError {
+pub(super) fn stale(partition: &PartitionRecord) -> ApplyError {
     ApplyError::StaleSegment {
         current: partition.active().map(|open| open.id),
     }

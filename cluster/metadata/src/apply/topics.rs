@@ -12,7 +12,7 @@ use super::{
     CONFIG_NAME_BYTES_MAX, CONFIG_VALUE_BYTES_MAX, CONFIGS_MAX, GROUP_CONFIGS_MAX,
     GROUP_NAME_BYTES_MAX, MIN_INSYNC_CONFIG, PARTITIONS_PER_TOPIC_MAX, TOPIC_NAME_BYTES_MAX, isr,
     seals::{check_replicas, opened},
-    topic_mut,
+    tier, topic_mut,
 };
 use crate::{
     FeatureLevel,
@@ -52,10 +52,11 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
     if let Some(id) = image.topics.get(name) {
         return Err(ApplyError::TopicExists { id: *id });
     }
-    if image.topics_by_id.contains_key(id) {
+    if image.topics_by_id.contains_key(id) || image.tier.deleted_topics.contains(id) {
         return Err(ApplyError::TopicIdTaken { id: *id });
     }
     let configs = altered(&OrdMap::new(), configs, &[])?;
+    tier::check_configs(image, &OrdMap::new(), &configs)?;
     check_count(0, partitions)?;
     check_ids(&Vector::new(), partitions)?;
     let mut topic = Topic {
@@ -77,6 +78,7 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
 
 /// [`Command::DeleteTopic`].
 pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyError> {
+    tier::remember_deleted(image, id)?;
     let topic = image
         .topics_by_id
         .remove(&id)
@@ -155,9 +157,13 @@ pub(super) fn alter_configs(
 ) -> Result<Applied, ApplyError> {
     let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
     let configs = altered(&topic.configs, set, delete)?;
+    let ends_tiering = tier::check_configs(image, &topic.configs, &configs)?;
     let brokers = image.broker_configs.clone();
     let topic = topic_mut(image, id)?;
     topic.configs = configs;
+    if ends_tiering {
+        tier::turn_off(topic);
+    }
     refresh_min_insync(topic, &brokers);
     Ok(Applied::ConfigsAltered)
 }
@@ -336,6 +342,7 @@ fn first_chain(
         first_epoch,
         preferred_leader: preferred_leader.filter(|_| has_choice),
         segments: [segment].into_iter().collect(),
+        tier: None,
     })
 }
 

@@ -102,6 +102,9 @@ pub enum Applied {
         /// An image of this version has the change.
         version: u64,
     },
+    /// [`Command::CommitTier`], [`Command::DropLocal`], [`Command::MarkTierStore`] and
+    /// [`Command::ForgetTieredTopic`].
+    TierChanged,
 }
 
 /// The segment that a seal opened.
@@ -334,6 +337,48 @@ pub enum ApplyError {
         /// Which limit.
         what: String,
         /// Its value.
+        limit: usize,
+    },
+    /// The topic does not have `remote.storage.enable=true`.
+    #[error("tiered storage is not enabled for the topic")]
+    TieringDisabled,
+    /// A topic would be both tiered and compacted.
+    #[error("a compacted topic cannot be tiered (remote.storage.enable, cleanup.policy)")]
+    TieredAndCompacted,
+    /// Tiering would be turned off without consent to the deletion of what is tiered.
+    #[error(
+        "turning off remote.storage.enable deletes the tiered records: set \
+         remote.log.delete.on.disable=true, or keep them with remote.log.copy.disable=true"
+    )]
+    TierDeletionNotAllowed,
+    /// The commit is not the one after the current one.
+    #[error("stale tier commit: the current sequence number is {current}")]
+    StaleTierSeq {
+        /// That of the last commit.
+        current: u64,
+    },
+    /// The proposer does not lead the active segment in its current incarnation.
+    #[error("{member} is not the leader of the partition")]
+    NotLeader {
+        /// The proposer.
+        member: Member,
+    },
+    /// The store does not have the segment.
+    #[error("segment {id} is not tiered")]
+    NotTiered {
+        /// Which.
+        id: SegmentId,
+    },
+    /// Only the store has some of the offsets that would no longer be tiered.
+    #[error("no broker has a complete replica at offset {offset}")]
+    NotLocal {
+        /// The first such offset.
+        offset: Offset,
+    },
+    /// Too many deleted topics still have objects in the store.
+    #[error("{limit} deleted topics are waiting for the object store; retry when it is available")]
+    TooManyDeletedTopics {
+        /// How many there may be.
         limit: usize,
     },
 }

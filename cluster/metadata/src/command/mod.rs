@@ -8,6 +8,7 @@
 mod answer;
 mod segments;
 mod stored;
+mod tier;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,6 +23,7 @@ pub use self::{
         AlterIsr, Answer, BeginSeal, CommitSeal, EvictReplica, NewSegment, NextSegment, RemoveCopy,
         ReplacementSegment, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
     },
+    tier::{CommitTier, TierChange},
 };
 use crate::{
     FeatureLevel,
@@ -135,8 +137,8 @@ pub enum Command {
         /// The leader, and only replica, of partitions that name no replicas; must be registered.
         leader: BrokerId,
     },
-    /// Deletes a topic, its partitions, and the route decisions that point to it. Answers
-    /// [`Applied::TopicDeleted`].
+    /// Deletes a topic, its partitions, and the route decisions that point to it. The id of a topic
+    /// that was ever tiered stays until [`Command::ForgetTieredTopic`]. Answers [`Applied::TopicDeleted`].
     DeleteTopic {
         /// Which.
         id: TopicId,
@@ -151,7 +153,8 @@ pub enum Command {
         add: Vec<NewSegment>,
     },
     /// Sets and removes topic configs. A new `min.insync.replicas` holds for open segments at once
-    /// (R13). Answers [`Applied::ConfigsAltered`].
+    /// (R13). Turning tiering off gives up what only the store has (R42). Answers
+    /// [`Applied::ConfigsAltered`].
     AlterTopicConfigs {
         /// Which topic.
         topic: TopicId,
@@ -287,6 +290,27 @@ pub enum Command {
         /// Covers exactly the same offsets.
         new: ReplacementSegment,
     },
+    /// Makes a manifest the partition's current one (R39). Answers [`Applied::TierChanged`].
+    CommitTier {
+        /// The manifest, and how it differs from the one before.
+        commit: CommitTier,
+    },
+    /// Removes the oldest sealed segments from a chain, if the store has them (R40). The log start
+    /// stays. Answers [`Applied::TierChanged`].
+    DropLocal {
+        /// Which partition.
+        partition: PartitionId,
+        /// The first segments of the chain, in order.
+        segments: Vec<SegmentId>,
+    },
+    /// Records that `store.json` was written. Answers [`Applied::TierChanged`].
+    MarkTierStore,
+    /// Forgets a deleted topic whose objects are all deleted; an unknown id changes nothing. Answers
+    /// [`Applied::TierChanged`].
+    ForgetTieredTopic {
+        /// Which.
+        id: TopicId,
+    },
     /// Takes a block of producer ids. Answers [`Applied::ProducerIds`].
     AllocateProducerIds {
         /// How many; 1 to [`PRODUCER_IDS_MAX`](crate::apply::PRODUCER_IDS_MAX).
@@ -341,6 +365,10 @@ impl Command {
             Self::AlterPerBrokerConfigs { .. }
             | Self::AlterGroupConfigs { .. }
             | Self::AlterMqttRoutes { .. }
+            | Self::CommitTier { .. }
+            | Self::DropLocal { .. }
+            | Self::MarkTierStore
+            | Self::ForgetTieredTopic { .. }
             | Self::EnableSecurity
             | Self::AlterAcls { .. }
             | Self::AlterQuotas { .. }

@@ -1,0 +1,195 @@
+//! Commands on tiered storage, and what commands on topics mean for it (R39 to R42).
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use mainstem_record::{Offset, PartitionId, SegmentId, TopicId};
+
+use super::{
+    find_partition, partition_mut,
+    segments::{check_sealed_run, stale},
+};
+use crate::{
+    FeatureLevel,
+    command::{Applied, ApplyError, CommitTier, TierChange},
+    image::{
+        Image, PartitionRecord, SegmentRecord, SegmentState, TierRecord, Topic,
+        tier::{enables_tiering, is_set},
+    },
+};
+
+/// Bytes of a manifest's key.
+pub const MANIFEST_KEY_BYTES_MAX: usize = 256;
+/// Deleted topics whose objects are not yet deleted. They pile up only while the store is down.
+pub const DELETED_TIERED_TOPICS_MAX: usize = 100_000;
+
+/// [`Command::CommitTier`](crate::Command::CommitTier).
+pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, ApplyError> {
+    let partition = find_partition(image, commit.partition)?;
+    let topic = image.topic_by_id(commit.partition.topic);
+    if !topic.is_some_and(|topic| topic.is_tiered()) {
+        return Err(ApplyError::TieringDisabled);
+    }
+    let current = partition.tier_seq();
+    if current.checked_add(1) != Some(commit.seq) {
+        return Err(ApplyError::StaleTierSeq { current });
+    }
+    let member = commit.leader;
+    let leads =
+        |open: &SegmentRecord| open.state == SegmentState::Active && open.leader_member() == member;
+    if !partition.active().is_some_and(leads) || !image.is_current(member) {
+        return Err(ApplyError::NotLeader { member });
+    }
+    if !(1..=MANIFEST_KEY_BYTES_MAX).contains(&commit.manifest.key.len()) {
+        return Err(ApplyError::InvalidEntries);
+    }
+    let end = match &commit.change {
+        TierChange::Keep => partition.tier_end(),
+        TierChange::Append(segments) => check_append(partition, segments)?,
+        TierChange::Rewind(end) => check_rewind(partition, *end)?,
+    };
+    let partition = partition_mut(image, commit.partition)?;
+    partition.tier = Some(TierRecord {
+        seq: commit.seq,
+        manifest: Some(commit.manifest.clone()),
+        end,
+        bytes: commit.bytes,
+        max_timestamp: commit.max_timestamp,
+        holes: partition.tiered_holes().copied().collect(),
+    });
+    Ok(Applied::TierChanged)
+}
+
+/// The tier end after `segments`, if they leave no readable record out. The log start may have passed
+/// some of them since the upload began.
+fn check_append(partition: &PartitionRecord, segments: &[SegmentId]) -> Result<Offset, ApplyError> {
+    let first = segments.first().ok_or(ApplyError::InvalidCount)?;
+    let mut chain = partition.segments.iter().enumerate();
+    let found = chain.find(|(_, segment)| segment.id == *first);
+    let (begins, first) = found.ok_or_else(|| stale(partition))?;
+    let end = check_sealed_run(partition, begins, segments)?;
+    let mut untiered = partition.untiered();
+    if partition.is_tiered(first) || untiered.next().is_some_and(|next| next.base < first.base) {
+        return Err(ApplyError::InvalidRange);
+    }
+    Ok(end)
+}
+
+/// The tier end when the store gives up the segments from `base` on, if brokers have them all.
+fn check_rewind(partition: &PartitionRecord, base: Offset) -> Result<Offset, ApplyError> {
+    if base >= partition.tier_end() {
+        return Err(ApplyError::InvalidRange);
+    }
+    let chain = &partition.segments;
+    let begins = chain.binary_search_by(|segment| segment.base.cmp(&base));
+    let begins = begins.map_err(|later| match later {
+        0 => ApplyError::NotLocal { offset: base },
+        _ => ApplyError::InvalidRange,
+    })?;
+    let mut given_up = chain.iter().skip(begins);
+    if let Some(segment) = given_up.find(|segment| is_only_in_store(partition, segment)) {
+        let offset = segment.base;
+        return Err(ApplyError::NotLocal { offset });
+    }
+    // The tier never ends after a hole.
+    let before = begins.checked_sub(1).and_then(|before| chain.get(before));
+    let hole = partition.tiered_holes().find(|hole| hole.next_base == base);
+    let end = before.and_then(|before| before.end);
+    Ok(end.or_else(|| Some(hole?.start)).unwrap_or(base))
+}
+
+/// Whether a segment of the chain has readable records and has lost all its replicas since it was
+/// tiered. Repair does not replace them.
+fn is_only_in_store(partition: &PartitionRecord, segment: &SegmentRecord) -> bool {
+    partition.is_tiered(segment)
+        && segment.end > Some(partition.log_start)
+        && segment.complete.is_empty()
+}
+
+/// [`Command::DropLocal`](crate::Command::DropLocal).
+pub(super) fn drop_local(
+    image: &mut Image,
+    id: PartitionId,
+    segments: &[SegmentId],
+) -> Result<Applied, ApplyError> {
+    let partition = find_partition(image, id)?;
+    check_sealed_run(partition, 0, segments)?;
+    if let Some(id) = segments.get(partition.droppable().count()) {
+        return Err(ApplyError::NotTiered { id: *id });
+    }
+    let partition = partition_mut(image, id)?;
+    let chain = partition.segments.clone();
+    for (one, next) in chain.iter().zip(chain.iter().skip(1)).take(segments.len()) {
+        if let Some(end) = one.end.filter(|end| *end != next.base) {
+            partition.record_hole(end, next);
+        }
+    }
+    partition.segments = partition.segments.split_off(segments.len());
+    Ok(Applied::TierChanged)
+}
+
+/// [`Command::MarkTierStore`](crate::Command::MarkTierStore).
+pub(super) fn mark_store(image: &mut Image) -> Applied {
+    image.tier.store_marked = true;
+    Applied::TierChanged
+}
+
+/// [`Command::ForgetTieredTopic`](crate::Command::ForgetTieredTopic).
+pub(super) fn forget_topic(image: &mut Image, id: TopicId) -> Applied {
+    image.tier.deleted_topics.remove(&id);
+    Applied::TierChanged
+}
+
+/// Keeps the id of a topic that is about to be deleted, if it may have objects.
+pub(super) fn remember_deleted(image: &mut Image, id: TopicId) -> Result<(), ApplyError> {
+    let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
+    if image.feature_level < FeatureLevel::V2 || !topic.may_have_objects() {
+        return Ok(());
+    }
+    let limit = DELETED_TIERED_TOPICS_MAX;
+    if image.tier.deleted_topics.len() >= limit {
+        return Err(ApplyError::TooManyDeletedTopics { limit });
+    }
+    image.tier.deleted_topics.insert(id);
+    Ok(())
+}
+
+/// Checks a change of a topic's configs, and returns whether it turns tiering off. The proposer has
+/// checked it too, but against configs that another change may have replaced since.
+pub(super) fn check_configs(
+    image: &Image,
+    old: &OrdMap<String, String>,
+    new: &OrdMap<String, String>,
+) -> Result<bool, ApplyError> {
+    if image.feature_level < FeatureLevel::V2 {
+        return Ok(false);
+    }
+    let mut policies = new
+        .get("cleanup.policy")
+        .into_iter()
+        .flat_map(|it| it.split(','));
+    let is_compacted = policies.any(|policy| policy.trim().eq_ignore_ascii_case("compact"));
+    if enables_tiering(new) && is_compacted {
+        return Err(ApplyError::TieredAndCompacted);
+    }
+    let turns_off = enables_tiering(old) && !enables_tiering(new);
+    if turns_off && !is_set(new, "remote.log.delete.on.disable") {
+        return Err(ApplyError::TierDeletionNotAllowed);
+    }
+    Ok(turns_off)
+}
+
+/// R42: gives up what only the store has. It takes a sequence number, so that an upload in flight is
+/// rejected and its objects are swept with all the others.
+pub(super) fn turn_off(topic: &mut Topic) {
+    for partition in topic.partitions.iter_mut() {
+        let partition = Arc::make_mut(partition);
+        // A segment that no broker has would stop every reader for good.
+        let mut chain = partition.segments.iter();
+        if let Some(last) = chain.rposition(|segment| is_only_in_store(partition, segment)) {
+            partition.segments = partition.segments.split_off(last + 1);
+        }
+        partition.log_start = partition.local_start();
+        partition.tier = Some(TierRecord::empty(partition.tier_seq().saturating_add(1)));
+    }
+}
