@@ -26,6 +26,7 @@ mod partition;
 mod routing;
 pub mod security;
 mod share;
+mod tier;
 mod topics;
 mod transactions;
 
@@ -50,6 +51,7 @@ pub use crate::{
         offsets::{FoundOffset, OffsetQuery},
         produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified},
     },
+    tier::{TierDown, open_store},
     topics::{
         CreatedTopic, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
         configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},

@@ -1,9 +1,10 @@
 //! Keys that concern a node as one of several.
 
-use std::{fmt, net::SocketAddr};
+use std::net::SocketAddr;
 
 use crate::{
     listeners::is_advertisable,
+    secret::Secret,
     table::section,
     value::{Allowed, Setting, ints, loopback, words},
 };
@@ -34,10 +35,6 @@ words!(ProcessRoles {
     "controller,broker" => ProcessRoles::BrokerAndController,
 });
 
-/// A secret that is shown to nobody, also not in an error or a log line.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct ClusterSecret(Option<String>);
-
 section! {
     /// What concerns this node as one of several.
     pub struct ClusterConfig, at cluster, titled "Cluster" {
@@ -53,7 +50,7 @@ section! {
             Allowed::Matching(are_seeds, "up to 15 distinct host:port entries, separated by commas");
         /// The shared secret with which nodes authenticate each other before any other traffic.
         /// Required unless all inter-node addresses are loopback addresses.
-        "cluster.secret" => secret: ClusterSecret = ClusterSecret(None), Password,
+        "cluster.secret" => secret: Secret = Secret::default(), Password,
             Allowed::Matching(is_secret, "16 to 1024 bytes, or empty");
         /// The `host:port` advertised to other nodes; empty: the listen address. On a seed it must
         /// match the node's entry in `cluster.seeds`.
@@ -130,32 +127,6 @@ impl ClusterConfig {
     pub fn listen_address(&self) -> Option<SocketAddr> {
         self.listen
             .or_else(|| (!self.seeds.is_empty()).then(|| loopback(CLUSTER_PORT)))
-    }
-}
-
-// === impl ClusterSecret ===
-
-impl ClusterSecret {
-    /// Its bytes; `None` if there is none.
-    pub fn bytes(&self) -> Option<&[u8]> {
-        self.0.as_deref().map(str::as_bytes)
-    }
-}
-
-impl fmt::Debug for ClusterSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() { "set" } else { "not set" })
-    }
-}
-
-impl Setting for ClusterSecret {
-    fn parse(text: &str) -> Option<Self> {
-        Some(Self((!text.is_empty()).then(|| text.to_owned())))
-    }
-
-    /// Nothing: a secret has no text.
-    fn show(&self) -> String {
-        String::new()
     }
 }
 

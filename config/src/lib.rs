@@ -6,8 +6,8 @@
 //!   thing, ours begin with `mqtt.`, `kafka.` or `mainstem.`.
 //! - A **topic key** ([`TopicKey`]) is one config of a topic. Most have a broker synonym, the broker
 //!   key that holds the default of all topics.
-//! - Each key is written once, in the tables of `node.rs`, `cluster.rs`, `kafka.rs`, `mqtt.rs`, `storage.rs` and
-//!   `topic.rs`. The structs, their defaults, the parsing, the answers to DescribeConfigs and the
+//! - Each key is written once, in the tables of `node.rs`, `cluster.rs`, `kafka.rs`, `mqtt.rs`, `storage.rs`,
+//!   `tier.rs` and `topic.rs`. The structs, their defaults, the parsing, the answers to DescribeConfigs and the
 //!   reference file `config/mainstem.toml` all come from there and cannot disagree.
 //! - **Layers**: defaults, then the file (TOML, where a table is a dot, or Java properties), then
 //!   the environment (`MAINSTEM_` + upper case, `_` for dots and dashes), then the command line.
@@ -36,6 +36,7 @@ mod network;
 mod node;
 mod properties;
 mod reference;
+mod secret;
 mod security;
 mod server_properties;
 mod source;
@@ -43,6 +44,7 @@ mod spelling;
 mod storage;
 mod suggest;
 mod table;
+mod tier;
 mod tls;
 mod topic;
 mod transaction;
@@ -50,7 +52,7 @@ mod units;
 mod value;
 
 pub use address::{AddressError, resolve_address};
-pub use cluster::{ClusterConfig, ClusterSecret, ProcessRoles};
+pub use cluster::{ClusterConfig, ProcessRoles};
 pub use env::{ENV_PREFIX, HOME, process_env};
 pub use error::{ConfigError, ConfigErrors, Place, Problem};
 pub use explicit::ExplicitKeys;
@@ -62,15 +64,17 @@ pub use mqtt::{MqttConfig, OVERFLOW_TOPIC, ShareStrategy, V3Rejection};
 pub use network::IpNetwork;
 pub use node::{Config, LogFormat};
 pub use reference::{reference_toml, toml_assignment};
+pub use secret::Secret;
 pub use security::{SaslMechanism, SecurityConfig};
 pub use source::{FILE_BYTES_MAX, FileSource, load_file};
 pub use spelling::expand_home;
 pub use storage::StorageConfig;
 pub use table::{BrokerKey, broker_key, broker_keys};
+pub use tier::{S3Credentials, TierConfig, TierUrl};
 pub use tls::{ClientAuth, ClusterTls, SecurityProtocol, TlsConfig};
 pub use topic::{
     BATCH_BYTES_MAX, CleanupPolicy, CompressionType, FlushPolicy, InvalidValue, Isolation,
-    MqttAccess, MqttRetained, TopicConfig, TopicDefaults, TopicKey, topic_key,
+    LocalRetention, MqttAccess, MqttRetained, TopicConfig, TopicDefaults, TopicKey, topic_key,
     topic_key_of_synonym, topic_keys, validate_topic,
 };
 pub use transaction::TransactionConfig;

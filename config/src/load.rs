@@ -200,6 +200,8 @@ impl Loader {
                 // A secret that is too short is one all the same.
                 let value = match key.kind {
                     ConfigKind::Password => "(not shown)".to_owned(),
+                    // A URL may have a user and a password.
+                    _ if value.contains("://") && value.contains('@') => "(not shown)".to_owned(),
                     _ => value.to_owned(),
                 };
                 self.fail(key.name, place, Problem::Invalid { value, reason });

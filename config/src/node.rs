@@ -12,6 +12,7 @@ use crate::{
     security::SecurityConfig,
     storage::StorageConfig,
     table::{broker_key, section},
+    tier::TierConfig,
     tls::TlsConfig,
     topic::TopicDefaults,
     transaction::TransactionConfig,
@@ -94,6 +95,8 @@ section! {
         mqtt: MqttConfig,
         /// What concerns the segment log.
         storage: StorageConfig,
+        /// What concerns tiered storage.
+        tier: TierConfig,
         /// Which keys were set.
         explicit: ExplicitKeys,
     }

@@ -27,7 +27,9 @@ pub(crate) fn respell(key: &BrokerKey, text: &str) -> Result<Option<String>, Str
             "mainstem.log.level" => Ok(Some(log_level::respell(text))),
             "kafka.listeners" => named_addresses(text),
             // In lower case these would name something else.
-            "mainstem.bootstrap.user" | "sasl.oauthbearer.jwks.endpoint.url" => Ok(None),
+            "mainstem.bootstrap.user"
+            | "mainstem.tier.url"
+            | "sasl.oauthbearer.jwks.endpoint.url" => Ok(None),
             name if name.ends_with(".listen") => address(text),
             _ => Ok(Some(word(&key.allowed, text))),
         },

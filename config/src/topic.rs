@@ -13,7 +13,10 @@ use crate::{
 mod types;
 mod validate;
 
-pub use types::{CleanupPolicy, CompressionType, FlushPolicy, Isolation, MqttAccess, MqttRetained};
+pub use types::{
+    CleanupPolicy, CompressionType, FlushPolicy, Isolation, LocalRetention, MqttAccess,
+    MqttRetained,
+};
 pub use validate::{InvalidValue, validate_topic};
 
 /// The largest batch that may be accepted: replicas take it in one message between nodes, of 16 MiB
@@ -210,21 +213,21 @@ topic_table! {
     /// Accepted for compatibility; has no effect because replication is not throttled per replica.
     "follower.replication.throttled.replicas" / None => follower_throttled_replicas: String =
         String::new(), List, THROTTLED;
-    /// Whether sealed segments are copied to object storage (tiered storage).
-    "remote.storage.enable" / None => remote_storage_enable: bool = false, Boolean,
-        Allowed::Only("false", "tiered storage is not implemented yet");
-    /// Whether copying segments to object storage is stopped; only with `remote.storage.enable`.
+    /// Whether sealed segments are copied to the object store (tiered storage). Needs
+    /// `remote.log.storage.system.enable`, and a topic that is not compacted.
+    "remote.storage.enable" / None => remote_storage_enable: bool = false, Boolean, BOOLEAN;
+    /// Stops the uploads of a tiered topic; what is in the store stays readable.
     "remote.log.copy.disable" / None => remote_log_copy_disable: bool = false, Boolean, BOOLEAN;
-    /// Whether segments are deleted from object storage when `remote.storage.enable` is switched
-    /// off.
+    /// Allows switching `remote.storage.enable` off, which deletes the records that are only in the
+    /// object store.
     "remote.log.delete.on.disable" / None => remote_log_delete_on_disable: bool = false, Boolean,
         BOOLEAN;
-    /// Accepted for compatibility; has no effect yet because tiered storage is not implemented.
-    /// Milliseconds that tiered records are also retained locally; -2: the same as `retention.ms`.
+    /// Milliseconds that tiered segments are also retained locally; -2: the same as `retention.ms`;
+    /// -1: no limit.
     "local.retention.ms" / Some("log.local.retention.ms") => local_retention_ms: i64 = -2, Long,
         long_from(-2);
-    /// Accepted for compatibility; has no effect yet because tiered storage is not implemented.
-    /// Bytes of tiered segments that are also retained locally; -2: the same as `retention.bytes`.
+    /// Bytes of a partition that are retained locally before tiered segments are dropped; -2: the
+    /// same as `retention.bytes`; -1: no limit.
     "local.retention.bytes" / Some("log.local.retention.bytes") => local_retention_bytes: i64 = -2,
         Long, long_from(-2);
     /// Whether MQTT clients may subscribe to (`read`) and publish to (`write`) the topic. `auto` is
@@ -315,6 +318,19 @@ impl TopicConfig {
     pub fn batch_bytes_max(&self) -> usize {
         let configured = usize::try_from(self.max_message_bytes).unwrap_or(0);
         configured.min(BATCH_BYTES_MAX)
+    }
+
+    /// How much of a tiered topic stays on local disks: never more than its total retention.
+    pub fn local_retention(&self) -> LocalRetention {
+        let within = |local: i64, total: i64| match (local, total) {
+            (..0, _) => total.max(-1),
+            (_, ..0) => local,
+            _ => local.min(total),
+        };
+        LocalRetention {
+            ms: within(self.local_retention_ms, self.retention_ms),
+            bytes: within(self.local_retention_bytes, self.retention_bytes),
+        }
     }
 
     /// The compression of stored batches; `None` if each keeps its producer's.

@@ -48,8 +48,6 @@ pub enum Allowed {
     OneOf(&'static [&'static str]),
     /// What the function accepts; the text describes it.
     Matching(fn(&str) -> bool, &'static str),
-    /// One value only, because of what is not built yet.
-    Only(&'static str, &'static str),
 }
 
 /// A type that a key can have.
@@ -99,7 +97,6 @@ impl Allowed {
                 .is_ok_and(|value| (0.0..=1.0).contains(&value)),
             Self::OneOf(words) => words.contains(&text),
             Self::Matching(matches, _) => matches(text),
-            Self::Only(word, _) => word.eq_ignore_ascii_case(text),
         }
     }
 }
@@ -114,7 +111,6 @@ impl fmt::Display for Allowed {
             Self::Int { min, max } => write!(f, "an integer from {min} to {max}"),
             Self::Ratio => f.write_str("a number from 0 to 1"),
             Self::OneOf(words) => write!(f, "one of {}", words.join(", ")),
-            Self::Only(word, why) => write!(f, "{word} ({why})"),
         }
     }
 }

@@ -47,7 +47,9 @@ pub(super) fn readyz(admin: &Admin) -> Reply {
 /// Anyone may read this, so with security it names no topic.
 fn ready_text(degraded: &[String], is_secured: bool) -> String {
     if is_secured && !degraded.is_empty() {
-        return "ready\ndegraded: see /status\n".to_owned();
+        let is_tier = degraded.iter().any(|what| what.starts_with("tier: "));
+        let part = if is_tier { "tier: " } else { "" };
+        return format!("ready\ndegraded: {part}see /status\n");
     }
     let lines = degraded.iter().map(|what| format!("degraded: {what}\n"));
     lines.fold("ready\n".to_owned(), |text, line| text + &line)
@@ -170,6 +172,8 @@ mod tests {
             ready_text(&degraded, true),
             "ready\ndegraded: see /status\n"
         );
+        let tier = ready_text(&["tier: partition orders-0: failed".to_owned()], true);
+        assert_eq!(tier, "ready\ndegraded: tier: see /status\n");
         assert_eq!(ready_text(&[], true), "ready\n");
     }
 

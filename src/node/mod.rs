@@ -22,6 +22,7 @@ use mainstem_log::{Log, LogError};
 use mainstem_metadata::{Identity, Metadata, MetadataError, StoreKind};
 use mainstem_net::{Listening, NetError, RuleError, TlsError};
 use mainstem_peers::{Peers, PeersError};
+use mainstem_tier::Store;
 use prometheus::Registry;
 
 pub use self::{
@@ -88,6 +89,8 @@ pub struct NodeDeps {
     pub advertised: BTreeMap<String, (String, u16)>,
     /// How many segment files it may keep open.
     pub open_files_max: usize,
+    /// Takes the place of the object store that `mainstem.tier.url` names, in the simulation.
+    pub tier_store: Option<Arc<dyn Store>>,
     /// Called as each step of the start begins; some wait long for other nodes.
     pub on_step: Box<dyn Fn(&'static str) + Send + Sync>,
 }
@@ -137,6 +140,7 @@ impl NodeDeps {
             registry: Registry::new(),
             advertised: BTreeMap::new(),
             open_files_max: config.storage.open_files_max,
+            tier_store: None,
             on_step: Box::new(|_| {}),
             config,
         })
@@ -172,6 +176,7 @@ impl Node {
             registry: deps.registry.clone(),
             listeners: deps.advertised,
             directory_id: deps.identity.directory_id,
+            tier_store: deps.tier_store,
         };
         (deps.on_step)("registering the broker and opening its partitions");
         let (core, broker, security) = if deps.config.cluster.roles.is_broker() {

@@ -24,6 +24,7 @@ use mainstem_metadata::{Endpoint, Image, Metadata, SegmentFlush, Topic};
 use mainstem_peers::Peers;
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, PartitionName, SegmentId};
 use mainstem_replication::{Policies, Replication, ReplicationDeps, ReplicationError, RollError};
+use mainstem_tier::{Store, StoreError};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -36,6 +37,7 @@ use crate::{
     fairness::Lane,
     partition::{offsets::ProducerIds, produce::Rejections},
     routing::{Access, Appender},
+    tier::Tier,
 };
 
 /// How long others may take to lead what a stopping node has led.
@@ -70,6 +72,8 @@ pub struct BrokerDeps {
     pub listeners: BTreeMap<String, (String, u16)>,
     /// The identity of the data directory.
     pub directory_id: Uuid,
+    /// Takes the place of the object store that `mainstem.tier.url` names, in tests.
+    pub tier_store: Option<Arc<dyn Store>>,
 }
 
 /// Why a broker does not start.
@@ -113,6 +117,9 @@ pub enum BrokerError {
     /// Security cannot be set up.
     #[error(transparent)]
     Security(#[from] crate::security::SecurityError),
+    /// The client of the object store cannot be created.
+    #[error("failed to set up tiered storage: {0}")]
+    Tier(StoreError),
     /// A metric could not be registered.
     #[error("failed to register metrics: {0}")]
     Metrics(#[from] prometheus::Error),
@@ -152,6 +159,7 @@ pub struct Core {
     pub(crate) topics_change: Mutex<()>,
     /// The way to partitions of other nodes; empty in a cluster that takes no others.
     access: OnceLock<Access>,
+    tier: Option<Arc<Tier>>,
     /// Who appends for other nodes.
     appender: OnceLock<Weak<dyn Appender>>,
     /// Moves when partitions have been opened that were not open before.
@@ -179,6 +187,7 @@ impl Core {
     /// Begins this life of the node: registers it, opens what it holds, has sealed what its last life
     /// led.
     pub(crate) async fn start(deps: BrokerDeps) -> Result<Arc<Self>, BrokerError> {
+        let tier = Tier::open(&deps).await?;
         let topic_configs = TopicConfigs::new(deps.config.clone(), deps.metadata.clone());
         let topic_configs = Arc::new(topic_configs);
         let listeners = deps.listeners.into_iter();
@@ -214,6 +223,7 @@ impl Core {
             rejections: Rejections::default(),
             topics_change: Mutex::new(()),
             access: OnceLock::new(),
+            tier,
             appender: OnceLock::new(),
             opened: watch::channel(0).0,
             is_loading_users: AtomicBool::new(false),
@@ -223,7 +233,15 @@ impl Core {
             core.access.get_or_init(|| Access::start(&core, peers));
             core.spawn("opened partitions", follow_opened(core.clone()));
         }
+        if let Some(tier) = core.tier() {
+            crate::tier::start(&core, tier);
+        }
         Ok(core)
+    }
+
+    /// The object store; `None` while tiered storage is off.
+    pub(crate) fn tier(&self) -> Option<&Arc<Tier>> {
+        self.tier.as_ref()
     }
 
     /// The way to partitions of other nodes; `None` in a cluster that takes no others.
@@ -378,8 +396,8 @@ impl Core {
         reasons
     }
 
-    /// What does not work while the rest serves: partitions that have failed, with the reason, and
-    /// segments known to be lost or damaged; the first [`DEGRADED_MAX`] of them.
+    /// What does not work while the rest serves: partitions that have failed, with the reason, tiered
+    /// storage, and segments known to be lost or damaged; the first [`DEGRADED_MAX`] of them.
     pub fn degraded(&self) -> Vec<String> {
         let image = self.image();
         let failed = self.failures();
@@ -388,6 +406,7 @@ impl Core {
             .map(|(id, reason)| format!("partition {}: {reason}", image.partition_name(*id)))
             .collect();
         all.sort();
+        all.splice(..0, crate::tier::degraded(self, &image));
         let damages = self.log.damages().into_iter();
         all.extend(damages.map(|damage| {
             let name = image.partition_name(damage.partition);
@@ -401,6 +420,9 @@ impl Core {
     /// are closed by whoever started them, after this.
     pub async fn close(&self) {
         self.stop.cancel();
+        if let Some(tier) = self.tier() {
+            tier.close();
+        }
         self.tasks.close();
         let ended = self.env.timeout(CLOSE_LIMIT, self.tasks.wait());
         if ended.await.is_err() {

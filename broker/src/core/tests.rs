@@ -55,6 +55,7 @@ pub(crate) async fn start_with_cache(
         registry,
         listeners: Default::default(),
         directory_id: Uuid::from_u128(1),
+        tier_store: None,
     };
     let core = Core::start(deps).await.expect("the core");
     let new = NewTopic {

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use super::{
     TopicError, TopicRef,
     changes::{Committed, partition_ids},
+    configs::tier::REMOTE_STORAGE,
     limits,
 };
 use crate::{
@@ -176,6 +177,10 @@ impl Core {
         {
             let entry = configs.entry(MIN_INSYNC_CONFIG.to_owned());
             entry.or_insert(min_insync);
+        }
+        if self.tiers_new_topic(image, new) {
+            let entry = configs.entry(REMOTE_STORAGE.to_owned());
+            entry.or_insert_with(|| "true".to_owned());
         }
         configs
     }

@@ -116,6 +116,9 @@ impl From<ProposeError> for TopicError {
         let code = match &error {
             ProposeError::Apply(ApplyError::TopicExists { .. }) => ErrorCode::TopicAlreadyExists,
             ProposeError::Apply(ApplyError::UnknownTopic) => ErrorCode::UnknownTopicOrPartition,
+            ProposeError::Apply(
+                ApplyError::TieredAndCompacted | ApplyError::TierDeletionNotAllowed,
+            ) => ErrorCode::InvalidConfig,
             ProposeError::Apply(_) => ErrorCode::InvalidRequest,
             ProposeError::Unavailable(_) => ErrorCode::NotController,
             ProposeError::Fatal => ErrorCode::UnknownServerError,
@@ -235,6 +238,8 @@ impl Broker {
             origin: TopicOrigin::Admin,
             configs,
         };
+        let configs = self.core.first_configs(&image, &new, 1);
+        self.core.check_tiering(None, &configs)?;
         self.core.check_room(&image, &new, pending)?;
         Ok(new)
     }

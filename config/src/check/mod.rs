@@ -1,6 +1,7 @@
 //! What must hold between several keys.
 
 mod security;
+mod tier;
 
 use std::net::SocketAddr;
 
@@ -28,6 +29,7 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     check_addresses(config, &listeners, &mut fail);
     check_proxies(config, &mut fail);
     security::check(config, &listeners, &mut fail);
+    tier::check(config, &mut fail);
     for (key, value, other, bound) in bounds(config).into_iter().chain(group_bounds(config)) {
         if value > bound {
             fail(

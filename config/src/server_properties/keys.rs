@@ -126,6 +126,12 @@ const KEYS: &[(Treatment, &str)] = &[
         "config.providers config.providers.",
     ),
     (
+        Treatment::Ignored(
+            "tiered storage needs no plug-in, and does not read Kafka's objects: set mainstem.tier.url",
+        ),
+        "remote.log.metadata. remote.log.storage.manager. rlmm.config. rsm.config.",
+    ),
+    (
         Treatment::Ignored("the metadata is kept in data.dir"),
         "metadata.log.dir",
     ),
@@ -165,7 +171,7 @@ const KEYS: &[(Treatment, &str)] = &[
          producer.purgatory.purge.interval.requests queued.max.requests quota. remote.fetch. \
          remote.list. remote.log. replica.fetch. replica.high.watermark.checkpoint.interval.ms \
          replica.selector.class replica.socket. replication.quota. request.timeout.ms \
-         reserved.broker.max.id rlmm.config. rsm.config. server.max.startup.time.ms share. \
+         reserved.broker.max.id server.max.startup.time.ms share. \
          socket.connection.setup. socket.listen.backlog.size socket.receive.buffer.bytes \
          socket.send.buffer.bytes telemetry.max.bytes transaction. \
          unclean.leader.election.interval.ms unstable. zookeeper.",

@@ -191,7 +191,7 @@ fn all_invalid_overrides_are_reported() {
         ("compression.type", "brotli"),
         ("message.format.version", "2.8"),
         ("min.cleanable.dirty.ratio", "NaN"),
-        ("remote.storage.enable", "true"),
+        ("remote.storage.enable", "yes"),
         ("retention.ms", " 5 "),
         ("leader.replication.throttled.replicas", "1:2,x"),
     ]))

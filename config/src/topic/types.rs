@@ -14,6 +14,15 @@ pub struct CleanupPolicy {
     pub compact: bool,
 }
 
+/// The limits on the local segments of a tiered partition; -1 is no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LocalRetention {
+    /// Their age.
+    pub ms: i64,
+    /// Their size.
+    pub bytes: i64,
+}
+
 /// The compression of stored batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum CompressionType {

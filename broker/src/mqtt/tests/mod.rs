@@ -154,6 +154,7 @@ impl RunningNode {
             registry: registry.clone(),
             listeners: Default::default(),
             directory_id: Uuid::from_u128(config.node_id.unsigned_abs().into()),
+            tier_store: None,
         };
         let core = Core::start(deps).await.expect("the core");
         let mqtt = Mqtt::start(&core, None).await.expect("mqtt");

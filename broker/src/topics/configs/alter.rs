@@ -7,6 +7,7 @@ use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG};
 
 use super::{
     AlterOp, ConfigResource, Scope,
+    tier::check_default_cleanup,
     validate::{check_feature_level, check_values},
 };
 use crate::{
@@ -124,7 +125,9 @@ impl Broker {
         // Kafka reports an invalid value before an unknown topic.
         check_values(&after)?;
         check_feature_level(image, &set)?;
-        let topic = topic?.id;
+        let topic = topic?;
+        self.core.check_tiering(Some(&topic), &after)?;
+        let topic = topic.id;
         Ok(Command::AlterTopicConfigs { topic, set, delete })
     }
 
@@ -259,6 +262,9 @@ fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), Topi
     };
     let as_topic = BTreeMap::from([(key.name.to_owned(), value.to_owned())]);
     check_values(&as_topic).map_err(|error| invalid(error.message))?;
+    if key.name == "cleanup.policy" {
+        check_default_cleanup(image, value)?;
+    }
     check_feature_level(image, &as_topic)
 }
 

@@ -7,6 +7,7 @@
 mod alter;
 mod describe;
 mod group;
+pub(super) mod tier;
 pub(super) mod validate;
 
 use mainstem_record::BrokerId;

@@ -54,7 +54,7 @@ fn feature_level(name: &str, value: &str) -> FeatureLevel {
         "max.message.bytes" => number().unsigned_abs() > BATCH_BYTES_MAX as u64,
         "min.cleanable.dirty.ratio" => value.parse::<f64>().is_err(),
         "retention.bytes" => number() < -1,
-        "remote.log.copy.disable" | "remote.log.delete.on.disable" => {
+        "remote.storage.enable" | "remote.log.copy.disable" | "remote.log.delete.on.disable" => {
             value.eq_ignore_ascii_case("true")
         }
         "leader.replication.throttled.replicas" | "follower.replication.throttled.replicas" => {
@@ -90,6 +90,7 @@ mod tests {
             ("max.message.bytes", "16773120", "16773121"),
             ("min.cleanable.dirty.ratio", "0.5", "0.5d"),
             ("retention.bytes", "-1", "-2"),
+            ("remote.storage.enable", "false", "true"),
             ("remote.log.copy.disable", "false", "TRUE"),
             ("remote.log.delete.on.disable", "false", "true"),
             ("leader.replication.throttled.replicas", "0:1, 1:2", "0:1,"),

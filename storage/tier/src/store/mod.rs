@@ -1,9 +1,22 @@
 //! What tiering needs of an object store: put, ranged get, list and delete.
 
+mod directory;
+mod s3;
+mod timed;
+
 use std::ops::Range;
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
+
+pub use self::{
+    directory::DirectoryStore,
+    s3::{S3Keys, S3Options, S3Store},
+    timed::TimedStore,
+};
+
+/// Bytes of a part of an upload. S3 takes up to 10,000 parts of 5 MiB or more.
+const PART_BYTES: u64 = 16 << 20;
 
 /// An object store. Keys are relative to its root, with `/` between their parts.
 ///
@@ -35,6 +48,8 @@ pub trait Store: Send + Sync + 'static {
 }
 
 /// An object that is being written. It appears whole, at [`Upload::finish`], or not at all.
+///
+/// After an error it must not be written or finished. Dropping it aborts it in the background.
 pub trait Upload: Send {
     /// Appends bytes; waits while a part is being sent.
     fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), StoreError>>;
@@ -73,4 +88,16 @@ pub enum StoreError {
     /// The store is down, slow or full, or rejects the request. The text holds no secret.
     #[error("{0}")]
     Unavailable(String),
+}
+
+// === impl StoreError ===
+
+impl StoreError {
+    fn stopping() -> Self {
+        Self::Unavailable("the node is stopping".to_owned())
+    }
+
+    fn invalid_key(key: &str) -> Self {
+        Self::Unavailable(format!("invalid key {key:?}"))
+    }
 }

@@ -1,0 +1,194 @@
+//! Whether the store may be used: it answers, and its `store.json` names this cluster.
+//!
+//! The controller writes `store.json` where there is none, and then notes that in the metadata. After the
+//! note only a restore writes it, so an emptied or mistyped store is down and not silently taken for new.
+//! A node whose `file://` directory is not the controller's never finds the marker.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_metadata::{Command, ProposeError};
+use mainstem_tier::{Marker, MarkerError, StoreError};
+use tokio::sync::watch;
+
+use super::Tier;
+use crate::core::Core;
+
+/// How long the store may take to answer a check.
+const CHECK_LIMIT: Duration = Duration::from_secs(5);
+
+/// The first pause between checks while the store is down, and the least after a failed request.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+
+/// Why the store may not be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TierDown {
+    /// The node has just started.
+    #[error("the store has not been checked yet")]
+    NotChecked,
+    /// The marker cannot be read.
+    #[error(transparent)]
+    Marker(#[from] MarkerError),
+    /// The store is new.
+    #[error(
+        "the store is not claimed yet: the controller writes store.json once it has tiered \
+         storage enabled and all nodes are upgraded"
+    )]
+    Unclaimed,
+    /// The controller cannot write the marker.
+    #[error("failed to write store.json: {0}")]
+    Claim(StoreError),
+    /// The marker has been written, and is not there.
+    #[error("store.json is missing: the store was emptied, or mainstem.tier.url names another one")]
+    Missing,
+    /// The marker names this other cluster.
+    #[error(
+        "store.json names another cluster ({0}): change mainstem.tier.url, or take the store over \
+         with `mainstem tier restore`"
+    )]
+    Foreign(String),
+}
+
+/// The result of the check that began last, of those that have ended.
+pub(super) struct Health {
+    checks: AtomicU64,
+    last: watch::Sender<(u64, Result<(), TierDown>)>,
+}
+
+/// Checks the store each round, and sooner after a failed request and while it is down.
+pub(super) async fn watch(core: Arc<Core>, tier: Arc<Tier>) {
+    let round = Duration::from_millis(core.config.tier.task_interval_ms);
+    let backoff_max = round.min(Duration::from_millis(core.config.tier.retry_backoff_ms_max));
+    let backoff_min = BACKOFF_MIN.min(backoff_max);
+    let rounds = async {
+        let mut backoff = backoff_min;
+        loop {
+            tier.forget_deleted(&core.image());
+            if tier.check_and_claim().await.is_err() {
+                core.env.sleep(backoff).await;
+                backoff = backoff.saturating_mul(2).min(backoff_max);
+                continue;
+            }
+            backoff = backoff_min;
+            if core.env.timeout(round, tier.timed.failed()).await.is_ok() {
+                core.env.sleep(backoff_min).await;
+            }
+        }
+    };
+    core.stop.run_until_cancelled(rounds).await;
+}
+
+// === impl Health ===
+
+impl Default for Health {
+    fn default() -> Self {
+        Self {
+            checks: AtomicU64::new(1),
+            last: watch::Sender::new((0, Err(TierDown::NotChecked))),
+        }
+    }
+}
+
+impl Health {
+    pub(super) fn get(&self) -> Result<(), TierDown> {
+        self.last.borrow().1.clone()
+    }
+}
+
+// === impl Tier ===
+
+impl Tier {
+    /// Reads `store.json` afresh, which also updates what [`Self::store`] answers.
+    pub(crate) async fn check(&self) -> Result<(), TierDown> {
+        let number = self.health.checks.fetch_add(1, Ordering::Relaxed);
+        self.publish(number, self.probe().await)
+    }
+
+    /// Waits until the store may be used.
+    pub(crate) async fn wait_up(&self) {
+        let mut last = self.health.last.subscribe();
+        // The sender lives as long as `self`.
+        let _ = last.wait_for(|(_, result)| result.is_ok()).await;
+    }
+
+    async fn check_and_claim(&self) -> Result<(), TierDown> {
+        let number = self.health.checks.fetch_add(1, Ordering::Relaxed);
+        let mut result = self.probe().await;
+        if result == Err(TierDown::Unclaimed) && self.metadata.leadership().borrow().leads {
+            result = self.claim().await;
+        }
+        self.publish(number, result)
+    }
+
+    async fn probe(&self) -> Result<(), TierDown> {
+        // Loaded first: the note follows the marker, so a marker is missing only if the note is older.
+        let image = self.metadata.image();
+        match self.read_marker().await? {
+            Some(marker) if marker.cluster_id != image.cluster_id => {
+                Err(TierDown::Foreign(marker.cluster_id))
+            }
+            _ if !image.tier.store_marked => Err(TierDown::Unclaimed),
+            Some(_) => Ok(()),
+            None => Err(TierDown::Missing),
+        }
+    }
+
+    async fn read_marker(&self) -> Result<Option<Marker>, MarkerError> {
+        let read = self.env.timeout(CHECK_LIMIT, Marker::read(&*self.store));
+        read.await.unwrap_or_else(|_| {
+            let why = format!("timed out after {} s", CHECK_LIMIT.as_secs());
+            Err(MarkerError::Store(StoreError::Unavailable(why)))
+        })
+    }
+
+    async fn claim(&self) -> Result<(), TierDown> {
+        let unclaimed = |_: ProposeError| TierDown::Unclaimed;
+        // A deposed controller must not take a store for new that its successor has claimed.
+        self.metadata.barrier().await.map_err(unclaimed)?;
+        let (image, note) = (self.metadata.image(), Command::MarkTierStore);
+        if image.tier.store_marked || note.feature_level() > image.feature_level {
+            return self.probe().await;
+        }
+        if self.read_marker().await?.is_none() {
+            let marker = Marker::new(&image.cluster_id);
+            marker.write(&*self.store).await.map_err(TierDown::Claim)?;
+        }
+        // Another cluster may have written its own at the same time.
+        match self.read_marker().await? {
+            Some(marker) if marker.cluster_id == image.cluster_id => {
+                self.metadata.propose(note).await.map_err(unclaimed)?;
+                Ok(())
+            }
+            Some(marker) => Err(TierDown::Foreign(marker.cluster_id)),
+            None => Err(TierDown::Unclaimed),
+        }
+    }
+
+    fn publish(&self, number: u64, result: Result<(), TierDown>) -> Result<(), TierDown> {
+        self.health.last.send_if_modified(|last| {
+            if number < last.0 {
+                return false;
+            }
+            let is_changed = last.1 != result;
+            *last = (number, result.clone());
+            self.metrics.up.set(i64::from(result.is_ok()));
+            match &result {
+                _ if !is_changed || self.timed.is_closed() => {}
+                Ok(()) => tracing::info!("the store of tiered storage is up"),
+                Err(TierDown::Unclaimed) => {
+                    tracing::info!(
+                        "waiting for the controller to claim the store of tiered storage"
+                    );
+                }
+                Err(error) => tracing::warn!(%error, "the store of tiered storage is down"),
+            }
+            is_changed
+        });
+        result
+    }
+}

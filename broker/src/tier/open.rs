@@ -1,0 +1,68 @@
+//! The back end that the configuration names.
+
+use std::{path::PathBuf, sync::Arc};
+
+use mainstem_config::{Config, S3Credentials, TierUrl};
+use mainstem_env::Env;
+use mainstem_tier::{DirectoryStore, S3Keys, S3Options, S3Store, Store, TierMetrics, TimedStore};
+
+use crate::core::BrokerError;
+
+/// The configured store with time-outs, for a tool that runs without a node. It sends no request.
+///
+/// # Errors
+/// The S3 client cannot be created.
+pub fn open_store(env: &Env, config: &Config) -> Result<Arc<dyn Store>, BrokerError> {
+    let metrics = TierMetrics::register(&prometheus::Registry::new())?;
+    let timed = TimedStore::new(env.clone(), back_end(env, config)?, metrics);
+    Ok(Arc::new(timed))
+}
+
+/// Creates the default directory, and no other.
+pub(super) async fn back_end_of_node(
+    env: &Env,
+    config: &Config,
+) -> Result<Arc<dyn Store>, BrokerError> {
+    if config.tier.url == TierUrl::Default {
+        let (fs, root, parent) = (
+            env.fs.clone(),
+            default_root(config),
+            config.data_dir.clone(),
+        );
+        let create = move || fs.create_dir_all(&root).and_then(|()| fs.sync_dir(&parent));
+        // The health check then reports the store as down.
+        if let Some(Err(error)) = env.blocking("tier directory", create).await {
+            tracing::warn!(%error, "failed to create the directory of tiered storage");
+        }
+    }
+    back_end(env, config)
+}
+
+fn default_root(config: &Config) -> PathBuf {
+    config.data_dir.join("tier")
+}
+
+fn back_end(env: &Env, config: &Config) -> Result<Arc<dyn Store>, BrokerError> {
+    let (env, tier) = (env.clone(), &config.tier);
+    Ok(match &tier.url {
+        TierUrl::Default => Arc::new(DirectoryStore::new(env, &default_root(config))),
+        TierUrl::Directory(root) => Arc::new(DirectoryStore::new(env, root)),
+        TierUrl::S3 { bucket, prefix } => {
+            let keys = match tier.s3_credentials {
+                S3Credentials::Static => S3Keys::Static {
+                    id: tier.s3_access_key_id.text().unwrap_or_default(),
+                    secret: tier.s3_secret_access_key.text().unwrap_or_default(),
+                },
+                S3Credentials::Environment => S3Keys::Environment,
+            };
+            let options = S3Options {
+                bucket,
+                prefix,
+                endpoint: tier.s3_endpoint.as_deref(),
+                region: &tier.s3_region,
+                keys,
+            };
+            Arc::new(S3Store::new(env, options).map_err(BrokerError::Tier)?)
+        }
+    })
+}

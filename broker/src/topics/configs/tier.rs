@@ -1,0 +1,115 @@
+//! The rules for the configs of tiered topics. They are Kafka's, and bind only a topic that is tiered.
+
+use std::collections::BTreeMap;
+
+use mainstem_config::TopicConfig;
+use mainstem_metadata::{ApplyError, FeatureLevel, Image, Topic, TopicOrigin};
+
+use crate::{
+    core::Core,
+    error_code::ErrorCode,
+    topics::{NewTopic, TopicError},
+};
+
+pub(in crate::topics) const REMOTE_STORAGE: &str = "remote.storage.enable";
+
+fn invalid(message: impl Into<String>) -> Result<(), TopicError> {
+    Err(TopicError::new(ErrorCode::InvalidConfig, message.into()))
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Whether `mainstem.tier.new.topics` applies to a topic that does not say.
+    pub(in crate::topics) fn tiers_new_topic(&self, image: &Image, new: &NewTopic) -> bool {
+        self.config.tier.new_topics
+            && image.feature_level >= FeatureLevel::V2
+            && new.origin != TopicOrigin::Internal
+            && !self
+                .resolve_topic_config(&new.configs, false)
+                .cleanup
+                .compact
+    }
+
+    /// Checks the valid configs that a topic is to have. `before` is `None` for a new one.
+    pub(in crate::topics) fn check_tiering(
+        &self,
+        before: Option<&Topic>,
+        configs: &BTreeMap<String, String>,
+    ) -> Result<(), TopicError> {
+        let is_internal = before.is_some_and(|topic| topic.internal);
+        let was_tiered = before.is_some_and(Topic::is_tiered);
+        let config = self.resolve_topic_config(configs, is_internal);
+        if !config.remote_storage_enable {
+            return match was_tiered && !config.remote_log_delete_on_disable {
+                true => invalid(ApplyError::TierDeletionNotAllowed.to_string()),
+                false => Ok(()),
+            };
+        }
+        // A topic that is tiered already can still have its retention changed.
+        if !was_tiered && !self.config.tier.enable {
+            return invalid(
+                "tiered storage is disabled on this broker: remote.storage.enable needs \
+                 remote.log.storage.system.enable",
+            );
+        }
+        if is_internal {
+            return invalid("an internal topic cannot be tiered (remote.storage.enable)");
+        }
+        if config.cleanup.compact {
+            return invalid(ApplyError::TieredAndCompacted.to_string());
+        }
+        check_local_retention(&config, configs)
+    }
+}
+
+/// A broker's default is not checked, and is capped instead: it must not keep a topic from having a
+/// short retention.
+fn check_local_retention(
+    config: &TopicConfig,
+    own: &BTreeMap<String, String>,
+) -> Result<(), TopicError> {
+    for (unit, local, total) in [
+        ("ms", config.local_retention_ms, config.retention_ms),
+        (
+            "bytes",
+            config.local_retention_bytes,
+            config.retention_bytes,
+        ),
+    ] {
+        let name = format!("local.retention.{unit}");
+        if !own.contains_key(&name) || local == -2 || local == total.max(-1) {
+            continue;
+        }
+        if total >= 0 && (local == -1 || local > total) {
+            return invalid(format!(
+                "{name} = {local} must not exceed retention.{unit}, which is {total}"
+            ));
+        }
+        if config.remote_log_copy_disable {
+            return invalid(format!(
+                "with remote.log.copy.disable, new segments stay local: {name} must be -2 or equal \
+                 retention.{unit}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a default `cleanup.policy` that would compact a tiered topic.
+pub(super) fn check_default_cleanup(image: &Image, policy: &str) -> Result<(), TopicError> {
+    if !policy.split(',').any(|word| word.trim() == "compact") {
+        return Ok(());
+    }
+    let mut topics = image
+        .topics
+        .values()
+        .filter_map(|id| image.topic_by_id(*id));
+    // The caller may have no right to know the topic, so it is not named.
+    match topics.any(|topic| topic.is_tiered() && !topic.configs.contains_key("cleanup.policy")) {
+        true => invalid(
+            "log.cleanup.policy would compact tiered topics: set cleanup.policy=delete on them first",
+        ),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,100 @@
+//! `store.json`, which says whose store this is.
+
+use serde::{Deserialize, Serialize};
+
+use crate::store::{Store, StoreError};
+
+/// The layout and the formats of objects that this version writes.
+const FORMAT: u32 = 1;
+
+/// Bytes of the largest marker that is read; ours has about 50.
+const BYTES_MAX: u64 = 4096;
+
+/// The contents of `store.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Marker {
+    format: u32,
+    /// The cluster that owns the store.
+    pub cluster_id: String,
+}
+
+/// Why the marker cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MarkerError {
+    /// The store does not answer.
+    #[error("failed to read store.json: {0}")]
+    Store(StoreError),
+    /// The object is not a marker.
+    #[error("store.json is corrupt")]
+    Corrupt,
+    /// Another version wrote it.
+    #[error("store.json has format {0}, and this version reads only format {FORMAT}")]
+    Format(u32),
+}
+
+// === impl Marker ===
+
+impl Marker {
+    /// Its key.
+    pub const KEY: &'static str = "store.json";
+
+    /// The marker of a cluster.
+    pub fn new(cluster_id: &str) -> Self {
+        Self {
+            format: FORMAT,
+            cluster_id: cluster_id.to_owned(),
+        }
+    }
+
+    /// Reads it; `None` if the store answers that it has none.
+    pub async fn read(store: &dyn Store) -> Result<Option<Self>, MarkerError> {
+        match store.get(Self::KEY, 0..BYTES_MAX).await {
+            Ok(bytes) => Self::decode(&bytes).map(Some),
+            Err(StoreError::NotFound) => Ok(None),
+            Err(error) => Err(MarkerError::Store(error)),
+        }
+    }
+
+    /// Writes it, over any other.
+    pub async fn write(&self, store: &dyn Store) -> Result<(), StoreError> {
+        let text = format!("{}\n", serde_json::json!(self));
+        store.put(Self::KEY, text.into()).await
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, MarkerError> {
+        #[derive(Deserialize)]
+        struct Versioned {
+            format: u32,
+        }
+        let Versioned { format } =
+            serde_json::from_slice(bytes).map_err(|_| MarkerError::Corrupt)?;
+        if format != FORMAT {
+            return Err(MarkerError::Format(format));
+        }
+        // The id is shown in logs and in `/readyz`.
+        let is_shown = |marker: &Self| marker.cluster_id.bytes().all(|b| b.is_ascii_graphic());
+        let marker = serde_json::from_slice(bytes).ok().filter(is_shown);
+        marker.ok_or(MarkerError::Corrupt)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_marker_of_our_format_is_read() {
+        let decode = |text: &str| Marker::decode(text.as_bytes());
+        let ours = decode(r#"{"format":1,"cluster_id":"abc","later":true}"#);
+        assert_eq!(ours, Ok(Marker::new("abc")));
+        assert_eq!(decode(r#"{"format":2}"#), Err(MarkerError::Format(2)));
+        for text in [
+            "",
+            "[]",
+            r#"{"format":1}"#,
+            r#"{"format":1,"cluster_id":"a\nb"}"#,
+        ] {
+            assert_eq!(decode(text), Err(MarkerError::Corrupt), "{text}");
+        }
+    }
+}

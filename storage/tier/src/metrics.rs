@@ -1,0 +1,136 @@
+//! The metrics of tiered storage.
+
+use std::time::Duration;
+
+use prometheus::{
+    HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
+    core::Collector,
+};
+
+const SECONDS: [f64; 10] = [0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
+
+/// A kind of request to the store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Op {
+    /// A whole object, or the end of one.
+    Put,
+    /// A part of a large object.
+    PutPart,
+    Get,
+    List,
+    Delete,
+}
+
+/// How a request ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Outcome {
+    Ok,
+    NotFound,
+    Error,
+    Timeout,
+}
+
+/// The labels, in the order of the variants.
+const OPS: [&str; 5] = ["put", "put_part", "get", "list", "delete"];
+const OUTCOMES: [&str; 4] = ["ok", "not_found", "error", "timeout"];
+
+/// The metrics of tiered storage. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct TierMetrics {
+    /// Whether the store may be used.
+    pub up: IntGauge,
+    /// Tiered bytes, by topic.
+    pub bytes: IntGaugeVec,
+    /// Bytes that are sealed and not tiered, by topic.
+    pub pending_bytes: IntGaugeVec,
+    /// The size of the read cache.
+    pub cache_bytes: IntGauge,
+    /// Objects that were found corrupt or missing.
+    pub damaged: IntCounter,
+    pub(crate) uploaded_bytes: IntCounter,
+    pub(crate) downloaded_bytes: IntCounter,
+    requests: IntCounterVec,
+    request_seconds: HistogramVec,
+}
+
+fn registered<M: Collector + Clone + 'static>(
+    registry: &Registry,
+    metric: prometheus::Result<M>,
+) -> prometheus::Result<M> {
+    let metric = metric?;
+    registry.register(Box::new(metric.clone()))?;
+    Ok(metric)
+}
+
+// === impl TierMetrics ===
+
+impl TierMetrics {
+    /// Registers them, with every series that has no topic at 0.
+    pub fn register(registry: &Registry) -> prometheus::Result<Self> {
+        let gauge = |name, help| registered(registry, IntGauge::new(name, help));
+        let counter = |name, help| registered(registry, IntCounter::new(name, help));
+        let by_topic = |name, help| {
+            registered(
+                registry,
+                IntGaugeVec::new(Opts::new(name, help), &["topic"]),
+            )
+        };
+        let requests = Opts::new(
+            "mainstem_tier_requests_total",
+            "Requests to the object store, by operation and result.",
+        );
+        let seconds = HistogramOpts::new(
+            "mainstem_tier_request_seconds",
+            "Duration of requests to the object store.",
+        );
+        let seconds = HistogramVec::new(seconds.buckets(SECONDS.to_vec()), &["op"]);
+        let metrics = Self {
+            up: gauge(
+                "mainstem_tier_up",
+                "1 if the object store answers and belongs to this cluster, otherwise 0.",
+            )?,
+            bytes: by_topic(
+                "mainstem_tier_bytes",
+                "Bytes of tiered segments, over the partitions that this node leads (the first \
+                 200 tiered topics by name).",
+            )?,
+            pending_bytes: by_topic(
+                "mainstem_tier_pending_bytes",
+                "Bytes of sealed segments that are not tiered yet, over the partitions that this \
+                 node leads (the first 200 tiered topics by name).",
+            )?,
+            cache_bytes: gauge(
+                "mainstem_tier_cache_bytes",
+                "Size of the read cache of the object store, in bytes.",
+            )?,
+            damaged: counter(
+                "mainstem_tier_damaged_total",
+                "Times that an object in the store was found corrupt or missing.",
+            )?,
+            uploaded_bytes: counter(
+                "mainstem_tier_uploaded_bytes_total",
+                "Bytes written to the object store.",
+            )?,
+            downloaded_bytes: counter(
+                "mainstem_tier_downloaded_bytes_total",
+                "Bytes read from the object store, including the read-back of uploads.",
+            )?,
+            requests: registered(registry, IntCounterVec::new(requests, &["op", "result"]))?,
+            request_seconds: registered(registry, seconds)?,
+        };
+        for op in OPS {
+            metrics.request_seconds.with_label_values(&[op]);
+            for outcome in OUTCOMES {
+                metrics.requests.with_label_values(&[op, outcome]);
+            }
+        }
+        Ok(metrics)
+    }
+
+    pub(crate) fn note_request(&self, op: Op, outcome: Outcome, took: Duration) {
+        let (op, outcome) = (OPS[op as usize], OUTCOMES[outcome as usize]);
+        self.requests.with_label_values(&[op, outcome]).inc();
+        let seconds = self.request_seconds.with_label_values(&[op]);
+        seconds.observe(took.as_secs_f64());
+    }
+}

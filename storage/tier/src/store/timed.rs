@@ -1,0 +1,215 @@
+//! Time-outs and metrics for the requests to any back end.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use mainstem_env::{BoxFuture, Env};
+use tokio::sync::{Notify, watch};
+
+use super::{PART_BYTES, Page, Store, StoreError, Upload};
+use crate::metrics::{Op, Outcome, TierMetrics};
+
+/// How long a request may take, apart from its data.
+const REQUEST_LIMIT: Duration = Duration::from_secs(15);
+
+/// The slowest transfer that does not time out: a part gets 79 seconds.
+const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+
+/// The most bytes that count for a limit, since a range may end far beyond its object.
+const BYTES_COUNTED_MAX: u64 = 4 * PART_BYTES;
+
+/// A store whose requests are counted, and end even if the back end hangs. Cheap to clone.
+#[derive(Clone)]
+pub struct TimedStore {
+    inner: Arc<dyn Store>,
+    timer: Arc<Timer>,
+}
+
+struct Timer {
+    env: Env,
+    metrics: TierMetrics,
+    is_closed: watch::Sender<bool>,
+    failed: Notify,
+}
+
+struct TimedUpload {
+    inner: Box<dyn Upload>,
+    timer: Arc<Timer>,
+    written: u64,
+}
+
+// === impl TimedStore ===
+
+impl TimedStore {
+    /// Wraps a back end.
+    pub fn new(env: Env, inner: Arc<dyn Store>, metrics: TierMetrics) -> Self {
+        let timer = Arc::new(Timer {
+            env,
+            metrics,
+            is_closed: watch::Sender::new(false),
+            failed: Notify::new(),
+        });
+        Self { inner, timer }
+    }
+
+    /// Fails the requests in flight and all later ones.
+    pub fn close(&self) {
+        self.timer.is_closed.send_replace(true);
+    }
+
+    /// Whether [`Self::close`] was called.
+    pub fn is_closed(&self) -> bool {
+        *self.timer.is_closed.borrow()
+    }
+
+    /// Completes when a request has failed since the last call. For one caller only.
+    pub async fn failed(&self) {
+        self.timer.failed.notified().await;
+    }
+}
+
+impl Store for TimedStore {
+    fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let len = bytes.len() as u64;
+            let put = self.inner.put(key, bytes);
+            self.timer.request(Op::Put, len, put).await?;
+            self.timer.metrics.uploaded_bytes.inc_by(len);
+            Ok(())
+        })
+    }
+
+    fn upload<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Box<dyn Upload>, StoreError>> {
+        Box::pin(async move {
+            let inner = self.timer.step(Op::Put, self.inner.upload(key)).await?;
+            Ok(Box::new(TimedUpload {
+                inner,
+                timer: self.timer.clone(),
+                written: 0,
+            }) as Box<dyn Upload>)
+        })
+    }
+
+    fn get<'a>(
+        &'a self,
+        key: &'a str,
+        range: Range<u64>,
+    ) -> BoxFuture<'a, Result<Bytes, StoreError>> {
+        Box::pin(async move {
+            let len = range.end.saturating_sub(range.start);
+            let get = self.inner.get(key, range);
+            let bytes = self.timer.request(Op::Get, len, get).await?;
+            let downloaded = &self.timer.metrics.downloaded_bytes;
+            downloaded.inc_by(bytes.len() as u64);
+            Ok(bytes)
+        })
+    }
+
+    fn list<'a>(
+        &'a self,
+        prefix: &'a str,
+        token: Option<String>,
+    ) -> BoxFuture<'a, Result<Page, StoreError>> {
+        let list = self.inner.list(prefix, token);
+        Box::pin(self.timer.request(Op::List, 0, list))
+    }
+
+    fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(self.timer.request(Op::Delete, 0, self.inner.delete(key)))
+    }
+}
+
+// === impl TimedUpload ===
+
+impl Upload for TimedUpload {
+    fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            let (before, len) = (self.written, bytes.len() as u64);
+            self.written += len;
+            let parts = self.written / PART_BYTES - before / PART_BYTES;
+            let (timer, write) = (&self.timer, self.inner.write(bytes));
+            match parts {
+                0 => timer.step(Op::PutPart, write).await?,
+                _ => {
+                    timer
+                        .request(Op::PutPart, parts * PART_BYTES, write)
+                        .await?
+                }
+            }
+            timer.metrics.uploaded_bytes.inc_by(len);
+            Ok(())
+        })
+    }
+
+    fn finish(self: Box<Self>) -> BoxFuture<'static, Result<(), StoreError>> {
+        // The last part is sent, and a server may take long to join many.
+        let (bytes, timer, finish) = (self.written, self.timer, self.inner.finish());
+        Box::pin(async move { timer.request(Op::Put, bytes, finish).await })
+    }
+
+    fn abort(self: Box<Self>) -> BoxFuture<'static, ()> {
+        let (timer, abort) = (self.timer, self.inner.abort());
+        Box::pin(async move { timer.limited(REQUEST_LIMIT, abort).await.unwrap_or(()) })
+    }
+}
+
+// === impl Timer ===
+
+impl Timer {
+    /// One request that transfers up to `bytes`.
+    async fn request<T>(
+        &self,
+        op: Op,
+        bytes: u64,
+        call: BoxFuture<'_, Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let began = self.env.now();
+        let transfer = Duration::from_secs(bytes.min(BYTES_COUNTED_MAX) / BYTES_PER_SECOND_MIN);
+        let result = self.limited(REQUEST_LIMIT + transfer, call).await;
+        self.note(op, began, result)
+    }
+
+    /// A step of an upload that sends no part: it counts as a request only if it fails.
+    async fn step<T>(
+        &self,
+        op: Op,
+        call: BoxFuture<'_, Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        let began = self.env.now();
+        match self.limited(REQUEST_LIMIT, call).await {
+            Ok(Ok(value)) => Ok(value),
+            failed => self.note(op, began, failed),
+        }
+    }
+
+    async fn limited<T>(&self, limit: Duration, call: BoxFuture<'_, T>) -> Result<T, StoreError> {
+        let mut is_closed = self.is_closed.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_closed.wait_for(|is_closed| *is_closed) => Err(StoreError::stopping()),
+            result = self.env.timeout(limit, call) => result.map_err(|_| {
+                StoreError::Unavailable(format!("timed out after {} s", limit.as_secs()))
+            }),
+        }
+    }
+
+    fn note<T>(
+        &self,
+        op: Op,
+        began: Duration,
+        result: Result<Result<T, StoreError>, StoreError>,
+    ) -> Result<T, StoreError> {
+        let outcome = match &result {
+            Ok(Ok(_)) => Outcome::Ok,
+            Ok(Err(StoreError::NotFound)) => Outcome::NotFound,
+            Ok(Err(StoreError::Unavailable(_))) => Outcome::Error,
+            Err(_) => Outcome::Timeout,
+        };
+        if matches!(outcome, Outcome::Error | Outcome::Timeout) {
+            self.failed.notify_one();
+        }
+        let took = self.env.now().saturating_sub(began);
+        self.metrics.note_request(op, outcome, took);
+        result?
+    }
+}
