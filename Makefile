@@ -62,8 +62,9 @@ clients: test-binary clients-install ## whole-binary tests with real clients; by
 	@BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests -n 3 --dist loadfile \
 		$(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
-clients-install: ## install the clients that the tests use, in a private environment
+clients-install: ## install the clients and the S3 server that the tests use, in a private environment
 	@./scripts/install-clients
+	@./scripts/s3-server install || [ -z "$(BROKER_REQUIRE_S3)" ]
 
 suites: build clients-install ## librdkafka's and Mosquitto's tests, Streams, Connect, Flink and Kafka's tools; one with SUITE=name; updates their tables in docs/
 	@BROKER_BINARY="$(BINARY)" ./scripts/suites $(SUITE)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import disk, matrix, network
+from harness import disk, matrix, network, tier
 from harness.broker import Broker
 from harness.cluster import Cluster
 from harness.secured import SecuredNode
@@ -147,3 +147,19 @@ def secured(request, make_secured):
     node = make_secured(f"{name}-secured", getattr(request.module, "SETTINGS", None))
     yield node
     node.stop()
+
+
+@pytest.fixture(scope="session")
+def make_store(request):
+    """A function that creates an empty file:// store of tiered storage: make_store(name)."""
+    return lambda name: tier.DirectoryStore(request.session.directory / f"{name}-store")
+
+
+@pytest.fixture(scope="module")
+def s3_server(request):
+    """MinIO for the module; tier.S3Store(s3_server, prefix) is an empty store in it."""
+    name = request.module.__name__.rsplit(".", 1)[-1]
+    server = tier.S3Server(request.session.directory / f"{name}-s3")
+    server.start()
+    yield server
+    server.stop()
