@@ -75,6 +75,9 @@ pub(crate) fn flush_policy(config: &Config) -> String {
             config.topic.flush_interval_bytes, config.topic.flush_interval_ms
         )
     };
+    if config.cluster.roles.is_gateway() {
+        return "none: the brokers store the records".to_owned();
+    }
     match config.topic.flush {
         None if config.cluster.listen_address().is_some() => {
             format!(
@@ -99,6 +102,10 @@ pub(crate) fn insecure_risk(config: &Config) -> Option<&'static str> {
 
 pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
+    if config.cluster.roles.is_gateway() {
+        let role = "gateway (serves clients; its data directory may be discarded)";
+        rows.push(("Role".to_owned(), role.to_owned()));
+    }
     if let Some(address) = addresses.cluster {
         let nodes = format!("{address}  (node {}; inter-node listener)", config.node_id);
         rows.push(("Cluster".to_owned(), nodes));

@@ -75,10 +75,15 @@ pub(crate) fn live_brokers(image: &Image) -> impl Iterator<Item = BrokerId> {
 
 /// Where clients of a listener reach a broker, if it has that listener.
 fn endpoint_of(image: &Image, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
-    let broker = image.brokers.get(&id)?;
+    let broker = image.brokers.get(&id).filter(|it| !it.roles.gateway)?;
+    advertised(broker, listener)
+}
+
+/// Where clients of a listener reach a broker or a gateway, if it has that listener.
+fn advertised(broker: &mainstem_metadata::Broker, listener: &str) -> Option<BrokerEndpoint> {
     let endpoint = broker.listeners.get(listener)?;
     Some(BrokerEndpoint {
-        id,
+        id: broker.id,
         host: endpoint.host.clone(),
         port: endpoint.port,
         fenced: broker.fenced,
@@ -96,6 +101,18 @@ impl Broker {
     /// Where clients of a listener reach a broker, if it has that listener.
     pub fn endpoint(&self, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
         endpoint_of(&self.core.image(), listener, id)
+    }
+
+    /// Whether this node is a gateway.
+    pub fn is_gateway(&self) -> bool {
+        self.core.is_gateway()
+    }
+
+    /// The gateways that clients of a listener may be sent to, by id.
+    pub fn live_gateways(&self, listener: &str) -> Vec<BrokerEndpoint> {
+        let image = self.core.image();
+        let live = image.live_gateways();
+        live.filter_map(|it| advertised(it, listener)).collect()
     }
 
     /// The cluster as clients of a listener see it.
@@ -142,8 +159,11 @@ impl Broker {
             }
             _ => error.into(),
         };
-        if !(broker.lost && broker.listeners.is_empty()) {
-            let member = Member::new(id, broker.incarnation);
+        let member = Member::new(id, broker.incarnation);
+        if broker.roles.gateway {
+            let command = Command::RemoveGateway { member };
+            metadata.propose(command).await.map_err(later)?;
+        } else if !(broker.lost && broker.listeners.is_empty()) {
             let command = Command::UnregisterBroker { member };
             metadata.propose(command).await.map_err(later)?;
             tracing::warn!(broker = %id, "broker unregistered; data with no other replica is lost");

@@ -29,6 +29,14 @@ struct Gauges {
     metadata_snapshot_bytes: IntGauge,
     metadata_term: IntGauge,
     metadata_voters: IntGauge,
+    gateways: GatewayGauges,
+}
+
+/// This node's role, and the cluster's gateways.
+struct GatewayGauges {
+    is_gateway: IntGauge,
+    registered: IntGauge,
+    live: IntGauge,
 }
 
 /// Registers the gauges and starts refreshing them.
@@ -48,15 +56,49 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
     Ok(())
 }
 
+// === impl GatewayGauges ===
+
+impl GatewayGauges {
+    fn register(registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
+        let gauge = |name, help| register_gauge(registry, name, help);
+        Ok(Self {
+            is_gateway: gauge(
+                "mainstem_node_is_gateway",
+                "1 if this node is a gateway, otherwise 0.",
+            )?,
+            registered: gauge(
+                "mainstem_gateways_registered",
+                "Gateways in the cluster's metadata, including fenced and draining ones.",
+            )?,
+            live: gauge(
+                "mainstem_gateways_live",
+                "Gateways that are neither fenced nor draining.",
+            )?,
+        })
+    }
+
+    fn refresh(&self, core: &Core, image: &mainstem_metadata::Image) {
+        self.is_gateway.set(core.is_gateway().into());
+        self.registered.set(count(image.gateways().count()));
+        self.live.set(count(image.live_gateways().count()));
+    }
+}
+
+fn register_gauge(
+    registry: &prometheus::Registry,
+    name: &str,
+    help: &str,
+) -> Result<IntGauge, prometheus::Error> {
+    let gauge = IntGauge::new(name, help)?;
+    registry.register(Box::new(gauge.clone()))?;
+    Ok(gauge)
+}
+
 // === impl Gauges ===
 
 impl Gauges {
     fn register(registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok(gauge)
-        };
+        let gauge = |name, help| register_gauge(registry, name, help);
         let vector =
             |name: &str, help: &str, label: &str| -> Result<IntGaugeVec, prometheus::Error> {
                 let vector = IntGaugeVec::new(Opts::new(name, help), &[label])?;
@@ -121,12 +163,14 @@ impl Gauges {
                 "Raft term of the metadata quorum; increases with each election.",
             )?,
             metadata_voters: gauge("mainstem_metadata_voters", "Voters in the metadata quorum.")?,
+            gateways: GatewayGauges::register(registry)?,
         })
     }
 
     fn refresh(&self, core: &Core, groups: Option<&Groups>) {
         let image = core.image();
         self.topics.set(count(image.topics.len()));
+        self.gateways.refresh(core, &image);
         self.partitions_failed.set(count(core.failed_count()));
         let labelled: HashSet<_> = image
             .topics

@@ -26,6 +26,8 @@ pub enum ProcessRoles {
     Controller,
     /// Both.
     BrokerAndController,
+    /// It serves clients, and holds no data and never votes.
+    Gateway,
 }
 
 words!(ProcessRoles {
@@ -33,6 +35,7 @@ words!(ProcessRoles {
     "controller" => ProcessRoles::Controller,
     "broker,controller" => ProcessRoles::BrokerAndController,
     "controller,broker" => ProcessRoles::BrokerAndController,
+    "gateway" => ProcessRoles::Gateway,
 });
 
 section! {
@@ -57,9 +60,14 @@ section! {
         "cluster.advertise" => advertise: Option<String> = None, String,
             Allowed::Matching(is_advertisable, "host:port with a port from 1 to 65535, or empty");
         /// The roles of this node: `broker` stores data and serves clients, `controller` becomes a
-        /// voter in the metadata quorum if the cluster needs another one; or both.
+        /// voter in the metadata quorum if the cluster needs another one; or both. `gateway`, which
+        /// combines with no other role, serves clients and stores nothing.
         "process.roles" => roles: ProcessRoles = ProcessRoles::BrokerAndController, List,
-            Allowed::OneOf(&["broker", "controller", "broker,controller", "controller,broker"]);
+            Allowed::OneOf(&["broker", "controller", "broker,controller", "controller,broker", "gateway"]);
+        /// Milliseconds that a gateway may be unreachable before it is removed from the cluster's
+        /// metadata. One that returns later registers again. The metadata leader's value applies.
+        "gateway.registration.timeout.ms" => gateway_registration_timeout_ms: u64 = 60_000, Long,
+            ints(1000, 86_400_000);
         /// Milliseconds between a broker's heartbeats to the controller.
         "broker.heartbeat.interval.ms" => heartbeat_interval_ms: u64 = 500, Int, ints(10, 600_000);
         /// Milliseconds without a heartbeat after which a broker is fenced and its partitions get
@@ -109,14 +117,34 @@ section! {
 // === impl ProcessRoles ===
 
 impl ProcessRoles {
-    /// Whether it holds data and serves clients.
+    /// Whether it holds segments.
     pub fn is_broker(self) -> bool {
+        matches!(self, Self::Broker | Self::BrokerAndController)
+    }
+
+    /// Whether it serves clients from the data of other nodes.
+    pub fn is_gateway(self) -> bool {
+        self == Self::Gateway
+    }
+
+    /// Whether it has client listeners: a broker or a gateway.
+    pub fn serves_clients(self) -> bool {
         self != Self::Controller
+    }
+
+    /// The name of each role.
+    pub fn names(self) -> &'static [&'static str] {
+        match self {
+            Self::Broker => &["broker"],
+            Self::Controller => &["controller"],
+            Self::BrokerAndController => &["broker", "controller"],
+            Self::Gateway => &["gateway"],
+        }
     }
 
     /// Whether it may vote on metadata.
     pub fn is_controller(self) -> bool {
-        self != Self::Broker
+        matches!(self, Self::Controller | Self::BrokerAndController)
     }
 }
 

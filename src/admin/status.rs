@@ -81,6 +81,7 @@ pub(super) fn status(admin: &Admin) -> Reply {
         "version": env!("CARGO_PKG_VERSION"),
         "pid": std::process::id(),
         "node_id": node.config.node_id,
+        "roles": node.config.cluster.roles.names(),
         "cluster_id": image.cluster_id,
         "ready": reasons.is_empty(),
         "not_ready_because": reasons,

@@ -13,7 +13,7 @@ const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterAction {
-    /// Show a cluster summary: metadata leader, voters and fenced brokers.
+    /// Show a cluster summary: metadata leader, voters, fenced brokers and gateways.
     ///
     /// Prints one name and value per line. Exit codes: 0 success, 1 the query failed, 2 usage
     /// error.

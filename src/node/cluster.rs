@@ -1,10 +1,11 @@
 //! This node's connections to the others, as configured.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use mainstem_config::ClusterTls;
 use mainstem_metadata::{
-    ClusterOptions, Metadata, MetadataError, MetadataOptions, transport::PeersTransport,
+    ClusterOptions, GatewayOptions, Metadata, MetadataError, MetadataOptions,
+    transport::PeersTransport,
 };
 use mainstem_peers::{Peers, PeersError, PeersOptions, Secret, TlsMode};
 use mainstem_record::BrokerId;
@@ -72,6 +73,12 @@ pub(super) async fn start_metadata(
         address: cluster.advertise.clone(),
         directory_id: deps.identity.directory_id,
         controller: config.cluster.roles.is_controller(),
+        gateways: GatewayOptions {
+            is_gateway: config.cluster.roles.is_gateway(),
+            registration_timeout: Duration::from_millis(
+                config.cluster.gateway_registration_timeout_ms,
+            ),
+        },
     };
     Metadata::start_in_cluster(env.clone(), options, together).await
 }

@@ -50,7 +50,7 @@ impl Listeners {
     /// A TLS file cannot be used, or an address cannot be bound.
     pub async fn bind(env: &Env, config: &Config) -> Result<Self, StartError> {
         let guards = Guards::start(env, config).await?;
-        let clients = match config.cluster.roles.is_broker() {
+        let clients = match config.cluster.roles.serves_clients() {
             true => Some(ClientListeners::bind(env, config, &guards).await?),
             false => None,
         };

@@ -1,7 +1,8 @@
 //! This node's segment log, as configured.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use mainstem_env::MemFs;
 use mainstem_log::{Log, LogError, LogEvent, LogOptions};
 use mainstem_metadata::Metadata;
 use mainstem_record::BrokerId;
@@ -14,6 +15,9 @@ pub(super) async fn start_log(
     deps: &NodeDeps,
     metadata: &Metadata,
 ) -> Result<(Log, mpsc::Receiver<LogEvent>), LogError> {
+    if deps.config.cluster.roles.is_gateway() {
+        return start_empty(deps).await;
+    }
     let image = metadata.image();
     let known = image.brokers.get(&BrokerId(deps.config.node_id));
     // Another directory under the same id belongs to a node that was replaced.
@@ -32,6 +36,19 @@ pub(super) async fn start_log(
     } else {
         Log::start(env, options, &deps.registry).await
     }
+}
+
+/// The log of a gateway, which never gets a partition: one idle shard, and no file.
+async fn start_empty(deps: &NodeDeps) -> Result<(Log, mpsc::Receiver<LogEvent>), LogError> {
+    let env = deps.env.clone().with_fs(Arc::new(MemFs::new()));
+    let options = LogOptions {
+        dir: "/log".into(),
+        shards: 1,
+        journal_bytes: 0,
+        scrub_bytes_per_second: 0,
+        ..log_options(deps)
+    };
+    Log::start(env, options, &deps.registry).await
 }
 
 fn log_options(deps: &NodeDeps) -> LogOptions {

@@ -125,14 +125,22 @@ fn https_get(env: &Env) -> HttpsGet {
 // === impl NodeDeps ===
 
 impl NodeDeps {
-    /// Reads the identity of the data directory, or creates it. No listener is advertised yet.
+    /// Reads the identity of the data directory, or creates it. No listener is advertised yet. A
+    /// gateway keeps its identity and its Raft log in memory, whatever `store` says.
     ///
     /// # Errors
-    /// The identity is unreadable, or belongs to another node.
+    /// The identity is unreadable, or belongs to another node; or a gateway finds one.
     pub async fn load(env: Env, config: Arc<Config>, store: StoreKind) -> Result<Self, StartError> {
         // Validated to be at least 0.
         let node_id = u64::try_from(config.node_id).unwrap_or(0);
-        let identity = Identity::load_or_create(&env, &config.data_dir, node_id).await?;
+        let dir = &config.data_dir;
+        let (identity, store) = match config.cluster.roles.is_gateway() {
+            true => (
+                Identity::of_gateway(&env, dir, node_id).await?,
+                StoreKind::Memory,
+            ),
+            false => (Identity::load_or_create(&env, dir, node_id).await?, store),
+        };
         Ok(Self {
             env,
             identity,
@@ -179,7 +187,7 @@ impl Node {
             tier_store: deps.tier_store,
         };
         (deps.on_step)("registering the broker and opening its partitions");
-        let (core, broker, security) = if deps.config.cluster.roles.is_broker() {
+        let (core, broker, security) = if deps.config.cluster.roles.serves_clients() {
             let broker = Broker::start(broker_deps, secrets).await?;
             let security = broker.security().cloned();
             (broker.core().clone(), Some(broker), security)
@@ -222,6 +230,7 @@ impl Node {
 
     /// Stops it cleanly. Nothing is acknowledged that the next start would not find.
     pub async fn drain(&self) {
+        self.core.announce_stop().await;
         for listening in &self.listening {
             listening.stop_accepting();
         }

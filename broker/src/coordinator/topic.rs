@@ -229,13 +229,19 @@ fn new_topic(name: &str, partitions: i32, own: &[(&str, &str)]) -> NewTopic {
 async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topic>, TopicError> {
     let began = core.env.now();
     let name = new().name;
+    if core.is_gateway() {
+        return Ok(wait_for(core, &name).await);
+    }
     let seeds = core.config.cluster.seeds.len();
     loop {
         let waited = core.env.now().saturating_sub(began);
         let image = core.image();
         let is_there = image.topic(&name).is_some();
         // Seeds that only vote on metadata hold nothing.
-        let voters = image.brokers.values().filter(|broker| !broker.roles.broker);
+        let voters = image
+            .brokers
+            .values()
+            .filter(|it| !it.roles.serves_clients());
         let expected = seeds.saturating_sub(voters.count()).min(REPLICAS_USUAL);
         let is_complete = live_brokers(&image).count() >= expected;
         if is_there || is_complete || waited >= BROKERS_WAIT {
@@ -249,6 +255,21 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
                 }
                 made => return made,
             }
+        }
+        core.env.sleep(ENSURE_PAUSE).await;
+    }
+}
+
+/// An internal topic, once a starting broker has created it. A gateway's configuration must not decide
+/// its partitions and replicas.
+async fn wait_for(core: &Core, name: &str) -> Arc<Topic> {
+    let mut is_logged = false;
+    loop {
+        if let Some(topic) = core.image().topic(name) {
+            return topic.clone();
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::info!(topic = %name, "waiting for a broker to create an internal topic");
         }
         core.env.sleep(ENSURE_PAUSE).await;
     }

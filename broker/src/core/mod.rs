@@ -290,6 +290,18 @@ impl Core {
         self.replication.note_clean_stop().await;
     }
 
+    /// Whether this node is a gateway.
+    pub fn is_gateway(&self) -> bool {
+        self.config.cluster.roles.is_gateway()
+    }
+
+    /// The first step of a stop, while clients are still served: a gateway stops being advertised.
+    pub async fn announce_stop(&self) {
+        if self.is_gateway() {
+            self.replication.drain(HAND_OVER_LIMIT).await;
+        }
+    }
+
     /// This node.
     pub(crate) fn node_id(&self) -> BrokerId {
         BrokerId(self.config.node_id)

@@ -14,7 +14,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Compares `mainstem.security.enable` with the metadata, and records it if it is on. A node calls this
 /// before it registers as a broker, so no client is sent to a node that will not start.
 ///
-/// Recording waits, without a limit, for a metadata leader and for feature level 2.
+/// Recording waits, without a limit, for a metadata leader and for feature level 2. A gateway records
+/// nothing, and waits until a broker has.
 ///
 /// # Errors
 /// The cluster has run with security and the key is not set; or the metadata has failed.
@@ -33,15 +34,19 @@ pub async fn reconcile_setting(
     }
     let mut logged = None;
     while !was_enabled() {
-        let Err(error) = metadata.propose(Command::EnableSecurity).await else {
-            break;
-        };
-        let needs = match error {
-            ProposeError::Apply(ApplyError::FeatureLevelTooLow { .. }) => {
-                "feature level 2: every node of the cluster must be upgraded and running"
+        let needs = if config.cluster.roles.is_gateway() {
+            "a broker with mainstem.security.enable=true"
+        } else {
+            match metadata.propose(Command::EnableSecurity).await {
+                Ok(_) => break,
+                Err(ProposeError::Apply(ApplyError::FeatureLevelTooLow { .. })) => {
+                    "feature level 2: every node of the cluster must be upgraded and running"
+                }
+                Err(ProposeError::Unavailable(why)) if why != Unavailability::Closing => {
+                    "a metadata leader"
+                }
+                Err(error) => return Err(SecurityError::Enable(error)),
             }
-            ProposeError::Unavailable(why) if why != Unavailability::Closing => "a metadata leader",
-            error => return Err(SecurityError::Enable(error)),
         };
         if logged.replace(needs) != Some(needs) {
             tracing::warn!(needs, "waiting to enable security");

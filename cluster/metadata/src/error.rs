@@ -111,6 +111,15 @@ pub enum MetadataError {
         /// How many there are.
         nodes: usize,
     },
+    /// A gateway was started on the data directory of a node with another role.
+    #[error(
+        "{path} belongs to a broker or controller, which cannot become a gateway; restore its \
+         process.roles, or give the gateway its own data directory and node.id"
+    )]
+    NotForGateway {
+        /// What was found in the directory.
+        path: PathBuf,
+    },
     /// The cluster, or the seeds that are to make one, cannot take this node: waiting does not help.
     #[error("cluster: {0}")]
     Rejected(String),

@@ -90,6 +90,34 @@ impl Identity {
             .unwrap_or(Err(MetadataError::ShuttingDown))
     }
 
+    /// The identity of a gateway process, which is not stored: each start is a new node.
+    ///
+    /// # Errors
+    /// `dir` is the data directory of a broker or a controller. Nothing in it is changed.
+    pub async fn of_gateway(env: &Env, dir: &Path, node_id: u64) -> Result<Self, MetadataError> {
+        let (world, dir) = (env.clone(), dir.to_owned());
+        let check = move || {
+            for path in [IDENTITY_FILE, STORE_DIR].map(|name| dir.join(name)) {
+                if world
+                    .fs
+                    .exists(&path)
+                    .map_err(|error| failed(&path, error))?
+                {
+                    return Err(MetadataError::NotForGateway { path });
+                }
+            }
+            Ok(())
+        };
+        let checked = env.blocking("identity", check).await;
+        checked.unwrap_or(Err(MetadataError::ShuttingDown))?;
+        Ok(Self {
+            cluster_id: String::new(),
+            node_id,
+            directory_id: Uuid::from_bytes(env.random_uuid()),
+            store_made: false,
+        })
+    }
+
     /// Records durably that the metadata store has been made, and of which cluster.
     pub(crate) async fn set_known(
         mut self,

@@ -35,8 +35,11 @@ pub struct Image {
     pub cluster_id: String,
     /// What every node can read. Nothing of a higher level may be written.
     pub feature_level: FeatureLevel,
-    /// Brokers that have ever registered.
+    /// Brokers and controllers that have ever registered, and gateways until they are removed.
     pub brokers: OrdMap<BrokerId, Broker>,
+    /// The highest incarnation of any removed gateway. A node id that is used again starts above
+    /// it, so that no two processes are ever the same [`Member`].
+    pub incarnation_floor: u64,
     /// Topics by name.
     pub topics: OrdMap<String, TopicId>,
     /// The same topics by id.
@@ -102,6 +105,9 @@ pub struct Roles {
     pub controller: bool,
     /// It may hold segments and serve clients.
     pub broker: bool,
+    /// It serves clients, and has neither other role.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gateway: bool,
 }
 
 /// A host and a port that clients connect to.
@@ -245,6 +251,7 @@ impl Default for Roles {
         Self {
             controller: true,
             broker: true,
+            gateway: false,
         }
     }
 }

@@ -23,6 +23,7 @@ pub mod command;
 mod epoch_floors;
 pub mod error;
 mod feature_level;
+mod gateways;
 pub mod identity;
 pub mod image;
 pub mod incarnation;
@@ -40,11 +41,11 @@ pub mod transport;
 
 pub use apply::{GROUP_CONFIGS_MAX, GROUP_NAME_BYTES_MAX, MIN_INSYNC_CONFIG, apply};
 pub use chain::{Chain, ChainIter};
-pub use cluster::ClusterOptions;
+pub use cluster::{ClusterOptions, GatewayOptions};
 pub use command::{
     AlterIsr, Answer, Applied, ApplyError, BeginSeal, Command, CommitSeal, CommitTier,
-    EvictReplica, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment, SealAndOpen,
-    SealAndOpenSingle, SealReason, SegmentCopy, TierChange,
+    EvictReplica, NewGateway, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment,
+    SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy, TierChange,
 };
 pub use epoch_floors::EpochFloors;
 pub use error::{IdentityDamage, MetadataError, ProposeError, StoreError, Unavailability};

@@ -40,6 +40,8 @@ pub struct QuorumMember {
     pub voter: bool,
     /// Whether it may become a voter (`process.roles`).
     pub controller: bool,
+    /// Whether it is a gateway.
+    pub gateway: bool,
     /// Index of the last entry that it holds; known by the leader only.
     pub matched: Option<u64>,
     /// When it last answered this node's heartbeats as the leader.

@@ -334,6 +334,18 @@ impl Metadata {
         self.log.remove_node(node).await
     }
 
+    /// Takes this node, the gateway `me`, out of the quorum. Its image does not change afterwards.
+    ///
+    /// # Errors
+    /// As [`Self::remove_node`].
+    pub async fn leave(&self, me: BrokerId) -> Result<(), ProposeError> {
+        if let Some(hub) = &self.hub {
+            // Already set if the caller tries again.
+            let _ = hub.leaving.set(());
+        }
+        self.remove_node(me).await
+    }
+
     /// The node that leads the metadata quorum, as far as this one knows.
     pub fn leader(&self) -> Option<BrokerId> {
         self.log.leadership().borrow().leader

@@ -50,6 +50,8 @@ struct Form {
     feature_level: FeatureLevel,
     #[serde(default, skip_serializing_if = "EpochFloors::is_empty")]
     epoch_floors: EpochFloors,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    incarnation_floor: Option<u64>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     per_broker_configs: OrdMap<BrokerId, OrdMap<String, String>>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
@@ -69,6 +71,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         format: image.feature_level.metadata_format(),
         feature_level: image.feature_level,
         epoch_floors: image.epoch_floors.clone(),
+        incarnation_floor: Some(image.incarnation_floor).filter(|floor| *floor > 0),
         version: image.version,
         cluster_id: image.cluster_id.clone(),
         brokers: image.brokers.values().cloned().collect(),
@@ -110,6 +113,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         cluster_id: form.cluster_id,
         feature_level: form.feature_level,
         epoch_floors: form.epoch_floors,
+        incarnation_floor: form.incarnation_floor.unwrap_or(0),
         brokers: form
             .brokers
             .into_iter()

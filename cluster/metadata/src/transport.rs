@@ -90,6 +90,10 @@ pub enum CallError {
     /// twice. Nothing was done, and waiting does not help.
     #[error("{0}")]
     Never(String),
+    /// Another process is connected under this node id. Nothing was done; it ends when the connections
+    /// of that process do.
+    #[error("duplicate node id: node {0} is already connected with a different data directory")]
+    Duplicate(BrokerId),
     /// The address is this very node's.
     #[error("the address belongs to this node")]
     Myself,

@@ -20,6 +20,7 @@
 //! (`mainstem_log`), connections (`mainstem_peers`), and what clients are answered.
 
 mod controller;
+mod gateway;
 mod host;
 pub mod machine;
 mod repair;

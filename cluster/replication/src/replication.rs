@@ -9,7 +9,8 @@ use mainstem_log::{
     Chunk, Log, LogEvent, Partition, PartitionSettings, ReadError, Replacement, Sought, TimeFound,
 };
 use mainstem_metadata::{
-    Endpoint, Metadata, MetadataError, NewSegment, ProposeError, SegmentFlush, SegmentState, Topic,
+    Endpoint, IncarnationFile, Metadata, MetadataError, NewSegment, ProposeError, SegmentFlush,
+    SegmentState, Topic,
 };
 use mainstem_peers::Peers;
 use mainstem_record::{BrokerId, LeaderEpoch, Member, Offset, PartitionId, SegmentId};
@@ -18,6 +19,7 @@ use uuid::Uuid;
 
 use crate::{
     controller::{Controller, ControllerDeps, Counts, NewPartitions, PlaceError, Placer},
+    gateway::Gateway,
     host::{Host, HostParts, Lag, LocalParty, Registration, RollError},
     repair::{Repair, RepairOptions, TooFewCopies},
     stream::{StreamOptions, Streams},
@@ -112,6 +114,20 @@ pub struct Replication {
     controller: Controller,
     streams: Option<Streams>,
     repair: Repair<Host>,
+    /// `None` unless this node is a gateway.
+    gateway: Option<Gateway>,
+}
+
+/// Registers this node in its role.
+async fn register(
+    registration: Registration<'_>,
+) -> Result<(Member, IncarnationFile, Option<Gateway>), ReplicationError> {
+    if registration.config.cluster.roles.is_gateway() {
+        let (gateway, file) = Gateway::register(registration).await?;
+        return Ok((gateway.me, file, Some(gateway)));
+    }
+    let (me, file) = registration.register().await?;
+    Ok((me, file, None))
 }
 
 // === impl Replication ===
@@ -131,7 +147,7 @@ impl Replication {
             listeners: deps.listeners,
             peer: deps.peer_address,
         };
-        let (me, incarnation_file) = registration.register().await?;
+        let (me, incarnation_file, gateway) = register(registration).await?;
         let placer = Placer::new(deps.env.clone(), deps.metadata.clone());
         let parts = HostParts {
             env: deps.env.clone(),
@@ -195,6 +211,7 @@ impl Replication {
             controller,
             streams,
             repair,
+            gateway,
         })
     }
 
@@ -398,6 +415,11 @@ impl Replication {
             }
         }
         let image = self.host.image();
+        if let Some(gateway) = &self.gateway {
+            let reason = gateway.unready_because(self.controller.last_answered());
+            reasons.extend(reason.map(str::to_owned));
+            return reasons;
+        }
         if !image.is_current(self.me()) {
             reasons.push("this broker was declared lost; restart it".to_owned());
         }
@@ -410,11 +432,17 @@ impl Replication {
     /// Before a clean stop: nothing new is placed here, and what others can lead is led by others.
     /// Takes at most `limit`.
     pub async fn drain(&self, limit: Duration) {
-        self.host.drain(limit).await;
+        match &self.gateway {
+            Some(gateway) => gateway.drain().await,
+            None => self.host.drain(limit).await,
+        }
     }
 
     /// Ends the background work. The log is closed after this, metadata and connections after that.
     pub async fn close(&self, limit: Duration) {
+        if let Some(gateway) = &self.gateway {
+            gateway.leave().await;
+        }
         self.controller.close().await;
         self.repair.close().await;
         if let Some(streams) = &self.streams {
@@ -425,7 +453,9 @@ impl Replication {
 
     /// Notes that this life ends with everything synced: after the log was closed cleanly.
     pub async fn note_clean_stop(&self) {
-        if let Err(error) = self.host.incarnation_file().end().await {
+        if self.gateway.is_none()
+            && let Err(error) = self.host.incarnation_file().end().await
+        {
             tracing::warn!(%error, "failed to record the clean shutdown in the incarnation file");
         }
     }

@@ -22,7 +22,7 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     let mut found = Vec::new();
     let mut fail = |key, problem| found.push((key, problem));
     check_cluster(config, &mut fail);
-    if config.cluster.roles.is_broker() {
+    if config.cluster.roles.serves_clients() {
         check_advertised(config, &mut fail);
     }
     let listeners = listeners(config);
@@ -52,8 +52,11 @@ fn kafka_listeners(config: &Config) -> impl Iterator<Item = (&'static str, &str,
         .map(|address| ("kafka.listen", "kafka", address));
     let named = config.kafka_listeners.0.iter();
     let named = named.map(|(name, address)| ("kafka.listeners", name.as_str(), *address));
-    let is_broker = config.cluster.roles.is_broker();
-    first.into_iter().chain(named).filter(move |_| is_broker)
+    let serves_clients = config.cluster.roles.serves_clients();
+    first
+        .into_iter()
+        .chain(named)
+        .filter(move |_| serves_clients)
 }
 
 /// The listeners that the node binds, except the one for other nodes.
@@ -61,7 +64,7 @@ fn listeners(config: &Config) -> Vec<Listener> {
     let mut all: Vec<_> = kafka_listeners(config)
         .map(|(key, name, address)| (key, Some(address), config.listener_protocol(name).has_tls()))
         .collect();
-    if config.cluster.roles.is_broker() {
+    if config.cluster.roles.serves_clients() {
         all.extend([
             ("mqtt.listen", config.mqtt_listen, false),
             ("mqtt.ws.listen", config.mqtt_ws_listen, false),
@@ -163,11 +166,15 @@ fn check_advertised(config: &Config, fail: &mut impl FnMut(&'static str, Problem
 
 fn check_cluster(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
     let cluster = &config.cluster;
+    if cluster.roles.is_gateway() && cluster.seeds.is_empty() {
+        let needs = "cluster.seeds on a gateway, which only joins an existing cluster";
+        fail("process.roles", Problem::Needs(needs));
+    }
     let Some(listen) = cluster.listen_address() else {
         if cluster.advertise.is_some() {
             fail("cluster.advertise", Problem::NotListening);
         }
-        if !cluster.roles.is_broker() {
+        if !cluster.roles.serves_clients() {
             fail("process.roles", Problem::NoBroker);
         }
         return;

@@ -50,17 +50,17 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
             );
         }
     }
-    let (tls, is_broker) = (&config.tls, config.cluster.roles.is_broker());
+    let (tls, serves_clients) = (&config.tls, config.cluster.roles.serves_clients());
     let has_ssl = kafka_listeners(config)
         .any(|(_, name, _)| config.listener_protocol(name) == SecurityProtocol::Ssl);
-    if is_broker && tls.kafka_client_auth != ClientAuth::None && !has_ssl {
+    if serves_clients && tls.kafka_client_auth != ClientAuth::None && !has_ssl {
         ignored(
             "ssl.client.auth",
             "it applies to Kafka listeners with the protocol SSL, and there is none",
         );
     }
     let has_mqtt_tls = tls.mqtt_listen.or(tls.mqtt_wss_listen).is_some();
-    if is_broker && tls.mqtt_client_auth != ClientAuth::None && !has_mqtt_tls {
+    if serves_clients && tls.mqtt_client_auth != ClientAuth::None && !has_mqtt_tls {
         ignored(
             "mqtt.ssl.client.auth",
             "neither mqtt.tls.listen nor mqtt.wss.listen is set",
@@ -89,7 +89,9 @@ fn unknown_listeners(config: &Config) -> impl Iterator<Item = (&str, SecurityPro
     let entries = entries.map(|(name, protocol)| (name.as_str(), *protocol));
     entries.filter(|(name, protocol)| {
         let is_known = *name == "kafka" || config.kafka_listeners.0.contains_key(*name);
-        config.cluster.roles.is_broker() && !is_known && !is_default_protocol_entry(name, *protocol)
+        config.cluster.roles.serves_clients()
+            && !is_known
+            && !is_default_protocol_entry(name, *protocol)
     })
 }
 

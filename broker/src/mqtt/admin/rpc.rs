@@ -90,13 +90,15 @@ impl MqttAdmin {
         }
     }
 
-    /// Asks all brokers at once, this one too. Each finishes its part even if it is not waited for.
+    /// Asks all brokers and gateways at once, this one too. Each finishes its part even if it is not waited for.
     pub(super) async fn ask_all(&self, request: Request) -> Answers<Answer> {
         let core = &self.0.hub.core;
         let (image, me) = (core.image(), core.node_id());
         let brokers = image.brokers.values();
         let mut brokers: Vec<_> = brokers
-            .filter(|one| one.roles.broker && !one.lost)
+            .filter(|one| one.roles.serves_clients() && !one.lost)
+            // A fenced gateway holds nothing: brokers have taken over its sessions.
+            .filter(|one| !(one.roles.gateway && one.fenced) || one.id == me)
             .collect();
         brokers.sort_unstable_by_key(|broker| broker.id);
         let start = |broker: &Broker| {

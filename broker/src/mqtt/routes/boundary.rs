@@ -159,7 +159,7 @@ impl Router {
         Ok(())
     }
 
-    /// Waits until every live broker has applied the metadata up to `version`, or is late.
+    /// Waits until every live broker and gateway has applied the metadata up to `version`, or is late.
     async fn spread(&self, version: u64) {
         self.until_applied(version).await;
         let Some(access) = self.core.access() else {
@@ -167,7 +167,7 @@ impl Router {
         };
         let image = self.core.image();
         let brokers = image.brokers.values();
-        let live = brokers.filter(|broker| broker.roles.broker && !broker.fenced && !broker.lost);
+        let live = brokers.filter(|it| it.roles.serves_clients() && !it.fenced && !it.lost);
         for node in live.map(|broker| broker.id) {
             if node == self.core.node_id() {
                 continue;

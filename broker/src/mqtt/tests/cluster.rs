@@ -29,6 +29,7 @@ async fn start_node(
         address: peers.local_addr().expect("it listens").to_string(),
         directory_id,
         controller: true,
+        gateways: Default::default(),
     };
     let dir = dir.join(node.to_string());
     std::fs::create_dir(&dir).expect("a directory");

@@ -124,7 +124,7 @@ impl Users {
     /// Returns once the users are loaded, or the load has stalled ([`Self::is_loaded`]).
     pub(crate) async fn start(core: &Arc<Core>, audit: &Audit) -> Result<Self, BrokerError> {
         let local = Arc::new(LocalCopy::new());
-        let store = match core.config.cluster.roles.is_broker() {
+        let store = match core.config.cluster.roles.serves_clients() {
             true => Some(Store::open(core, &local).await?),
             false => None,
         };

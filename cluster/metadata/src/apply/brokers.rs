@@ -1,13 +1,13 @@
 //! Commands on brokers: their lives (R1-R5), their sessions (R19-R21) and their loss (R38).
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_record::{BrokerId, Incarnation, Member, TopicId};
 
 use super::{HOST_BYTES_MAX, LISTENERS_MAX, PEER_BYTES_MAX, isr};
 use crate::{
     command::{Applied, ApplyError, Command},
-    image::{Broker, Image, SegmentFlush, SegmentRecord, SegmentState},
+    image::{Broker, Endpoint, Image, SegmentFlush, SegmentRecord, SegmentState},
     rules::Rule,
 };
 
@@ -38,6 +38,9 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         return Err(ApplyError::InvalidCount);
     };
     let before = image.brokers.get(id);
+    if roles.gateway || image.gateway(*id).is_some() {
+        return Err(ApplyError::RoleConflict { node: *id });
+    }
     let current = before.map(|broker| broker.incarnation);
     if let Some(before) = before
         && is_repeated(before, command)
@@ -49,17 +52,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     if current != *expected && Rule::R1.holds() {
         return Err(ApplyError::StaleIncarnation { current });
     }
-    let is_legal = |text: &str| !text.is_empty() && text.len() <= HOST_BYTES_MAX;
-    let is_peer = |text: &String| !text.is_empty() && text.len() <= PEER_BYTES_MAX;
-    if id.0 < 0
-        || listeners.len() > LISTENERS_MAX
-        || !listeners
-            .iter()
-            .all(|(name, at)| is_legal(name) && is_legal(&at.host))
-        || !peer.iter().all(is_peer)
-    {
-        return Err(ApplyError::InvalidEntries);
-    }
+    check_addresses(*id, listeners, peer.as_deref())?;
     // Two nodes on copies of one directory would both claim what is in it.
     let owner = image
         .brokers
@@ -76,7 +69,8 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
             *directory_life,
         )
     });
-    let incarnation = Incarnation(current.map_or(1, |current| current.0.saturating_add(1)));
+    let last = current.map_or(image.incarnation_floor, |current| current.0);
+    let incarnation = Incarnation(last.saturating_add(1));
     let broker = Broker {
         id: *id,
         incarnation,
@@ -95,6 +89,26 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         names(segment, *id).then(|| restarted(segment, now, proof))?
     });
     Ok(Applied::Registered { incarnation })
+}
+
+/// Checks the id and the addresses that a node registers with.
+pub(super) fn check_addresses(
+    id: BrokerId,
+    listeners: &BTreeMap<String, Endpoint>,
+    peer: Option<&str>,
+) -> Result<(), ApplyError> {
+    let is_legal = |text: &str| !text.is_empty() && text.len() <= HOST_BYTES_MAX;
+    let is_peer = |text: &str| !text.is_empty() && text.len() <= PEER_BYTES_MAX;
+    if id.0 < 0
+        || listeners.len() > LISTENERS_MAX
+        || !listeners
+            .iter()
+            .all(|(name, at)| is_legal(name) && is_legal(&at.host))
+        || !peer.is_none_or(is_peer)
+    {
+        return Err(ApplyError::InvalidEntries);
+    }
+    Ok(())
 }
 
 /// Whether the command is the one that made the broker's present life.
@@ -225,6 +239,9 @@ fn moved(members: &mut Vec<Member>, now: Member, keep: bool) -> Option<Member> {
 pub(super) fn fence(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
     check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.fenced = true);
+    if image.gateway(member.broker).is_some() {
+        return Ok(Applied::BrokerChanged);
+    }
     for_each_segment(image, |segment| {
         if segment.state != SegmentState::Active {
             return None;
@@ -272,6 +289,9 @@ pub(super) fn declare_lost(
         return Ok(Applied::DeclaredLost { incarnation });
     }
     let broker = check_incarnation(image, member)?;
+    if broker.roles.gateway {
+        return Err(ApplyError::RoleConflict { node: broker.id });
+    }
     if !broker.fenced && Rule::R38.holds() {
         return Err(ApplyError::Alive { broker: broker.id });
     }

@@ -8,6 +8,7 @@
 
 mod brokers;
 mod copies;
+mod gateways;
 mod isr;
 mod mqtt_routes;
 mod seals;
@@ -89,6 +90,8 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         Command::DrainBroker { member } => brokers::drain(image, *member),
         Command::DeclareLost { member } => brokers::declare_lost(image, *member, false),
         Command::UnregisterBroker { member } => brokers::declare_lost(image, *member, true),
+        Command::RegisterGateway { gateway, resume } => gateways::register(image, gateway, *resume),
+        Command::RemoveGateway { member } => gateways::remove(image, *member),
         Command::CreateTopic { .. } => topics::create(image, command),
         Command::DeleteTopic { id } => topics::delete(image, *id),
         Command::CreatePartitions {

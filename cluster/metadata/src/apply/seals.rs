@@ -320,7 +320,7 @@ pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(),
         return Err(ApplyError::InvalidReplicationFactor { asked });
     }
     for broker in replicas {
-        let known = image.brokers.get(broker);
+        let known = image.brokers.get(broker).filter(|it| !it.roles.gateway);
         let known = known.ok_or(ApplyError::UnknownBroker { broker: *broker })?;
         if known.lost && Rule::R26eLost.holds() {
             return Err(ApplyError::DeclaredLost { broker: *broker });

@@ -139,7 +139,7 @@ pub(super) fn set_replication_factor(
 ) -> Result<Applied, ApplyError> {
     let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
     let is_legal = usize::try_from(replication_factor)
-        .is_ok_and(|factor| (1..=image.brokers.len()).contains(&factor));
+        .is_ok_and(|factor| (1..=image.stateful_nodes()).contains(&factor));
     if topic.replication_factor != expected || !is_legal {
         let asked = replication_factor;
         return Err(ApplyError::InvalidReplicationFactor { asked });

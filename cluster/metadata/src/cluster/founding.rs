@@ -15,6 +15,8 @@ pub(super) enum Silence {
     Myself,
     /// It may answer later.
     Unreachable(String),
+    /// Another process is connected to it under this node's id.
+    Duplicate,
     /// It will not.
     Rejected(String),
 }
@@ -46,6 +48,10 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
             Ok(hello) => hello,
             Err(Silence::Myself) => own,
             Err(Silence::Rejected(why)) => return Step::Reject(format!("seed {seed}: {why}")),
+            Err(Silence::Duplicate) => {
+                waiting.get_or_insert_with(|| duplicate(own.node));
+                continue;
+            }
             Err(Silence::Unreachable(why)) => {
                 waiting.get_or_insert_with(|| format!("seed {seed} is unreachable: {why}"));
                 continue;
@@ -78,8 +84,13 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
     }
 }
 
+/// Explains [`Silence::Duplicate`].
+pub(super) fn duplicate(node: NodeId) -> String {
+    format!("duplicate node id: another process is connected to the cluster as node {node}")
+}
+
 /// A cluster that is there is joined, never made anew.
-fn standing_cluster(said: &BTreeMap<String, Said>) -> Option<Step> {
+pub(super) fn standing_cluster(said: &BTreeMap<String, Said>) -> Option<Step> {
     let members: Vec<(&String, &String)> = said
         .iter()
         .filter_map(|(seed, said)| match said {
@@ -158,10 +169,12 @@ mod tests {
                 addr: format!("node-{id}:1"),
                 directory_id: Uuid::from_u128(id.into()),
                 controller: true,
+                gateway: false,
             },
             seeds: SEEDS.map(str::to_owned).to_vec(),
             standing: Standing::Blank,
             feature_level: crate::FeatureLevel::LATEST,
+            cluster_level: crate::FeatureLevel::V1,
         }
     }
 

@@ -9,7 +9,8 @@ use tokio::sync::SetOnce;
 
 use super::{
     ClusterOptions, FoundAnswer, Hello, Promise, Standing,
-    founding::{Said, Silence, Step, next},
+    founding::{Said, Silence, Step, duplicate, next},
+    gateway::Patience,
 };
 use crate::{
     FeatureLevel,
@@ -43,7 +44,7 @@ pub(crate) struct HubOptions {
 /// This node, as the others see it.
 pub(crate) struct Hub {
     env: Env,
-    node: NodeId,
+    pub(super) node: NodeId,
     me: QuorumNode,
     seeds: Vec<String>,
     store: Arc<dyn Store>,
@@ -58,6 +59,10 @@ pub(crate) struct Hub {
     rejection: Mutex<Option<String>>,
     /// Why its own cluster's leader does not. A seed that refuses may be the one who is wrong.
     expulsion: SetOnce<String>,
+    /// Set when a gateway leaves the quorum, which it then must not join again.
+    pub(crate) leaving: SetOnce<()>,
+    /// How long a gateway may be unreachable before this node, as the leader, removes it.
+    pub(super) gateway_timeout: Duration,
 }
 
 // === impl Hub ===
@@ -90,6 +95,8 @@ impl Hub {
             log: Mutex::default(),
             rejection: Mutex::default(),
             expulsion: SetOnce::new(),
+            leaving: SetOnce::new(),
+            gateway_timeout: cluster.gateways.registration_timeout,
         });
         if let Some(transport) = hub.links.transport() {
             transport.serve(Arc::clone(&hub) as Arc<dyn Handler>);
@@ -114,14 +121,19 @@ impl Hub {
     /// The promise that a blank node makes, or is asked for: returns once one is stored. Waits for
     /// what can heal.
     pub(crate) async fn promised(&self) -> Result<Promise, MetadataError> {
-        *self.is_open.lock() = true;
+        *self.is_open.lock() = !self.me.gateway;
+        let mut patience = Patience::default();
         let mut rounds: u64 = 0;
         loop {
             if let Some(promise) = self.promise.lock().await.clone() {
                 return Ok(promise);
             }
             let said = self.ask_seeds().await;
-            let waits_for = match next(&self.hello(), &said) {
+            let step = match self.me.gateway {
+                true => patience.next(self.node, &said, self.env.now()),
+                false => next(&self.hello(), &said),
+            };
+            let waits_for = match step {
                 Step::Wait(why) => why,
                 Step::Reject(why) => return Err(MetadataError::Rejected(why)),
                 Step::Join(seed) => match self.join(&seed).await? {
@@ -224,6 +236,7 @@ impl Hub {
             seeds: self.seeds.clone(),
             standing,
             feature_level: FeatureLevel::LATEST,
+            cluster_level: self.published.image().feature_level,
         }
     }
 
@@ -244,7 +257,7 @@ impl Hub {
                 Err(Silence::Myself)
             } else {
                 let asked = self.ask(seed, Kind::Hello, &self.hello()).await;
-                asked.map_err(silence)
+                asked.map_err(|error| self.silence(error))
             };
             said.insert(seed.clone(), answer);
         }
@@ -274,9 +287,10 @@ impl Hub {
             Ok(JoinAnswer::Refused(why) | JoinAnswer::WrongAddress(why)) => {
                 Err(MetadataError::Rejected(why))
             }
-            Err(error) => match silence(error) {
+            Err(error) => match self.silence(error) {
                 Silence::Rejected(why) => Err(MetadataError::Rejected(why)),
                 Silence::Unreachable(why) => Ok(Err(why)),
+                Silence::Duplicate => Ok(Err(duplicate(self.node))),
                 Silence::Myself => Ok(Err("the seed is this node itself".to_owned())),
             },
         }
@@ -285,7 +299,7 @@ impl Hub {
     /// Tells a member of the quorum that this node is to be in it, as it is now.
     pub(super) async fn rejoin(&self, seed: &str) -> Result<(), Silence> {
         let answer = self.ask(seed, Kind::Join, &self.join_request()).await;
-        self.rejoined(answer.map_err(silence)?)
+        self.rejoined(answer.map_err(|error| self.silence(error))?)
     }
 
     /// The same, through the leader that this node knows, itself perhaps.
@@ -299,10 +313,26 @@ impl Hub {
             JoinAnswer::Later(why) => Err(Silence::Unreachable(why)),
             JoinAnswer::WrongAddress(why) => Err(Silence::Rejected(why)),
             JoinAnswer::Refused(why) => {
-                // The first reason stands.
-                let _ = self.expulsion.set(why.clone());
+                self.expel(why.clone());
                 Err(Silence::Rejected(why))
             }
+        }
+    }
+
+    /// Ends the wait of [`Self::expelled`].
+    pub(super) fn expel(&self, why: String) {
+        // The first reason stands.
+        let _ = self.expulsion.set(why);
+    }
+
+    fn silence(&self, error: LinkError) -> Silence {
+        match error {
+            LinkError::Call(CallError::Myself) => Silence::Myself,
+            LinkError::Call(CallError::Never(why)) => Silence::Rejected(why),
+            LinkError::Call(CallError::Duplicate(node)) if node == broker(self.node) => {
+                Silence::Duplicate
+            }
+            error => Silence::Unreachable(error.to_string()),
         }
     }
 
@@ -332,7 +362,8 @@ impl Hub {
 
     /// Why the cluster does not take this node, if it does not.
     pub(crate) fn rejection(&self) -> Option<String> {
-        self.rejection.lock().clone()
+        let rejection = self.rejection.lock().clone();
+        rejection.or_else(|| self.expulsion.get().filter(|_| self.me.gateway).cloned())
     }
 
     pub(super) fn set_rejection(&self, why: Option<String>) {
@@ -435,13 +466,5 @@ impl Hub {
 impl Handler for Hub {
     fn call(&self, from: PeerName, body: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
         Box::pin(self.serve(from, body))
-    }
-}
-
-fn silence(error: LinkError) -> Silence {
-    match error {
-        LinkError::Call(CallError::Myself) => Silence::Myself,
-        LinkError::Call(CallError::Never(why)) => Silence::Rejected(why),
-        error => Silence::Unreachable(error.to_string()),
     }
 }

@@ -5,12 +5,14 @@
 //!  blank, seeds: a seed is a member ──> Join ──> follows the log (a learner, perhaps a voter later)
 //!               all seeds are blank ──> the lowest id makes a promise of a cluster id and its founders,
 //!                                       every founder stores it, and then the quorum is made
+//!  a gateway: a seed is a member ──> Join ──> follows the log (always a learner)
 //! ```
 //! A node stores at most one promise, before anything of Raft, and never another: so no two clusters
 //! can be made that share a founder, whatever crashes or races. [`founding`] decides, [`Hub`] answers.
 
 mod care;
 mod founding;
+mod gateway;
 mod hub;
 #[cfg(test)]
 mod tests;
@@ -20,6 +22,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use self::gateway::GatewayOptions;
 pub(crate) use self::{
     care::care,
     hub::{Hub, HubOptions},
@@ -52,6 +55,8 @@ pub struct ClusterOptions {
     pub directory_id: Uuid,
     /// Whether it may vote on metadata (`process.roles`).
     pub controller: bool,
+    /// Whether it is a gateway, and how it treats gateways as the leader.
+    pub gateways: GatewayOptions,
 }
 
 /// A cluster that is being made, or that a node has joined: stored before anything of Raft.
@@ -79,6 +84,9 @@ pub(crate) struct Hello {
     /// The highest level that the node supports.
     #[serde(default)]
     pub(crate) feature_level: FeatureLevel,
+    /// The level of its cluster.
+    #[serde(default)]
+    cluster_level: FeatureLevel,
 }
 
 /// What a node belongs to.
@@ -166,6 +174,7 @@ impl ClusterOptions {
             addr: self.address.clone(),
             directory_id: self.directory_id,
             controller: self.controller,
+            gateway: self.gateways.is_gateway,
         }
     }
 }
@@ -177,6 +186,7 @@ impl std::fmt::Debug for ClusterOptions {
             .field("address", &self.address)
             .field("directory_id", &self.directory_id)
             .field("controller", &self.controller)
+            .field("gateways", &self.gateways)
             .finish_non_exhaustive()
     }
 }

@@ -199,6 +199,15 @@ pub enum ApplyError {
         /// The current one.
         current: Option<Incarnation>,
     },
+    /// A gateway asks for the id of a broker or controller, or the reverse.
+    #[error(
+        "node id {node} is registered with another role; a gateway cannot share its id with a \
+         broker or controller"
+    )]
+    RoleConflict {
+        /// The id.
+        node: BrokerId,
+    },
     /// Another broker has registered that data directory.
     #[error("the data directory belongs to broker {owner}")]
     DirectoryTaken {

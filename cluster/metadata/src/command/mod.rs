@@ -6,6 +6,7 @@
 //! [`Command::feature_level`].
 
 mod answer;
+mod gateways;
 mod segments;
 mod stored;
 mod tier;
@@ -19,6 +20,7 @@ use uuid::Uuid;
 pub(crate) use self::stored::Envelope;
 pub use self::{
     answer::{Applied, ApplyError, Opened},
+    gateways::NewGateway,
     segments::{
         AlterIsr, Answer, BeginSeal, CommitSeal, EvictReplica, NewSegment, NextSegment, RemoveCopy,
         ReplacementSegment, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
@@ -115,6 +117,20 @@ pub enum Command {
     /// [`Applied::DeclaredLost`].
     UnregisterBroker {
         /// Which life of it.
+        member: Member,
+    },
+    /// Registers a gateway process, in place of any earlier one with its id. The same process again
+    /// gets the same answer, [`Applied::Registered`].
+    RegisterGateway {
+        /// The process.
+        gateway: NewGateway,
+        /// The incarnation that the process keeps, if it was removed while it was running. Rejected
+        /// if another process has its id.
+        resume: Option<Incarnation>,
+    },
+    /// Removes a gateway and its configs from the image. Answers [`Applied::BrokerChanged`].
+    RemoveGateway {
+        /// Which incarnation of it.
         member: Member,
     },
     /// Makes a topic whose partitions each have one active segment at offset 0, with an epoch above
@@ -363,6 +379,8 @@ impl Command {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
             Self::AlterPerBrokerConfigs { .. }
+            | Self::RegisterGateway { .. }
+            | Self::RemoveGateway { .. }
             | Self::AlterGroupConfigs { .. }
             | Self::AlterMqttRoutes { .. }
             | Self::CommitTier { .. }

@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use super::{
     Metrics, NodeId, QuorumNode, RaftLog,
+    gateways::role_conflict,
     network::{LinkError, broker},
     wire::Kind,
 };
@@ -90,6 +91,10 @@ fn admit(nodes: &BTreeMap<NodeId, QuorumNode>, request: &JoinRequest) -> Admissi
     }
     match nodes.get(node) {
         Some(known) if known == me => Admission::Known,
+        Some(known) if known.gateway != me.gateway => {
+            Admission::Rejected(role_conflict(*node, known.gateway))
+        }
+        Some(_) if me.gateway => Admission::Change,
         Some(known) if known.directory_id.is_nil() || known.directory_id == me.directory_id => {
             Admission::Change
         }
@@ -135,14 +140,20 @@ impl RaftLog {
             };
         }
         let mut nodes = nodes_of(&metrics);
-        if let Some(answer) = self.feature_level_objection(&request) {
+        let objection = self.feature_level_objection(&request);
+        if let Some(answer) = objection.or_else(|| self.role_objection(&request)) {
             return answer;
         }
         match admit(&nodes, &request) {
             Admission::Rejected(why) => return JoinAnswer::Refused(why),
             Admission::Known => {}
             Admission::Change => {
-                if let Some(answer) = self.objection(nodes.get(&request.node), &request).await {
+                let known = nodes.get(&request.node);
+                let objection = match known.filter(|known| known.gateway) {
+                    Some(known) => self.replacement_objection(known, &request).await,
+                    None => self.objection(known, &request).await,
+                };
+                if let Some(answer) = objection {
                     return answer;
                 }
                 let _admission = self.admission.lock().await;
@@ -154,6 +165,9 @@ impl RaftLog {
                 }
                 if let Some(answer) = self.feature_level_objection(&request) {
                     return answer;
+                }
+                if let Err(why) = self.vacate(request.node, known).await {
+                    return JoinAnswer::Later(why);
                 }
                 let changed = BTreeMap::from([(request.node, request.me)]);
                 nodes.extend(changed.clone());
@@ -182,7 +196,7 @@ impl RaftLog {
 
     /// Why a node may not be known by its address: another one answers there, or it runs twice, from two copies of
     /// one data directory. Who is silent has moved.
-    async fn objection(
+    pub(super) async fn objection(
         &self,
         known: Option<&QuorumNode>,
         request: &JoinRequest,
@@ -213,7 +227,7 @@ impl RaftLog {
     }
 
     /// The node that answers there, and what it says of itself unless it is this one.
-    async fn who_is_at(&self, address: &str) -> Option<(NodeId, Option<QuorumNode>)> {
+    pub(super) async fn who_is_at(&self, address: &str) -> Option<(NodeId, Option<QuorumNode>)> {
         let asked = self.links.ask(address, Kind::Hello, &(), HELLO_MAX);
         match asked.await {
             Ok(Hello { node, me, .. }) => Some((node, Some(me))),
@@ -248,6 +262,8 @@ impl RaftLog {
 
     /// The same as the leader.
     pub(super) async fn remove_here(&self, node: NodeId) -> Result<(), String> {
+        // Raft takes one change at a time, and many gateways may stop at once.
+        let _admission = self.admission.lock().await;
         let metrics = self.raft().metrics().borrow().clone();
         if !self.is_heard(&metrics) {
             return Err("no metadata leader is known".to_owned());
@@ -266,7 +282,10 @@ impl RaftLog {
         }
     }
 
-    async fn change(&self, change: ChangeMembers<NodeId, QuorumNode>) -> Result<(), String> {
+    pub(super) async fn change(
+        &self,
+        change: ChangeMembers<NodeId, QuorumNode>,
+    ) -> Result<(), String> {
         // A voter that is removed does not stay as a learner: its address and directory are free again.
         let changed = self
             .raft()
@@ -347,6 +366,7 @@ impl RaftLog {
                 address: node.addr.clone(),
                 voter: configs.iter().all(|voters| voters.contains(id)),
                 controller: node.controller,
+                gateway: node.gateway,
                 matched: progress.map(|matched| matched.map_or(0, |id| id.index)),
                 contact: contacts.get(id).copied().unwrap_or_default(),
             }
@@ -410,73 +430,10 @@ fn ready(metrics: &Metrics, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         .collect()
 }
 
-fn nodes_of(metrics: &Metrics) -> BTreeMap<NodeId, QuorumNode> {
+pub(super) fn nodes_of(metrics: &Metrics) -> BTreeMap<NodeId, QuorumNode> {
     let nodes = metrics.membership_config.nodes();
     nodes.map(|(id, node)| (*id, node.clone())).collect()
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn node(addr: &str, directory: u128) -> QuorumNode {
-        QuorumNode {
-            addr: addr.to_owned(),
-            directory_id: Uuid::from_u128(directory),
-            controller: true,
-        }
-    }
-
-    fn request(id: NodeId, me: QuorumNode) -> JoinRequest {
-        JoinRequest {
-            node: id,
-            me,
-            passed_on: false,
-            feature_level: FeatureLevel::LATEST,
-        }
-    }
-
-    #[test]
-    fn a_node_may_move_but_not_take_the_place_of_another() {
-        let nodes = BTreeMap::from([
-            (1, node("a:1", 1)),
-            (2, node("b:1", 2)),
-            (3, QuorumNode::default()),
-        ]);
-        let asks = |id, me| admit(&nodes, &request(id, me));
-        assert_eq!(asks(1, node("a:1", 1)), Admission::Known);
-        assert_eq!(asks(1, node("c:1", 1)), Admission::Change);
-        assert_eq!(asks(4, node("d:1", 4)), Admission::Change);
-        assert_eq!(asks(3, node("e:1", 3)), Admission::Change);
-        let refused = |answer| matches!(answer, Admission::Rejected(_));
-        assert!(refused(asks(1, node("a:1", 9))), "another directory");
-        assert!(refused(asks(4, node("d:1", 2))), "the directory of node 2");
-        assert!(refused(asks(4, node("", 4))), "no address");
-        assert!(refused(asks(4, node("d:1", 0))), "no directory");
-        assert!(refused(asks(u64::MAX, node("d:1", 4))), "no node id");
-    }
-
-    #[test]
-    fn voters_stay_odd() {
-        let set = |ids: std::ops::Range<u64>| ids.collect::<BTreeSet<_>>();
-        let add =
-            |voters, ready: u64, wanted| promotions(&set(0..voters), &set(10..10 + ready), wanted);
-        assert_eq!(add(1, 1, 3).len(), 0);
-        assert_eq!(add(1, 2, 3).len(), 2);
-        assert_eq!(add(1, 9, 3).len(), 2);
-        assert_eq!(add(3, 1, 5).len(), 0);
-        assert_eq!(add(3, 2, 5).len(), 2);
-        assert_eq!(add(2, 1, 3).len(), 1);
-        assert_eq!(add(3, 5, 3).len(), 0);
-    }
-
-    #[test]
-    fn what_old_stores_say_of_a_node_is_read() {
-        let old: QuorumNode = serde_json::from_str(r#"{"addr":""}"#).expect("old form");
-        assert_eq!(old, QuorumNode::default());
-        assert_eq!(
-            serde_json::to_string(&old).expect("encode"),
-            r#"{"addr":""}"#
-        );
-    }
-}
+mod tests;

@@ -8,6 +8,7 @@
 mod check;
 mod driver;
 mod election;
+mod gateways;
 mod heartbeat;
 mod log_store;
 mod members;
@@ -31,6 +32,7 @@ use uuid::Uuid;
 
 pub(crate) use self::{
     check::check,
+    gateways::Absences,
     members::{JoinAnswer, JoinRequest},
     network::{LinkError, Links, broker},
     node::{Begin, RaftLog, RaftOptions},
@@ -55,6 +57,9 @@ pub(crate) struct QuorumNode {
     /// Whether it may become a voter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) controller: bool,
+    /// Whether it is a gateway: a learner that keeps its log in memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) gateway: bool,
 }
 
 type Metrics = openraft::RaftMetrics<NodeId, QuorumNode>;

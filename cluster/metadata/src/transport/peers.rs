@@ -131,6 +131,7 @@ fn failed(error: PeerError) -> CallError {
         PeerError::Unreachable(Unreachable::Itself) => CallError::Myself,
         PeerError::Unreachable(Unreachable::Handshake(handshake)) => match handshake {
             HandshakeError::Itself => CallError::Myself,
+            HandshakeError::Duplicate { node } => CallError::Duplicate(node),
             // These are a matter of configuration: they do not heal by waiting.
             error @ (HandshakeError::Cluster { .. }
             | HandshakeError::Secret

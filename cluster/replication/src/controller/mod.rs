@@ -179,6 +179,11 @@ impl Controller {
         Ok(Self { inner })
     }
 
+    /// When this node sent the last heartbeat that a controller has answered.
+    pub(crate) fn last_answered(&self) -> Option<Duration> {
+        self.inner.answered.lock().map(|(_, at)| at)
+    }
+
     /// Stops to be the controller, and sends no more heartbeats.
     pub(crate) async fn close(&self) {
         self.inner.stop.cancel();

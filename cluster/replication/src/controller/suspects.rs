@@ -39,7 +39,9 @@ impl Suspects {
         self.nodes.retain(|id, _| image.brokers.contains_key(id));
         let mut has_news = false;
         for broker in image.brokers.values() {
-            let attempts = attempts(broker.id).unwrap_or(0);
+            // Nothing is left to report about a fenced gateway, and there may be many.
+            let is_over = broker.roles.gateway && broker.fenced;
+            let attempts = attempts(broker.id).filter(|_| !is_over).unwrap_or(0);
             let fresh = Known {
                 incarnation: broker.incarnation,
                 attempts,

@@ -13,7 +13,7 @@ impl Host {
     /// Marks this broker as draining, then seals what it leads and others can lead. What is not done
     /// in `limit` is sealed by the controller once this node is gone.
     pub(crate) async fn drain(&self, limit: Duration) {
-        if self.image().brokers.len() < 2 {
+        if self.image().stateful_nodes() < 2 {
             return;
         }
         let drain = async {

@@ -123,6 +123,7 @@ impl Registration<'_> {
             roles: Roles {
                 broker: self.config.cluster.roles.is_broker(),
                 controller: self.config.cluster.roles.is_controller(),
+                gateway: false,
             },
             intact: claim.intact,
             directory_life: claim.directory_life,

@@ -1,7 +1,10 @@
 //! Sessions of brokers, in the memory of the controller. Only transitions are committed: a broker
 //! whose session ends is fenced, one that is heard again in the same life is unfenced.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use mainstem_record::{BrokerId, Incarnation, Member};
 
@@ -121,6 +124,12 @@ impl Liveness {
 
     /// What has changed, against what the image says of all brokers.
     pub fn tick(&mut self, brokers: &[Registered], now: Duration) -> Vec<Transition> {
+        // The sessions of removed gateways. That of a registration that the image lacks so far is recent.
+        let registered: BTreeSet<Member> = brokers.iter().map(|broker| broker.member).collect();
+        self.sessions.retain(|id, it| {
+            let silent = now.saturating_sub(it.heard.unwrap_or(it.since));
+            silent < self.timeout || registered.contains(&Member::new(*id, it.incarnation))
+        });
         // A life that has come up since the last look.
         for broker in brokers {
             self.session(broker.member, self.looked);

@@ -110,6 +110,7 @@ impl Net {
             address: node.address.clone(),
             directory_id: name.directory_id,
             controller: node.controller,
+            gateways: Default::default(),
         };
         let started = Metadata::start_in_cluster(env.clone(), options, cluster);
         env.timeout(PATIENCE, started).await.expect("in time")

@@ -169,6 +169,7 @@ impl Cluster {
                 address: address(id),
                 directory_id,
                 controller: true,
+                gateways: Default::default(),
             };
             let options = MetadataOptions {
                 dir: PathBuf::new(),

@@ -264,6 +264,7 @@ async fn begin(env: Env, host: HostId, seeds: Vec<String>, disk: MemoryDisk) -> 
         address: address(host),
         directory_id,
         controller: true,
+        gateways: Default::default(),
     };
     let options = MetadataOptions {
         dir: PathBuf::new(),

@@ -1,0 +1,168 @@
+//! What a gateway makes of its seeds' answers: pure.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::founding::{Said, Silence, Step, duplicate, standing_cluster};
+use crate::{FeatureLevel, raft::NodeId};
+
+/// How long a gateway waits for the connections of another process with its id to close, and for a
+/// new cluster to raise its feature level. Connections to a dead host close after 3 s.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// What the metadata service has to know about gateways.
+#[derive(Clone, Copy, Debug)]
+pub struct GatewayOptions {
+    /// Whether this node is one.
+    pub is_gateway: bool,
+    /// How long a gateway may be unreachable before this node, as the leader, removes it.
+    pub registration_timeout: Duration,
+}
+
+/// Turns an obstacle that may be temporary into an error once it has lasted for [`PATIENCE`].
+#[derive(Debug, Default)]
+pub(super) struct Patience {
+    /// The obstacle, and when it was first seen.
+    obstacle: Option<(String, Duration)>,
+}
+
+impl Default for GatewayOptions {
+    /// Not a gateway, and none is ever removed.
+    fn default() -> Self {
+        Self {
+            is_gateway: false,
+            registration_timeout: Duration::MAX,
+        }
+    }
+}
+
+// === impl Patience ===
+
+impl Patience {
+    /// The next step of gateway `node`, which has not joined yet. Never [`Step::Found`].
+    pub(super) fn next(
+        &mut self,
+        node: NodeId,
+        said: &BTreeMap<String, Said>,
+        now: Duration,
+    ) -> Step {
+        let answers = said.values().flatten();
+        let level = answers.map(|hello| hello.cluster_level).max();
+        let step = match standing_cluster(said) {
+            Some(Step::Join(_)) if level < Some(FeatureLevel::V2) => {
+                let why = "gateways need feature level 2, but the cluster is at level 1; upgrade \
+                           all of its nodes first";
+                return self.endure(why.to_owned(), now);
+            }
+            Some(step) => step,
+            None => match (rejection(said), contest(node, said)) {
+                (Some(why), _) => Step::Reject(why),
+                (None, Some(why)) => return self.endure(why, now),
+                (None, None) => Step::Wait(waiting(said)),
+            },
+        };
+        self.obstacle = None;
+        step
+    }
+
+    /// Why gateway `node`, which has joined and hears no leader, must stop: another process has
+    /// taken its id.
+    pub(super) fn displaced(
+        &mut self,
+        node: NodeId,
+        said: &BTreeMap<String, Said>,
+        now: Duration,
+    ) -> Option<String> {
+        let Some(why) = contest(node, said) else {
+            self.obstacle = None;
+            return None;
+        };
+        match self.endure(why, now) {
+            Step::Reject(why) => Some(why),
+            _ => None,
+        }
+    }
+
+    fn endure(&mut self, why: String, now: Duration) -> Step {
+        let same = self.obstacle.take().filter(|(before, _)| *before == why);
+        let since = same.map_or(now, |(_, since)| since);
+        self.obstacle = Some((why.clone(), since));
+        match now.saturating_sub(since) < PATIENCE {
+            true => Step::Wait(why),
+            false => Step::Reject(why),
+        }
+    }
+}
+
+/// Why no seed will ever admit the gateway.
+fn rejection(said: &BTreeMap<String, Said>) -> Option<String> {
+    if said.values().all(|said| *said == Err(Silence::Myself)) {
+        return Some("a gateway needs another node in cluster.seeds".to_owned());
+    }
+    said.iter().find_map(|(seed, said)| match said {
+        Err(Silence::Rejected(why)) => Some(format!("seed {seed}: {why}")),
+        _ => None,
+    })
+}
+
+fn contest(node: NodeId, said: &BTreeMap<String, Said>) -> Option<String> {
+    let is_contested = said.values().any(|said| *said == Err(Silence::Duplicate));
+    is_contested.then(|| format!("{}; give each node its own node.id", duplicate(node)))
+}
+
+fn waiting(said: &BTreeMap<String, Said>) -> String {
+    let unreachable = said.iter().find_map(|(seed, said)| match said {
+        Err(Silence::Unreachable(why)) => Some(format!("seed {seed} is unreachable: {why}")),
+        _ => None,
+    });
+    unreachable.unwrap_or_else(|| "the seeds have not bootstrapped the cluster yet".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        cluster::{Hello, Standing},
+        raft::QuorumNode,
+    };
+
+    fn seed(standing: Standing, cluster_level: FeatureLevel) -> Said {
+        Ok(Hello {
+            node: 1,
+            me: QuorumNode::default(),
+            seeds: Vec::new(),
+            standing,
+            feature_level: FeatureLevel::LATEST,
+            cluster_level,
+        })
+    }
+
+    fn member(level: FeatureLevel) -> Said {
+        let cluster_id = "C".to_owned();
+        seed(Standing::Member { cluster_id }, level)
+    }
+
+    /// The steps at first and after [`PATIENCE`].
+    fn steps(answer: Said) -> [Step; 2] {
+        let said = BTreeMap::from([("a:1".to_owned(), answer)]);
+        let mut patience = Patience::default();
+        [Duration::ZERO, PATIENCE].map(|now| patience.next(9, &said, now))
+    }
+
+    #[test]
+    fn a_gateway_joins_a_cluster_and_waits_while_there_is_none() {
+        let joins = steps(member(FeatureLevel::V2));
+        assert!(matches!(joins, [Step::Join(_), Step::Join(_)]));
+        let down = Err(Silence::Unreachable("down".to_owned()));
+        for answer in [seed(Standing::Blank, FeatureLevel::V1), down] {
+            assert!(matches!(steps(answer), [Step::Wait(_), Step::Wait(_)]));
+        }
+        assert!(matches!(steps(Err(Silence::Myself)), [Step::Reject(_), _]));
+    }
+
+    #[test]
+    fn a_low_feature_level_and_a_used_id_become_errors() {
+        for answer in [member(FeatureLevel::V1), Err(Silence::Duplicate)] {
+            assert!(matches!(steps(answer), [Step::Wait(_), Step::Reject(_)]));
+        }
+    }
+}

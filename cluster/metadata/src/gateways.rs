@@ -1,0 +1,49 @@
+//! Gateways in the image.
+//!
+//! A gateway is an entry of [`Image::brokers`] with [`Roles::gateway`], so it has an incarnation and
+//! a session, and is fenced, as a broker is. No segment ever names it, so its entry can be removed.
+
+use mainstem_record::BrokerId;
+
+use crate::image::{Broker, Image, Roles};
+
+// === impl Roles ===
+
+impl Roles {
+    /// The roles of a gateway.
+    pub const GATEWAY: Self = Self {
+        controller: false,
+        broker: false,
+        gateway: true,
+    };
+
+    /// Whether the node has client listeners: a broker or a gateway.
+    pub fn serves_clients(self) -> bool {
+        self.broker || self.gateway
+    }
+}
+
+// === impl Image ===
+
+impl Image {
+    /// All registered gateways, by id.
+    pub fn gateways(&self) -> impl Iterator<Item = &Broker> {
+        self.brokers.values().filter(|node| node.roles.gateway)
+    }
+
+    /// The gateways that clients may be sent to, by id: neither fenced nor draining.
+    pub fn live_gateways(&self) -> impl Iterator<Item = &Broker> {
+        self.gateways()
+            .filter(|gateway| !gateway.fenced && !gateway.draining)
+    }
+
+    /// The registered gateway with this id.
+    pub fn gateway(&self, id: BrokerId) -> Option<&Broker> {
+        self.brokers.get(&id).filter(|node| node.roles.gateway)
+    }
+
+    /// The number of registered nodes that are not gateways.
+    pub fn stateful_nodes(&self) -> usize {
+        self.brokers.len() - self.gateways().count()
+    }
+}
