@@ -25,7 +25,7 @@ help: ## list the targets
 run: build ## build and run one node on 127.0.0.1, data in ./data
 	@exec "$(BINARY)" serve --data-dir ./data $(ARGS)
 
-cluster: build ## build and run three nodes (NODES) of one cluster on 127.0.0.1, data in ./data-cluster; Ctrl-C stops all
+cluster: build ## build and run three nodes (NODES, GATEWAYS) of one cluster on 127.0.0.1, data in ./data-cluster; Ctrl-C stops all
 	@BROKER_BINARY="$(BINARY)" exec ./scripts/cluster $(ARGS)
 
 build: tools ## build the optimised binary

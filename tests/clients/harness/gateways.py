@@ -4,6 +4,7 @@ A `Gateways` has the client methods of a `Cluster` (`bootstrap`, `librdkafka`, `
 gateways' addresses only. The gateways are not in `cluster.nodes`, so the cluster's own methods still mean its brokers.
 """
 
+import itertools
 from collections.abc import Mapping
 
 import paho.mqtt.client as paho
@@ -26,6 +27,7 @@ class Gateways:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.nodes: list[Node] = []
+        self.numbers = itertools.count(FIRST_ID)
 
     def __enter__(self) -> "Gateways":
         return self
@@ -35,7 +37,7 @@ class Gateways:
 
     def create(self, settings: Mapping[str, object] | None = None, node_id: int | None = None) -> Node:
         """A gateway that is not started, with its own directory and ports even if `node_id` is in use."""
-        number = FIRST_ID + len(self.nodes)
+        number = next(self.numbers)
         inherited = {key: value for key, value in self.cluster.nodes[1].settings.items() if key != "cluster.advertise"}
         node = Node(self.cluster, number, {**inherited, "process.roles": "gateway", **(settings or {})})
         if isinstance(self.cluster, SecuredCluster):
