@@ -12,7 +12,7 @@ use mainstem_record::PartitionId;
 use crate::{
     admin_command::{
         Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, mqtt::MqttAction,
-        quota::QuotaAction, user::UserAction,
+        quota::QuotaAction, tier::TierAction, user::UserAction,
     },
     init::InitArguments,
     log_command,
@@ -56,6 +56,8 @@ pub(crate) enum Command {
     Mqtt(Invocation<MqttAction>),
     /// Show the cluster state as a running node sees it.
     Cluster(Invocation<ClusterAction>),
+    /// Inspect and manage tiered storage.
+    Tier(Invocation<TierAction>),
     /// Inspect a node's log files, read-only. The node may be running or stopped.
     #[command(subcommand)]
     Log(LogCommand),

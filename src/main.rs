@@ -36,6 +36,7 @@ fn main() -> ExitCode {
         cli::Command::Ban(command) => command.run(),
         cli::Command::Mqtt(command) => command.run(),
         cli::Command::Cluster(command) => command.run(),
+        cli::Command::Tier(command) => command.run(),
         cli::Command::Log(command) => log_command::run(&command),
     }
 }

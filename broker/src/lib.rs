@@ -51,7 +51,7 @@ pub use crate::{
         offsets::{FoundOffset, OffsetQuery},
         produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified},
     },
-    tier::{TierDown, open_store},
+    tier::{TierDown, TierStatus, open_store, tier_status},
     topics::{
         CreatedTopic, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
         configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},

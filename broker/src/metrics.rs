@@ -8,10 +8,10 @@ use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
 use crate::{core::Core, groups::Groups};
 
 /// How often the gauges are refreshed.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most topics that get a label of their own; the rest count in the totals only.
-const TOPIC_LABELS_MAX: usize = 200;
+pub(crate) const TOPIC_LABELS_MAX: usize = 200;
 
 struct Gauges {
     partitions: IntGauge,
@@ -230,6 +230,6 @@ impl Gauges {
 }
 
 /// As a gauge has it.
-fn count(number: impl TryInto<i64>) -> i64 {
+pub(crate) fn count(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }

@@ -2,7 +2,7 @@
 //! and MQTT. It is served before anything else: a node may wait long for others, and must say so.
 //!
 //! ```text
-//! connection ─► routes ─► login ─► status, users, acls, quotas, bans, mqtt
+//! connection ─► routes ─► login ─► status, users, acls, quotas, bans, mqtt, tier
 //! (time, size)  (table)   (401, 403)
 //! ```
 //!
@@ -21,6 +21,7 @@ mod quotas;
 mod reply;
 mod routes;
 mod status;
+mod tier;
 mod users;
 
 use std::sync::{Arc, OnceLock};

@@ -19,7 +19,7 @@ use super::{
     mqtt::{self, act, inspect},
     quotas,
     reply::{Rejection, Reply, as_json},
-    status, users,
+    status, tier, users,
 };
 
 const ROUTES: &[Route] = &[
@@ -34,6 +34,7 @@ const ROUTES: &[Route] = &[
         now(status::cluster_of(call.admin()))
     }),
     read("/cluster/nodes", |call| now(status::nodes_of(call.admin()))),
+    read("/tier/status", |call| now(tier::status(&call))),
     read("/users", |call| Box::pin(users::list(call))),
     change("/users/add", |call| Box::pin(users::add(call))),
     change("/users/passwd", |call| Box::pin(users::passwd(call))),

@@ -1,5 +1,5 @@
 //! The commands that call a running node's admin listener: `user`, `acl`, `quota`, `ban`,
-//! `mqtt` and `cluster`. Each module has the arguments of one command and what it prints.
+//! `mqtt`, `cluster` and `tier`. Each module has the arguments of one command and what it prints.
 
 pub(crate) mod acl;
 pub(crate) mod ban;
@@ -11,6 +11,7 @@ mod options;
 mod output;
 pub(crate) mod quota;
 mod spelling;
+pub(crate) mod tier;
 pub(crate) mod user;
 
 use std::{

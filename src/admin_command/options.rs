@@ -14,7 +14,7 @@ use super::{CommandError, input};
 use crate::{cli::path, config_command};
 
 /// The commands that take these options.
-const COMMANDS: [&str; 6] = ["user", "acl", "quota", "ban", "mqtt", "cluster"];
+const COMMANDS: [&str; 7] = ["user", "acl", "quota", "ban", "mqtt", "cluster", "tier"];
 /// Those of the options that take a value.
 const VALUED_OPTIONS: [&str; 5] = [
     "--config",

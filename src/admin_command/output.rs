@@ -16,7 +16,24 @@ pub(super) fn show<T: Serialize>(
     value: &T,
     text: impl FnOnce(&T) -> Vec<String>,
 ) -> Result<ExitCode, CommandError> {
-    match show_or_fail(options, value, text) {
+    unless_closed(show_or_fail(options, value, text))
+}
+
+/// Prints one line per item: a JSON object with `--json`, and otherwise what `text` makes of it.
+pub(super) fn show_lines<T: Serialize>(
+    options: &ConnectionOptions,
+    items: &[T],
+    text: impl Fn(&T) -> String,
+) -> Result<ExitCode, CommandError> {
+    let lines = items.iter().map(|item| match options.json {
+        true => serde_json::to_string(item).map(|json| escape::json(&json)),
+        false => Ok(text(item)),
+    });
+    unless_closed(print(&lines.collect::<Result<Vec<_>, _>>()?))
+}
+
+fn unless_closed(printed: Result<ExitCode, CommandError>) -> Result<ExitCode, CommandError> {
+    match printed {
         // The reader has seen enough, as `head` does.
         Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             Ok(ExitCode::SUCCESS)
@@ -35,6 +52,10 @@ pub(super) fn show_or_fail<T: Serialize>(
         true => vec![escape::json(&serde_json::to_string_pretty(value)?)],
         false => text(value),
     };
+    print(&lines)
+}
+
+fn print(lines: &[String]) -> Result<ExitCode, CommandError> {
     let mut stdout = io::BufWriter::new(io::stdout().lock());
     let written = lines.iter().try_for_each(|line| writeln!(stdout, "{line}"));
     let written = written.and_then(|()| stdout.flush());

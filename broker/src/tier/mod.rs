@@ -5,6 +5,7 @@
 
 mod health;
 mod open;
+mod status;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +16,12 @@ use mainstem_tier::{Store, TierMetrics, TimedStore};
 use parking_lot::Mutex;
 
 use self::health::Health;
-pub use self::{health::TierDown, open::open_store};
+pub(crate) use self::status::tiered_topics;
+pub use self::{
+    health::TierDown,
+    open::open_store,
+    status::{TierStatus, tier_status},
+};
 use crate::core::{BrokerDeps, BrokerError, Core};
 
 /// The object store, its health and its metrics.
@@ -34,17 +40,17 @@ pub(crate) struct Tier {
 /// Starts the background work of tiering, on a node of any role.
 pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
     core.spawn("tier health", health::watch(core.clone(), tier.clone()));
+    core.spawn(
+        "tier gauges",
+        status::refresh_gauges(core.clone(), tier.clone()),
+    );
 }
 
 /// What does not work, for people: the store first, then partitions. Each line begins with `tier: `.
 pub(crate) fn degraded(core: &Core, image: &Image) -> Vec<String> {
-    let mut topics = image
-        .topics
-        .values()
-        .filter_map(|id| image.topic_by_id(*id));
     match core.tier() {
         Some(tier) => tier.degraded(image),
-        None if image.tier.store_marked && topics.any(|topic| topic.is_tiered()) => {
+        None if image.tier.store_marked && tiered_topics(image).next().is_some() => {
             let line = "tier: topics are tiered, but remote.log.storage.system.enable is false";
             vec![line.to_owned()]
         }

@@ -1,7 +1,7 @@
 """Tiered storage: object stores that can fail, the settings that use them, and `mainstem tier status`.
 
-A test takes `make_store(name)` or `S3Store(s3_server, prefix)` (see conftest.py), and passes the store's `settings()` to
-`make_broker` or `make_cluster`.
+A test takes `make_store(name)` or `S3Store(s3_server, prefix)` (see conftest.py), and passes the store's `settings()`
+to `make_broker` or `make_cluster`.
 """
 
 import atexit
@@ -13,7 +13,7 @@ import subprocess
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import quote
 from xml.etree import ElementTree
 
@@ -23,7 +23,6 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from .broker import Broker, binary, free_ports
-from .cluster import Cluster
 from .wait import until
 
 LIMIT_S = 60.0
@@ -45,6 +44,12 @@ QUICK = {
 KEPT_TOPIC = {"remote.storage.enable": "true", "segment.bytes": "16384"}
 # One that drops them once they are tiered.
 TOPIC = {**KEPT_TOPIC, "local.retention.bytes": "1"}
+
+
+class Target(Protocol):
+    """A node, a cluster or gateways."""
+
+    def librdkafka(self) -> Mapping[str, Any]: ...
 
 
 class Status(NamedTuple):
@@ -244,7 +249,7 @@ def wait_only_active(node: Broker, topic: str, partition: int = 0) -> Status:
 
 
 def wait_up(node: Broker) -> None:
-    until(lambda: node.metric("mainstem_tier_up") == 1, lambda: f"the store is up: {node.status()['degraded']}", LIMIT_S)
+    until(lambda: node.metric("mainstem_tier_up"), lambda: f"the store is up: {node.status()['degraded']}", LIMIT_S)
 
 
 def wait_degraded(node: Broker, reason: str = "") -> str:
@@ -264,7 +269,7 @@ def wait_degraded(node: Broker, reason: str = "") -> str:
 
 
 def create_topic(
-    target: Broker | Cluster, name: str, partitions: int = 1, config: Mapping[str, str] = TOPIC, replicas: int = -1
+    target: Target, name: str, partitions: int = 1, config: Mapping[str, str] = TOPIC, replicas: int = -1
 ) -> None:
     admin = AdminClient({**target.librdkafka(), "log_level": 0})
     new = NewTopic(name, partitions, replicas, config=dict(config))
@@ -276,7 +281,7 @@ def numbered(count: int, first: int = 0, size: int = 1000) -> list[bytes]:
     return [(b"%09d " % number * size)[:size] for number in range(first, first + count)]
 
 
-def produce(target: Broker | Cluster, topic: str, values: Iterable[bytes], partition: int = 0, **settings: Any) -> None:
+def produce(target: Target, topic: str, values: Iterable[bytes], partition: int = 0, **settings: Any) -> None:
     """In order and in batches of at most 8 kB, so that the segments of TOPIC roll often. All are acknowledged."""
     producer = Producer({**target.librdkafka(), "enable.idempotence": True, "batch.size": 8000, **settings})
     errors: list[object] = []
@@ -286,7 +291,7 @@ def produce(target: Broker | Cluster, topic: str, values: Iterable[bytes], parti
     assert not any(errors), next(error for error in errors if error)
 
 
-def consume(target: Broker | Cluster, topic: str, count: int, start: int = 0, partition: int = 0) -> list[bytes | None]:
+def consume(target: Target, topic: str, count: int, start: int = 0, partition: int = 0) -> list[bytes | None]:
     """The first `count` values from offset `start` on. OFFSET_OUT_OF_RANGE fails."""
     settings = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "error"}
     consumer = Consumer({**target.librdkafka(), **settings, "fetch.wait.max.ms": 100})

@@ -8,6 +8,7 @@ use mainstem_metadata::{ApplyError, FeatureLevel, Image, Topic, TopicOrigin};
 use crate::{
     core::Core,
     error_code::ErrorCode,
+    tier::tiered_topics,
     topics::{NewTopic, TopicError},
 };
 
@@ -101,12 +102,8 @@ pub(super) fn check_default_cleanup(image: &Image, policy: &str) -> Result<(), T
     if !policy.split(',').any(|word| word.trim() == "compact") {
         return Ok(());
     }
-    let mut topics = image
-        .topics
-        .values()
-        .filter_map(|id| image.topic_by_id(*id));
     // The caller may have no right to know the topic, so it is not named.
-    match topics.any(|topic| topic.is_tiered() && !topic.configs.contains_key("cleanup.policy")) {
+    match tiered_topics(image).any(|topic| !topic.configs.contains_key("cleanup.policy")) {
         true => invalid(
             "log.cleanup.policy would compact tiered topics: set cleanup.policy=delete on them first",
         ),
