@@ -3,6 +3,7 @@
 //! [`Tier`] exists only with `remote.log.storage.system.enable`. Everything that uses the store gets it
 //! from [`Tier::store`], which fails unless `store.json` named this cluster at the last health check.
 
+pub(crate) mod describe;
 mod health;
 mod open;
 mod status;

@@ -58,6 +58,7 @@ pub use compaction::{CompactError, CompactOptions, Compaction, Replacement};
 pub use error::{AppendError, FormatDamage, JournalDamage, LogError, PartitionError, ReadError};
 pub use event::{EVENTS_MAX, LogEvent, PartitionFailure, RollReason, ShardFailure, ShardHealth};
 pub use integrity::damage::{Damage, DamageKind};
+pub use integrity::digest::{CHUNK_BYTES, SegmentHasher};
 pub use log::Log;
 pub use options::LogOptions;
 pub use partition::append::{
@@ -70,8 +71,11 @@ pub use partition::spec::{
     SegmentInfo, SegmentSpec,
 };
 pub use partition::subscribers::{Progress, Subscription};
-pub use partition::{Highest, Hits, Lookup, Partition, SegmentCopy, Sought, TimeFound};
+pub use partition::{
+    Export, Highest, Hits, Lookup, Partition, SegmentCopy, Sought, TimeFound, find_in_batch,
+};
 pub use producer_state::aborted::AbortedTransaction;
+pub use segment::exported::{SegmentDictionary, SegmentIndex};
 pub use segment::labels::{Label, Labeller, Labels};
 
 /// The header of a QoS 2 record that holds its identity; its value is [`Qos2Id::to_header`].

@@ -3,14 +3,27 @@
 //! Like the log, this crate reads neither metadata nor the configuration. The broker decides what is
 //! uploaded, dropped and deleted.
 
+mod format;
 mod key;
+mod listing;
+mod manifest;
 mod marker;
 mod metrics;
+mod pack;
 mod store;
+mod verify;
 
+pub use format::{Flaw, ObjectError};
 pub use key::{Key, Kind};
+pub use listing::{Listing, list_partitions};
+pub use manifest::{
+    Entry, MANIFEST_BYTES_MAX, Manifest, Origin, Overlap, PAGE_ENTRIES, PageSource, PageSummary,
+    Part, TopicDescription, Written,
+};
 pub use marker::{Marker, MarkerError};
 pub use metrics::TierMetrics;
+pub use pack::{PackCheck, PackError, PackSegment, read_pack_entries, verify_pack, write_pack};
 pub use store::{
     DirectoryStore, Object, Page, S3Keys, S3Options, S3Store, Store, StoreError, TimedStore, Upload,
 };
+pub use verify::{Progress, Report, VerifyError, verify_store};

@@ -12,7 +12,7 @@ use twox_hash::XxHash3_128;
 use crate::segment::scan::read_range;
 
 /// Bytes of one chunk.
-pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
+pub const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The digest of a file that grows.
 #[derive(Clone)]
@@ -26,6 +26,9 @@ pub(crate) struct Digest {
     /// of its beginning was known. Its entry among `chunks`, if it has one, means nothing.
     unread: Option<usize>,
 }
+
+/// Computes the digest of a segment from its bytes.
+pub struct SegmentHasher(Digest);
 
 /// The last chunk, if it is not complete.
 #[derive(Clone)]
@@ -66,6 +69,26 @@ pub(crate) fn chunk_is(
     let range = chunk_range(chunk as u64, bytes);
     let read = read_range(file, range.start, range.end)?;
     Ok(read.len() as u64 == range.end - range.start && XxHash3_128::oneshot(&read) == digest)
+}
+
+// === impl SegmentHasher ===
+
+impl Default for SegmentHasher {
+    fn default() -> Self {
+        Self(Digest::new())
+    }
+}
+
+impl SegmentHasher {
+    /// Adds the bytes that follow.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// The digest, as in [`crate::SealInfo::digest`].
+    pub fn finish(self) -> u128 {
+        digest_of_chunks(&self.0.chunks().unwrap_or_default())
+    }
 }
 
 // === impl Digest ===

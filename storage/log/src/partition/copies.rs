@@ -264,7 +264,7 @@ fn lacking(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, PartitionErro
     found.cloned().ok_or(PartitionError::CannotCopy(id))
 }
 
-fn damaged(segment: &Segment) -> ReadError {
+pub(super) fn damaged(segment: &Segment) -> ReadError {
     ReadError::Damaged {
         segment: segment.id,
         base: segment.base,

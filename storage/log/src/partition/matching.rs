@@ -22,12 +22,6 @@ use crate::{
     },
 };
 
-/// The most batches that are looked up at once; more are read like any others.
-const HITS_MAX: usize = 65_536;
-
-/// If more than one of so many batches has what is looked for, reading all is as good.
-const NARROW_PART: usize = 4;
-
 /// What a look-up has found; see [`super::Partition::matching`].
 #[derive(Debug, Clone)]
 pub enum Lookup {
@@ -128,15 +122,11 @@ pub(super) async fn matching(
                 None
             }
         };
-        let found = dictionary.and_then(|dictionary| dictionary.find(matches));
-        let narrow = found.filter(|found| {
-            let hits = found.positions.len();
-            hits <= HITS_MAX && hits.saturating_mul(NARROW_PART) <= found.batches as usize
-        });
-        Ok(match narrow {
-            Some(found) => Lookup::Hits(Hits {
+        let found = dictionary.and_then(|dictionary| dictionary.find_few(matches));
+        Ok(match found {
+            Some(positions) => Lookup::Hits(Hits {
                 segment,
-                positions: found.positions.into(),
+                positions: positions.into(),
                 end,
             }),
             None => Lookup::All(end),

@@ -7,6 +7,7 @@ mod copy;
 mod cut;
 mod digest_at;
 mod estimate;
+mod export;
 mod matching;
 pub(crate) mod moved;
 mod producer_snapshot;
@@ -49,8 +50,9 @@ use crate::{
 };
 
 pub use copy::SegmentCopy;
+pub use export::Export;
 pub use matching::{Hits, Lookup};
-pub use time::{Highest, Sought, TimeFound};
+pub use time::{Highest, Sought, TimeFound, find_in_batch};
 
 /// A partition of the log. Cheap to clone.
 #[derive(Clone)]

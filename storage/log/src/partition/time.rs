@@ -282,6 +282,24 @@ fn walk(
     Ok(None)
 }
 
+/// The sought record among those of one batch that are in `offsets`; `None` if the batch is corrupt.
+pub fn find_in_batch(
+    batch: &[u8],
+    sought: Sought,
+    offsets: std::ops::Range<Offset>,
+    decompressed_bytes_max: usize,
+) -> Option<TimeFound> {
+    let range = Range {
+        start: offsets.start,
+        end: offsets.end,
+        decompressed_bytes_max,
+    };
+    match sought {
+        Sought::AtLeast(at_least) => first_in(batch, at_least, range).ok(),
+        Sought::Highest => max_of(batch, range).ok(),
+    }
+}
+
 /// The first record of a batch that is in the range and new enough.
 fn first_in(batch: &[u8], at_least: TimestampMs, range: Range) -> Result<TimeFound, BadBatch> {
     let records = records(batch, range.decompressed_bytes_max).map_err(|_| BadBatch)?;

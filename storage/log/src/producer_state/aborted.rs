@@ -64,6 +64,16 @@ impl AbortedList {
         self.list.push(aborted);
     }
 
+    /// Adds others. Of two with the same marker, the one that begins earlier stays.
+    pub(crate) fn merge(&mut self, others: &[AbortedTransaction]) {
+        let spans = others.iter().map(AbortedTransaction::span);
+        self.span_max = spans.fold(self.span_max, i64::max);
+        self.list.extend_from_slice(others);
+        self.list
+            .sort_unstable_by_key(|it| (it.last_offset, it.first_offset));
+        self.list.dedup_by_key(|it| it.last_offset);
+    }
+
     /// Removes those whose marker is at or above `end`.
     pub(crate) fn truncate(&mut self, end: Offset) {
         self.list.truncate(self.below(end));

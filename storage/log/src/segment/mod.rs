@@ -1,6 +1,7 @@
 //! A segment of a partition, as readers and the shard share it.
 
 pub(crate) mod active;
+pub(crate) mod exported;
 pub(crate) mod file_pool;
 pub(crate) mod index;
 pub(crate) mod index_file;

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use mainstem_env::{File, Fs, OpenMode};
-use mainstem_record::{BatchHeader, records};
+use mainstem_record::{BatchHeader, SegmentId, records};
 
 use super::{SEALED_BYTES_PER_SECOND, pause};
 use crate::{
@@ -62,18 +62,28 @@ impl Log {
         }
         made
     }
+
+    /// Whether sealed segment `id` has its dictionary, or is not going to get one.
+    pub fn is_dictionary_settled(&self, partition: &Partition, id: SegmentId) -> bool {
+        let segment = partition.shared().segment(id);
+        let is_due = segment.is_some_and(|segment| needs_dictionary(&segment, self.tools()));
+        let labeller = || self.labels()?.labeller(partition.id());
+        !is_due || labeller().is_none()
+    }
 }
 
 /// The sealed segments of a partition that nobody has tried to make a dictionary of.
 fn unlabelled(partition: &Partition, tools: &Tools) -> Vec<Arc<Segment>> {
-    let bytes_min = tools.options.dictionary_segment_bytes_min;
     let chain = partition.shared().chain.read();
-    let without = chain.iter().filter(|segment| {
-        let state = segment.state.read();
-        let is_here = state.end.is_some() && segment.held;
-        is_here && state.bytes >= bytes_min && segment.labelled() == Labelled::NotYet
-    });
+    let without = chain.iter().filter(|it| needs_dictionary(it, tools));
     without.cloned().collect()
+}
+
+fn needs_dictionary(segment: &Segment, tools: &Tools) -> bool {
+    let state = segment.state.read();
+    let is_here = state.end.is_some() && segment.held;
+    let is_large = state.bytes >= tools.options.dictionary_segment_bytes_min;
+    is_here && is_large && segment.labelled() == Labelled::NotYet
 }
 
 /// Whether a dictionary was made. A failure is logged and tried again later: it costs reads, no

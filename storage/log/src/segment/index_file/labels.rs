@@ -26,6 +26,12 @@ const LABEL_BYTES_MAX: usize = 64 << 10;
 /// The memory that a label takes besides its bytes and its postings, about.
 const LABEL_OVERHEAD_BYTES: usize = 96;
 
+/// The most batches that are looked up at once; more are read like any others.
+const HITS_MAX: usize = 65_536;
+
+/// If more than one of so many batches has what is looked for, reading all is as good.
+const NARROW_PART: usize = 4;
+
 /// A dictionary as it lies in the file, its checksum known to be right.
 #[derive(Debug)]
 pub(crate) struct Dictionary {
@@ -193,6 +199,14 @@ impl Dictionary {
         positions.sort_unstable();
         positions.dedup();
         fields.0.is_empty().then_some(Found { positions, batches })
+    }
+
+    /// The positions that [`Dictionary::find`] returns, if they are few enough to be read one by one.
+    pub(crate) fn find_few(&self, matches: impl FnMut(&[u8]) -> bool) -> Option<Vec<u32>> {
+        let Found { positions, batches } = self.find(matches)?;
+        let hits = positions.len();
+        let are_few = hits <= HITS_MAX && hits.saturating_mul(NARROW_PART) <= batches as usize;
+        are_few.then_some(positions)
     }
 
     fn body(&self) -> Option<Fields<'_>> {

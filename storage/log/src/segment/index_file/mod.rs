@@ -312,9 +312,19 @@ pub(crate) fn read_labels(
 
 /// The parity in a file, if there is one.
 pub(crate) fn parity(file: &[u8]) -> Result<Option<&[u8]>, IndexFileError> {
+    find_section(file, TAG_PARITY)
+}
+
+/// The dictionary in a file, if there is one.
+pub(crate) fn labels(file: &[u8]) -> Result<Option<&[u8]>, IndexFileError> {
+    find_section(file, TAG_LABELS)
+}
+
+fn find_section(file: &[u8], wanted: u32) -> Result<Option<&[u8]>, IndexFileError> {
     let mut fields = checked(file)?;
     while !fields.0.is_empty() {
-        if let (TAG_PARITY, payload) = next_section(&mut fields)? {
+        let (tag, payload) = next_section(&mut fields)?;
+        if tag == wanted {
             return Ok(Some(payload));
         }
     }

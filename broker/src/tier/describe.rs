@@ -1,0 +1,58 @@
+//! What a manifest records of the metadata, for a restore. Pure but for the clock.
+
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_env::Env;
+use mainstem_metadata::{Image, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute};
+use mainstem_tier::{Origin, TopicDescription};
+use serde::{Deserialize, Serialize};
+
+/// [`TopicDescription::details`]. Unknown fields are ignored, so a later version may add some.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Details {
+    pub(super) origin: TopicOrigin,
+    /// All MQTT routes, since any of them may decide the MQTT topic of a record. Their boundaries have
+    /// only this topic's offsets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) routes: Vec<MqttRoute>,
+    /// Of the overflow topic: the first levels that are stored in it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) overflow_levels: Vec<String>,
+}
+
+/// The description of a topic. A partition whose manifest has another one commits a new manifest.
+pub(crate) fn describe(image: &Image, topic: &Topic) -> TopicDescription {
+    let routes = image.mqtt_routes.all().iter().map(|route| {
+        let mut route = MqttRoute::clone(route);
+        for boundary in route.removed.iter_mut().chain([&mut route.added]) {
+            boundary.offsets.retain(|id, _| *id == topic.id);
+        }
+        route
+    });
+    let mut details = Details {
+        origin: topic.origin,
+        routes: routes.collect(),
+        overflow_levels: Vec::new(),
+    };
+    if topic.name == OVERFLOW_TOPIC {
+        let levels = image.routes.iter();
+        let levels = levels.filter(|(_, route)| route.target == RouteTarget::Overflow);
+        details.overflow_levels = levels.map(|(level, _)| level.clone()).collect();
+    }
+    TopicDescription {
+        name: topic.name.clone(),
+        partitions: i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX),
+        replication_factor: topic.replication_factor,
+        configs: topic.configs.clone().into_iter().collect(),
+        details: serde_json::to_string(&details).expect("all map keys are strings"),
+    }
+}
+
+/// The origin of a manifest that is written from `image`.
+pub(crate) fn origin(env: &Env, image: &Image) -> Origin {
+    Origin {
+        cluster_id: image.cluster_id.clone(),
+        metadata_version: image.version,
+        wall_ms: env.wall_ms(),
+        next_producer_id: image.next_producer_id,
+    }
+}

@@ -1,0 +1,263 @@
+//! What packs, manifests and pages share: their frame, their fields and their errors.
+//!
+//! ```text
+//! magic [4]  version u32  body  crc32c u32
+//! ```
+//! Numbers are little-endian, and the checksum covers everything before it.
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use twox_hash::XxHash3_128;
+use uuid::Uuid;
+
+use crate::{
+    key::{Key, Kind},
+    store::{Store, StoreError},
+};
+
+const VERSION: u32 = 1;
+
+/// Bytes of a frame without its body.
+pub(crate) const FRAME_BYTES: usize = 12;
+
+/// Bytes of an encoded [`Key`].
+pub(crate) const KEY_BYTES: usize = 16 + 4 + 8 + 16;
+
+/// The highest offset or sequence number that is read, so that sums of them cannot overflow.
+pub(crate) const NUMBER_MAX: i64 = 1 << 62;
+
+/// What is wrong with an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Flaw {
+    /// The store answers that it does not exist.
+    #[error("missing")]
+    Missing,
+    /// It ends too early.
+    #[error("truncated")]
+    Truncated,
+    /// Another version of Mainstem wrote it.
+    #[error("unsupported format version {0}: this version reads only {VERSION}")]
+    Version(u32),
+    /// Its own checksum is wrong.
+    #[error("checksum mismatch")]
+    Checksum,
+    /// It does not have the digest that the metadata or the manifest records.
+    #[error("digest mismatch")]
+    Digest,
+    /// Its fields are impossible, or belong to another object.
+    #[error("malformed")]
+    Malformed,
+    /// A part of one segment of a pack is truncated or does not have its digest.
+    #[error("corrupt {part} of the segment at offset {base}")]
+    Segment {
+        /// The segment's first offset.
+        base: Offset,
+        /// `header`, `batches`, `index` or `dictionary`.
+        part: &'static str,
+    },
+}
+
+/// Why an object could not be read or written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ObjectError {
+    /// The store did not answer; nothing is known of the object.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The store answered, but not with what was written.
+    #[error("{key}: {flaw}")]
+    Damaged {
+        /// The object.
+        key: Key,
+        /// What is wrong with it.
+        flaw: Flaw,
+    },
+}
+
+/// Reads fields off the front of a body.
+pub(crate) struct Fields<'a>(&'a [u8]);
+
+// === impl Flaw ===
+
+impl Flaw {
+    /// The error of an object with this flaw.
+    pub fn of(self, key: Key) -> ObjectError {
+        ObjectError::Damaged { key, flaw: self }
+    }
+}
+
+// === impl ObjectError ===
+
+impl ObjectError {
+    /// The error of a failed request for `key`.
+    pub fn of_request(key: Key, error: StoreError) -> Self {
+        match error {
+            StoreError::NotFound => Flaw::Missing.of(key),
+            StoreError::Unavailable(why) => Self::Unavailable(why),
+        }
+    }
+}
+
+/// The digest of a manifest, a page, an index or a dictionary.
+pub(crate) fn digest(bytes: &[u8]) -> u128 {
+    XxHash3_128::oneshot(bytes)
+}
+
+/// Reads a range of an object.
+pub(crate) async fn get(
+    store: &dyn Store,
+    key: Key,
+    range: Range<u64>,
+) -> Result<Bytes, ObjectError> {
+    let read = store.get(&key.to_string(), range).await;
+    read.map_err(|error| ObjectError::of_request(key, error))
+}
+
+/// Writes a small object, and reads it back.
+pub(crate) async fn put_verified(
+    store: &dyn Store,
+    key: Key,
+    bytes: Bytes,
+) -> Result<(), ObjectError> {
+    let put = store.put(&key.to_string(), bytes.clone()).await;
+    put.map_err(|error| ObjectError::Unavailable(error.to_string()))?;
+    match get(store, key, 0..bytes.len() as u64 + 1).await? == bytes {
+        true => Ok(()),
+        false => Err(Flaw::Digest.of(key)),
+    }
+}
+
+fn magic(kind: Kind) -> [u8; 4] {
+    match kind {
+        Kind::Manifest => *b"MSMF",
+        Kind::Page => *b"MSPG",
+        Kind::Pack => *b"MSPK",
+    }
+}
+
+/// A frame around what `body` writes.
+pub(crate) fn frame(kind: Kind, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut out = magic(kind).to_vec();
+    out.put_u32_le(VERSION);
+    body(&mut out);
+    out.put_u32_le(crc32c::crc32c(&out));
+    out.into()
+}
+
+/// What `body` reads from a frame, if it reads all of it.
+pub(crate) fn unframe<T>(
+    kind: Kind,
+    bytes: &[u8],
+    body: impl FnOnce(&mut Fields<'_>) -> Option<T>,
+) -> Result<T, Flaw> {
+    let framed = bytes.split_last_chunk::<4>();
+    let (covered, crc) = framed
+        .filter(|_| bytes.len() >= FRAME_BYTES)
+        .ok_or(Flaw::Truncated)?;
+    if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
+        return Err(Flaw::Checksum);
+    }
+    let mut fields = Fields(covered);
+    if fields.array() != Some(magic(kind)) {
+        return Err(Flaw::Malformed);
+    }
+    match fields.u32().ok_or(Flaw::Truncated)? {
+        VERSION => {}
+        other => return Err(Flaw::Version(other)),
+    }
+    let read = body(&mut fields);
+    read.filter(|_| fields.0.is_empty()).ok_or(Flaw::Malformed)
+}
+
+pub(crate) fn put_key(out: &mut Vec<u8>, key: Key) {
+    out.put_slice(key.partition.topic.0.as_bytes());
+    out.put_i32_le(key.partition.index.0);
+    out.put_u64_le(key.seq);
+    out.put_slice(key.id.as_bytes());
+}
+
+/// Writes a count or a length. What is counted fits an object of far less than 4 GiB.
+pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
+    out.put_u32_le(u32::try_from(count).unwrap_or(u32::MAX));
+}
+
+pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
+    put_count(out, text.len());
+    out.put_slice(text.as_bytes());
+}
+
+// === impl Fields ===
+
+impl Fields<'_> {
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (field, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*field)
+    }
+
+    pub(crate) fn i16(&mut self) -> Option<i16> {
+        self.0.try_get_i16_le().ok()
+    }
+
+    pub(crate) fn i32(&mut self) -> Option<i32> {
+        self.0.try_get_i32_le().ok()
+    }
+
+    pub(crate) fn u32(&mut self) -> Option<u32> {
+        self.0.try_get_u32_le().ok()
+    }
+
+    pub(crate) fn i64(&mut self) -> Option<i64> {
+        self.0.try_get_i64_le().ok()
+    }
+
+    pub(crate) fn u128(&mut self) -> Option<u128> {
+        self.0.try_get_u128_le().ok()
+    }
+
+    pub(crate) fn uuid(&mut self) -> Option<Uuid> {
+        self.array().map(Uuid::from_bytes)
+    }
+
+    /// A `u64` of at most `max`.
+    pub(crate) fn up_to(&mut self, max: u64) -> Option<u64> {
+        self.0.try_get_u64_le().ok().filter(|it| *it <= max)
+    }
+
+    /// A number from 0 to [`NUMBER_MAX`].
+    pub(crate) fn number(&mut self) -> Option<i64> {
+        self.i64().filter(|it| (0..=NUMBER_MAX).contains(it))
+    }
+
+    pub(crate) fn offset(&mut self) -> Option<Offset> {
+        self.number().map(Offset)
+    }
+
+    pub(crate) fn key(&mut self, kind: Kind) -> Option<Key> {
+        Some(Key {
+            partition: PartitionId {
+                topic: TopicId(self.uuid()?),
+                index: PartitionIndex(self.i32().filter(|index| *index >= 0)?),
+            },
+            seq: self.number()?.unsigned_abs(),
+            id: self.uuid()?,
+            kind,
+        })
+    }
+
+    pub(crate) fn text(&mut self) -> Option<String> {
+        let length = self.u32()? as usize;
+        let (text, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        str::from_utf8(text).ok().map(str::to_owned)
+    }
+
+    /// A count and as many items. Memory grows with what is read, not with the count.
+    pub(crate) fn list<T, C: FromIterator<T>>(
+        &mut self,
+        mut item: impl FnMut(&mut Self) -> Option<T>,
+    ) -> Option<C> {
+        (0..self.u32()?).map(|_| item(self)).collect()
+    }
+}

@@ -1,0 +1,94 @@
+//! Finding entries by offset and by time.
+//!
+//! Each search takes the offset `from` at which records begin to count, and ignores the entries that
+//! end at or below it. It loads one page at most, and one more if `from` is inside a page.
+
+use mainstem_record::{Offset, TimestampMs};
+
+use super::{Entry, Manifest, PageSource, PageSummary};
+
+/// The entries that end above `offset`.
+pub(super) fn ending_above(entries: &[Entry], offset: Offset) -> &[Entry] {
+    let below = entries.partition_point(|entry| entry.end <= offset);
+    entries.get(below..).unwrap_or_default()
+}
+
+impl Manifest {
+    /// The entry that holds `from`, or else the next one.
+    pub async fn at<P: PageSource + ?Sized>(
+        &self,
+        from: Offset,
+        source: &P,
+    ) -> Result<Option<Entry>, P::Error> {
+        self.at_time(TimestampMs(i64::MIN), from, source).await
+    }
+
+    /// The entry of [`Manifest::at`] and those after it in the same page, or in the manifest itself.
+    pub async fn run_at<P: PageSource + ?Sized>(
+        &self,
+        from: Offset,
+        source: &P,
+    ) -> Result<Vec<Entry>, P::Error> {
+        Ok(match self.pages_above(from).first() {
+            Some(first) => ending_above(first.covered(&source.page(first).await?), from).to_vec(),
+            None => ending_above(&self.entries, from).to_vec(),
+        })
+    }
+
+    /// The first entry with a timestamp of at least `at_least`. If it holds `from`, that record may be
+    /// below `from`: the caller then continues at the entry's end.
+    pub async fn at_time<P: PageSource + ?Sized>(
+        &self,
+        at_least: TimestampMs,
+        from: Offset,
+        source: &P,
+    ) -> Result<Option<Entry>, P::Error> {
+        let first_of = |entries: &[Entry]| {
+            let mut entries = ending_above(entries, from).iter();
+            entries.find(|it| it.max_timestamp >= at_least).copied()
+        };
+        for summary in self.pages_above(from) {
+            if summary.max_timestamp >= at_least
+                && let Some(entry) = first_of(summary.covered(&source.page(summary).await?))
+            {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(first_of(&self.entries))
+    }
+
+    /// The entries that may hold the first record with the highest timestamp, oldest first: one, or two
+    /// if the highest timestamp of the first may be below `from`.
+    pub async fn highest<P: PageSource + ?Sized>(
+        &self,
+        from: Offset,
+        source: &P,
+    ) -> Result<Vec<Entry>, P::Error> {
+        let is_inside_page = self
+            .pages_above(from)
+            .first()
+            .is_some_and(|it| it.base < from);
+        let first_run = match is_inside_page {
+            true => self.run_at(from, source).await?,
+            false => Vec::new(),
+        };
+        let listed = || first_run.iter().chain(ending_above(&self.entries, from));
+        let whole_pages = self.pages.iter().filter(|page| page.base >= from);
+        let whole = listed().filter(|entry| entry.base >= from);
+        let whole = whole.map(|entry| entry.max_timestamp);
+        let top = whole.chain(whole_pages.map(|it| it.max_timestamp)).max();
+        let partial = listed().next().filter(|entry| entry.base < from);
+        let mut found: Vec<Entry> = Vec::new();
+        found.extend(partial.filter(|entry| Some(entry.max_timestamp) >= top));
+        if let Some(top) = top {
+            let from = partial.map_or(from, |entry| entry.end);
+            found.extend(self.at_time(top, from, source).await?);
+        }
+        Ok(found)
+    }
+
+    fn pages_above(&self, offset: Offset) -> &[PageSummary] {
+        let below = self.pages.partition_point(|page| page.end <= offset);
+        self.pages.get(below..).unwrap_or_default()
+    }
+}
