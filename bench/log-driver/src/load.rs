@@ -148,6 +148,7 @@ impl Layout {
             id,
             name: id.into(),
             log_start: Offset(0),
+            tier_end: Offset(0),
             segments: segments.collect(),
             settings: settings(self.policy.of(index)),
             role: Role::Leader(Commit::Own),

@@ -31,5 +31,5 @@ pub mod wire;
 
 pub use controller::{Counts, NewPartitions, PlaceError};
 pub use host::{Lag, RollError};
-pub use repair::TooFewCopies;
+pub use repair::{TieredIndexes, TooFewCopies};
 pub use replication::{NotLed, Policies, Replication, ReplicationDeps, ReplicationError};

@@ -21,7 +21,7 @@ use crate::{
     controller::{Controller, ControllerDeps, Counts, NewPartitions, PlaceError, Placer},
     gateway::Gateway,
     host::{Host, HostParts, Lag, LocalParty, Registration, RollError},
-    repair::{Repair, RepairOptions, TooFewCopies},
+    repair::{Repair, RepairOptions, TieredIndexes, TooFewCopies},
     stream::{StreamOptions, Streams},
 };
 
@@ -213,6 +213,11 @@ impl Replication {
             repair,
             gateway,
         })
+    }
+
+    /// Makes the object store the last source of producer state (R43). Only the first call counts.
+    pub fn set_tiered_indexes(&self, indexes: Box<dyn TieredIndexes>) {
+        self.repair.set_tiered_indexes(indexes);
     }
 
     /// This broker, in this life.

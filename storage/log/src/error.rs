@@ -189,7 +189,7 @@ pub enum ReadError {
     /// The records are of a segment that is not on this node.
     #[error("segment {segment} is not stored on this node")]
     NotHeld {
-        /// The segment.
+        /// The segment; nil below the local start, where only the object store has records.
         segment: SegmentId,
         /// The offset after it; `None` if it is not sealed.
         end: Option<Offset>,

@@ -52,7 +52,9 @@ impl Host {
                 return Ok(());
             };
             let sealed = record.segments.iter().find(|sealed| sealed.id == last.id);
-            self.step(hosted, image, (&last, sealed.or(merged)), next)
+            let sealed = sealed.or(merged);
+            let ended = how_it_ended(hosted, record, (&last, sealed), next);
+            self.step(hosted, image, (&last, sealed, ended), next)
                 .await?;
         }
     }
@@ -118,7 +120,7 @@ impl Host {
         &self,
         hosted: &Hosted,
         image: &Image,
-        (last, sealed): (&SegmentInfo, Option<&SegmentRecord>),
+        (last, sealed, ended): (&SegmentInfo, Option<&SegmentRecord>, Ended),
         next: &SegmentRecord,
     ) -> Result<(), NotReconciled> {
         let me = self.me();
@@ -126,22 +128,6 @@ impl Host {
         let holds_next = next.state.is_open() && (spec::is_held(image, next, me) || recruited);
         let mut next_spec = spec::segment_spec(next, holds_next);
         next_spec.end = None;
-        let ended = match sealed {
-            Some(merged) if merged.id != last.id => {
-                end_in(merged, last, hosted.log().ends().log_end)
-            }
-            sealed => {
-                let end = sealed.and_then(|sealed| sealed.end);
-                let end = end.unwrap_or_else(|| end_without_record(hosted, last, next));
-                Ended {
-                    end,
-                    chain_end: end,
-                    is_known: true,
-                    lossy: sealed.is_some_and(|sealed| sealed.lossy),
-                    digest: sealed.and_then(|sealed| sealed.digest),
-                }
-            }
-        };
         let leads_on = next.leader_member() == me && next.state.is_open();
         let held = if last.end.is_none() && last.held {
             if !leads_on {
@@ -329,6 +315,41 @@ fn merged<'a>(record: &'a PartitionRecord, last: &SegmentInfo) -> Option<&'a Seg
         let epochs = new.first_epoch()..=new.epoch;
         new.id != last.id && epochs.contains(&last.epoch) && new.end > Some(last.base)
     })
+}
+
+/// How `last` ended. `sealed` is its record, or that of the compacted segment in its place.
+fn how_it_ended(
+    hosted: &Hosted,
+    record: &PartitionRecord,
+    (last, sealed): (&SegmentInfo, Option<&SegmentRecord>),
+    next: &SegmentRecord,
+) -> Ended {
+    let ends = hosted.log().ends();
+    if let Some(merged) = sealed.filter(|sealed| sealed.id != last.id) {
+        return end_in(merged, last, ends.log_end);
+    }
+    let is_tiered = sealed.is_none() && last.base < record.tier_end().min(next.base);
+    let is_adjacent = next.epoch == last.epoch.next() && next.base < last.base.plus(UNCLEAN_GAP);
+    if is_tiered && !is_adjacent {
+        // Other segments may have come and gone since. What is not committed here may differ from what
+        // they hold, even if the log happens to end where `next` begins.
+        return Ended {
+            end: ends.committed_end,
+            chain_end: next.base,
+            is_known: false,
+            lossy: true,
+            digest: None,
+        };
+    }
+    let end = sealed.and_then(|sealed| sealed.end);
+    let end = end.unwrap_or_else(|| end_without_record(hosted, last, next));
+    Ended {
+        end,
+        chain_end: end,
+        is_known: true,
+        lossy: sealed.is_some_and(|sealed| sealed.lossy),
+        digest: sealed.and_then(|sealed| sealed.digest),
+    }
 }
 
 /// How a segment ended that is in `merged` now, maybe with others that came after it.

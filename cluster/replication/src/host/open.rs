@@ -32,6 +32,7 @@ impl Host {
             Ok(log) => {
                 log.delete_files_after(self.inner.policies.delete_delay(topic));
                 log.keep_parity(self.inner.policies.keeps_parity(topic));
+                log.set_tiered(topic.is_tiered());
                 let hosted = Arc::new(Hosted::new(log, role, settings));
                 self.inner.hosted.write().insert(id, hosted.clone());
                 Some(hosted)

@@ -350,6 +350,7 @@ impl Host {
         let log = hosted.log();
         log.delete_files_after(self.inner.policies.delete_delay(topic));
         log.keep_parity(self.inner.policies.keeps_parity(topic));
+        log.set_tiered(topic.is_tiered());
         let settings = self.settings_of(topic, record);
         if hosted.state.lock().settings == settings {
             return;
@@ -360,7 +361,7 @@ impl Host {
 
     // === the start of the log ===
 
-    /// Segments that metadata has deleted. A follower that does not know yet that all of it is
+    /// Segments that metadata has deleted, or left to the object store. A follower that does not know yet that all of it is
     /// committed does so later.
     async fn drop_what_is_gone(&self, hosted: &Hosted, record: &PartitionRecord) {
         let log = hosted.log();
@@ -374,8 +375,14 @@ impl Host {
         if gone.is_empty() && record.log_start <= log.ends().log_start {
             return;
         }
-        let ids: Vec<_> = gone.iter().map(|segment| segment.id).collect();
-        if let Err(error) = log.drop_segments(&ids, record.log_start).await {
+        let is_deleted = |end| record.tiered_range().is_none() || end <= Some(record.log_start);
+        let deleted = gone.iter().filter(|segment| is_deleted(segment.end));
+        let ids: Vec<_> = deleted.map(|segment| segment.id).collect();
+        let mut dropped = log.drop_segments(&ids, record.log_start).await;
+        if dropped.is_ok() && ids.len() < gone.len() {
+            dropped = log.drop_tiered(record.local_start()).await;
+        }
+        if let Err(error) = dropped {
             tracing::debug!(
                 partition = %self.partition_name(hosted.id()), %error,
                 "failed to remove deleted segments; retrying"

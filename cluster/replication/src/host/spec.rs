@@ -59,15 +59,16 @@ pub(super) fn commit_of(segment: &SegmentRecord) -> Commit {
     }
 }
 
-/// Whether only other brokers have the last sealed records, and with them the producer state.
+/// Whether only other brokers or the store have the last sealed records, and with them the producer state.
 fn follows_remote_segment(image: &Image, record: &PartitionRecord, me: Member) -> bool {
     let has_records = |sealed: &&SegmentRecord| sealed.end.is_some_and(|end| end > sealed.base);
     let last = record.segments.iter().rev().find(has_records);
-    last.is_some_and(|last| {
-        let mut holders = last.complete.iter().map(|copy| copy.member());
-        let is_remote = holders.any(|it| it.broker != me.broker && image.is_current(it));
-        is_remote && !is_held(image, last, me)
-    })
+    let Some(last) = last else {
+        return record.tiered_range().is_some();
+    };
+    let mut holders = last.complete.iter().map(|copy| copy.member());
+    let is_remote = holders.any(|it| it.broker != me.broker && image.is_current(it));
+    (is_remote || record.is_tiered(last)) && !is_held(image, last, me)
 }
 
 /// What a log is opened with.
@@ -94,6 +95,7 @@ pub(super) fn partition_spec(
         id,
         name: image.partition_name(id),
         log_start: record.log_start,
+        tier_end: record.tier_end(),
         segments: segments.collect(),
         settings,
         role,

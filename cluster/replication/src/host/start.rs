@@ -58,16 +58,20 @@ impl Host {
     }
 
     async fn open_all(&self, image: &Arc<Image>) -> Result<(), ReplicationError> {
-        let mut known = Vec::new();
+        let (mut known, mut tiered) = (Vec::new(), Vec::new());
         for topic in image.topics_by_id.values() {
             for (index, record) in (0..).zip(&topic.partitions) {
                 let index = mainstem_record::PartitionIndex(index);
                 let topic = topic.id;
                 if spec::is_hosted(record, self.me().broker) {
                     known.push(PartitionId { topic, index });
+                } else if record.tiered_range().is_some() {
+                    tiered.push((PartitionId { topic, index }, record.local_start()));
                 }
             }
         }
+        // What this node had of them may have been dropped while it was down.
+        self.inner.log.remove_tiered(tiered).await?;
         known.sort_unstable();
         let kept: HashSet<PartitionId> = known.iter().copied().collect();
         let moved = self.inner.log.remove_unknown(&kept).await?;
@@ -177,7 +181,10 @@ impl Host {
         let me = self.me().broker;
         let only_here = open.replicas.iter().all(|broker| *broker == me);
         let is_led = hosted.led_epoch() == Some(open.epoch);
-        only_here && !is_led && self.failure(hosted.id()).is_none()
+        // The start does not wait for the object store.
+        let is_tiered = record.is_some_and(|record| record.tiered_range().is_some());
+        let needs_store = is_tiered && hosted.log().needs_producer_state();
+        only_here && !is_led && !needs_store && self.failure(hosted.id()).is_none()
     }
 
     /// Brings partitions in line with the image, and waits, at most `limit`, until those that this

@@ -4,7 +4,7 @@
 //!   Sealing: fenced broker that is short ── tail, producer state ──> one that is not       (R24)
 //!   sealed:  replica without all of it  ── facts, chunks ──> complete replica           (R33, R34)
 //!            └─ every chunk, then every batch checked; fsync; in the chain; AddComplete
-//!   leader:  of a segment before which it has nothing ── producer state ──> whoever has it
+//!   leader:  of a segment before which it has nothing ── producer state ──> a replica, or the store
 //!   readers: of a segment that is not held here ── batches, times ──> complete replica
 //!   compactor: has others copy the new segment ([`spread`]) ── stage ──> replica ([`stage`])
 //! ```
@@ -35,7 +35,7 @@ mod worker;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -49,8 +49,8 @@ use parking_lot::Mutex;
 use prometheus::Registry;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-pub use self::spread::TooFewCopies;
 use self::{ask::Asker, metrics::Metrics, serve::CopyService, stage::Staged, worker::Worker};
+pub use self::{producer_state::TieredIndexes, spread::TooFewCopies};
 use crate::{host::NotAppended, machine::FenceAnswer, throttle::Throttle};
 
 /// Whoever hosts the partitions of this node. All but `copied` return at once.
@@ -112,6 +112,8 @@ struct Inner<H> {
     turns: Mutex<BTreeSet<SegmentId>>,
     /// Compacted segments that metadata has not named when they were asked for.
     staged: Mutex<BTreeMap<SegmentId, Staged>>,
+    /// The last source of producer state; unset while tiering is off.
+    tiered: OnceLock<Box<dyn TieredIndexes>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -142,6 +144,7 @@ impl<H: Copies> Repair<H> {
             offline_max: options.offline_max,
             turns: Mutex::default(),
             staged: Mutex::default(),
+            tiered: OnceLock::new(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };

@@ -63,7 +63,7 @@ pub(super) fn steps(
             let here = segments.iter().find(|here| here.id == segment.id)?;
             // The log has not learned of the seal yet.
             here.end?;
-            step(image, me, (id, segment), here.held, damaged)
+            step(image, me, (id, record, segment), here.held, damaged)
         })
         .collect()
 }
@@ -71,7 +71,7 @@ pub(super) fn steps(
 fn step(
     image: &Image,
     me: Member,
-    (partition, segment): (PartitionId, &SegmentRecord),
+    (partition, record, segment): (PartitionId, &PartitionRecord, &SegmentRecord),
     held: bool,
     damaged: &BTreeSet<SegmentId>,
 ) -> Option<Step> {
@@ -93,12 +93,15 @@ fn step(
         member: me,
         corrupt: true,
     });
+    let is_tiered = record.is_tiered(segment);
     match (held, is_complete) {
         (true, _) if !damaged.contains(&segment.id) => None,
         // What is left of it is all that there is.
-        (true, _) if others.is_empty() => None,
+        (true, _) if others.is_empty() && !is_tiered => None,
         (true, true) | (false, true) => Some(remove_complete),
         (true, false) => Some(Step::Delete(segment.id)),
+        // R40: the store has it.
+        (false, false) if is_tiered => None,
         (false, false) => Some(Step::Copy(Wanted {
             partition,
             segment: segment.id,

@@ -1,8 +1,10 @@
 //! Fetches the producer state (of producers and sessions) that a new leader needs when the segments
-//! before its own are missing locally.
+//! before its own are missing locally: from other brokers, or else from the object store (R43).
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord};
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
@@ -12,16 +14,36 @@ use crate::wire::Asked;
 /// The pause before all are asked again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Why producer state was not fetched from a broker.
+/// The indexes of tiered segments.
+pub trait TieredIndexes: Send + Sync + 'static {
+    /// The exported index of the segment that ends at the partition's tier end. `Ok(None)` if it is
+    /// corrupt or missing for good; an error, for the log, if the call should be retried.
+    fn newest<'a>(
+        &'a self,
+        id: PartitionId,
+        record: &'a PartitionRecord,
+    ) -> BoxFuture<'a, Result<Option<Bytes>, String>>;
+}
+
+/// Why producer state was not fetched.
 #[derive(Debug, thiserror::Error)]
-enum FetchError {
+pub(super) enum FetchError {
     #[error(transparent)]
     Ask(#[from] AskError),
     #[error(transparent)]
     Log(#[from] mainstem_log::PartitionError),
+    #[error("object store: {0}")]
+    Store(String),
+    #[error("the previous segment is not tiered")]
+    NotTiered,
 }
 
 impl<H: Copies> Repair<H> {
+    /// Makes the object store the last source of producer state. Only the first call counts.
+    pub(crate) fn set_tiered_indexes(&self, indexes: Box<dyn TieredIndexes>) {
+        let _ = self.inner.tiered.set(indexes);
+    }
+
     /// If a partition is to be led here and its log has no producer state, asks other brokers until
     /// it has, or another segment is the open one. The host tries to lead by itself.
     pub(super) fn fetch_producer_state(&self, id: PartitionId) {
@@ -35,23 +57,107 @@ impl<H: Copies> Repair<H> {
             let Some(_turn) = Turn::take(inner, segment) else {
                 return;
             };
-            let mut has_warned = false;
-            while missing_producer_state(inner, id) == Some(segment) {
-                if ask_all(inner, (id, segment)).await {
-                    return;
-                }
-                if !has_warned {
-                    tracing::warn!(
-                        partition = %inner.host.image().partition_name(id), %segment,
-                        "cannot become leader yet: no replica has provided the producer state; \
-                         retrying"
-                    );
-                    has_warned = true;
-                }
-                inner.env.sleep(PAUSE).await;
+            let place = (id, segment);
+            if ask_all(inner, place).await {
+                return;
+            }
+            // Side by side: a store that hangs must not keep a broker that returns from being asked.
+            tokio::select! {
+                biased;
+                () = keep_asking_store(inner, place) => {}
+                () = keep_asking_brokers(inner, place) => {}
             }
         });
     }
+}
+
+/// Until the state is installed, or no longer missing.
+async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) {
+    let (id, segment) = place;
+    let mut has_warned = false;
+    loop {
+        inner.env.sleep(PAUSE).await;
+        if missing_producer_state(inner, id) != Some(segment) || ask_all(inner, place).await {
+            return;
+        }
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(
+                partition = %inner.host.image().partition_name(id), %segment,
+                "cannot become leader yet: no replica has provided the producer state; retrying"
+            );
+        }
+    }
+}
+
+/// Until the state is installed.
+async fn keep_asking_store<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) {
+    while let Err(error) = ask_store(inner, place).await {
+        tracing::debug!(
+            partition = %inner.host.image().partition_name(place.0), %error,
+            "failed to fetch producer state from the object store"
+        );
+        inner.env.sleep(PAUSE).await;
+    }
+}
+
+/// Installs the state that a fenced replica needs before it copies a tail from `source`. A source that has
+/// the tail may still lack the state at its base.
+pub(super) async fn fetch_for_tail<H: Copies>(
+    inner: &Inner<H>,
+    source: BrokerId,
+    place: (PartitionId, SegmentId),
+) -> Result<(), FetchError> {
+    let Err(error) = ask_one(inner, source, place).await else {
+        return Ok(());
+    };
+    let image = inner.host.image();
+    let record = image.partition(place.0);
+    if !record.is_some_and(|record| follows_tiered(record)) {
+        return Err(error);
+    }
+    match ask_all(inner, place).await {
+        true => Ok(()),
+        false => ask_store(inner, place).await,
+    }
+}
+
+/// Whether the store has the last records before the open segment.
+fn follows_tiered(record: &PartitionRecord) -> bool {
+    record.tiered_range().is_some() && record.untiered().next().is_none()
+}
+
+async fn ask_store<H: Copies>(
+    inner: &Inner<H>,
+    (id, segment): (PartitionId, SegmentId),
+) -> Result<(), FetchError> {
+    let image = inner.host.image();
+    let record = image.partition(id).filter(|record| follows_tiered(record));
+    let record = record.ok_or(FetchError::NotTiered)?;
+    let open = record.active().filter(|open| open.id == segment);
+    let open = open.ok_or(FetchError::NotTiered)?;
+    let partition = image.partition_name(id);
+    // After a restore or an unclean recovery, the producers' last batches are lost anyway.
+    let mut index = None;
+    if record.tier_end() == open.base {
+        let off = || FetchError::Store("tiered storage is not enabled on this node".to_owned());
+        let newest = inner.tiered.get().ok_or_else(off)?.newest(id, record);
+        index = newest.await.map_err(FetchError::Store)?;
+        if index.is_none() {
+            tracing::error!(
+                %partition,
+                "no replica has provided the producer state, and its copy in the object store is \
+                 corrupt or missing: starting with empty producer state"
+            );
+        }
+    }
+    let is_restored = index.is_some();
+    if let Some(log) = inner.host.log(id) {
+        log.install_exported_producer_state(segment, index).await?;
+    }
+    if is_restored {
+        tracing::info!(%partition, %segment, "restored producer state from the object store");
+    }
+    Ok(())
 }
 
 /// The open segment of a partition, if it is to be led here by a log without producer state.

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstem_log::{Chunk, ReadError, Sought, TimeFound};
-use mainstem_metadata::{SegmentRecord, SegmentState};
+use mainstem_metadata::{PartitionRecord, SegmentRecord, SegmentState};
 use mainstem_record::{
     BatchHeader, BrokerId, Offset, PartitionId, SegmentId, TimestampMs, check_stored,
 };
+use uuid::Uuid;
 
 use super::{Copies, Repair, ask::TIMEOUT, plan};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES};
@@ -30,7 +31,7 @@ impl<H: Copies> Repair<H> {
     /// transactions of [`mainstem_log::Partition::read_with_aborted`].
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if nobody else has it; [`ReadError::OutOfRange`] if it is not sealed, or
+    /// [`ReadError::NotHeld`] if no other broker has it; [`ReadError::OutOfRange`] if it is not sealed, or
     /// deleted; [`ReadError::Io`] if nobody who has it answers.
     pub(crate) async fn read_remote(
         &self,
@@ -38,7 +39,9 @@ impl<H: Copies> Repair<H> {
         from: Offset,
         bytes_max: usize,
     ) -> Result<Chunk, ReadError> {
-        let is_there = |segment: &SegmentRecord| segment.end.is_some_and(|end| from < end);
+        let is_there = |record: &PartitionRecord, segment: &SegmentRecord| {
+            Some(from) < segment.end && dropped_end(record, from).is_none()
+        };
         let segment = self.sealed(id, from, is_there)?;
         let from = from.max(segment.base);
         let bytes_max = u32::try_from(bytes_max.min(FRAME_BYTES)).unwrap_or(u32::MAX);
@@ -72,7 +75,7 @@ impl<H: Copies> Repair<H> {
         (segment, from): (SegmentId, Offset),
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
-        let segment = self.sealed(id, from, |record| record.id == segment)?;
+        let segment = self.sealed(id, from, |_, record| record.id == segment)?;
         let highest = segment.max_timestamp;
         if let Sought::AtLeast(at_least) = sought
             && highest != TimestampMs::NONE
@@ -99,11 +102,18 @@ impl<H: Copies> Repair<H> {
         &self,
         id: PartitionId,
         from: Offset,
-        is_it: impl Fn(&SegmentRecord) -> bool,
+        is_it: impl Fn(&PartitionRecord, &SegmentRecord) -> bool,
     ) -> Result<SegmentRecord, ReadError> {
         let image = self.inner.host.image();
         let record = image.partition(id).ok_or(ReadError::Removed)?;
-        let found = record.segments.iter().find(|segment| is_it(segment));
+        let found = record
+            .segments
+            .iter()
+            .find(|segment| is_it(record, segment));
+        if let (None, Some(end)) = (found, dropped_end(record, from)) {
+            let (segment, end) = (SegmentId(Uuid::nil()), Some(end));
+            return Err(ReadError::NotHeld { segment, end });
+        }
         let sealed = found.filter(|segment| segment.state == SegmentState::Sealed);
         sealed.cloned().ok_or_else(|| ReadError::OutOfRange {
             log_start: record.log_start,
@@ -165,6 +175,12 @@ impl<H: Copies> Repair<H> {
         }
         Err(ReadError::Io(std::io::ErrorKind::NotConnected))
     }
+}
+
+/// Where the records end that only the object store has, if the readable ones from `from` on begin there.
+fn dropped_end(record: &PartitionRecord, from: Offset) -> Option<Offset> {
+    let end = record.tier_end().min(record.local_start());
+    (from.max(record.log_start) < end).then_some(end)
 }
 
 /// Whether it may be what was looked for.

@@ -4,7 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_record::SegmentId;
 
-use super::{Copies, Inner, Repair, ask::AskError};
+use super::{
+    Copies, Inner, Repair,
+    ask::AskError,
+    producer_state::{self, FetchError},
+};
 use crate::wire::{Asked, CopyAnswer, CopyOrder, CopyQuestion, FRAME_BYTES, Fenced, Unfenced};
 
 /// How long the answer to an order waits for the copy. The next order goes on where this one stopped.
@@ -86,7 +90,7 @@ enum NotCopied {
     #[error(transparent)]
     Append(#[from] mainstem_log::AppendError),
     #[error(transparent)]
-    Log(#[from] mainstem_log::PartitionError),
+    ProducerState(#[from] FetchError),
 }
 
 async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCopied> {
@@ -98,13 +102,7 @@ async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCo
     } = order;
     let log = inner.host.log(partition).ok_or(NotCopied::NotOpen)?;
     if log.needs_producer_state() {
-        let place = (partition, segment);
-        let producer_state = |position| Asked::ProducerState { position };
-        let producer_state = inner
-            .asker
-            .whole(from.broker, place, producer_state)
-            .await?;
-        log.install_producer_state(producer_state).await?;
+        producer_state::fetch_for_tail(inner, from.broker, (partition, segment)).await?;
     }
     loop {
         let at = log.ends().log_end;

@@ -11,6 +11,7 @@
 //!                                                                     .idx   once sealed
 //!                                                                     .snap  active, recovery point
 //!                                                                     .log.copy  being copied here
+//! <dir>/partitions/<topic uuid>/<index>/producer-state     at the active segment's base, if tiered
 //! ```
 //! What ends in `.deleted` or `.tmp` is rubbish of an interrupted operation. Everything has one name: what is
 //! written in another way is not looked for, and counts as a file that is none of the log's.
@@ -28,6 +29,8 @@ pub(crate) const DELETED: &str = "deleted";
 pub(crate) const TEMPORARY: &str = "tmp";
 /// Added to the name of a segment that is being copied here.
 pub(crate) const COPY: &str = "copy";
+/// The whole name of a file in a tiered partition's directory.
+pub(crate) const PRODUCER_STATE: &str = "producer-state";
 
 pub(crate) fn partitions(dir: &Path) -> PathBuf {
     dir.join("partitions")

@@ -281,12 +281,17 @@ impl Log {
             damaged,
             failure,
             needs_producer_state,
+            dropped_end,
         } = recovered;
         let status = match failure {
             Some(_) => Status::Failed,
             None => Status::Open,
         };
-        let state = State { ends, status };
+        let state = State {
+            ends,
+            status,
+            dropped_end,
+        };
         let shared = Arc::new(Shared::new(id, name, dir, state, chain, dedupe));
         shared
             .needs_producer_state

@@ -3,7 +3,7 @@
 use std::{collections::HashSet, io, path::Path};
 
 use mainstem_env::Fs;
-use mainstem_record::{PartitionId, TopicId};
+use mainstem_record::{Offset, PartitionId, TopicId};
 
 use super::{Entry, Inner, Log, Reservation};
 use crate::{
@@ -97,6 +97,24 @@ impl Log {
             .map_err(LogError::io(error_path))
     }
 
+    /// Removes the directories of partitions that are not open and have no batches at or above the given
+    /// offset, below which the object store has everything.
+    ///
+    /// # Errors
+    /// [`LogError::Io`]: some may be left.
+    pub async fn remove_tiered(&self, tiered: Vec<(PartitionId, Offset)>) -> Result<(), LogError> {
+        let error_path = paths::partitions(&self.inner.tools.options.dir);
+        let inner = self.inner.clone();
+        let remove = move || {
+            let mut tiered = tiered.into_iter();
+            tiered.try_for_each(|(id, end)| inner.remove_tiered(id, end))
+        };
+        let removed = self.inner.tools.env.blocking("log-remove", remove).await;
+        removed
+            .ok_or(LogError::Closed)?
+            .map_err(LogError::io(error_path))
+    }
+
     /// Removes what was moved aside and the node has seen there for a day. Returns how much that
     /// was.
     ///
@@ -116,6 +134,28 @@ impl Log {
 // === impl Inner ===
 
 impl Inner {
+    fn remove_tiered(&self, id: PartitionId, end: Offset) -> io::Result<()> {
+        let fs = &*self.tools.env.fs;
+        let dir = paths::partition(&self.tools.options.dir, id);
+        let Some(_reservation) = self.reserve(id) else {
+            return Ok(());
+        };
+        // What cannot be listed is left for the trash.
+        let Ok(entries) = fs.read_dir(&dir) else {
+            return Ok(());
+        };
+        let is_all_tiered = entries
+            .iter()
+            .all(|entry| match paths::parse_segment(&entry.name) {
+                Ok((base, _, kind)) => base < end || entry.len == 0 || kind == paths::SNAPSHOT,
+                Err(_) => entry.name.starts_with(paths::PRODUCER_STATE),
+            });
+        match is_all_tiered {
+            true => remove_dir(fs, &dir),
+            false => Ok(()),
+        }
+    }
+
     fn remove_unknown(&self, known: &HashSet<PartitionId>) -> io::Result<usize> {
         let fs = &*self.tools.env.fs;
         let dir = paths::partitions(&self.tools.options.dir);

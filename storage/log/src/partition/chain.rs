@@ -22,7 +22,10 @@ use crate::{
         spec::{SealInfo, SegmentSpec},
     },
     producer_state::ProducerState,
-    recovery::{create_active, points::put_base_point},
+    recovery::{
+        base_state, create_active,
+        points::{base_point, put_base_point},
+    },
     segment::{
         Segment,
         active::{Active, Frozen},
@@ -95,6 +98,7 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
         pool: inner.tools.pool.for_shard(inner.inbox.health().clone()),
         begins_again: step.sealed.is_some_and(|sealed| sealed.id == step.next.id),
         has_producer_state: held && last_is_here && !needs_producer_state,
+        saves_producer_state: frozen.is_none() && lacks_previous(shared),
         next: step.next,
     };
     // Appends wait for both.
@@ -117,6 +121,14 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
         remove_empty(inner, frozen.segment).await;
     }
     Ok(())
+}
+
+/// Whether the partition is tiered and no index file here has the producer state at the base of its
+/// last segment.
+fn lacks_previous(shared: &Shared) -> bool {
+    let chain = shared.chain.read();
+    let previous = chain.iter().rev().nth(1);
+    shared.is_tiered.load(Ordering::Acquire) && previous.is_none_or(|previous| !previous.held)
 }
 
 /// Holds the last segment, which was not to be had here, from its base on.
@@ -207,6 +219,8 @@ struct NextJob {
     begins_again: bool,
     /// The producer state up to the next segment is complete here.
     has_producer_state: bool,
+    /// It goes to [`base_state`] too: the last segment is empty, and leaves no index file.
+    saves_producer_state: bool,
     next: SegmentSpec,
 }
 
@@ -251,6 +265,10 @@ impl NextJob {
         // A start would take the point for all there is to remember, and not ask others.
         if self.has_producer_state {
             put_base_point(fs, dir, &self.next, (interval, wall_ms), producer_state)?;
+            if self.saves_producer_state {
+                let point = base_point(&self.next, (interval, wall_ms), producer_state);
+                base_state::save(fs, dir, &point)?;
+            }
         }
         // Syncs the directory.
         create_active(

@@ -88,8 +88,9 @@ pub(super) async fn matching(
     from: Offset,
     matches: impl FnMut(&[u8]) -> bool + Send + 'static,
 ) -> Result<Lookup, ReadError> {
-    let committed = in_range(shared, from)?;
     let segment = shared.segment_at(from);
+    // Checked second: a segment that is dropped in between must not look like a gap.
+    let committed = in_range(shared, from)?;
     let sealed = segment.and_then(|segment| Some((segment.end()?, segment)));
     let Some((end, segment)) = sealed.filter(|(end, _)| *end <= committed) else {
         return Ok(Lookup::All(committed));

@@ -19,6 +19,7 @@ mod replica;
 pub(crate) mod shared;
 pub(crate) mod spec;
 pub(crate) mod subscribers;
+mod tiered;
 mod time;
 mod transactions;
 

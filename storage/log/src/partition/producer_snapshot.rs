@@ -3,7 +3,10 @@
 //! It has the form of the recovery point of a segment that is still empty, so that there is one
 //! format of it, with a version and a checksum.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use mainstem_record::{Offset, SegmentId};
@@ -18,11 +21,11 @@ use crate::{
         PRODUCER_BYTES_MAX, PRODUCERS_MAX, ProducerState, SESSION_BYTES_MAX, SESSIONS_MAX,
         TRANSACTIONS_BYTES_MAX,
     },
-    recovery::points::{base_point, put_producer_state},
-    segment::{
-        Segment,
-        index_file::{self, INDEX_FILE_BYTES_MAX},
+    recovery::{
+        base_state,
+        points::{base_point, put_producer_state},
     },
+    segment::{Segment, index_file},
     shard::inbox::Control,
 };
 
@@ -54,7 +57,7 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
     }
     let options = inner.tools.options.clone();
     let made = (options.index_interval_bytes, segment.created_wall_ms);
-    let fs = inner.tools.env.fs.clone();
+    let (fs, dir) = (inner.tools.env.fs.clone(), inner.shared.dir.clone());
     blocking(inner, move || {
         let dedupe = match (led, before.filter(|before| before.held)) {
             (Some(led), _) => Some(led),
@@ -64,6 +67,10 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
                 Some(Arc::new(ProducerState::new(expiry_ms(&options))))
             }
             (None, None) => None,
+        };
+        let dedupe = match dedupe {
+            Some(dedupe) => Some(dedupe),
+            None => base_state::load(&*fs, &dir, segment.base, expiry_ms(&options))?.map(Arc::new),
         };
         Ok(dedupe.map(|dedupe| Bytes::from(base_point(&segment.spec(), made, &dedupe))))
     })
@@ -78,13 +85,7 @@ fn at_end(
     expiry_ms: i64,
 ) -> io::Result<Option<Arc<ProducerState>>> {
     let path = segment.path.with_extension(paths::INDEX);
-    let bytes = match fs.read(&path, INDEX_FILE_BYTES_MAX) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    // The interval is of no account: the index is not used.
-    let contents = index_file::decode(&bytes, 1, expiry_ms).ok();
+    let contents = base_state::read(fs, &path, expiry_ms)?;
     let ours = contents.filter(|contents| {
         contents.header.segment == segment.id && Some(contents.header.end) == segment.end()
     });
@@ -97,10 +98,7 @@ pub(super) async fn install(inner: &Inner, producer_state: Bytes) -> Result<(), 
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);
     }
-    if !shared
-        .needs_producer_state
-        .load(std::sync::atomic::Ordering::Acquire)
-    {
+    if !shared.needs_producer_state.load(Ordering::Acquire) {
         return Ok(());
     }
     let active = shared.chain.read().last().cloned();
@@ -116,6 +114,7 @@ pub(super) async fn install(inner: &Inner, producer_state: Bytes) -> Result<(), 
         shared.dir.clone(),
         active.spec(),
     );
+    let is_tiered = shared.is_tiered.load(Ordering::Acquire);
     let decoded = blocking(inner, move || {
         let Ok(contents) = index_file::decode(&producer_state, 1, expiry_ms(&options)) else {
             return Ok(None);
@@ -126,6 +125,9 @@ pub(super) async fn install(inner: &Inner, producer_state: Bytes) -> Result<(), 
             && header.epoch == spec.epoch
             && header.bytes == 0;
         if ours {
+            if is_tiered {
+                base_state::save(&*fs, &dir, &producer_state)?;
+            }
             put_producer_state(&*fs, &dir, &spec, &producer_state)?;
             fs.sync_dir(&dir)?;
         }

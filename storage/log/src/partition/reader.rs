@@ -6,7 +6,8 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use mainstem_record::{BatchHeader, Offset, check_stored};
+use mainstem_record::{BatchHeader, Offset, SegmentId, check_stored};
+use uuid::Uuid;
 
 use super::Tools;
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
     integrity::{checked, damage::DamageKind, upkeep::repair_segment},
     partition::{
         read::{Chunk, Read},
-        shared::{Shared, Status},
+        shared::{Shared, State, Status},
     },
     segment::{
         Located, Segment,
@@ -125,6 +126,10 @@ async fn read_file(
         let Some(segment) = shared.segment_at(read.from) else {
             return Ok(Chunk::empty(read.from));
         };
+        if read.from < segment.base {
+            // Not a gap, if the segment before was dropped since the read began.
+            check_local(&shared.state.read(), read.from)?;
+        }
         if !segment.held {
             return Err(not_held(&segment));
         }
@@ -178,9 +183,27 @@ fn in_log(shared: &Shared, from: Offset) -> Result<(), ReadError> {
     }
 }
 
-/// The committed end, if `from` may be read.
+/// The committed end, if `from` may be read, and is not only in the object store.
 pub(super) fn in_range(shared: &Shared, from: Offset) -> Result<Offset, ReadError> {
     let state = *shared.state.read();
+    check_range(&state, from)?;
+    check_local(&state, from)?;
+    Ok(state.ends.committed_end)
+}
+
+/// Fails if only the object store has the readable records from `from` on.
+pub(super) fn check_local(state: &State, from: Offset) -> Result<(), ReadError> {
+    if from.max(state.ends.log_start) < state.dropped_end {
+        return Err(ReadError::NotHeld {
+            segment: SegmentId(Uuid::nil()),
+            end: Some(state.dropped_end),
+        });
+    }
+    Ok(())
+}
+
+/// Fails unless `from` lies between the log start and the log end.
+pub(super) fn check_range(state: &State, from: Offset) -> Result<(), ReadError> {
     if state.status == Status::Removed {
         return Err(ReadError::Removed);
     }
@@ -190,7 +213,7 @@ pub(super) fn in_range(shared: &Shared, from: Offset) -> Result<Offset, ReadErro
             log_end: state.ends.log_end,
         });
     }
-    Ok(state.ends.committed_end)
+    Ok(())
 }
 
 /// Opens the sealed segment that begins at `base` and asks for its first bytes, for a reader that

@@ -53,6 +53,8 @@ pub(crate) struct Shared {
     /// The producer state at the base of the active segment must be installed before anything is
     /// appended to it.
     pub(crate) needs_producer_state: AtomicBool,
+    /// See [`crate::Partition::set_tiered`].
+    pub(crate) is_tiered: AtomicBool,
     pub(crate) pause: Pause,
     /// How often its end was cut.
     pub(crate) cuts: AtomicU64,
@@ -67,6 +69,8 @@ pub(crate) struct Shared {
 pub(crate) struct State {
     pub(crate) ends: Ends,
     pub(crate) status: Status,
+    /// The records from the log start up to this offset are only in the object store.
+    pub(crate) dropped_end: Offset,
 }
 
 /// Whether a partition can be used.
@@ -109,6 +113,7 @@ impl Shared {
             high_watermark: AtomicI64::new(0),
             hw_update_queued: AtomicBool::new(false),
             needs_producer_state: AtomicBool::new(false),
+            is_tiered: AtomicBool::new(false),
             pause: Pause::default(),
             cuts: AtomicU64::new(0),
             replaced: AtomicU64::new(0),
@@ -146,8 +151,13 @@ impl Shared {
         holds.or_else(|| chain.get(after)).cloned()
     }
 
-    /// Whether no sealed segment has records: there were none, or they were dropped.
+    /// Whether no sealed segment has records, here or in the object store: there were none, or they
+    /// were deleted.
     pub(crate) fn has_dropped_all_sealed(&self) -> bool {
+        let state = *self.state.read();
+        if state.ends.log_start < state.dropped_end {
+            return false;
+        }
         let chain = self.chain.read();
         let mut ends = chain.iter().map(|segment| (segment.base, segment.end()));
         ends.all(|(base, end)| end.is_none_or(|end| end <= base))

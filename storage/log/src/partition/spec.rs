@@ -16,6 +16,8 @@ pub struct PartitionSpec {
     pub name: PartitionName,
     /// The first offset that may be read.
     pub log_start: Offset,
+    /// The object store has the records from the log start up to this offset; 0 if it has none.
+    pub tier_end: Offset,
     /// The chain, oldest first, without holes; only the last one may be active. Without an active
     /// one, appends wait until [`crate::Partition::seal_commit`] brings it.
     pub segments: Vec<SegmentSpec>,
@@ -181,4 +183,13 @@ pub struct ProducerSnapshot {
     pub coordinator_epoch: i32,
     /// The first offset of its open transaction.
     pub transaction_start: Option<Offset>,
+}
+
+// === impl PartitionSpec ===
+
+impl PartitionSpec {
+    /// Whether the object store has readable records.
+    pub(crate) fn has_tiered(&self) -> bool {
+        self.log_start < self.tier_end
+    }
 }

@@ -6,7 +6,7 @@ use mainstem_record::{BatchHeader, Offset, SegmentId, TimestampMs, records};
 
 use super::{
     Tools,
-    reader::{blocking, io_error, not_held},
+    reader::{blocking, check_local, io_error, not_held},
 };
 use crate::{
     error::ReadError,
@@ -54,7 +54,7 @@ pub(super) async fn find(
     tools: &Tools,
     (at_least, from): (TimestampMs, Offset),
 ) -> Result<TimeFound, ReadError> {
-    search(shared, tools, from, move |files, chain, range| {
+    let found = search(shared, tools, from, move |files, chain, range| {
         for segment in chain {
             if !segment.held {
                 if segment.may_reach(at_least) {
@@ -67,8 +67,12 @@ pub(super) async fn find(
             }
         }
         Ok(None)
-    })
-    .await
+    });
+    check_local(&shared.state.read(), from)?;
+    let found = found.await;
+    // The search has passed over what was dropped meanwhile.
+    check_local(&shared.state.read(), from)?;
+    found
 }
 
 pub(super) async fn max(shared: &Arc<Shared>, tools: &Tools) -> Result<Highest, ReadError> {
@@ -125,9 +129,13 @@ async fn search<T: Send + 'static>(
     from: Offset,
     look: impl Fn(&Files, &[Arc<Segment>], Range) -> Result<T, ReadError> + Clone + Send + 'static,
 ) -> Result<T, ReadError> {
+    let starts = || {
+        let state = shared.state.read();
+        (state.ends.log_start, state.dropped_end)
+    };
     loop {
         let repairs = shared.repairs();
-        let start = shared.ends().log_start;
+        let start = starts();
         let found = search_once(shared, tools, from, look.clone()).await;
         // A segment may have been dropped or replaced meanwhile: that is no damage.
         let is_gone = match found {
@@ -136,7 +144,7 @@ async fn search<T: Send + 'static>(
                 Some(segment) => repair_segment(tools, shared, &segment, repairs).await,
                 None => true,
             },
-            Err(_) => shared.ends().log_start != start,
+            Err(_) => starts() != start,
         };
         if !is_gone {
             return found;

@@ -116,7 +116,7 @@ impl Partition {
             chunk.aborted.extend(spanning.overlapping(from, chunk.next));
         }
         // Checked last: the log start moves before the transactions below it are removed.
-        reader::in_range(shared, from)?;
+        reader::check_range(&shared.state.read(), from)?;
         retain_in(&mut chunk.aborted, &chunk.batches);
         Ok(())
     }

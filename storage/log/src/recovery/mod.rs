@@ -11,6 +11,7 @@
 //! Everything here blocks.
 
 mod active;
+pub(crate) mod base_state;
 pub(crate) mod checkpoint;
 mod cut;
 pub(crate) mod points;
@@ -83,6 +84,8 @@ pub(crate) struct Recovered {
     pub(crate) failure: Option<PartitionFailure>,
     /// The producer state at its base is not known.
     pub(crate) needs_producer_state: bool,
+    /// The records from the log start up to this offset are only in the object store.
+    pub(crate) dropped_end: Offset,
 }
 
 /// Opens the partition in `dir`, and makes what is new.
@@ -97,6 +100,7 @@ pub(crate) fn recover(
         make_dir(&*options.fs, dir)?;
     }
     let sealed: Vec<SegmentSpec> = spec.segments.iter().copied().filter(is_sealed).collect();
+    let saved = base_state::recover(options, dir, spec)?;
     let replaced = tidy(options, dir, spec)?;
     let mut chain = Vec::with_capacity(spec.segments.len());
     let mut damaged = Vec::new();
@@ -115,11 +119,11 @@ pub(crate) fn recover(
     let last_end = spec.segments.iter().rev().find_map(|segment| segment.end);
     let mut end = last_end.unwrap_or(first);
     let (mut active, mut failure) = (None, None);
-    let mut needs_producer_state = !is_producer_state_known(spec, &sealed, end);
+    let mut needs_producer_state = saved.is_none() && !is_producer_state_known(spec, &sealed, end);
     let mut dedupe;
     let last = spec.segments.last().filter(|s| s.end.is_none());
     if let Some(last) = last.filter(|last| last.held) {
-        let before = || match replaced::dedupe(options, dir, &replaced)? {
+        let before = || match saved.or(replaced::dedupe(options, dir, &replaced)?) {
             Some(dedupe) => Ok(dedupe),
             None => dedupe_after_sealed(),
         };
@@ -140,34 +144,46 @@ pub(crate) fn recover(
             end = last.base;
         }
     }
-    // Where records were lost that had not been synced, the log may end below its start: offsets
-    // are given out again from there on, and those records must be readable.
-    let log_start = spec.log_start.max(first).min(end);
-    let committed_end = match spec.role {
-        Role::Leader(Commit::Own) => end,
-        // What the high watermark was is not known; all below the segment is sealed (R14).
-        Role::Leader(Commit::External) | Role::Follower | Role::Fenced => {
-            let sealed = last.map_or(end, |last| last.base);
-            sealed.max(log_start).min(end)
-        }
-    };
-    dedupe.transactions.spanning.remove_below(log_start);
+    let ends = ends_of(spec, first, end);
+    dedupe.transactions.spanning.remove_below(ends.log_start);
     Ok(Recovered {
         chain,
         active,
-        ends: Ends {
-            log_start,
-            log_end: end,
-            synced_end: end,
-            committed_end,
-            // Moved up by the writer, which knows whether the producer state counts.
-            stable_end: log_start,
-        },
+        ends,
         dedupe,
         damaged,
         failure,
         needs_producer_state,
+        dropped_end: spec.tier_end.min(first),
     })
+}
+
+/// The offsets of a log whose chain reaches from `first` to `end`.
+fn ends_of(spec: &PartitionSpec, first: Offset, end: Offset) -> Ends {
+    let log_start = match spec.has_tiered() {
+        true => spec.log_start,
+        false => spec.log_start.max(first),
+    };
+    // Where records were lost that had not been synced, the log may end below its start: offsets
+    // are given out again from there on, and those records must be readable.
+    let log_start = log_start.min(end);
+    let committed_end = match spec.role {
+        Role::Leader(Commit::Own) => end,
+        // What the high watermark was is not known; all below the segment is sealed (R14).
+        Role::Leader(Commit::External) | Role::Follower | Role::Fenced => {
+            let active = spec.segments.last().filter(|s| s.end.is_none());
+            let sealed = active.map_or(end, |active| active.base);
+            sealed.max(log_start).min(end)
+        }
+    };
+    Ends {
+        log_start,
+        log_end: end,
+        synced_end: end,
+        committed_end,
+        // Moved up by the writer, which knows whether the producer state counts.
+        stable_end: log_start,
+    }
 }
 
 /// What the partition remembers at the end of these sealed segments, as far as those say that are here
@@ -211,6 +227,7 @@ fn held_run(sealed: &[SegmentSpec]) -> &[SegmentSpec] {
 fn is_producer_state_known(spec: &PartitionSpec, sealed: &[SegmentSpec], end: Offset) -> bool {
     match sealed.last() {
         Some(last) => last.held,
+        None if spec.has_tiered() => false,
         // Nothing was ever dropped, or by a node that was ever alone, which remembers it.
         None => {
             let nothing = spec.log_start == Offset::ZERO || end == Offset::ZERO;
@@ -280,6 +297,9 @@ fn tidy(
         let extension = path.extension().and_then(|e| e.to_str());
         if matches!(extension, Some(paths::DELETED | paths::TEMPORARY)) {
             rubbish.push(path);
+            continue;
+        }
+        if entry.name == paths::PRODUCER_STATE {
             continue;
         }
         let Ok((base, id, extension)) = paths::parse_segment(&entry.name) else {

@@ -15,7 +15,10 @@ use super::{
     layout::{self, PartitionDir, SegmentFiles},
     segment::{self, Torn},
 };
-use crate::{directory::paths, recovery::checkpoint::SyncedPoint};
+use crate::{
+    directory::paths,
+    recovery::{base_state, checkpoint::SyncedPoint},
+};
 
 /// One segment of a partition, as the check of its files has found it.
 pub(super) struct Link {
@@ -87,6 +90,8 @@ impl Checker<'_> {
     }
 
     fn holes(&mut self, dir: &Path, links: &[Link], looks: &Looks) {
+        // A replica of a tiered partition does not copy the segments that it has missed.
+        let resumed_at = base_state::saved_offset(self.fs, dir);
         // What reaches furthest so far.
         let mut furthest: Option<(SegmentFiles, Offset)> = None;
         for (number, link) in links.iter().enumerate() {
@@ -111,7 +116,7 @@ impl Checker<'_> {
             let hole = follower
                 .map(|next| next.files)
                 .filter(|next| end < next.base && looks.agree(before.base, next.base))
-                .filter(|_| !looks.retire(end))
+                .filter(|next| !looks.retire(end) && Some(next.base) > resumed_at)
                 .filter(|next| !is_step(before.base, end, next.base));
             let Some(next) = hole else {
                 self.torn_tail(&path, link);

@@ -120,6 +120,9 @@ pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
     let mut segments: BTreeMap<(Offset, SegmentId), SegmentFiles> = BTreeMap::new();
     for entry in fs.read_dir(dir)? {
         let path = dir.join(&entry.name);
+        if entry.name == paths::PRODUCER_STATE {
+            continue;
+        }
         let known = [paths::LOG, paths::INDEX, paths::SNAPSHOT, RETIRED];
         let said = match paths::parse_segment(&entry.name) {
             Ok(said) if (0..=BASE_MAX).contains(&said.0.0) && known.contains(&said.2) => Ok(said),

@@ -98,6 +98,7 @@ async fn open(fs: &SimFs, clock: &SimClock, chain: &[(SegmentSpec, i64)]) -> (Lo
         id: partition_id(0),
         name: partition_id(0).into(),
         log_start: Offset(0),
+        tier_end: Offset(0),
         segments: chain.iter().map(|(spec, _)| *spec).collect(),
         settings: settings(Flush::Always),
         role: Role::Leader(Commit::Own),

@@ -519,6 +519,7 @@ fn spec(chain: &[SegmentSpec], log_start: i64, flush: Flush) -> PartitionSpec {
         id: partition_id(0),
         name: partition_id(0).into(),
         log_start: Offset(log_start),
+        tier_end: Offset(0),
         segments: chain.to_vec(),
         settings: settings(flush),
         role: Role::Leader(Commit::Own),

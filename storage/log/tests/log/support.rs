@@ -173,6 +173,7 @@ pub(crate) fn spec(flush: Flush) -> PartitionSpec {
         id: partition_id(0),
         name: partition_id(0).into(),
         log_start: Offset(0),
+        tier_end: Offset(0),
         segments: vec![segment_spec(0, 0)],
         settings: settings(flush),
         role: Role::Leader(Commit::Own),

@@ -86,6 +86,7 @@ pub(super) fn spec(segments: Vec<SegmentSpec>) -> PartitionSpec {
         id,
         name: id.into(),
         log_start: Offset(0),
+        tier_end: Offset(0),
         segments,
         role: Role::Leader(Commit::Own),
         settings: PartitionSettings {

@@ -212,6 +212,7 @@ impl Node {
             id: partition(),
             name: partition().into(),
             log_start: Offset(0),
+            tier_end: Offset(0),
             segments: segments
                 .map(|segment| spec(segment, held(segment)))
                 .collect(),

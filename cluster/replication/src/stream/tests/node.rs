@@ -233,6 +233,7 @@ impl Node {
             id: partition(index),
             name: partition(index).into(),
             log_start: Offset(0),
+            tier_end: Offset(0),
             segments: chain.iter().map(held).collect(),
             settings: PartitionSettings {
                 flush,

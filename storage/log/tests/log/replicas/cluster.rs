@@ -143,6 +143,7 @@ impl Cluster {
             id: partition_id(0),
             name: partition_id(0).into(),
             log_start: Offset(0),
+            tier_end: Offset(0),
             segments: self.chain.iter().map(held).collect(),
             settings: settings(self.flush),
             role,

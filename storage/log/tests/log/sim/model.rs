@@ -96,6 +96,7 @@ impl Model {
             id: partition_id(self.index as i32),
             name: partition_id(self.index as i32).into(),
             log_start: Offset(self.log_start),
+            tier_end: Offset(0),
             segments: self.chain.clone(),
             settings: settings(self.flush),
             role: Role::Leader(Commit::Own),

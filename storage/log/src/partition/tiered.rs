@@ -1,0 +1,113 @@
+//! A partition whose oldest records are only in the object store.
+//!
+//! The log start stays where metadata has it, and the chain begins at the local start. A read between
+//! the two fails with [`ReadError::NotHeld`], like a read of a segment that only other brokers have.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+use mainstem_record::{Offset, SegmentId};
+
+use super::{Inner, Partition, chain, producer_snapshot, to_its_end};
+#[cfg(doc)]
+use crate::error::ReadError;
+use crate::{
+    error::PartitionError,
+    log::expiry_ms,
+    producer_state::ProducerState,
+    recovery::{base_state, points::base_point},
+    segment::{Segment, index_file},
+};
+
+impl Partition {
+    /// The first readable offset in the chain: the log start, unless segments were dropped for the
+    /// object store.
+    pub fn local_start(&self) -> Offset {
+        let shared = &self.inner.shared;
+        let first = shared.chain.read().first().map(|first| first.base);
+        let log_start = shared.ends().log_start;
+        first.map_or(log_start, |first| first.max(log_start))
+    }
+
+    /// Whether the partition is tiered, so that the producer state at the base of its active segment
+    /// must outlive the previous segment; at first not.
+    pub fn set_tiered(&self, is_tiered: bool) {
+        let shared = &self.inner.shared;
+        shared.is_tiered.store(is_tiered, Ordering::Release);
+    }
+
+    /// Forgets the sealed segments below `local_start`, which the object store has, and removes their
+    /// files at once. The log start stays.
+    ///
+    /// # Errors
+    /// [`PartitionError::Io`]: the segments are gone, and files that stayed are removed at the next
+    /// start.
+    pub async fn drop_tiered(&self, local_start: Offset) -> Result<(), PartitionError> {
+        let inner = self.inner.clone();
+        let work = async move { drop_tiered(&inner, local_start).await };
+        to_its_end(&self.inner.tools.env, "log-drop", work)
+            .await
+            .unwrap_or(Err(PartitionError::Closed))
+    }
+
+    /// As [`Partition::install_producer_state`], from the exported index of the segment that ends where
+    /// active segment `id` begins. `None` installs an empty state.
+    ///
+    /// # Errors
+    /// As [`Partition::install_producer_state`].
+    pub async fn install_exported_producer_state(
+        &self,
+        id: SegmentId,
+        index: Option<Bytes>,
+    ) -> Result<(), PartitionError> {
+        let inner = &self.inner;
+        let active = inner.shared.segment(id);
+        let spec = active.ok_or(PartitionError::NoActiveSegment)?.spec();
+        let options = inner.tools.options.clone();
+        let made = (options.index_interval_bytes, inner.tools.env.wall_ms());
+        let point = chain::blocking(inner, move || {
+            let state = match index {
+                Some(index) => index_file::decode(&index, 1, expiry_ms(&options))
+                    .ok()
+                    .filter(|contents| contents.header.end == spec.base)
+                    .map(|contents| contents.dedupe),
+                None => Some(ProducerState::new(expiry_ms(&options))),
+            };
+            Ok(state.map(|state| base_point(&spec, made, &state)))
+        });
+        let point = point.await?.ok_or(PartitionError::BadProducerState)?;
+        producer_snapshot::install(inner, point.into()).await
+    }
+}
+
+async fn drop_tiered(inner: &Inner, local_start: Offset) -> Result<(), PartitionError> {
+    let _admin = inner.admin.lock().await;
+    let shared = &inner.shared;
+    let mut dropped: Vec<Arc<Segment>> = shared.chain.read().clone();
+    let is_below = |segment: &Arc<Segment>| segment.end().is_some_and(|end| end <= local_start);
+    let kept = dropped.split_off(dropped.partition_point(is_below));
+    let Some(end) = dropped.last().and_then(|last| last.end()) else {
+        return Ok(());
+    };
+    if let [active] = kept.as_slice() {
+        save_base_state(inner, active.id).await;
+    }
+    // First the offset, so that no reader takes the dropped records for a gap.
+    {
+        let mut state = shared.state.write();
+        state.dropped_end = state.dropped_end.max(end);
+    }
+    shared.chain.write().retain(|segment| !is_below(segment));
+    // A reader that is interrupted goes on in the store, so the files need not stay for it.
+    chain::blocking(inner, chain::deletion(inner, dropped)).await
+}
+
+/// Keeps the producer state at the base of the active segment, if it is known here. A failure is logged
+/// and does not stop the drop, which may be what makes room on the disk: the store has the state too.
+async fn save_base_state(inner: &Inner, active: SegmentId) {
+    let Ok(point) = producer_snapshot::producer_state(inner, active).await else {
+        return;
+    };
+    let (fs, dir) = (inner.tools.env.fs.clone(), inner.shared.dir.clone());
+    let _ = chain::blocking(inner, move || base_state::save(&*fs, &dir, &point)).await;
+}

@@ -1,0 +1,107 @@
+//! The file `producer-state`: the producer state at the base offset of the active segment, in a tiered
+//! partition whose previous segment is not on this node.
+//!
+//! The index file of that segment would have it otherwise, and the active segment's recovery point has it
+//! only until it is replaced by a later one. A restart and other replicas need it, and must not depend on
+//! the object store for it.
+//!
+//! It has the form of a [base point](super::points::base_point). Committed offsets never change, so it is
+//! valid for any segment that begins at its offset, and harmless when none does.
+
+use std::{io, path::Path};
+
+use mainstem_env::Fs;
+use mainstem_record::Offset;
+
+use super::{RecoverOptions, points::base_point};
+use crate::{
+    directory::paths,
+    error::LogError,
+    partition::spec::PartitionSpec,
+    producer_state::ProducerState,
+    segment::index_file::{self, Contents, INDEX_FILE_BYTES_MAX},
+};
+
+/// Replaces the file with a base point, durably. Blocks.
+pub(crate) fn save(fs: &dyn Fs, dir: &Path, point: &[u8]) -> io::Result<()> {
+    fs.write_atomic(&dir.join(paths::PRODUCER_STATE), point)
+}
+
+/// The saved state, if it is that at `base`. Blocks.
+pub(crate) fn load(
+    fs: &dyn Fs,
+    dir: &Path,
+    base: Offset,
+    expiry_ms: i64,
+) -> io::Result<Option<ProducerState>> {
+    let contents = read(fs, &dir.join(paths::PRODUCER_STATE), expiry_ms)?;
+    let contents = contents.filter(|contents| contents.header.end == base);
+    Ok(contents.map(|contents| contents.dedupe))
+}
+
+/// The offset of the saved state. This node need not have the segments below it. Blocks.
+pub(crate) fn saved_offset(fs: &dyn Fs, dir: &Path) -> Option<Offset> {
+    let contents = read(fs, &dir.join(paths::PRODUCER_STATE), i64::MAX).ok()??;
+    Some(contents.header.end)
+}
+
+/// A file in the format of an index file; `None` if it is missing or corrupt. Blocks.
+pub(crate) fn read(fs: &dyn Fs, path: &Path, expiry_ms: i64) -> io::Result<Option<Contents>> {
+    use io::ErrorKind::{FileTooLarge, NotFound, UnexpectedEof};
+    match fs.read(path, INDEX_FILE_BYTES_MAX) {
+        // The interval matters only to an index that is used.
+        Ok(bytes) => Ok(index_file::decode(&bytes, 1, expiry_ms).ok()),
+        Err(error) if matches!(error.kind(), NotFound | FileTooLarge | UnexpectedEof) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The state at the base of a tiered partition's active segment, unless the previous segment is held.
+/// If that one was dropped while the node was down, its index file is still there: this must run before
+/// such files are removed. Blocks.
+pub(super) fn recover(
+    options: &RecoverOptions,
+    dir: &Path,
+    spec: &PartitionSpec,
+) -> Result<Option<ProducerState>, LogError> {
+    let mut newest_first = spec.segments.iter().rev();
+    let active = newest_first.next().filter(|it| it.end.is_none() && it.held);
+    let follows_held = newest_first.next().is_some_and(|before| before.held);
+    let Some(active) = active.filter(|_| spec.has_tiered() && !follows_held) else {
+        return Ok(None);
+    };
+    let (fs, expiry_ms) = (&*options.fs, options.expiry_ms);
+    if let Some(state) = load(fs, dir, active.base, expiry_ms).map_err(LogError::io(dir))? {
+        return Ok(Some(state));
+    }
+    let state = of_leftover_index(fs, dir, active.base, expiry_ms).map_err(LogError::io(dir))?;
+    if let Some(state) = &state {
+        let made = (options.index_interval, options.wall_ms);
+        if let Err(error) = save(fs, dir, &base_point(active, made, state)) {
+            // Removing the dropped segments may be what makes room.
+            tracing::warn!(partition = %spec.name, %error, "failed to save the producer state");
+        }
+    }
+    Ok(state)
+}
+
+/// The state in an index file that ends at `base`. One is written only for a segment that is sealed and
+/// whole.
+fn of_leftover_index(
+    fs: &dyn Fs,
+    dir: &Path,
+    base: Offset,
+    expiry_ms: i64,
+) -> io::Result<Option<ProducerState>> {
+    let is_earlier_index = |name: &String| {
+        paths::parse_segment(name).is_ok_and(|(at, _, kind)| at < base && kind == paths::INDEX)
+    };
+    let names = fs.read_dir(dir)?.into_iter().map(|entry| entry.name);
+    // Names sort by base offset.
+    let Some(newest) = names.filter(is_earlier_index).max() else {
+        return Ok(None);
+    };
+    let contents = read(fs, &dir.join(newest), expiry_ms)?;
+    let contents = contents.filter(|contents| contents.header.end == base);
+    Ok(contents.map(|contents| contents.dedupe))
+}
