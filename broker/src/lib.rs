@@ -19,6 +19,7 @@ mod coordinator;
 mod core;
 mod error_code;
 mod fairness;
+mod gateway;
 mod groups;
 mod metrics;
 mod mqtt;
@@ -44,12 +45,17 @@ pub use crate::{
     core::{BrokerDeps, BrokerError, Core},
     error_code::ErrorCode,
     fairness::charge_work,
+    gateway::{
+        tunnel::{Acceptor, Channel, Traffic, Tunnels},
+        view::{GatewayView, Placement},
+    },
     groups::*,
     mqtt::*,
     partition::{
         fetch::{FetchError, FetchPartition, Isolation},
         offsets::{FoundOffset, OffsetQuery},
         produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified},
+        source::FetchSubscription,
     },
     tier::{TierDown, TierStatus, open_store, tier_status},
     topics::{
@@ -61,7 +67,7 @@ pub use crate::{
         TransactionFilter, TransactionRef, Transactions,
     },
 };
-pub use mainstem_log::{AbortedTransaction, Chunk, Progress, Subscription};
+pub use mainstem_log::{AbortedTransaction, Chunk, Progress};
 pub use mainstem_metadata::{FeatureLevel, Image, Topic};
 
 /// Starts what a node does that only votes on metadata: it may lead the cluster, holds no partition and has no

@@ -49,6 +49,24 @@ pub(crate) fn leads_since(record: &PartitionRecord, me: Member, since: LeaderEpo
     is_led && unbroken && is_known
 }
 
+/// Checks a client's idea of the leader epoch: -1 is unchecked, and an older one passes only if this
+/// very incarnation of `leader` has led since.
+pub(crate) fn check_epoch(
+    record: &PartitionRecord,
+    leader: Member,
+    claimed: LeaderEpoch,
+) -> Result<(), ErrorCode> {
+    let present = record.epoch();
+    if claimed > present {
+        return Err(ErrorCode::UnknownLeaderEpoch);
+    }
+    let is_current = claimed == LeaderEpoch::NONE || claimed == present;
+    match is_current || leads_since(record, leader, claimed) {
+        true => Ok(()),
+        false => Err(ErrorCode::FencedLeaderEpoch),
+    }
+}
+
 // === impl Core ===
 
 impl Core {

@@ -31,7 +31,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use uuid::Uuid;
 
 use self::policies::TopicConfigs;
-pub(crate) use self::{leading::leads_since, policies::flush_of};
+pub(crate) use self::{
+    leading::{check_epoch, leads_since},
+    policies::flush_of,
+};
 use crate::{
     error_code::ErrorCode,
     fairness::Lane,

@@ -2,16 +2,20 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Subscription};
+use mainstem_log::{Chunk, Ends, Partition, Read, ReadError};
 use mainstem_metadata::{PartitionRecord, SegmentRecord};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use tokio::sync::Notify;
 
 use crate::{
     Broker, Caller, TopicRef,
-    core::{Core, leads_since},
+    core::{Core, check_epoch},
     error_code::ErrorCode,
-    partition::gap::bridged,
+    gateway::fetch::Followed,
+    partition::{
+        gap::bridged,
+        source::{FetchSubscription, Source},
+    },
     routing::is_missing_locally,
 };
 
@@ -42,7 +46,7 @@ pub struct FetchError {
 #[derive(Clone)]
 pub struct FetchPartition {
     core: Arc<Core>,
-    partition: Partition,
+    partition: Source,
     record: Arc<PartitionRecord>,
     isolation: Isolation,
 }
@@ -101,8 +105,7 @@ pub(crate) fn read_code(error: &ReadError) -> ErrorCode {
 // === impl Core ===
 
 impl Core {
-    /// A led partition with its chain, after the caller's idea of the leader epoch was checked:
-    /// -1 is unchecked; an older one passes only if this very incarnation has led since.
+    /// A led partition with its chain, after the caller's idea of the leader epoch was checked.
     pub(crate) fn led_partition(
         &self,
         topic: &TopicRef<'_>,
@@ -120,18 +123,8 @@ impl Core {
             .cloned()
             .ok_or(ErrorCode::UnknownTopicOrPartition)?;
         let partition = self.partition(id)?;
-        let present = record.epoch();
-        if current_leader_epoch == LeaderEpoch::NONE || current_leader_epoch == present {
-            return Ok((partition, record));
-        }
-        if current_leader_epoch > present {
-            return Err(ErrorCode::UnknownLeaderEpoch);
-        }
-        if leads_since(&record, self.me(), current_leader_epoch) {
-            Ok((partition, record))
-        } else {
-            Err(ErrorCode::FencedLeaderEpoch)
-        }
+        check_epoch(&record, self.me(), current_leader_epoch)?;
+        Ok((partition, record))
     }
 }
 
@@ -147,9 +140,14 @@ impl Broker {
         current_leader_epoch: LeaderEpoch,
         isolation: Isolation,
     ) -> Result<FetchPartition, ErrorCode> {
-        let (partition, record) = self
-            .core
-            .led_partition(topic, index, current_leader_epoch)?;
+        let (core, epoch) = (&self.core, current_leader_epoch);
+        let (partition, record) = if core.is_gateway() {
+            let (followed, record) = core.followed_partition(topic, index, epoch)?;
+            (Source::Followed(Arc::new(followed)), record)
+        } else {
+            let (led, record) = core.led_partition(topic, index, epoch)?;
+            (Source::Led(led), record)
+        };
         Ok(FetchPartition {
             core: self.core.clone(),
             partition,
@@ -179,7 +177,7 @@ impl FetchPartition {
 
     /// The first offset that is still there.
     pub fn log_start(&self) -> Offset {
-        self.partition.ends().log_start
+        self.partition.log_start()
     }
 
     /// The epoch of the active segment.
@@ -188,7 +186,7 @@ impl FetchPartition {
     }
 
     /// Wakes `notify` whenever there may be more to read. Subscribe first, then look.
-    pub fn subscribe(&self, notify: &Arc<Notify>) -> Subscription {
+    pub fn subscribe(&self, notify: &Arc<Notify>) -> FetchSubscription {
         self.partition.subscribe(notify)
     }
 
@@ -237,8 +235,14 @@ impl FetchPartition {
         if last_fetched_epoch != LeaderEpoch::NONE {
             self.check_divergence(from, last_fetched_epoch)?;
         }
+        let partition = match &self.partition {
+            Source::Led(partition) => partition,
+            Source::Followed(followed) => {
+                return Box::pin(self.read_tail(followed, from, bytes_max, at_least_one)).await;
+            }
+        };
         let end = self.readable_end();
-        if from == end && self.partition.has_failed() {
+        if from == end && partition.has_failed() {
             // More will never come from here: who waits for it is told.
             return Err(ErrorCode::KafkaStorageError.into());
         }
@@ -248,11 +252,29 @@ impl FetchPartition {
             at_least_one_batch: at_least_one,
             end,
         };
-        match self.isolation.read(&self.partition, read).await {
+        match self.isolation.read(partition, read).await {
             Ok(chunk) if chunk.next < end && chunk.is_without_records() => Ok(None),
             Err(local_error) if is_missing_locally(&local_error) => Ok(None),
             found => Ok(Some(bridged(found?, &read))),
         }
+    }
+
+    /// [`FetchPartition::read`] at a gateway.
+    async fn read_tail(
+        &self,
+        followed: &Followed,
+        from: Offset,
+        bytes_max: usize,
+        at_least_one_batch: bool,
+    ) -> Result<Option<Chunk>, FetchError> {
+        followed.opened().await?;
+        let read = Read {
+            from,
+            bytes_max,
+            at_least_one_batch,
+            end: self.readable_end(),
+        };
+        Ok(followed.read(read, self.isolation).await?)
     }
 
     /// As [`FetchPartition::read`], also from brokers that have what this one lacks: at least one
@@ -267,9 +289,7 @@ impl FetchPartition {
             at_least_one_batch: true,
             end: self.readable_end(),
         };
-        let reading = self
-            .core
-            .read_replica_isolated(&self.partition, read, self.isolation);
+        let reading = self.partition.read_remote(&self.core, read, self.isolation);
         match self.core.env.timeout(REMOTE_READ_LIMIT, reading).await {
             Ok(found) => Ok(bridged(found?, &read)),
             Err(_) => Err(FetchError::from(ErrorCode::NotLeaderOrFollower)),

@@ -6,3 +6,4 @@ mod gap;
 pub(crate) mod maintenance;
 pub(crate) mod offsets;
 pub(crate) mod produce;
+pub(crate) mod source;

@@ -40,7 +40,11 @@ use mainstem_record::{BrokerId, PartitionId};
 use mainstem_replication::NotLed;
 use tokio::sync::{Semaphore, oneshot};
 
-pub(crate) use self::{forward::Forwarder, reader::Reader, remote_read::is_missing_locally};
+pub(crate) use self::{
+    forward::Forwarder,
+    reader::{Reader, ReaderSubscription},
+    remote_read::is_missing_locally,
+};
 use self::{
     serve_reads::Reads,
     tail::Tails,

@@ -64,6 +64,16 @@ impl Core {
         })
     }
 
+    /// A reader that follows the leader, also before that has answered; see [`Reader::tail_ends`].
+    pub(crate) fn tail_reader(self: &Arc<Self>, id: PartitionId) -> Option<Reader> {
+        Some(Reader {
+            core: self.clone(),
+            id,
+            here: None,
+            tail: Some(self.access()?.tails.tail(self, id)),
+        })
+    }
+
     /// As [`Core::reader`], and waits until the leader has answered, for a while.
     pub(crate) async fn reader_when_open(
         self: &Arc<Self>,
@@ -175,6 +185,21 @@ impl Reader {
             committed_end: Offset::ZERO,
             stable_end: Offset::ZERO,
         })
+    }
+
+    /// The ends of its tail; `None` until the leader has answered.
+    pub(crate) fn tail_ends(&self) -> Option<Ends> {
+        self.tail.as_ref()?.ends()
+    }
+
+    /// About how many bytes its tail has between the offsets; `None` if it lacks `from`.
+    pub(crate) fn tail_bytes(&self, from: Offset, end: Offset) -> Option<u64> {
+        self.tail.as_ref()?.bytes(from, end)
+    }
+
+    /// Reads its tail within the limits of `read`; `None` if it lacks the first offset.
+    pub(crate) fn read_tail(&self, read: &Read) -> Option<Chunk> {
+        self.tail.as_ref()?.read_within(&self.core.image(), read)
     }
 
     /// Whether what is known of its ends may be long past: the replica here has not caught up yet.

@@ -3,15 +3,18 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
-use mainstem_log::{Chunk, Ends};
+use mainstem_log::{Chunk, Ends, Read};
 use mainstem_metadata::{Image, PartitionRecord};
 use mainstem_peers::{PeerStream, Service};
-use mainstem_record::{BrokerId, Offset, PartitionId};
+use mainstem_record::{BatchHeader, BrokerId, Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -42,6 +45,8 @@ pub(super) struct Tail {
     id: PartitionId,
     state: Mutex<State>,
     subscribers: Mutex<Subscribers>,
+    /// Whether a reader has come since the last look. A Fetch holds it only while it runs.
+    is_wanted: AtomicBool,
 }
 
 /// Who is woken.
@@ -81,12 +86,14 @@ impl Tails {
     pub(super) fn tail(self: &Arc<Self>, core: &Arc<Core>, id: PartitionId) -> Arc<Tail> {
         let mut tails = self.tails.lock();
         if let Some(tail) = tails.get(&id).and_then(Weak::upgrade) {
+            tail.is_wanted.store(true, Ordering::Relaxed);
             return tail;
         }
         let tail = Arc::new(Tail {
             id,
             state: Mutex::default(),
             subscribers: Mutex::default(),
+            is_wanted: AtomicBool::new(false),
         });
         tails.insert(id, Arc::downgrade(&tail));
         let running = run(core.clone(), self.clone(), tail.clone());
@@ -163,7 +170,7 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<T
 
 /// Follows one partition as long as somebody reads it.
 async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
-    let (id, began) = (tail.id, core.env.now());
+    let (id, mut looked) = (tail.id, core.env.now());
     loop {
         let known = tail.ends().map(|ends| ends.committed_end);
         let step = async {
@@ -196,9 +203,11 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
             Err(_) => {}
         }
         // Whoever asked for it first may wait until it is known.
-        let is_old = core.env.now().saturating_sub(began) >= IDLE;
-        if is_old && tails.end_if_unread(&tail) {
-            return;
+        if core.env.now().saturating_sub(looked) >= IDLE {
+            if tails.end_if_unread(&tail) {
+                return;
+            }
+            looked = core.env.now();
         }
     }
 }
@@ -208,7 +217,8 @@ impl Tails {
     fn end_if_unread(&self, tail: &Arc<Tail>) -> bool {
         let mut tails = self.tails.lock();
         // One is the task's own.
-        let is_unread = Arc::strong_count(tail) == 1;
+        let was_wanted = tail.is_wanted.swap(false, Ordering::Relaxed);
+        let is_unread = Arc::strong_count(tail) == 1 && !was_wanted;
         if is_unread {
             tails.remove(&tail.id);
         }
@@ -243,6 +253,22 @@ impl Tail {
             from_cache: true,
             aborted: Vec::new(),
         })
+    }
+
+    /// As [`Tail::read`], from the batch that holds `read.from` and up to the limits of `read`.
+    pub(super) fn read_within(&self, image: &Image, read: &Read) -> Option<Chunk> {
+        if !is_as_appended(image.partition(self.id)?, read.from) {
+            return None;
+        }
+        self.state.lock().read(read)
+    }
+
+    /// About how many bytes lie between the offsets; `None` if `from` must be read elsewhere.
+    pub(super) fn bytes(&self, from: Offset, end: Offset) -> Option<u64> {
+        let state = self.state.lock();
+        let chunks = state.chunks.range(state.position(from)?..);
+        let chunks = chunks.take_while(|(base, ..)| *base < end);
+        Some(chunks.map(|(.., batches)| batches.len() as u64).sum())
     }
 
     pub(super) fn subscribe(self: &Arc<Self>, notify: &Arc<Notify>) -> TailSubscription {
@@ -290,6 +316,50 @@ impl Tail {
     }
 }
 
+// === impl State ===
+
+impl State {
+    /// The place of the chunk that holds `offset`.
+    fn position(&self, offset: Offset) -> Option<usize> {
+        let at = self.chunks.partition_point(|(_, next, _)| *next <= offset);
+        let (base, ..) = self.chunks.get(at)?;
+        (*base <= offset).then_some(at)
+    }
+
+    fn read(&self, read: &Read) -> Option<Chunk> {
+        let mut found = Chunk::empty(read.from);
+        found.from_cache = true;
+        for (base, _, run) in self.chunks.range(self.position(read.from)?..) {
+            // The leader has skipped what it lacked.
+            if *base > found.next {
+                break;
+            }
+            let (mut start, mut end) = (0, 0);
+            while let Some(Ok(header)) = run.get(end..).map(BatchHeader::parse) {
+                let bytes = header.size_bytes();
+                let is_owed = found.bytes == 0 && read.at_least_one_batch;
+                let fits = is_owed || found.bytes + bytes <= read.bytes_max;
+                if header.next_offset() <= read.from {
+                    start += bytes;
+                } else if fits && header.base_offset < read.end && end + bytes <= run.len() {
+                    (found.bytes, found.next) = (found.bytes + bytes, header.next_offset());
+                } else {
+                    break;
+                }
+                end += bytes;
+            }
+            found
+                .batches
+                .extend((start < end).then(|| run.slice(start..end)));
+            if end < run.len() {
+                return Some(found);
+            }
+        }
+        // Offsets without records are left to a remote read.
+        (found.bytes > 0).then_some(found)
+    }
+}
+
 /// Whether the log still has from `from` on what was appended: nothing is deleted, compacted or lost.
 fn is_as_appended(record: &PartitionRecord, from: Offset) -> bool {
     // Most readers are near the end.
@@ -304,5 +374,57 @@ impl Drop for TailSubscription {
         subscribers
             .list
             .retain(|(number, _)| *number != self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{BatchBuilder, LeaderEpoch, TimestampMs, stamp};
+
+    use super::*;
+
+    /// A batch of two records.
+    fn batch(base: i64) -> Vec<u8> {
+        let mut builder = BatchBuilder::default();
+        for _ in 0..2 {
+            builder.push_record(0, TimestampMs(1), None, Some(b"v"), []);
+        }
+        let mut batch = builder.finish().unwrap();
+        stamp(&mut batch, Offset(base), LeaderEpoch(0));
+        batch.to_vec()
+    }
+
+    #[test]
+    fn reads_span_chunks_and_stop_at_limits_and_holes() {
+        let run = |base: i64| Bytes::from([batch(base), batch(base + 2)].concat());
+        let chunk = |base: i64| (Offset(base), Offset(base + 4), run(base));
+        let state = State {
+            chunks: [10, 14, 30].map(chunk).into(),
+            ..State::default()
+        };
+        let size = batch(0).len();
+        let read = |from, end, bytes_max, at_least_one_batch| {
+            let read = Read {
+                from: Offset(from),
+                bytes_max,
+                at_least_one_batch,
+                end: Offset(end),
+            };
+            state.read(&read).map(|it| (it.batches.concat(), it.next.0))
+        };
+        let batches = |bases: &[i64]| bases.iter().flat_map(|it| batch(*it)).collect::<Vec<_>>();
+        assert_eq!(
+            read(13, 34, 9 * size, true),
+            Some((batches(&[12, 14, 16]), 18))
+        );
+        assert_eq!(
+            read(10, 34, 3 * size + 1, true),
+            Some((batches(&[10, 12, 14]), 16))
+        );
+        assert_eq!(read(10, 14, 9 * size, true), Some((batches(&[10, 12]), 14)));
+        assert_eq!(read(11, 34, 1, true), Some((batches(&[10]), 12)));
+        assert_eq!(read(11, 34, 1, false), Some((Vec::new(), 11)));
+        assert_eq!(read(9, 34, size, true), None);
+        assert_eq!(read(18, 34, size, true), None);
     }
 }

@@ -153,6 +153,12 @@ impl Transactions {
         coordinator.runtime.coordinator_of(id)
     }
 
+    /// As [`Transactions::coordinator_of`], but it creates nothing.
+    pub fn known_coordinator(&self, id: &str) -> Option<BrokerId> {
+        let coordinator = self.shared.coordinator().ok()?;
+        coordinator.runtime.coordinator_of(id).ok()
+    }
+
     /// InitProducerId: fences earlier producers of `id` and aborts their transaction. `current` is
     /// what a running producer has, if it asks for a new epoch (KIP-360).
     pub async fn init_producer(

@@ -99,6 +99,8 @@ impl Service {
     pub const MQTT_ADMIN: Self = Self(DATA_FIRST + 10);
     /// Waits until a node has applied a change of the MQTT routes.
     pub const MQTT_ROUTES: Self = Self(DATA_FIRST + 12);
+    /// Streams that carry the Kafka requests of a gateway's clients to a broker.
+    pub const KAFKA_TUNNEL: Self = Self(DATA_FIRST + 14);
 
     /// The lane that carries it.
     pub const fn lane(self) -> Lane {

@@ -48,6 +48,11 @@ impl Chain {
         self.bytes
     }
 
+    /// The content in one buffer.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        self.pieces.iter().flatten().copied().collect()
+    }
+
     /// Writes and flushes everything, and leaves the chain empty. Fails with `TimedOut` if the peer stops
     /// reading.
     pub(crate) async fn write<W: AsyncWrite + Unpin>(
@@ -109,11 +114,6 @@ impl Chain {
     /// All pieces.
     pub(crate) fn pieces(&self) -> impl Iterator<Item = &Bytes> {
         self.pieces.iter()
-    }
-
-    /// The content in one buffer.
-    pub(crate) fn to_bytes(&self) -> Bytes {
-        self.pieces.iter().flatten().copied().collect()
     }
 }
 

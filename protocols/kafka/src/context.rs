@@ -1,8 +1,10 @@
 //! What the handlers of all connections share, and what one request carries.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use mainstem_broker::{Broker, Caller, ErrorCode, GroupError, TopicError};
+use mainstem_broker::{
+    Broker, Caller, ClusterInfo, ErrorCode, GatewayView, GroupError, TopicError, Tunnels,
+};
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_net::ByteBudget;
@@ -30,6 +32,8 @@ pub(crate) struct Context {
     pub(crate) responses: ByteBudget,
     /// Held while a client's regular expression runs.
     pub(crate) matching: Arc<tokio::sync::Mutex<()>>,
+    /// The way to the brokers, at a gateway.
+    pub(crate) tunnels: Tunnels,
 }
 
 /// One request, as its handler sees it.
@@ -49,6 +53,8 @@ pub(crate) struct Call<'a> {
     pub(crate) has_fetched: bool,
     /// For a Fetch: whether the node has the memory to let it wait for records.
     pub(crate) may_park: bool,
+    /// See [`Call::view`].
+    pub(crate) view: OnceLock<Option<GatewayView>>,
 }
 
 // === impl Call ===
@@ -57,6 +63,30 @@ impl Call<'_> {
     /// The broker.
     pub(crate) fn broker(&self) -> &Broker {
         &self.context.broker
+    }
+
+    /// At a gateway, the nodes that the response may name. It stays the same for the whole request.
+    pub(crate) fn view(&self) -> Option<&GatewayView> {
+        let view = || self.broker().gateway_view(self.listener);
+        self.view.get_or_init(view).as_ref()
+    }
+
+    /// The cluster as the client is to see it.
+    pub(crate) fn cluster(&self) -> ClusterInfo {
+        match self.view() {
+            Some(view) => view.cluster(&self.broker().image()),
+            None => self.broker().cluster(self.listener),
+        }
+    }
+
+    /// The same call for a part of the request, which is charged as a whole.
+    pub(crate) fn unmetered(&self) -> Self {
+        Self {
+            errors: ErrorLog::default(),
+            throttle: Throttle::new(None),
+            view: OnceLock::new(),
+            ..*self
+        }
     }
 
     /// The API of the request.

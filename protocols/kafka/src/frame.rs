@@ -154,6 +154,17 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Bytes::from(body))
     }
 
+    /// Returns when the client has closed the connection with no further request. Cancel-safe.
+    pub(crate) async fn closed(&mut self) {
+        if self.start == self.end {
+            match self.stream.read(&mut self.ahead[..]).await {
+                Ok(0) | Err(_) => return,
+                Ok(read) => (self.start, self.end) = (0, read),
+            }
+        }
+        std::future::pending().await
+    }
+
     async fn length(&mut self) -> Result<i32, FrameError> {
         while self.end - self.start < LENGTH_BYTES {
             self.ahead.copy_within(self.start..self.end, 0);

@@ -5,7 +5,8 @@
 //! per API family ([`handlers`]). Responses leave in the order of the requests ([`connection`]).
 //! Handlers check the caller's rights ([`access`]) and charge its quotas ([`throttle`]).
 //! The hot paths are our own: Produce is decoded into slices of its frame ([`produce`]), Fetch
-//! responses are chains of slices of the log ([`fetch`]).
+//! responses are chains of slices of the log ([`fetch`]). A gateway relays what it cannot serve
+//! to the same handlers at the brokers ([`gateway`]).
 //!
 //! Invariants:
 //! - Nothing is allocated for a claim: lengths and counts are checked against bytes that are there.
@@ -27,6 +28,7 @@ mod connection;
 mod context;
 mod fetch;
 mod frame;
+mod gateway;
 mod handlers;
 mod header;
 mod memory;
@@ -39,7 +41,7 @@ mod wire;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstem_broker::Broker;
+use mainstem_broker::{Broker, Tunnels};
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_net::{ByteBudget, Handler};
@@ -78,7 +80,7 @@ pub struct KafkaProtocol {
 // === impl KafkaProtocol ===
 
 impl KafkaProtocol {
-    /// Prepares the protocol; nothing runs until a connection comes.
+    /// Prepares the protocol; nothing runs until a connection comes, from a client or a gateway.
     pub fn new(deps: KafkaDeps) -> Result<Self, KafkaError> {
         let metrics = Metrics::register(&deps.registry)?;
         let kafka = &deps.config.kafka;
@@ -91,14 +93,17 @@ impl KafkaProtocol {
             requests: MemoryPool::new(kafka.inflight_bytes_max),
             matching: Arc::default(),
             responses: ByteBudget::new(kafka.inflight_bytes_max),
+            tunnels: Tunnels::new(deps.broker.clone()),
             env: deps.env,
             broker: deps.broker,
             metrics,
             config: deps.config,
         };
-        Ok(Self {
-            context: Arc::new(context),
-        })
+        let context = Arc::new(context);
+        if !context.broker.is_gateway() {
+            connection::serve_gateways(&context);
+        }
+        Ok(Self { context })
     }
 
     /// What the listener of this name hands its connections to: their clients are told where brokers

@@ -129,6 +129,7 @@ pub(crate) fn closed(metrics: &Metrics, caller: &Caller, connection: u64, end: &
             (Closed::Malformed, Level::WARN)
         }
         End::Unacknowledged { .. } => (Closed::Rejected, Level::WARN),
+        End::Overtaking => (Closed::Rejected, Level::INFO),
         End::Login(_) | End::Renewal(_) | End::Mechanism | End::NoLogin(_) | End::LoginTimeout => {
             (Closed::Unauthenticated, Level::WARN)
         }

@@ -18,7 +18,12 @@ mod login;
 mod session;
 mod writer;
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
@@ -29,7 +34,10 @@ use mainstem_broker::{
 use mainstem_config::SaslMechanism;
 use mainstem_env::BoxFuture;
 use mainstem_net::{ByteLease, Connection, PendingLogin};
-use tokio::{io::AsyncRead, sync::mpsc};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::mpsc,
+};
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -41,6 +49,7 @@ use crate::{
     chain::Chain,
     context::{Call, Context},
     frame::{Frame, FrameError, FrameLimits, FrameReader},
+    gateway::{self, Job, Upstreams},
     handlers,
     header::{Header, Prefix},
     memory::RequestMemory,
@@ -102,6 +111,9 @@ pub(crate) enum End {
     /// With acks=0, closing is the only way to report an error.
     #[error("rejected a batch for {partition} with acks=0: {cause}")]
     Unacknowledged { partition: String, cause: String },
+    /// At a gateway: the client must reconnect, and send its batches again in order.
+    #[error("the leader has changed, and a batch would overtake an earlier one that has failed")]
+    Overtaking,
     /// The credentials are wrong or banned, or the node is too busy to check them.
     #[error("authentication failed: {0}")]
     Login(#[from] LoginError),
@@ -174,13 +186,42 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
         drain,
         pending,
     } = connection;
-    let shared = Shared {
-        context,
-        listener,
-        drain,
-        in_flight: InFlight::default(),
-    };
-    let (input, output) = tokio::io::split(stream);
+    let mut client = Client::new(Caller::anonymous(Protocol::Kafka, peer, ""));
+    client.upstreams = context.broker.is_gateway().then(Upstreams::default);
+    let shared = Shared::new(context, listener, drain);
+    let halves = tokio::io::split(stream);
+    pipeline(&shared, id, halves, &mut client, Some(pending)).await;
+}
+
+/// Serves each channel that a gateway opens as a connection whose client is logged in.
+pub(crate) fn serve_gateways(context: &Arc<Context>) {
+    // The broker keeps what it is given, and the context keeps the broker.
+    let weak = Arc::downgrade(context);
+    context
+        .broker
+        .serve_tunnels(Box::new(move |caller, channel| {
+            let Some(context) = weak.upgrade() else {
+                return;
+            };
+            // No broker has a listener of this name, so no response has a leader hint.
+            let shared = Shared::new(context.clone(), Arc::from(""), channel.ending().clone());
+            context.env.spawn("relayed connection", async move {
+                let mut client = Client::new(caller);
+                client.is_relayed = true;
+                let halves = (&channel, &channel);
+                pipeline(&shared, channel.id(), halves, &mut client, None).await;
+            });
+        }));
+}
+
+/// Runs both halves. A relayed connection has no `pending` login.
+async fn pipeline(
+    shared: &Shared,
+    id: u64,
+    (input, output): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    client: &mut Client,
+    pending: Option<PendingLogin>,
+) {
     let (answers, queue) = mpsc::channel(RESPONSES_WAITING_MAX);
     let kafka = &shared.context.config.kafka;
     let limits = FrameLimits {
@@ -188,14 +229,13 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
         idle: Duration::from_millis(kafka.connections_idle_ms),
     };
     let env = shared.context.env.clone();
-    let mut client = Client::new(Caller::anonymous(Protocol::Kafka, peer, ""));
     let requests = Requests {
-        shared: &shared,
+        shared,
         frames: FrameReader::new(env, input, limits, &shared.context.requests),
         answers,
-        client: &mut client,
+        client: &mut *client,
     };
-    let mut writing = Box::pin(writer::write_responses(&shared, output, queue));
+    let mut writing = Box::pin(writer::write_responses(shared, output, queue));
     // The writer first: what is ready goes out before more is taken in.
     let (end, is_writing) = tokio::select! {
         biased;
@@ -218,7 +258,24 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
 // === impl Requests ===
 
 impl<R: AsyncRead + Unpin> Requests<'_, R> {
-    async fn run(mut self, pending: PendingLogin) -> Result<Infallible, End> {
+    async fn run(mut self, pending: Option<PendingLogin>) -> Result<Infallible, End> {
+        let context = &self.shared.context;
+        let mut session = match pending {
+            Some(pending) => Box::pin(self.accept(pending)).await?,
+            None => Session::default(),
+        };
+        loop {
+            let (handshake, mechanism) = tokio::select! {
+                biased;
+                end = session.ended(&context.env) => return Err(end),
+                renewal = self.serve_session(&session) => renewal?,
+            };
+            session = Box::pin(self.reauthenticate(handshake, mechanism)).await?;
+        }
+    }
+
+    /// Charges a new connection to its quota, and logs it in.
+    async fn accept(&mut self, pending: PendingLogin) -> Result<Session, End> {
         let context = &self.shared.context;
         let wait = context
             .broker
@@ -228,15 +285,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         self.mute(wait).await;
         let limit = Duration::from_millis(context.config.security.login_timeout_ms);
         let limit = limit.saturating_sub(pending.elapsed + wait);
-        let mut session = Box::pin(self.log_in(pending, limit)).await?;
-        loop {
-            let (handshake, mechanism) = tokio::select! {
-                biased;
-                end = session.ended(&context.env) => return Err(end),
-                renewal = self.serve_session(&session) => renewal?,
-            };
-            session = Box::pin(self.reauthenticate(handshake, mechanism)).await?;
-        }
+        self.log_in(pending, limit).await
     }
 
     /// Serves requests until the client begins to re-authenticate. Returns its SaslHandshake, and
@@ -291,7 +340,21 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
             memory.grow(cost).await;
             call.may_park = key == ApiKey::Fetch && memory.try_park();
             let (correlation, began) = (request.correlation, request.began);
-            if key == ApiKey::Produce {
+            if let Some(upstreams) = &self.client.upstreams {
+                let job = Job {
+                    context,
+                    call: &call,
+                    upstreams,
+                    correlation,
+                    began,
+                    frame_bytes,
+                };
+                tokio::select! {
+                    biased;
+                    served = Box::pin(gateway::serve(&job, body)) => served?,
+                    () = self.frames.closed(), if gateway::waits(key) => Err(FrameError::Closed)?,
+                }
+            } else if key == ApiKey::Produce {
                 let body = (body, frame_bytes);
                 let begun = pin!(handlers::produce::begin(
                     context,
@@ -352,6 +415,15 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
 // === impl Shared ===
 
 impl Shared {
+    fn new(context: Arc<Context>, listener: Arc<str>, drain: CancellationToken) -> Self {
+        Self {
+            context,
+            listener,
+            drain,
+            in_flight: InFlight::default(),
+        }
+    }
+
     fn call<'a>(&'a self, client: &'a Client, request: Request) -> Call<'a> {
         Call {
             context: &self.context,
@@ -364,6 +436,7 @@ impl Shared {
             throttle: Throttle::new(client.meter.as_ref()),
             has_fetched: client.has_fetched,
             may_park: false,
+            view: OnceLock::new(),
         }
     }
 }

@@ -10,7 +10,7 @@ use mainstem_config::SaslMechanism;
 use mainstem_env::Env;
 
 use super::End;
-use crate::context::Context;
+use crate::{context::Context, gateway::Upstreams};
 
 /// One login. A re-authentication replaces it.
 #[derive(Default)]
@@ -38,6 +38,10 @@ pub(super) struct Client {
     pub(super) meter: Option<Meter>,
     /// Whether it has sent a Fetch request.
     pub(super) has_fetched: bool,
+    /// Whether a gateway relays it, which has checked its login and charges its quotas.
+    pub(super) is_relayed: bool,
+    /// Its channels to the brokers, if this node is a gateway.
+    pub(super) upstreams: Option<Upstreams>,
 }
 
 // === impl Session ===
@@ -122,6 +126,8 @@ impl Client {
             caller,
             meter: None,
             has_fetched: false,
+            is_relayed: false,
+            upstreams: None,
         }
     }
 
@@ -142,7 +148,7 @@ impl Client {
 
     /// Counts the connection against its quotas, once.
     pub(super) fn start_metering(&mut self, context: &Context) -> Result<(), End> {
-        if self.meter.is_none() {
+        if self.meter.is_none() && !self.is_relayed {
             self.meter = Some(context.broker.quotas().connect(&self.caller)?);
         }
         Ok(())

@@ -92,7 +92,10 @@ async fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
         _ => return rejected(ErrorCode::InvalidRequest, "unknown coordinator key type"),
     };
     let reached = coordinator.and_then(|id| {
-        let endpoint = call.broker().endpoint(call.listener, id);
+        let endpoint = match call.view() {
+            Some(view) => view.coordinator(key).cloned(),
+            None => call.broker().endpoint(call.listener, id),
+        };
         endpoint.ok_or(ErrorCode::CoordinatorNotAvailable)
     });
     match reached {
@@ -122,7 +125,7 @@ pub(crate) async fn describe(
             .with_error_code(call.code(code))
             .with_error_message(Some(text(code.text())));
     }
-    let cluster = call.broker().cluster(call.listener);
+    let cluster = call.cluster();
     let with_fenced = call.version >= FENCED_FROM && request.include_fenced_brokers;
     let advertised = cluster.brokers.into_iter();
     let advertised = advertised.filter(|broker| with_fenced || !broker.fenced);

@@ -230,7 +230,7 @@ fn resource_names(call: &Call<'_>, kind: i8) -> Vec<String> {
     match kind {
         RESOURCE_TOPIC => call.broker().image().topics.keys().cloned().collect(),
         RESOURCE_BROKER | RESOURCE_BROKER_LOGGER => {
-            let brokers = call.broker().cluster(call.listener).brokers;
+            let brokers = call.cluster().brokers;
             brokers.iter().map(|it| it.id.0.to_string()).collect()
         }
         RESOURCE_GROUP => call

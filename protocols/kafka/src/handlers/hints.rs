@@ -53,7 +53,8 @@ impl Hints {
         code: i16,
     ) -> Option<CurrentLeader> {
         let leader_moved = [ErrorCode::NotLeaderOrFollower, ErrorCode::FencedLeaderEpoch];
-        if !leader_moved.iter().any(|one| one.code() == code) {
+        // A gateway's clients must stay with gateways.
+        if !leader_moved.iter().any(|one| one.code() == code) || broker.is_gateway() {
             return None;
         }
         let hint = broker.leader_hint(topic, PartitionIndex(index))?;

@@ -11,7 +11,7 @@ use mainstem_broker::{
     ErrorCode, Image, Topic, leader_of, replicas_of,
     security::{Operation, Resource},
 };
-use mainstem_record::{self as record, LeaderEpoch, TopicId};
+use mainstem_record::{self as record, LeaderEpoch, PartitionId, PartitionIndex, TopicId};
 
 use super::{owned, text};
 use crate::context::Call;
@@ -95,7 +95,7 @@ pub(crate) async fn handle(call: &Call<'_>, request: MetadataRequest) -> Metadat
         }
     }
 
-    let cluster = call.broker().cluster(call.listener);
+    let cluster = call.cluster();
     let alive = cluster.brokers.iter().filter(|broker| !broker.fenced);
     let brokers = alive.map(|broker| {
         MetadataResponseBroker::default()
@@ -221,6 +221,22 @@ pub(super) fn partition_facts(
     index: usize,
 ) -> Option<PartitionFacts> {
     let partition = topic.partitions.get(index)?;
+    if let Some(view) = call.view() {
+        let id = PartitionId {
+            topic: topic.id,
+            index: PartitionIndex(i32::try_from(index).ok()?),
+        };
+        // The gateway is the only replica: clients and tools look up each replica among the brokers.
+        let gateway = view.leader(id).map(|gateway| gateway.id);
+        let leader = leader_of(image, partition).and(gateway);
+        return Some(PartitionFacts {
+            leader: leader.ok_or(ErrorCode::LeaderNotAvailable),
+            epoch: partition.epoch(),
+            replicas: gateway.into_iter().collect(),
+            in_sync: leader.into_iter().collect(),
+            offline: Vec::new(),
+        });
+    }
     let replicas = replicas_of(image, topic, index);
     let is_alive = |id: &record::BrokerId| {
         let broker = image.brokers.get(id);

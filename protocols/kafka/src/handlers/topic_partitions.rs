@@ -120,6 +120,11 @@ fn partition(
     let open = topic.partitions.get(index)?.active()?;
     let eligible = image.current(&open.elr).map(|it| BrokerId(it.broker.0));
     let lost = open.lost.iter().map(|it| BrokerId(it.broker.0));
+    let names_brokers = call.view().is_none();
+    let (eligible, lost) = (
+        eligible.filter(|_| names_brokers),
+        lost.filter(|_| names_brokers),
+    );
     let partition = ResponsePartition::default()
         .with_partition_index(i32::try_from(index).ok()?)
         .with_leader_id(BrokerId(facts.leader.map_or(-1, |leader| leader.0)))

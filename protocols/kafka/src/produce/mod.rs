@@ -9,7 +9,7 @@ use crate::wire::{DecodeError, Reader};
 /// The first flexible version.
 const FLEXIBLE_FROM: i16 = 9;
 /// The first version that names topics by id (KIP-516).
-const TOPIC_IDS_FROM: i16 = 13;
+pub(crate) const TOPIC_IDS_FROM: i16 = 13;
 /// A batch is copied if more than one byte in so many of its frame is not its own: the log keeps batches,
 /// and counts them without their frames.
 const FRAME_REST: usize = 8;

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use mainstem_broker::{ErrorCode, FetchError, Isolation, Progress, Subscription, charge_work};
+use mainstem_broker::{ErrorCode, FetchError, FetchSubscription, Isolation, Progress, charge_work};
 use mainstem_net::ByteLease;
 use mainstem_record::Offset;
 use tokio::sync::Notify;
@@ -111,9 +111,9 @@ impl<'a> Poll<'a> {
     }
 
     /// Returns whether the wait is over. `subscriptions` has a place for each reading.
-    async fn look(&mut self, subscriptions: &[Option<Subscription>]) -> bool {
+    async fn look(&mut self, subscriptions: &[Option<FetchSubscription>]) -> bool {
         // Before the look, so that what is appended during it wakes the fetch again.
-        let reset = |subscription: &Subscription| {
+        let reset = |subscription: &FetchSubscription| {
             subscription.set_threshold(Progress::START);
             subscription.progress()
         };

@@ -1,0 +1,160 @@
+//! Fetch at a gateway: recent records come from the partition's tail, which all its consumers share.
+//!
+//! The tail follows the leader and may be a moment behind. So an offset beyond it is out of range
+//! only if the leader says so.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_log::{Chunk, Ends, Read, ReadError};
+use mainstem_metadata::PartitionRecord;
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
+use tokio::sync::Notify;
+
+use crate::{
+    Isolation, TopicRef,
+    core::{Core, check_epoch},
+    error_code::ErrorCode,
+    leader_of,
+    partition::fetch::read_code,
+    routing::{Reader, ReaderSubscription},
+};
+
+/// How long a Fetch waits for a leader to report its ends.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// What records that are not in the tail count for: one remote read.
+const UNCACHED_BYTES: u64 = 1 << 20;
+
+/// Kafka's value of an offset that is not known.
+const UNKNOWN: Offset = Offset(-1);
+
+/// A partition that is read through its tail.
+#[derive(Clone)]
+pub(crate) struct Followed {
+    core: Arc<Core>,
+    id: PartitionId,
+    reader: Reader,
+    /// Until when the leader's first response is awaited. The partitions of a request wait together.
+    open_by: Duration,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// As [`Core::led_partition`], for a partition that a broker leads. Begins to follow it.
+    pub(crate) fn followed_partition(
+        self: &Arc<Self>,
+        topic: &TopicRef<'_>,
+        index: PartitionIndex,
+        current_leader_epoch: LeaderEpoch,
+    ) -> Result<(Followed, Arc<PartitionRecord>), ErrorCode> {
+        let image = self.image();
+        let topic = self.find_topic(&image, topic)?.id;
+        let id = PartitionId { topic, index };
+        let record = image.partition(id);
+        let record = record.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        let open = leader_of(&image, record).and(record.active());
+        let leader = open.ok_or(ErrorCode::NotLeaderOrFollower)?.leader_member();
+        check_epoch(record, leader, current_leader_epoch)?;
+        let followed = Followed {
+            core: self.clone(),
+            id,
+            reader: self.tail_reader(id).ok_or(ErrorCode::NotLeaderOrFollower)?,
+            open_by: self.env.now() + LEADER_WAIT_MAX,
+        };
+        Ok((followed, record.clone()))
+    }
+}
+
+// === impl Followed ===
+
+impl Followed {
+    pub(crate) fn id(&self) -> PartitionId {
+        self.id
+    }
+
+    /// All are -1 until the leader has responded.
+    pub(crate) fn ends(&self) -> Ends {
+        self.reader.tail_ends().unwrap_or(Ends {
+            log_start: UNKNOWN,
+            log_end: UNKNOWN,
+            synced_end: UNKNOWN,
+            committed_end: UNKNOWN,
+            stable_end: UNKNOWN,
+        })
+    }
+
+    /// The leader reports its log start only with records; the image has it at once.
+    pub(crate) fn log_start(&self) -> Offset {
+        let image = self.core.image();
+        let recorded = image.partition(self.id).map(|record| record.log_start);
+        self.ends().log_start.max(recorded.unwrap_or(UNKNOWN))
+    }
+
+    pub(crate) fn subscribe(&self, notify: &Arc<Notify>) -> ReaderSubscription {
+        self.reader.subscribe(notify)
+    }
+
+    /// About how many bytes lie between the offsets; 0 only if there are none.
+    pub(crate) fn estimate_bytes(&self, from: Offset, end: Offset) -> u64 {
+        if end != UNKNOWN && from >= end {
+            return 0;
+        }
+        let cached = self.reader.tail_bytes(from, end);
+        cached.map_or(UNCACHED_BYTES, |bytes| bytes.max(1))
+    }
+
+    /// Waits until the ends are known.
+    pub(crate) async fn opened(&self) -> Result<(), ErrorCode> {
+        if self.reader.tail_ends().is_some() {
+            return Ok(());
+        }
+        let notify = Arc::new(Notify::new());
+        let _subscription = self.subscribe(&notify);
+        let opening = async {
+            while self.reader.tail_ends().is_none() {
+                notify.notified().await;
+            }
+        };
+        let env = &self.core.env;
+        let opened = env.timeout(self.open_by.saturating_sub(env.now()), opening);
+        opened.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
+    }
+
+    /// What the tail has. `None` if it takes [`Followed::read_remote`].
+    pub(crate) async fn read(
+        &self,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Option<Chunk>, ErrorCode> {
+        let (log_start, log_end) = (self.log_start(), self.ends().log_end);
+        if read.from < log_start || read.from > log_end && read.from > self.leader_log_end().await?
+        {
+            return Err(read_code(&ReadError::OutOfRange { log_start, log_end }));
+        }
+        if read.from >= read.end {
+            return Ok(Some(Chunk::empty(read.from)));
+        }
+        // The tail does not know which transactions were aborted.
+        let is_complete =
+            |chunk: &Chunk| isolation == Isolation::ReadUncommitted || !chunk.is_transactional();
+        Ok(self.reader.read_tail(&read).filter(is_complete))
+    }
+
+    /// Reads from a replica or from the store.
+    pub(crate) async fn read_remote(
+        &self,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        self.reader.read_isolated(read, isolation).await
+    }
+
+    async fn leader_log_end(&self) -> Result<Offset, ErrorCode> {
+        let asking = Box::pin(self.core.leader_ends(self.id));
+        match self.core.env.timeout(LEADER_WAIT_MAX, asking).await {
+            Ok(Ok(ends)) => Ok(ends.log_end),
+            _ => Err(ErrorCode::NotLeaderOrFollower),
+        }
+    }
+}

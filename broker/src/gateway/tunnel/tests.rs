@@ -1,0 +1,105 @@
+use std::io::IoSlice;
+
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::mpsc,
+};
+
+use super::{channel::WINDOW_BYTES, *};
+use crate::{Principal, Protocol};
+
+/// Both ends of a link, without a network.
+struct Ends {
+    gateway: Arc<Link>,
+    broker: Arc<Link>,
+    accept: Acceptor,
+}
+
+fn caller() -> Caller {
+    Caller {
+        principal: Principal::user("alice"),
+        ..Caller::anonymous(Protocol::Kafka, "[::1]:4711".parse().unwrap(), "")
+    }
+}
+
+impl Ends {
+    fn new() -> (Self, mpsc::Receiver<(Caller, Channel)>) {
+        let (sender, accepted) = mpsc::channel(8);
+        let stop = CancellationToken::new();
+        let ends = Self {
+            gateway: Link::new(&stop),
+            broker: Link::new(&stop),
+            accept: Box::new(move |caller, channel| {
+                assert!(sender.try_send((caller, channel)).is_ok());
+            }),
+        };
+        (ends, accepted)
+    }
+
+    /// Carries messages while `test` runs.
+    async fn run(&self, test: impl Future<Output = ()>) {
+        let carry = async |from: &Arc<Link>, to: &Arc<Link>, accept: Option<&Acceptor>| {
+            while to.receive(&from.next_message().await, accept).is_some() {}
+        };
+        tokio::select! {
+            biased;
+            () = test => {}
+            () = carry(&self.gateway, &self.broker, Some(&self.accept)) => panic!("violation"),
+            () = carry(&self.broker, &self.gateway, None) => panic!("violation"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_channel_that_is_not_read_holds_one_window_and_blocks_no_other() {
+    let (ends, mut accepted) = Ends::new();
+    let sent: Vec<u8> = (0..5 * WINDOW_BYTES).map(|at| (at % 251) as u8).collect();
+    let test = async {
+        let [stuck, other] = [(); 2].map(|()| ends.gateway.open(&caller()).unwrap());
+        (&stuck).write_all(&sent[..WINDOW_BYTES]).await.unwrap();
+        let _unread = accepted.recv().await.unwrap();
+        let (seen, far) = accepted.recv().await.unwrap();
+        assert_eq!(seen.principal, caller().principal);
+        assert_eq!(seen.address, caller().address);
+        let write = async {
+            (&other).write_all(&sent).await.unwrap();
+            other.close();
+        };
+        let (mut received, mut reader, mut writer) = (Vec::new(), &far, &stuck);
+        tokio::select! {
+            biased;
+            _ = writer.write_all(b"x") => panic!("written beyond the window"),
+            _ = async { tokio::join!(write, reader.read_to_end(&mut received)) } => {}
+        }
+        assert!(received == sent && far.ending().is_cancelled());
+    };
+    ends.run(test).await;
+}
+
+#[tokio::test]
+async fn a_lost_link_ends_its_channels_and_opens_no_more() {
+    let (ends, _accepted) = Ends::new();
+    let channel = ends.gateway.open(&caller()).unwrap();
+    ends.gateway.close();
+    assert_eq!((&channel).read(&mut [0]).await.unwrap(), 0);
+    assert!((&channel).write_all(b"x").await.is_err());
+    assert!(ends.gateway.open(&caller()).is_none());
+}
+
+#[test]
+fn violations_are_detected() {
+    let (ends, _accepted) = Ends::new();
+    let receive = |message: Bytes| ends.broker.receive(&message, Some(&ends.accept));
+    let data = |bytes| wire::data(1, &[IoSlice::new(&vec![0; bytes])], bytes);
+    assert!(receive(wire::open(1, &caller())).is_some());
+    assert!(receive(data(WINDOW_BYTES)).is_some());
+    assert!(receive(data(1)).is_none(), "beyond the window");
+    assert!(receive(wire::credit(1, 1)).is_none(), "never sent");
+    assert!(receive(wire::open(1, &caller())).is_none(), "not a new id");
+    assert!(receive(wire::close(1).slice(..5)).is_none(), "truncated");
+    assert!(
+        ends.gateway
+            .receive(&wire::open(1, &caller()), None)
+            .is_none()
+    );
+}

@@ -1,0 +1,103 @@
+//! The messages of a tunnel, as specified in `docs/internals/rpc.md`.
+
+use std::{io::IoSlice, sync::Arc};
+
+use bytes::{BufMut, Bytes};
+
+use crate::{
+    Caller, Principal, Protocol,
+    codec::{Reader, Writer},
+};
+
+const VERSION: u8 = 1;
+
+const OPEN: u8 = 1;
+const DATA: u8 = 2;
+const CREDIT: u8 = 3;
+const CLOSE: u8 = 4;
+
+/// The kind and the channel.
+const HEADER_BYTES: usize = 9;
+
+/// What a gateway opens a stream with.
+pub(super) struct Hello {
+    pub(super) has_security: bool,
+}
+
+/// One message about a channel.
+pub(super) enum Message {
+    Open(Caller),
+    Data(Bytes),
+    Credit(usize),
+    Close,
+}
+
+// === impl Hello ===
+
+impl Hello {
+    pub(super) fn encode(&self) -> Bytes {
+        vec![VERSION, u8::from(self.has_security)].into()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        reader.u8().filter(|version| *version == VERSION)?;
+        let has_security = reader.bool()?;
+        Some(Self { has_security })
+    }
+}
+
+fn header(kind: u8, channel: u64) -> Writer {
+    let mut writer = Writer::new(kind);
+    writer.u64(channel);
+    writer
+}
+
+/// The client id is left out: every request has it.
+pub(super) fn open(channel: u64, caller: &Caller) -> Bytes {
+    let mut writer = header(OPEN, channel);
+    let address = caller.address.to_string();
+    writer.text(&caller.principal.0).text(&address);
+    writer.finish()
+}
+
+/// The first `bytes` of `pieces`.
+pub(super) fn data(channel: u64, pieces: &[IoSlice<'_>], bytes: usize) -> Bytes {
+    let end = HEADER_BYTES + bytes;
+    let mut out = Vec::with_capacity(end);
+    out.put_u8(DATA);
+    out.put_u64(channel);
+    for piece in pieces {
+        out.extend_from_slice(&piece[..piece.len().min(end - out.len())]);
+    }
+    out.into()
+}
+
+pub(super) fn credit(channel: u64, bytes: usize) -> Bytes {
+    let mut writer = header(CREDIT, channel);
+    writer.varint(bytes as u64);
+    writer.finish()
+}
+
+pub(super) fn close(channel: u64) -> Bytes {
+    header(CLOSE, channel).finish()
+}
+
+/// The channel and the message; `None` if it is malformed.
+pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
+    let mut reader = Reader::new(bytes);
+    let (kind, channel) = (reader.u8()?, reader.u64()?);
+    let message = match kind {
+        OPEN => Message::Open(Caller {
+            principal: Principal(Arc::from(reader.text()?)),
+            protocol: Protocol::Kafka,
+            address: reader.text()?.parse().ok()?,
+            client_id: Arc::from(""),
+        }),
+        DATA if !reader.rest().is_empty() => Message::Data(bytes.slice(HEADER_BYTES..)),
+        CREDIT => Message::Credit(usize::try_from(reader.varint()?).ok()?),
+        CLOSE => Message::Close,
+        _ => return None,
+    };
+    Some((channel, message))
+}

@@ -1,0 +1,99 @@
+//! Where a Fetch finds a partition: in the log at its leader, in a tail at a gateway.
+
+use std::sync::Arc;
+
+use mainstem_log::{Chunk, Ends, Partition, Progress, Read, ReadError, Subscription};
+use mainstem_record::{Offset, PartitionId};
+use tokio::sync::Notify;
+
+use crate::{Isolation, core::Core, gateway::fetch::Followed, routing::ReaderSubscription};
+
+#[derive(Clone)]
+pub(super) enum Source {
+    Led(Partition),
+    Followed(Arc<Followed>),
+}
+
+/// Wakes a Fetch that waits, until it is dropped.
+pub struct FetchSubscription(Waker);
+
+enum Waker {
+    Log(Subscription),
+    /// A tail has no thresholds: each message from the leader wakes.
+    Tail {
+        _subscription: ReaderSubscription,
+    },
+}
+
+// === impl Source ===
+
+impl Source {
+    pub(super) fn id(&self) -> PartitionId {
+        match self {
+            Self::Led(partition) => partition.id(),
+            Self::Followed(followed) => followed.id(),
+        }
+    }
+
+    pub(super) fn ends(&self) -> Ends {
+        match self {
+            Self::Led(partition) => partition.ends(),
+            Self::Followed(followed) => followed.ends(),
+        }
+    }
+
+    pub(super) fn log_start(&self) -> Offset {
+        match self {
+            Self::Led(partition) => partition.ends().log_start,
+            Self::Followed(followed) => followed.log_start(),
+        }
+    }
+
+    pub(super) fn estimate_bytes(&self, from: Offset, end: Offset) -> u64 {
+        match self {
+            Self::Led(partition) => partition.estimate_bytes(from, end),
+            Self::Followed(followed) => followed.estimate_bytes(from, end),
+        }
+    }
+
+    pub(super) fn subscribe(&self, notify: &Arc<Notify>) -> FetchSubscription {
+        FetchSubscription(match self {
+            Self::Led(partition) => Waker::Log(partition.subscribe(notify)),
+            Self::Followed(followed) => Waker::Tail {
+                _subscription: followed.subscribe(notify),
+            },
+        })
+    }
+
+    /// Reads wherever the records are.
+    pub(super) async fn read_remote(
+        &self,
+        core: &Core,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        match self {
+            Self::Led(partition) => core.read_replica_isolated(partition, read, isolation).await,
+            Self::Followed(followed) => Box::pin(followed.read_remote(read, isolation)).await,
+        }
+    }
+}
+
+// === impl FetchSubscription ===
+
+impl FetchSubscription {
+    /// As [`Subscription::progress`].
+    pub fn progress(&self) -> Progress {
+        match &self.0 {
+            Waker::Log(subscription) => subscription.progress(),
+            Waker::Tail { .. } => Progress::START,
+        }
+    }
+
+    /// As [`Subscription::set_threshold`].
+    pub fn set_threshold(&self, threshold: Progress) {
+        if let Waker::Log(subscription) = &self.0 {
+            subscription.set_threshold(threshold);
+        }
+    }
+}
