@@ -30,7 +30,7 @@ use mainstem_record::UNCLEAN_GAP;
 use crate::node::Door;
 
 /// Kafka's code.
-const OFFSET_OUT_OF_RANGE: i16 = 1;
+pub(crate) const OFFSET_OUT_OF_RANGE: i16 = 1;
 /// No partition loses records more often.
 const LOSSES_MAX: i64 = 64;
 
@@ -42,6 +42,9 @@ pub(crate) const TOPIC_ALREADY_EXISTS: i16 = 36;
 pub(crate) const NOT_LEADER: i16 = 6;
 /// The disk has failed; clients try again.
 pub(crate) const KAFKA_STORAGE_ERROR: i16 = 56;
+
+/// The timestamp with which ListOffsets asks for the log start.
+pub(crate) const EARLIEST: i64 = -2;
 
 /// The connection is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -256,10 +259,18 @@ impl Kafka {
 
     /// The first offset of partition 0.
     pub(crate) async fn log_start(&mut self, topic: &str) -> Result<i64, Gone> {
-        const EARLIEST: i64 = -2;
+        Ok(self.list_offset(topic, EARLIEST).await?.expect("no error"))
+    }
+
+    /// The offset of partition 0 for a timestamp; or an error code.
+    pub(crate) async fn list_offset(
+        &mut self,
+        topic: &str,
+        timestamp: i64,
+    ) -> Result<Result<i64, i16>, Gone> {
         let partition = ListOffsetsPartition::default()
             .with_partition_index(0)
-            .with_timestamp(EARLIEST);
+            .with_timestamp(timestamp);
         let topic = ListOffsetsTopic::default()
             .with_name(topic_name(topic))
             .with_partitions(vec![partition]);
@@ -268,8 +279,10 @@ impl Kafka {
             .with_topics(vec![topic]);
         let response = self.call(6, &request).await?;
         let partition = &response.topics[0].partitions[0];
-        assert_eq!(partition.error_code, NONE);
-        Ok(partition.offset)
+        Ok(match partition.error_code {
+            NONE => Ok(partition.offset),
+            error => Err(error),
+        })
     }
 
     /// The record batches of partition 0 from `offset` on, as far as one answer holds them, and the

@@ -25,4 +25,5 @@ mod node;
 mod nodes;
 mod promises;
 mod seeds;
+mod store;
 mod world;

@@ -1,15 +1,16 @@
 //! A node: metadata, log, broker and both protocols on one disk, reached over the network; alone or
 //! as one of a cluster.
 
-use std::{net::SocketAddr, ops::Deref, sync::Arc};
+use std::{net::SocketAddr, ops::{Deref, RangeInclusive}, sync::Arc};
 
 use mainstem::{Listeners, NodeDeps, StartError};
 use mainstem_broker::Broker;
 use mainstem_config::{Config, Sources, load};
 use mainstem_env::{Env, Stream};
 use mainstem_log::Log;
-use mainstem_metadata::{MemoryDisk, StoreKind};
+use mainstem_metadata::{MemoryDisk, Metadata, StoreKind};
 use mainstem_simulation::{Dice, HostId};
+use prometheus::Registry;
 
 use crate::world::Place;
 
@@ -74,6 +75,17 @@ pub(crate) fn config(flags: &[(&str, &str)]) -> Arc<Config> {
 
 /// That of each node of a cluster of so many: they know of each other, and are numbered from 1 on.
 pub(crate) fn configs(count: u16, flags: &[(&str, &str)]) -> Vec<Arc<Config>> {
+    members(count, 1..=count, flags)
+}
+
+/// Those of the gateways of such a cluster, which are numbered after its nodes.
+pub(crate) fn gateways(count: u16, gateways: u16, flags: &[(&str, &str)]) -> Vec<Arc<Config>> {
+    let flags = [flags, &[("process.roles", "gateway")]].concat();
+    members(count, count + 1..=count + gateways, &flags)
+}
+
+/// Those of the nodes with these numbers, whose seeds are the first `count` nodes.
+fn members(count: u16, numbers: RangeInclusive<u16>, flags: &[(&str, &str)]) -> Vec<Arc<Config>> {
     let address = |number| format!("{}:{CLUSTER_PORT}", HostId(number).ip());
     let seeds: Vec<String> = (1..=count).map(address).collect();
     let seeds = seeds.join(",");
@@ -87,7 +99,7 @@ pub(crate) fn configs(count: u16, flags: &[(&str, &str)]) -> Vec<Arc<Config>> {
         ];
         config(&[&own, flags].concat())
     };
-    (1..=count).map(of).collect()
+    numbers.map(of).collect()
 }
 
 // === impl Door ===
@@ -182,7 +194,7 @@ impl Node {
             mqtt_listen: Some(at.mqtt),
             ..Config::clone(config)
         });
-        let wired = wire(&place.env, config, metadata).await;
+        let wired = wire(place, config, metadata).await;
         let wired = wired.map_err(|error| error.to_string())?;
         Ok(Self {
             env: wired.env.clone(),
@@ -196,6 +208,16 @@ impl Node {
     /// The clean stop.
     pub(crate) async fn drain(&self) {
         self.wired.drain().await;
+    }
+
+    /// Its metadata service.
+    pub(crate) fn metadata(&self) -> &Metadata {
+        &self.wired.metadata
+    }
+
+    /// Its metrics.
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.wired.registry
     }
 
     /// A metric, over all its labels.
@@ -212,14 +234,16 @@ impl Node {
 
 /// The binary's node, with its metadata in memory.
 async fn wire(
-    env: &Env,
+    place: &Place,
     config: Arc<Config>,
     metadata: &MemoryDisk,
 ) -> Result<mainstem::Node, StartError> {
+    let env = &place.env;
     let store = StoreKind::Kept(metadata.clone());
     let mut deps = NodeDeps::load(env.clone(), config, store).await?;
     let listeners = Listeners::bind(env, &deps.config).await?;
     deps.advertised = listeners.advertised();
+    deps.tier_store.clone_from(&place.store);
     let mut node = mainstem::Node::start(deps).await?;
     node.serve(listeners)?;
     Ok(node)

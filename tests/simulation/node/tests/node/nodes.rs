@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use crate::{
     disk::{Crash, Disk},
     node::{Door, Node},
+    store::SimStore,
     world::Place,
 };
 
@@ -35,6 +36,8 @@ pub(crate) struct Nodes {
     pub(crate) failed_starts: u64,
     /// How often a node lost its power, and with it what it had not synced.
     pub(crate) power_cuts: usize,
+    /// The object store that they share, if any.
+    pub(crate) store: Option<SimStore>,
 }
 
 struct Member {
@@ -54,6 +57,14 @@ struct Running {
     place: Place,
     disk: Disk,
     started: Arc<Mutex<Option<Started>>>,
+}
+
+// === impl Member ===
+
+impl Member {
+    fn is_gateway(&self) -> bool {
+        self.config.cluster.roles.is_gateway()
+    }
 }
 
 // === impl Nodes ===
@@ -76,6 +87,7 @@ impl Nodes {
             dice: world.dice(2000),
             failed_starts: 0,
             power_cuts: 0,
+            store: None,
         }
     }
 
@@ -94,14 +106,15 @@ impl Nodes {
 
     /// Begins a life of a node; nothing happens if it has one.
     pub(crate) fn start(&mut self, host: HostId) {
-        let world = self.world.clone();
+        let (world, store) = (self.world.clone(), self.store.clone());
         let node = self.member(host);
         if node.running.is_some() {
             return;
         }
         let config = node.config.clone();
         let disk = Disk::new(node.fs.clone());
-        let place = Place::new(&world, node.number, node.lives, Arc::new(disk.clone()));
+        let mut place = Place::new(&world, node.number, node.lives, Arc::new(disk.clone()));
+        place.store = store.map(|store| store.client(host));
         node.lives += 1;
         node.door = Some(Door::new(&place, &config));
         let started = Arc::new(Mutex::new(None));
@@ -162,9 +175,11 @@ impl Nodes {
         Some(running.disk.present())
     }
 
-    /// Where clients that live in `clients` find all of them together.
+    /// Where clients that live in `clients` find all of them together; only the gateways, if there are any.
     pub(crate) fn cluster_door(&self, clients: Env) -> Door {
+        let has_gateways = self.nodes.iter().any(Member::is_gateway);
         let nodes = self.nodes.iter();
+        let nodes = nodes.filter(|node| node.is_gateway() == has_gateways);
         let nodes = nodes.map(|node| (HostId(node.number), &*node.config));
         Door::of_cluster(clients, &nodes.collect::<Vec<_>>())
     }
@@ -235,7 +250,7 @@ impl Nodes {
     }
 
     fn end(&mut self, host: HostId, crash: Crash) {
-        let seed = self.dice.next_u64();
+        let (seed, empty) = (self.dice.next_u64(), self.world.disk());
         let node = self.member(host);
         if let Some(running) = node.running.take() {
             running.disk.end_now(crash, seed);
@@ -243,6 +258,10 @@ impl Nodes {
             node.fs = running.disk.left();
             // What the last life still holds of it changes nothing any more.
             node.metadata = node.metadata.copy();
+            // A gateway's directory may be thrown away.
+            if node.is_gateway() && seed.is_multiple_of(2) {
+                (node.fs, node.metadata) = (empty, MemoryDisk::default());
+            }
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use mainstem_env::{Env, Fs};
 use mainstem_simulation::{HostId, Process, SimFs, SlowTasks, Stall, World};
+use mainstem_tier::Store;
 
 /// The host of all clients.
 pub(crate) const CLIENTS: HostId = HostId(1000);
@@ -29,6 +30,8 @@ pub(crate) struct Place {
     /// What its clients have.
     pub(crate) clients: Env,
     pub(crate) stall: Arc<Stall>,
+    /// Replaces the object store that the configuration names.
+    pub(crate) store: Option<Arc<dyn Store>>,
 }
 
 // === impl Place ===
@@ -57,6 +60,7 @@ impl Place {
             env,
             clients: clients.env,
             stall: Arc::new(stall),
+            store: None,
         }
     }
 

@@ -138,6 +138,11 @@ impl Idempotent {
         assert_eq!(found, expected, "{}: once each, in order", self.name);
     }
 
+    /// What was acknowledged, at its offsets.
+    pub(crate) fn records(&self) -> Records {
+        self.acknowledged.iter().cloned().collect()
+    }
+
     pub(crate) fn acknowledged(&self) -> usize {
         self.acknowledged.len()
     }

@@ -12,7 +12,7 @@ use crate::{
 /// The subscriber.
 pub(crate) struct Subscriber {
     name: String,
-    /// First level of the topics, and the QoS.
+    /// First levels of the topics, and the QoS.
     filters: Vec<(String, u8)>,
     has_session: bool,
     is_subscribed: bool,
@@ -121,7 +121,7 @@ impl Subscriber {
         let (_, qos) = self
             .filters
             .iter()
-            .find(|(filter, _)| filter == topic)
+            .find(|(filter, _)| filter.split('/').next() == Some(topic))
             .expect("a filter");
         let received = self.received.get(topic).map_or(&[][..], Vec::as_slice);
         let received: Vec<&str> = received.iter().map(String::as_str).collect();

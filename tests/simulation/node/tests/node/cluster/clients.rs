@@ -16,7 +16,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 /// The pause between two things that a client does.
 pub(super) const PAUSE: Duration = Duration::from_millis(400);
 /// Who has not finished for so long, when all is well, never will.
-const FINISHES: Duration = Duration::from_secs(30);
+pub(super) const FINISHES: Duration = Duration::from_secs(30);
 
 /// As many replicas as must have a record before it is acknowledged.
 const SAFE: (&str, &str) = ("min.insync.replicas", "2");
@@ -51,6 +51,9 @@ pub(super) async fn go_on(env: &Env, stops: &Cell<bool>, mut turn: impl AsyncFnM
 // === impl Clients ===
 
 impl Clients {
+    /// The topics that they write.
+    pub(super) const TOPICS: [&str; 5] = ["shared", "alone", "gauges", "meters", RETAINED];
+
     pub(super) fn new(world: &World) -> Self {
         let mut dice = world.dice(3000);
         let mut seed = || dice.next_u64();

@@ -5,15 +5,18 @@
 mod clients;
 mod hints;
 mod security;
+mod tier;
 mod transactions;
 mod watch;
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    sync::Arc,
     time::Duration,
 };
 
+use mainstem_config::Config;
 use mainstem_env::{Clock as _, Env};
 use mainstem_simulation::{
     ChaosOptions, Fault, FaultClass, HostId, LinkOptions, Seeds, SimFs, Step, World, schedule,
@@ -149,6 +152,15 @@ fn steps(world: &World, hosts: &[HostId], ends: Duration, always: bool) -> Vec<S
 impl Run {
     /// Three nodes or five, depending on the seed; none is started.
     fn new(world: &World, seed: u64) -> Self {
+        Self::with_configs(world, seed, node::configs)
+    }
+
+    /// The same, with configurations that the caller derives from the count and the keys.
+    fn with_configs(
+        world: &World,
+        seed: u64,
+        configs: impl FnOnce(u16, &[(&str, &str)]) -> Vec<Arc<Config>>,
+    ) -> Self {
         world.net().set_links(LinkOptions {
             delay: Duration::from_micros(200),
             jitter: Duration::from_millis(2),
@@ -162,7 +174,7 @@ impl Run {
         };
         let flags = [FLAGS, &[("mainstem.flush", flush)]].concat();
         Self {
-            nodes: RefCell::new(Nodes::new(world, node::configs(count, &flags))),
+            nodes: RefCell::new(Nodes::new(world, configs(count, &flags))),
             stops: Cell::new(false),
             report: RefCell::default(),
         }
@@ -311,18 +323,23 @@ fn clusters_repeat_their_history() {
             run(seed, FAULTS_COMPARED, true),
             run(seed, FAULTS_COMPARED, true),
         );
-        let differs = one.lines().zip(other.lines()).position(|(a, b)| a != b);
-        if let Some(at) = differs {
-            let lines = |text: &str| {
-                let lines: Vec<_> = text.lines().skip(at.saturating_sub(5)).take(10).collect();
-                lines.join("\n")
-            };
-            panic!(
-                "seed {seed} differs in line {at}:\n{}\n\n{}",
-                lines(&one),
-                lines(&other)
-            );
-        }
+        compare_histories(seed, &one, &other);
         assert_eq!(digest, again);
+    }
+}
+
+/// Fails with the lines around the first difference.
+fn compare_histories(seed: u64, one: &str, other: &str) {
+    let differs = one.lines().zip(other.lines()).position(|(a, b)| a != b);
+    if let Some(at) = differs {
+        let lines = |text: &str| {
+            let lines: Vec<_> = text.lines().skip(at.saturating_sub(5)).take(10).collect();
+            lines.join("\n")
+        };
+        panic!(
+            "seed {seed} differs in line {at}:\n{}\n\n{}",
+            lines(one),
+            lines(other)
+        );
     }
 }

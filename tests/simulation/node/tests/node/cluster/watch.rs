@@ -46,7 +46,7 @@ pub(super) struct Watch {
 }
 
 /// All partitions of an image.
-fn partitions(image: &Image) -> impl Iterator<Item = (PartitionId, &PartitionRecord)> {
+pub(super) fn partitions(image: &Image) -> impl Iterator<Item = (PartitionId, &PartitionRecord)> {
     image.topics_by_id.iter().flat_map(|(topic, about)| {
         let partitions = (0..).zip(about.partitions.iter());
         partitions.map(|(index, record)| {
@@ -75,7 +75,7 @@ impl Watch {
         if self.losses.len() > KNOWN_AFTER {
             self.losses.pop_front();
         }
-        for (host, life, node) in nodes {
+        for (host, life, node) in nodes.iter().filter(|it| !it.2.broker.is_gateway()) {
             let image = node.broker.image();
             for (id, _) in partitions(&image) {
                 self.look_at((*host, *life), node, id);
@@ -106,7 +106,7 @@ impl Watch {
                 let holders = holders(image, now);
                 let losses = losses - *self.before.entry(now.id).or_insert(known);
                 assert!(
-                    holders + losses >= now.min_insync_count(),
+                    holders + losses >= now.min_insync_count() || record.is_tiered(now),
                     "I-SEAL-9: {id}: {holders} after {losses} losses: {now:?}"
                 );
                 let change = before.get(&now.id).map(|was| check_change(was, now));
@@ -211,6 +211,7 @@ pub(super) fn ails(nodes: &Nodes) -> Option<String> {
             return Some(format!("{name}-{}: {open:?}", id.index.0));
         }
         let sealed = record.segments.iter().take(record.segments.len() - 1);
+        let sealed = sealed.filter(|segment| !record.is_tiered(segment));
         let mut sealed = sealed.filter(|segment| !holds_all(&image, segment, &open.replicas));
         sealed
             .next()

@@ -2,7 +2,7 @@
 //! protocols, under the faults of the cluster test: no write is lost, torn or duplicated, and none that
 //! was aborted is read.
 
-mod reader;
+pub(super) mod reader;
 mod writer;
 
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
@@ -30,7 +30,7 @@ use crate::{
 
 const SEEDS: Seeds = Seeds { short: 1, long: 16 };
 /// A transaction writes to one or both.
-const TOPICS: [&str; 2] = ["debits", "credits"];
+pub(super) const TOPICS: [&str; 2] = ["debits", "credits"];
 /// When all is well, everything ends within this time, a transaction that has to time out included.
 const FINISHES: Duration = Duration::from_secs(60);
 /// Every seed has at least so many commits, and so many aborts.
@@ -39,7 +39,7 @@ const OUTCOMES_MIN: usize = 10;
 /// How many transactions had each fate.
 type Fates = BTreeMap<Fate, usize>;
 
-struct Clients {
+pub(super) struct Clients {
     writers: [Writer; 3],
     /// Its records lie between those of the transactions.
     publisher: Publisher,
@@ -50,7 +50,7 @@ struct Clients {
 // === impl Clients ===
 
 impl Clients {
-    fn new(world: &World) -> Self {
+    pub(super) fn new(world: &World) -> Self {
         let mut dice = world.dice(3000);
         Self {
             writers: [
@@ -65,7 +65,7 @@ impl Clients {
     }
 
     /// Creates the topics and the subscriptions, before any fault.
-    async fn begin(&mut self, door: &Door) {
+    pub(super) async fn begin(&mut self, door: &Door) {
         let beginning = async {
             for topic in TOPICS {
                 while Kafka::leading(door, topic, &[]).await.is_err() {
@@ -78,7 +78,7 @@ impl Clients {
         begun.expect("a healthy cluster answers");
     }
 
-    async fn live(&mut self, door: &Door, stops: &Cell<bool>) {
+    pub(super) async fn live(&mut self, door: &Door, stops: &Cell<bool>) {
         let env = &door.clients;
         let Self {
             writers: [one, two, three],
@@ -98,7 +98,7 @@ impl Clients {
     }
 
     /// All is well: every transaction ends, and all consumers have read what was committed.
-    async fn check(&mut self, door: &Door) -> Fates {
+    pub(super) async fn check(&mut self, door: &Door) -> Fates {
         let env = &door.clients;
         let published = env.timeout(FINISHES, self.publisher.live(door, 0)).await;
         published.expect("every publish is acknowledged");

@@ -14,26 +14,33 @@ use crate::{
 /// The pause between two fetches; shorter than most transactions.
 const POLL: Duration = Duration::from_millis(100);
 /// `isolation_level` of Fetch.
-const READ_COMMITTED: i8 = 1;
+pub(crate) const READ_COMMITTED: i8 = 1;
 
-/// Reads partition 0 of a topic from its start.
-pub(super) struct Reader {
+/// Reads partition 0 of a topic from an offset on.
+pub(crate) struct Reader {
     topic: &'static str,
     /// The newest leader epoch that it has heard of: an older leader is not asked.
     epoch: i32,
-    next: i64,
+    pub(crate) start: i64,
+    pub(crate) next: i64,
     /// What an application would have got.
-    pub(super) records: Records,
+    pub(crate) records: Records,
 }
 
 // === impl Reader ===
 
 impl Reader {
     pub(super) fn new(topic: &'static str) -> Self {
+        Self::at(topic, 0)
+    }
+
+    /// `start` may lie within a batch.
+    pub(crate) fn at(topic: &'static str, start: i64) -> Self {
         Self {
             topic,
             epoch: -1,
-            next: 0,
+            start,
+            next: start,
             records: Records::new(),
         }
     }
@@ -74,13 +81,14 @@ impl Reader {
     }
 
     /// Filters as Kafka's clients do: a listed producer's batches are skipped up to its next marker.
-    fn take(&mut self, fetched: &PartitionData) {
+    pub(crate) fn take(&mut self, fetched: &PartitionData) {
         let mut listed = fetched.aborted_transactions.clone().unwrap_or_default();
         let mut aborting = BTreeSet::new();
         let batches = Batches::new(fetched.records.clone().unwrap_or_default());
         for (header, batch) in batches.map_while(Result::ok) {
             let (next, producer) = (header.next_offset().0, header.producer_id.0);
-            assert_eq!(header.base_offset.0, self.next, "{}: a gap", self.topic);
+            let base = header.base_offset.0.max(self.start);
+            assert_eq!(base, self.next, "{}: a gap", self.topic);
             assert!(
                 next <= fetched.last_stable_offset,
                 "{}: unstable",
@@ -92,7 +100,9 @@ impl Reader {
             if header.attributes.is_control() {
                 aborting.remove(&producer);
             } else if !(header.attributes.is_transactional() && aborting.contains(&producer)) {
-                self.records.extend(records_of(batch));
+                let records = records_of(batch).into_iter();
+                self.records
+                    .extend(records.filter(|(offset, _)| *offset >= base));
             }
         }
     }

@@ -51,7 +51,7 @@ pub(super) enum Version {
 
 /// What the producer knows of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fate {
+pub(crate) enum Fate {
     /// Its commit was acknowledged.
     Committed,
     /// No commit was sent: it was aborted, fenced or abandoned.

@@ -1,0 +1,175 @@
+//! Tiered topics under the faults of the cluster test and those of the store: no record is lost between
+//! the brokers and the store, and nothing is left behind in either.
+
+mod audit;
+mod clients;
+mod deleters;
+mod faults;
+mod power_cuts;
+mod replayer;
+
+use std::{cell::Cell, collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_config::Config;
+use mainstem_env::Clock as _;
+use mainstem_simulation::{Seeds, SimFs, World};
+use parking_lot::Mutex;
+
+use self::{audit::Audit, clients::Clients};
+use super::{
+    FAULTS_COMPARED, HEALS, Run, compare_histories, is_always, steps, until_well,
+    watch::compare_copies,
+};
+use crate::{node, seeds, store::SimStore, world::CLIENTS};
+
+const SEEDS: Seeds = Seeds { short: 2, long: 8 };
+/// How long faults happen.
+const FAULTS: Duration = Duration::from_secs(40);
+/// A run that takes longer, in virtual time, has a client that waits for ever.
+const RUN_MAX: Duration = Duration::from_secs(400);
+/// As in [`FLAGS`].
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// Far below the smallest value of the key, so that a run fills the cache.
+const CACHE_BYTES: u64 = 128 << 10;
+
+/// Keys of all nodes.
+const FLAGS: &[(&str, &str)] = &[
+    ("remote.log.storage.system.enable", "true"),
+    ("remote.log.manager.task.interval.ms", "300"),
+    ("remote.log.manager.task.retry.backoff.max.ms", "1000"),
+    ("mainstem.tier.pack.bytes", "40000"),
+    ("mainstem.tier.pack.wait.ms", "3000"),
+    ("mainstem.tier.sweep.interval.ms", "2000"),
+    ("log.retention.check.interval.ms", "500"),
+    ("log.segment.delete.delay.ms", "500"),
+];
+
+const COMMITS: &str = "commits";
+const DROPS: &str = "drops";
+const STORE_READS: &str = "fetches below the local start";
+const STALE_COMMITS: &str = "stale commits rejected";
+const ORPHANS: &str = "orphans swept";
+
+/// The configs of a topic.
+type Configs = Vec<(&'static str, &'static str)>;
+/// How often each thing has happened.
+type Counts = BTreeMap<&'static str, u64>;
+
+fn has_transactions(seed: u64) -> bool {
+    (seed ^ seed >> 3) % 2 == 1
+}
+
+/// The nodes of the cluster test with a store, and in every third seed with two gateways.
+fn cluster(world: &World, store: &SimStore) -> Run {
+    let run = Run::with_configs(world, world.seed(), |count, flags| {
+        let flags = [flags, FLAGS, &[("mainstem.tier.url", "file:///simulated")]].concat();
+        let gateways = if world.seed() % 3 == 1 { 2 } else { 0 };
+        let mut configs = node::configs(count, &flags);
+        configs.extend(node::gateways(count, gateways, &flags));
+        for config in &mut configs {
+            Arc::<Config>::make_mut(config).tier.cache_bytes = CACHE_BYTES;
+        }
+        configs
+    });
+    run.nodes.borrow_mut().store = Some(store.clone());
+    run
+}
+
+/// All faults, for so long; then all must be well again.
+async fn happen(world: &World, run: &Run, store: &SimStore, lasts: Duration) {
+    let hosts = run.nodes.borrow().hosts();
+    let steps = steps(world, &hosts, lasts, is_always(world.seed()));
+    tokio::join!(
+        Box::pin(run.inject(steps)),
+        faults::disturb(world, store, &hosts, lasts),
+        faults::ambush(world, run, store, lasts),
+    );
+    until_well(&run.nodes, HEALS).await;
+    run.stops.set(true);
+}
+
+/// One seed; what was counted, and with `keep` the history.
+fn run(seed: u64, faults: Duration, keep: bool) -> (Counts, String) {
+    mainstem_simulation::run(seed, |world| async move {
+        if keep {
+            world.trace().keep();
+        }
+        let store = SimStore::new(&world);
+        let run = cluster(&world, &store);
+        run.begin().await;
+        let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
+        let door = run.nodes.borrow().cluster_door(env);
+        let audit = Audit::new(&world, &run, &store);
+        let mut clients = Clients::new(&world, has_transactions(seed));
+        let (written, phase) = (Default::default(), Cell::new("the start"));
+        let work = Box::pin(async {
+            Box::pin(clients.begin(&door)).await;
+            phase.set("the faults");
+            let faults = async {
+                faults::write_through_outage(&world, &store, &written).await;
+                Box::pin(happen(&world, &run, &store, faults)).await;
+            };
+            tokio::join!(
+                faults,
+                run.watch(is_always(seed)),
+                Box::pin(clients.live(&door, &audit, &run.stops, &written)),
+            );
+            phase.set("the last writes");
+            Box::pin(clients.finish(&door)).await;
+            audit.until_settled().await;
+            phase.set("the last reads");
+            Box::pin(clients.check(&door, &audit)).await;
+            Box::pin(clients.trim(&door, &audit)).await;
+        });
+        tokio::select! {
+            biased;
+            () = Box::pin(audit.watch()) => {}
+            () = work => {}
+            () = world.clock().sleep(RUN_MAX) => panic!("a client hangs in {}", phase.get()),
+        }
+        compare_copies(&run.nodes.borrow());
+        let mut counts = Box::pin(audit.finish(&door.clients)).await;
+        counts.extend(run.report.take().faults);
+        counts.insert("simulated seconds", world.clock().now().as_secs());
+        (counts, world.trace().text())
+    })
+}
+
+#[test]
+fn tiered_clusters_keep_their_history_and_leave_nothing_behind() {
+    let total = Mutex::new(Counts::new());
+    let seeds = seeds::all("tier", SEEDS.count(), |seed| {
+        let (counts, _) = run(seed, FAULTS, false);
+        for what in [COMMITS, DROPS, STORE_READS] {
+            assert!(counts.get(what) >= Some(&10), "few {what}: {counts:?}");
+        }
+        for (what, count) in counts {
+            *total.lock().entry(what).or_default() += count;
+        }
+    });
+    let total = total.into_inner();
+    println!("{seeds} seeds: {total:#?}");
+    for what in [STALE_COMMITS, ORPHANS] {
+        assert!(total.get(what) > Some(&0) || seeds == 1, "no {what}");
+    }
+}
+
+#[test]
+fn tiered_clusters_repeat_their_history() {
+    // By default one with gateways.
+    let seed = mainstem_simulation::seeds(2).end - 1;
+    let [one, other] = [(); 2].map(|()| run(seed, FAULTS_COMPARED, true));
+    compare_histories(seed, &one.1, &other.1);
+    assert!(one == other, "seed {seed}: {:?}, {:?}", one.0, other.0);
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn planted_drop_before_commit_is_caught() {
+    use mainstem_metadata::rules::{Rule, without};
+
+    let _off = without(&[Rule::R40]);
+    let failure = std::panic::catch_unwind(|| run(0, FAULTS, false)).expect_err("it is caught");
+    let message = failure.downcast_ref::<String>().expect("a message");
+    assert!(message.contains(audit::LOST), "{message}");
+}
