@@ -1,7 +1,11 @@
 //! A node: metadata, log, broker and both protocols on one disk, reached over the network; alone or
 //! as one of a cluster.
 
-use std::{net::SocketAddr, ops::{Deref, RangeInclusive}, sync::Arc};
+use std::{
+    net::SocketAddr,
+    ops::{Deref, RangeInclusive},
+    sync::Arc,
+};
 
 use mainstem::{Listeners, NodeDeps, StartError};
 use mainstem_broker::Broker;

@@ -160,7 +160,9 @@ impl<'a> Audit<'a> {
             let mut waits: Vec<Pin<Box<dyn Future<Output = ()>>>> =
                 vec![self.world.clock().sleep(TICK)];
             let mut changes = self.store.changes();
-            waits.push(Box::pin(async move { changes.changed().await.expect("the store") }));
+            waits.push(Box::pin(async move {
+                changes.changed().await.expect("the store")
+            }));
             for (host, life, node) in living {
                 let registries = &mut self.state.borrow_mut().registries;
                 let known = registries.entry((host, life));
@@ -299,7 +301,11 @@ impl<'a> Audit<'a> {
             paths.map(move |path| format!("{host:?}: {}", path.display()))
         });
         let topic = id.topic.0.to_string();
-        let chain: Vec<String> = record.segments.iter().map(|it| it.id.0.to_string()).collect();
+        let chain: Vec<String> = record
+            .segments
+            .iter()
+            .map(|it| it.id.0.to_string())
+            .collect();
         let mut own = files.filter(|file| file.contains(&topic));
         own.find(|file| !chain.iter().any(|segment| file.contains(segment)))
     }

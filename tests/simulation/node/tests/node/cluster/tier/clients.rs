@@ -68,7 +68,12 @@ fn tiered(dice: &mut Dice) -> Configs {
 }
 
 /// As [`go_on`], with long pauses.
-async fn now_and_then(door: &Door, stops: &Cell<bool>, mut dice: Dice, mut turn: impl AsyncFnMut()) {
+async fn now_and_then(
+    door: &Door,
+    stops: &Cell<bool>,
+    mut dice: Dice,
+    mut turn: impl AsyncFnMut(),
+) {
     let env = &door.clients;
     let mut due = env.now();
     go_on(env, stops, async || {
@@ -216,9 +221,13 @@ impl Clients {
         let all: Vec<String> = all.into_values().collect();
         let expected = [&all[..], self.publishers[1].sent()];
         for (sleeper, expected) in self.sleepers.iter_mut().zip(expected) {
-            let has_last = |sleeper: &Subscriber| sleeper.has(ARCHIVE, &expected[expected.len() - 1..]);
+            let has_last =
+                |sleeper: &Subscriber| sleeper.has(ARCHIVE, &expected[expected.len() - 1..]);
             let caught_up = sleeper.live(door, has_last);
-            let _ = door.clients.timeout(cluster::clients::FINISHES, caught_up).await;
+            let _ = door
+                .clients
+                .timeout(cluster::clients::FINISHES, caught_up)
+                .await;
             sleeper.check(ARCHIVE, expected);
         }
     }

@@ -52,7 +52,9 @@ pub(super) async fn disturb(world: &World, store: &SimStore, hosts: &[HostId], l
     let ends = clock.now() + lasts;
     loop {
         let pause = Duration::from_millis(dice.below(BETWEEN_MS_MAX));
-        clock.sleep(pause.min(ends - clock.now())).await;
+        clock
+            .sleep(pause.min(ends.saturating_sub(clock.now())))
+            .await;
         let left = ends.saturating_sub(clock.now());
         if left.is_zero() {
             break;
@@ -72,7 +74,9 @@ pub(super) async fn ambush(world: &World, run: &Run, store: &SimStore, lasts: Du
     let last = (clock.now() + lasts).saturating_sub(2 * AMBUSH);
     for turn in 0.. {
         let pause = Duration::from_millis(dice.below(BETWEEN_MS_MAX));
-        clock.sleep(pause.min(last.saturating_sub(clock.now()))).await;
+        clock
+            .sleep(pause.min(last.saturating_sub(clock.now())))
+            .await;
         let kind = if turn == 0 { 0 } else { dice.below(3) };
         let is_target = |change: &Change| match kind {
             0 => !change.is_delete && change.key.ends_with(".manifest"),
@@ -92,7 +96,11 @@ pub(super) async fn ambush(world: &World, run: &Run, store: &SimStore, lasts: Du
             }
         };
         let faults = [Fault::Pause(host), Fault::Isolate(host), Fault::Kill(host)];
-        let fault = faults[if turn == 0 { 0 } else { dice.index(faults.len()) }];
+        let fault = faults[if turn == 0 {
+            0
+        } else {
+            dice.index(faults.len())
+        }];
         // Up to a few requests later.
         clock.sleep(Duration::from_millis(dice.below(40))).await;
         let apply = |begins| {
@@ -103,6 +111,8 @@ pub(super) async fn ambush(world: &World, run: &Run, store: &SimStore, lasts: Du
         let extra = Duration::from_millis(dice.below(AMBUSH.as_millis() as u64 / 2));
         clock.sleep(AMBUSH + extra).await;
         apply(false);
-        clock.sleep(AMBUSH.min(last.saturating_sub(clock.now()))).await;
+        clock
+            .sleep(AMBUSH.min(last.saturating_sub(clock.now())))
+            .await;
     }
 }

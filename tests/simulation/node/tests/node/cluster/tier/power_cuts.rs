@@ -118,7 +118,9 @@ impl Life {
         let mut named = listed.keys;
         named.insert(MARKER.to_owned());
         let files = self.disk.present().files("");
-        let files = files.iter().filter_map(|it| it.to_str()?.strip_prefix(ROOT));
+        let files = files
+            .iter()
+            .filter_map(|it| it.to_str()?.strip_prefix(ROOT));
         let files: BTreeSet<String> = files.map(str::to_owned).collect();
         (files != named).then(|| format!("the store has {files:?}, not {named:?}"))
     }
