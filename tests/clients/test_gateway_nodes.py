@@ -79,7 +79,7 @@ def test_a_gateway_shows_its_role_and_stores_nothing(cluster, gateways):
     line = described(cluster, gateway)
     assert [line[role] for role in ("gateway", "broker", "controller", "voter")] == [True, False, False, False]
     assert (gateway.metric("mainstem_node_is_gateway"), cluster.nodes[1].metric("mainstem_node_is_gateway")) == (1, 0)
-    until(lambda: cluster.nodes[1].metric("mainstem_gateways_live") == 1, "the gauge counts the gateway")
+    assert (gateway.metric("mainstem_gateways_registered"), gateway.metric("mainstem_gateways_live")) == (1, 1)
 
 
 def test_brokers_neither_name_nor_count_a_gateway(cluster, gateways):
@@ -104,9 +104,10 @@ def test_brokers_neither_name_nor_count_a_gateway(cluster, gateways):
     [("gateway", "needs cluster.seeds"), ("gateway,broker", "process.roles"), ("controller,gateway", "process.roles")],
 )
 def test_bad_roles_are_configuration_errors(tmp_path, roles, message):
-    command = [binary(), "config", "check", "--set", f"process.roles={roles}"]
+    command = [binary(), "serve", "--data-dir", "data", "--set", f"process.roles={roles}"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, cwd=tmp_path)
-    assert done.returncode == 2 and message in done.stdout + done.stderr, done
+    assert done.returncode == 2 and message in done.stderr, done
+    assert not (tmp_path / "data").exists()
 
 
 def test_a_broker_cannot_become_a_gateway_and_loses_nothing(tmp_path):
@@ -124,7 +125,7 @@ def test_a_broker_cannot_become_a_gateway_and_loses_nothing(tmp_path):
 
             thief = gateways.create(node_id=1)
             thief.launch()
-            assert "node id 1" in failure(thief)
+            assert "duplicate node id" in failure(thief)
 
             broker.stop()
             until(lambda: not gateway.ready(), "a gateway without a cluster is not ready", LIMIT_S)

@@ -14,6 +14,8 @@ from .secured_cluster import SecuredCluster, SecuredMember
 from .wait import until
 
 FIRST_ID = 101
+# Settings that name the ports and files of one node.
+OWN_KEYS = ("cluster.advertise", "kafka.listeners", "mainstem.audit.file")
 
 
 def ids(text: str) -> list[int]:
@@ -38,7 +40,7 @@ class Gateways:
     def create(self, settings: Mapping[str, object] | None = None, node_id: int | None = None) -> Node:
         """A gateway that is not started, with its own directory and ports even if `node_id` is in use."""
         number = next(self.numbers)
-        inherited = {key: value for key, value in self.cluster.nodes[1].settings.items() if key != "cluster.advertise"}
+        inherited = {key: value for key, value in self.cluster.nodes[1].settings.items() if key not in OWN_KEYS}
         node = Node(self.cluster, number, {**inherited, "process.roles": "gateway", **(settings or {})})
         if isinstance(self.cluster, SecuredCluster):
             node = SecuredMember(node)
