@@ -288,3 +288,5 @@ mod security_tests;
 mod spelling_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tier_tests;

@@ -1,0 +1,6 @@
+//! The back ends against the contract of `Store`, and the wrapper that limits and counts their requests.
+
+mod conformance;
+mod directory;
+mod s3;
+mod timed;
