@@ -16,7 +16,7 @@ use crate::{
         gap::bridged,
         source::{FetchSubscription, Source},
     },
-    routing::is_missing_locally,
+    routing::{is_missing_locally, is_only_stored},
 };
 
 /// How long records of other brokers may take: less than clients wait for an answer (10 s and more).
@@ -60,6 +60,14 @@ impl Isolation {
             Self::ReadUncommitted => ends.committed_end,
             Self::ReadCommitted => ends.stable_end,
         }
+    }
+
+    /// `chunk`, with its aborted transactions only if this level hides them.
+    pub(crate) fn restrict(self, mut chunk: Chunk) -> Chunk {
+        if self == Self::ReadUncommitted {
+            chunk.aborted.clear();
+        }
+        chunk
     }
 
     /// Reads a local replica at this level.
@@ -205,6 +213,11 @@ impl FetchPartition {
     /// An estimate of the bytes from `from` on; 0 only if there are none.
     pub fn available_bytes(&self, from: Offset) -> u64 {
         let here = self.partition.estimate_bytes(from, self.readable_end());
+        if let Some(tier) = &self.record.tier
+            && is_only_stored(&self.record, from)
+        {
+            return here.saturating_add(tier.bytes);
+        }
         // Of a segment that is not here the log knows no size.
         let segments = &self.record.segments;
         let found = segments.binary_search_by(|segment| segment.base.cmp(&from));
@@ -277,8 +290,9 @@ impl FetchPartition {
         Ok(followed.read(read, self.isolation).await?)
     }
 
-    /// As [`FetchPartition::read`], also from brokers that have what this one lacks: at least one
-    /// batch, and else at most about `bytes_max` bytes. Takes some seconds at most.
+    /// As [`FetchPartition::read`], also from brokers that have what this one lacks, or from the store:
+    /// at least one batch, and else at most about `bytes_max` bytes. Takes some seconds at most. The
+    /// chunk is empty if the store has not answered within `remote.fetch.max.wait.ms`.
     ///
     /// # Errors
     /// [`ErrorCode::NotLeaderOrFollower`] if none of those answers.
@@ -289,11 +303,29 @@ impl FetchPartition {
             at_least_one_batch: true,
             end: self.readable_end(),
         };
-        let reading = self.partition.read_remote(&self.core, read, self.isolation);
-        match self.core.env.timeout(REMOTE_READ_LIMIT, reading).await {
-            Ok(found) => Ok(bridged(found?, &read)),
-            Err(_) => Err(FetchError::from(ErrorCode::NotLeaderOrFollower)),
+        let env = &self.core.env;
+        if self.core.is_left_to_store(self.id(), from) {
+            // It goes on when the wait is over, so that the next Fetch finds the records cached.
+            let source = self.clone();
+            let reading = env.start(
+                "tiered read",
+                async move { source.read_anywhere(read).await },
+            );
+            let found = env.timeout(self.core.store_wait(), reading).await;
+            return found
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or(Ok(Chunk::empty(from)));
         }
+        let found = env
+            .timeout(REMOTE_READ_LIMIT, self.read_anywhere(read))
+            .await;
+        found.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)))
+    }
+
+    async fn read_anywhere(&self, read: Read) -> Result<Chunk, FetchError> {
+        let reading = self.partition.read_remote(&self.core, read, self.isolation);
+        Ok(bridged(reading.await?, &read))
     }
 
     fn check_divergence(&self, from: Offset, last: LeaderEpoch) -> Result<(), FetchError> {

@@ -1,5 +1,6 @@
 //! Offsets: what is at a time, at an epoch, at the ends; deleting records; producer ids.
 
+use mainstem_log::Ends;
 use mainstem_metadata::{Applied, Command, PartitionRecord, ProposeError};
 use mainstem_record::{
     LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId, TimestampMs,
@@ -7,7 +8,7 @@ use mainstem_record::{
 
 use crate::{
     Broker, Caller, Isolation, TopicError, TopicRef, core::Core, error_code::ErrorCode,
-    partition::fetch::read_code,
+    partition::fetch::read_code, routing::is_only_stored,
 };
 
 /// How many producer ids are taken from metadata at once (Kafka's block size).
@@ -55,14 +56,45 @@ fn past_gap(record: &PartitionRecord, offset: Offset) -> Offset {
     segment.map_or(offset, |segment| segment.base.max(offset))
 }
 
-/// Whether the open segment begins at `offset`, behind such a gap.
+/// Whether the open segment begins at `offset`, behind such a gap or that of a restore.
 fn ends_gap(record: &PartitionRecord, offset: Offset) -> bool {
     let mut newest_first = record.segments.iter().rev();
     let begins_there = newest_first.next().is_some_and(|open| open.base == offset);
     begins_there
-        && newest_first
-            .next()
-            .is_some_and(|before| before.end != Some(offset))
+        && match newest_first.next() {
+            Some(before) => before.end != Some(offset),
+            None => record.tiered_holes().any(|hole| hole.next_base == offset),
+        }
+}
+
+/// The epoch of the segment of the chain that holds `offset`.
+fn epoch_of(record: &PartitionRecord, offset: Offset) -> LeaderEpoch {
+    let mut newest_first = record.segments.iter().rev();
+    let segment = newest_first.find(|segment| segment.base <= offset);
+    segment.map_or(LeaderEpoch::NONE, |segment| segment.epoch)
+}
+
+/// The answer for a start or an end of the chain.
+fn boundary(record: &PartitionRecord, ends: &Ends, offset: Offset) -> FoundOffset {
+    FoundOffset {
+        offset,
+        timestamp: TimestampMs::NONE,
+        // As in the marker of a gap: an epoch that stays empty would later be said to end before it.
+        epoch: match offset == ends.committed_end && ends_gap(record, offset) {
+            true => LeaderEpoch::NONE,
+            false => epoch_of(record, offset),
+        },
+    }
+}
+
+// === impl FoundOffset ===
+
+impl FoundOffset {
+    const NONE: Self = Self {
+        offset: Offset(-1),
+        timestamp: TimestampMs::NONE,
+        epoch: LeaderEpoch::NONE,
+    };
 }
 
 // === impl Core ===
@@ -112,54 +144,53 @@ impl Broker {
         let (partition, record) = self
             .core
             .led_partition(topic, index, current_leader_epoch)?;
-        let ends = partition.ends();
-        let epoch_of = |offset: Offset| {
-            let segment = record
-                .segments
-                .iter()
-                .rev()
-                .find(|segment| segment.base <= offset);
-            segment.map_or(LeaderEpoch::NONE, |segment| segment.epoch)
-        };
-        let plain = |offset: Offset| FoundOffset {
-            offset,
-            timestamp: TimestampMs::NONE,
-            // As in the marker of a gap: an epoch that stays empty would later be said to end before it.
-            epoch: match offset == ends.committed_end && ends_gap(&record, offset) {
-                true => LeaderEpoch::NONE,
-                false => epoch_of(offset),
-            },
+        let (core, id, ends) = (&self.core, partition.id(), partition.ends());
+        let end = isolation.end_of(&ends);
+        let log_start = ends.log_start.max(record.log_start);
+        let found = match query {
+            OffsetQuery::MaxTimestamp => core.max_timestamp(&partition).await,
+            OffsetQuery::Timestamp(at_least) => core.find_timestamp(&partition, at_least).await,
+            OffsetQuery::LatestTiered => {
+                let last = record.tiered_range().map(|range| range.end.plus(-1));
+                Ok(last.map(|offset| (offset, TimestampMs::NONE)))
+            }
+            OffsetQuery::Latest => return Ok(boundary(&record, &ends, end)),
+            OffsetQuery::Earliest if is_only_stored(&record, log_start) => {
+                // Consumers find their start while the store is down, too: without its epoch.
+                let located = core.locate_stored(id, log_start).await;
+                let located = located.unwrap_or(Some((log_start, LeaderEpoch::NONE)));
+                return Ok(match located {
+                    Some((offset, epoch)) => FoundOffset {
+                        offset,
+                        epoch,
+                        ..FoundOffset::NONE
+                    },
+                    None => boundary(&record, &ends, past_gap(&record, log_start).min(end)),
+                });
+            }
+            OffsetQuery::Earliest | OffsetQuery::EarliestLocal => {
+                let first = past_gap(&record, log_start);
+                return Ok(boundary(&record, &ends, first.min(end)));
+            }
         };
         // The ends are read again: a look-up may find what was committed while it ran.
-        let is_visible = |offset: Offset| offset < isolation.end_of(&partition.ends());
-        let record_at = |found: Option<(Offset, TimestampMs)>| match found {
-            Some((offset, timestamp)) if is_visible(offset) => FoundOffset {
-                offset,
-                timestamp,
-                epoch: epoch_of(offset),
-            },
-            _ => FoundOffset {
-                offset: Offset(-1),
-                timestamp: TimestampMs::NONE,
-                epoch: LeaderEpoch::NONE,
-            },
+        let found = found.map_err(|error| read_code(&error))?;
+        let end = isolation.end_of(&partition.ends());
+        let Some((offset, timestamp)) = found.filter(|(offset, _)| *offset < end) else {
+            return Ok(FoundOffset::NONE);
         };
-        match query {
-            OffsetQuery::Latest => Ok(plain(isolation.end_of(&ends))),
-            OffsetQuery::Earliest | OffsetQuery::EarliestLocal => {
-                let first = past_gap(&record, ends.log_start);
-                Ok(plain(first.min(isolation.end_of(&ends))))
+        let epoch = match is_only_stored(&record, offset) {
+            true => {
+                let located = core.locate_stored(id, offset).await.ok().flatten();
+                located.map_or(LeaderEpoch::NONE, |(_, epoch)| epoch)
             }
-            OffsetQuery::LatestTiered => Ok(record_at(None)),
-            OffsetQuery::MaxTimestamp => {
-                let found = self.core.max_timestamp(&partition).await;
-                found.map(record_at).map_err(|error| read_code(&error))
-            }
-            OffsetQuery::Timestamp(at_least) => {
-                let found = self.core.find_timestamp(&partition, at_least).await;
-                found.map(record_at).map_err(|error| read_code(&error))
-            }
-        }
+            false => epoch_of(&record, offset),
+        };
+        Ok(FoundOffset {
+            offset,
+            timestamp,
+            epoch,
+        })
     }
 
     /// `OffsetForLeaderEpoch`: the largest epoch not above the one asked for, and up to where readers of

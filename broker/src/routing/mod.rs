@@ -6,17 +6,19 @@
 //! through [`forward`]: one forwarding queue for each partition, so that their order holds across
 //! retries. Reads go to the local replica, else over a stream from the leader ([`tail`]) or by a
 //! request to a broker that holds the records; what is missing locally is read from other replicas
-//! ([`remote_read`]).
+//! ([`remote_read`]) or from the object store ([`stored`]).
 //!
 //! The messages between nodes are in [`wire`], their handlers in [`serve_reads`] and
 //! [`serve_appends`].
 
 mod forward;
+mod matching;
 mod read_wire;
 mod reader;
 mod remote_read;
 mod serve_appends;
 mod serve_reads;
+mod stored;
 mod tail;
 pub(crate) mod wire;
 
@@ -42,8 +44,10 @@ use tokio::sync::{Semaphore, oneshot};
 
 pub(crate) use self::{
     forward::Forwarder,
+    matching::Lookup,
     reader::{Reader, ReaderSubscription},
     remote_read::is_missing_locally,
+    stored::{StoreReads, is_only_stored},
 };
 use self::{
     serve_reads::Reads,

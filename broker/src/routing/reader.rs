@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use mainstem_log::{Chunk, Ends, Hits, Lookup, Partition, Read, ReadError, Subscription};
-use mainstem_record::{BatchHeader, Offset, PartitionId, TimestampMs};
+use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Subscription};
+use mainstem_record::{Offset, PartitionId, TimestampMs};
 use tokio::sync::Notify;
 
 use super::{
     CALL_TIMEOUT, Leader,
     read_wire::Question,
-    remote_read::is_missing_locally,
+    remote_read::not_held_if_unanswered,
     tail::{Tail, TailSubscription},
 };
 use crate::{Isolation, core::Core, error_code::ErrorCode};
@@ -17,8 +17,8 @@ use crate::{Isolation, core::Core, error_code::ErrorCode};
 /// A partition for those who read what is committed. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Reader {
-    core: Arc<Core>,
-    id: PartitionId,
+    pub(super) core: Arc<Core>,
+    pub(super) id: PartitionId,
     /// The replica that is here: of the open segment if there is no tail, else at most of older ones.
     here: Option<Partition>,
     tail: Option<Arc<Tail>>,
@@ -262,7 +262,8 @@ impl Reader {
                 return self.core.read_replica(here, read).await;
             }
         }
-        self.core.read_remote(self.id, read).await
+        let remote = Box::pin(self.core.read_remote(self.id, read));
+        remote.await.map_err(not_held_if_unanswered)
     }
 
     /// As [`Reader::read`]; for `read_committed` as [`Partition::read_committed`].
@@ -283,84 +284,19 @@ impl Reader {
         if read.from >= end {
             return Ok(Chunk::empty(read.from));
         }
-        let chunk = self.read(read).await?;
-        self.core.decided(self.id, chunk, read).await
-    }
-
-    /// As [`Reader::read_hits`], at an isolation level.
-    pub(crate) async fn read_hits_isolated(
-        &self,
-        hits: &Hits,
-        (from, bytes_max): (Offset, usize),
-        isolation: Isolation,
-    ) -> Result<Chunk, ReadError> {
-        let chunk = self.read_hits(hits, (from, bytes_max)).await?;
-        let end = self.ends().stable_end;
-        let is_decided = || chunk.next <= end && !chunk.is_transactional();
-        if isolation == Isolation::ReadUncommitted || is_decided() {
-            return Ok(chunk);
-        }
-        // Read again from the first hit on, with the aborted transactions.
-        let first = chunk
-            .batches
-            .first()
-            .and_then(|run| BatchHeader::parse(run).ok());
-        let first = first.map_or(chunk.next, |header| header.base_offset);
-        if first.max(from) >= end {
-            return Ok(Chunk::empty(end.max(from)));
-        }
-        let read = Read {
-            from: first.max(from),
-            bytes_max,
-            at_least_one_batch: true,
-            end,
+        let found = if self.core.tier().is_some() && self.core.needs_store(self.id, read.from) {
+            Box::pin(self.core.read_stored(self.id, read, isolation)).await
+        } else {
+            let chunk = self.read(read).await?;
+            self.core.decided(self.id, chunk, read).await
         };
-        self.read_isolated(read, isolation).await
-    }
-
-    /// As [`Reader::read`], but of a sealed segment with a dictionary only the batches of `hits`,
-    /// which [`Reader::matching`] has found.
-    async fn read_hits(
-        &self,
-        hits: &Hits,
-        (from, bytes_max): (Offset, usize),
-    ) -> Result<Chunk, ReadError> {
-        if let Some(here) = self.local() {
-            match here.read_hits(hits, from, bytes_max).await {
-                Err(error) if is_missing_locally(&error) => {}
-                read => return read,
-            }
-        }
-        // Its file has been lost or given up meanwhile.
-        self.read(Read {
-            from,
-            bytes_max,
-            at_least_one_batch: true,
-            end: self.ends().committed_end,
-        })
-        .await
+        found.map_err(not_held_if_unanswered)
     }
 
     /// The replica here, if its dictionaries can be asked: they are of no use while the open end is
     /// elsewhere.
     pub(crate) fn local(&self) -> Option<&Partition> {
         self.here.as_ref().filter(|_| self.tail.is_none())
-    }
-
-    /// What of the records from `from` on has to be read at all.
-    pub(crate) async fn matching(
-        &self,
-        from: Offset,
-        matches: impl FnMut(&[u8]) -> bool + Send + 'static,
-    ) -> Result<Lookup, ReadError> {
-        match self.local() {
-            Some(partition) => match partition.matching(from, matches).await {
-                // Read from another node, without its dictionary.
-                Err(ReadError::NotHeld { end: Some(end), .. }) => Ok(Lookup::All(end)),
-                result => result,
-            },
-            None => Ok(Lookup::All(self.ends().committed_end.max(from.next()))),
-        }
     }
 
     /// Wakes `notify` when the committed end moves, until what is returned is dropped.

@@ -76,7 +76,11 @@ impl Reads {
                 let held = core.log.partition(partition);
                 let partition = held.ok_or_else(|| rejected(NOT_HERE))?;
                 let bytes_max = bytes_max.min(READ_BYTES_MAX);
-                let answer = read(&core, &partition, (from, bytes_max), isolation).await;
+                // The asker may have tiering off.
+                let is_tiered = core.is_left_to_store(partition.id(), from);
+                // It has no producer state with which to complete a remote read of its own.
+                let goes_on = is_tiered || isolation == Isolation::ReadCommitted;
+                let answer = read(&core, &partition, (from, bytes_max), isolation, goes_on).await;
                 answer
                     .map(|answer| answer.encode())
                     .map_err(|error| Rejection {
@@ -165,8 +169,9 @@ async fn respond(
             continue;
         };
         let range = (request.from, READ_BYTES_MAX);
+        let isolation = Isolation::ReadUncommitted;
         let answer = match core.leads(id) {
-            true => match read(core, &request.partition, range, Isolation::ReadUncommitted).await {
+            true => match read(core, &request.partition, range, isolation, false).await {
                 Ok(answer) => Some(answer),
                 Err(error) => passing(request.partition.ends(), &error),
             },
@@ -191,11 +196,13 @@ async fn send(sender: &StreamSender, partition: PartitionId, answer: Option<Answ
     sender.send(response.encode()).await.ok()
 }
 
+/// With `goes_on`, what is missing locally is read from other brokers or the store.
 async fn read(
     core: &Core,
     partition: &Partition,
     (from, bytes_max): (Offset, u32),
     isolation: Isolation,
+    goes_on: bool,
 ) -> Result<Answer, ReadError> {
     let mut ends = partition.ends();
     if core.image().feature_level < FeatureLevel::V2 {
@@ -213,10 +220,9 @@ async fn read(
         return Ok(Answer::empty(ends, read.from));
     }
     let chunk = match isolation.read(partition, read).await {
-        // The asker has no producer state with which to complete a remote read of its own.
-        Err(error) if isolation == Isolation::ReadCommitted && is_missing_locally(&error) => {
-            let remote = core.read_sealed_committed(partition, read).await?;
-            remote.ok_or(error)?
+        Err(error) if goes_on && is_missing_locally(&error) => {
+            let remote = Box::pin(core.read_sealed_isolated(partition, read, isolation));
+            remote.await?.ok_or(error)?
         }
         found => found?,
     };

@@ -23,7 +23,10 @@ pub use self::{
     open::open_store,
     status::{TierStatus, tier_status},
 };
-use crate::core::{BrokerDeps, BrokerError, Core};
+use crate::{
+    core::{BrokerDeps, BrokerError, Core},
+    routing::StoreReads,
+};
 
 /// The object store, its health and its metrics.
 pub(crate) struct Tier {
@@ -34,6 +37,7 @@ pub(crate) struct Tier {
     store: Arc<dyn Store>,
     pub(crate) metrics: TierMetrics,
     health: Health,
+    pub(crate) reads: StoreReads,
     /// What is wrong with single partitions, by the part that reports it.
     degraded: Mutex<BTreeMap<(PartitionId, &'static str), String>>,
 }
@@ -73,10 +77,12 @@ impl Tier {
         };
         let metrics = TierMetrics::register(&deps.registry)?;
         let timed = TimedStore::new(deps.env.clone(), back_end, metrics.clone());
+        let store: Arc<dyn Store> = Arc::new(timed.clone());
         Ok(Some(Arc::new(Self {
+            reads: StoreReads::start(&deps.env, &deps.config, store.clone(), &metrics),
             env: deps.env.clone(),
             metadata: deps.metadata.clone(),
-            store: Arc::new(timed.clone()),
+            store,
             timed,
             metrics,
             health: Health::default(),

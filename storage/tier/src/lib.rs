@@ -3,6 +3,7 @@
 //! Like the log, this crate reads neither metadata nor the configuration. The broker decides what is
 //! uploaded, dropped and deleted.
 
+mod cache;
 mod format;
 mod key;
 mod listing;
@@ -10,9 +11,11 @@ mod manifest;
 mod marker;
 mod metrics;
 mod pack;
+mod read;
 mod store;
 mod verify;
 
+pub use cache::{CacheOptions, Fault};
 pub use format::{Flaw, ObjectError};
 pub use key::{Key, Kind};
 pub use listing::{Listing, list_partitions};
@@ -23,6 +26,7 @@ pub use manifest::{
 pub use marker::{Marker, MarkerError};
 pub use metrics::TierMetrics;
 pub use pack::{PackCheck, PackError, PackSegment, read_pack_entries, verify_pack, write_pack};
+pub use read::{Failure, Hits, Lookup, Reader, Tiered, TimeSearch};
 pub use store::{
     DirectoryStore, Object, Page, S3Keys, S3Options, S3Store, Store, StoreError, TimedStore, Upload,
 };

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, ops::ControlFlow, sync::Arc};
 
-use mainstem_log::{Chunk, Lookup};
+use mainstem_log::Chunk;
 use mainstem_record::{Offset, PartitionId};
 
 use super::{Deliverer, Lost, Reading, Scan, Token, scan};
@@ -16,6 +16,7 @@ use crate::{
         session::{SessionEntry, Subscription},
         trie::{Scratch, Trie},
     },
+    routing::Lookup,
 };
 
 /// One session's plain subscriptions, or one of its replays, for reading the log.
@@ -67,18 +68,6 @@ impl Fetched {
     }
 }
 
-// === impl LookedUp ===
-
-impl LookedUp {
-    /// Up to where it is known.
-    fn end(&self) -> Offset {
-        match &self.lookup {
-            Lookup::Hits(hits) => hits.end(),
-            Lookup::All(end) => *end,
-        }
-    }
-}
-
 // === impl Matched ===
 
 impl Matched {
@@ -101,18 +90,19 @@ impl OwnFilters {
         }
     }
 
-    /// One read for a feed that is behind, into the queue. Cancelling it loses nothing.
+    /// One read for a feed that is behind, into the queue. Cancelling it loses nothing. Returns `false`
+    /// if it has to be tried again later.
     pub(crate) async fn catch_up(
         &mut self,
         hub: &Hub,
         entry: &SessionEntry,
         at: (PartitionId, Offset),
-    ) {
+    ) -> bool {
         let room = entry.state.lock().inbox.room().max(1);
-        match self.fetch(hub, entry, at, room).await {
-            Fetched::Retry => hub.core.env.sleep(RETRY_PAUSE).await,
-            fetched => self.push(hub, entry, at, fetched),
-        }
+        let fetched = self.fetch(hub, entry, at, room).await;
+        let is_read = !matches!(fetched, Fetched::Retry);
+        self.push(hub, entry, at, fetched);
+        is_read
     }
 
     /// One read ahead of a feed, to count the session's backlog. Cancelling it loses nothing.
@@ -203,7 +193,7 @@ impl OwnFilters {
             Err(_) => return Reading::Retry,
         };
         let known = self.looked_up.get(&id);
-        let is_known = known.is_some_and(|known| known.from <= from && from < known.end());
+        let is_known = known.is_some_and(|known| known.from <= from && from < known.lookup.end());
         if !is_known {
             let matches = self.matcher();
             let lookup = match partition.matching(from, matches).await {

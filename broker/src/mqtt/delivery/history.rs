@@ -9,9 +9,8 @@ use std::{collections::HashSet, sync::Arc};
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
-use tokio::sync::Semaphore;
 
-use super::{OwnFilters, catch_up::Fetched};
+use super::{OwnFilters, ReadTurns, catch_up::Fetched};
 use crate::mqtt::{
     hub::Hub,
     limits::{REPLAY_READS_AT_ONCE, RETRY_PAUSE},
@@ -27,7 +26,7 @@ pub(crate) struct ReplayGate {
     behind_max: i64,
     /// Held while `behind` is compared with its limit and raised.
     admitting: Mutex<()>,
-    reads: Semaphore,
+    reads: ReadTurns,
 }
 
 /// Counts a replay as behind until it is dropped.
@@ -53,7 +52,7 @@ impl ReplayGate {
             behind,
             behind_max,
             admitting: Mutex::default(),
-            reads: Semaphore::new(REPLAY_READS_AT_ONCE),
+            reads: ReadTurns::new(REPLAY_READS_AT_ONCE),
         }
     }
 
@@ -112,7 +111,8 @@ impl ReplayReader {
                 };
                 next
             };
-            let turn = hub.delivery.replays.reads.acquire().await;
+            let reads = &hub.delivery.replays.reads;
+            let turn = reads.wait(&hub.core, partition, from).await;
             let fetched = match self.seek(&hub, &entry, (partition, from)).await {
                 Some(first) => Fetched::nothing(first),
                 None => {

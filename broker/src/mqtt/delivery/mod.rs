@@ -31,7 +31,7 @@ pub(crate) use catch_up::OwnFilters;
 pub(crate) use history::{ReplayReader, ReplaySlot};
 pub(crate) use plan::Wakeup;
 pub(crate) use position::Position;
-pub(crate) use read::{Lost, Reading};
+pub(crate) use read::{Lost, ReadTurns, Reading};
 pub(crate) use refresh::partitions_of;
 pub(crate) use scan::{Scan, Scanned, scan};
 

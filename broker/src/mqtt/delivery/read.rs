@@ -4,10 +4,12 @@ use std::ops::Range;
 
 use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_record::{Offset, PartitionId};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Deliverer;
 use crate::{
     Isolation,
+    core::Core,
     error_code::ErrorCode,
     mqtt::{drops::Dropped, limits::CATCH_UP_READ_BYTES},
 };
@@ -32,6 +34,40 @@ pub(crate) enum Lost {
     /// They are damaged or missing on the disk. Those behind them are good: a session that waited
     /// for the damage to go away would wait for ever.
     Damage,
+}
+
+/// Bounds the reads that are in flight. Those from the object store have turns of their own, so that a
+/// slow store does not hold up the others.
+#[derive(Debug)]
+pub(crate) struct ReadTurns {
+    brokers: Semaphore,
+    store: Semaphore,
+}
+
+// === impl ReadTurns ===
+
+impl ReadTurns {
+    pub(crate) fn new(each: usize) -> Self {
+        Self {
+            brokers: Semaphore::new(each),
+            store: Semaphore::new(each),
+        }
+    }
+
+    /// Waits for a turn to read from `from` on, which lasts until the result is dropped.
+    pub(crate) async fn wait(
+        &self,
+        core: &Core,
+        id: PartitionId,
+        from: Offset,
+    ) -> Option<SemaphorePermit<'_>> {
+        let turns = match core.needs_store(id, from) {
+            true => &self.store,
+            false => &self.brokers,
+        };
+        // It is never closed.
+        turns.acquire().await.ok()
+    }
 }
 
 // === impl Deliverer ===

@@ -48,6 +48,8 @@ pub struct Session {
     pub(super) filters: tokio::sync::Mutex<OwnFilters>,
     /// For counting its backlog, further ahead in the log.
     pub(super) counting: tokio::sync::Mutex<Option<Box<OwnFilters>>>,
+    /// After a failed read of the log: when to try again, in milliseconds of the node's clock; else 0.
+    pub(super) retry_at_ms: AtomicU64,
     is_ended: bool,
 }
 
@@ -77,6 +79,7 @@ impl Session {
             route: Mutex::new(None),
             filters: tokio::sync::Mutex::default(),
             counting: tokio::sync::Mutex::default(),
+            retry_at_ms: AtomicU64::new(0),
             is_ended: false,
         }
     }

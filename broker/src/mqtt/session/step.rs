@@ -1,9 +1,13 @@
 //! What [`Session::next`] does until it has something for the connection.
 
+use std::{sync::atomic::Ordering, time::Duration};
+
 use mainstem_record::{Offset, PartitionId};
 
 use super::{RetainedJob, Session, SessionEntry, State};
-use crate::mqtt::{SessionEvent, delivery::ReplayReader, drops::Dropped, share::renew_credit};
+use crate::mqtt::{
+    SessionEvent, delivery::ReplayReader, drops::Dropped, limits::RETRY_PAUSE, share::renew_credit,
+};
 
 /// One thing to do.
 enum Step {
@@ -51,16 +55,11 @@ impl Session {
             }
         }
         loop {
-            match self.step(window, bytes_max) {
+            let pause = self.pause_left();
+            match self.step(window, bytes_max, pause.is_none()) {
                 Step::Event(event) => return event,
                 Step::CatchUp(partition, from) => {
-                    Box::pin(async {
-                        let mut filters = self.filters.lock().await;
-                        filters
-                            .catch_up(&self.hub, &self.entry, (partition, from))
-                            .await;
-                    })
-                    .await;
+                    Box::pin(self.catch_up(partition, from)).await;
                 }
                 Step::Count(partition, from) => {
                     Box::pin(async {
@@ -89,13 +88,44 @@ impl Session {
                 Step::Again => {}
                 Step::Wait => {
                     let _waiting = Waiting(&self.entry);
-                    self.entry.notify.notified().await;
+                    match pause {
+                        Some(pause) => Box::pin(self.wait_at_most(pause)).await,
+                        None => self.entry.notify.notified().await,
+                    }
                 }
             }
         }
     }
 
-    fn step(&self, window: usize, bytes_max: usize) -> Step {
+    /// One read for a feed that is behind. If it fails, what is queued is sent during a pause.
+    async fn catch_up(&self, partition: PartitionId, from: Offset) {
+        let mut filters = self.filters.lock().await;
+        let reading = filters.catch_up(&self.hub, &self.entry, (partition, from));
+        if !reading.await {
+            let at = self.hub.core.env.now() + RETRY_PAUSE;
+            let at_ms = u64::try_from(at.as_millis()).unwrap_or(u64::MAX);
+            self.retry_at_ms.store(at_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// What is left of that pause.
+    fn pause_left(&self) -> Option<Duration> {
+        let at_ms = Some(self.retry_at_ms.load(Ordering::Relaxed)).filter(|at| *at > 0)?;
+        let left = Duration::from_millis(at_ms).saturating_sub(self.hub.core.env.now());
+        if left.is_zero() {
+            self.retry_at_ms.store(0, Ordering::Relaxed);
+            return None;
+        }
+        Some(left)
+    }
+
+    async fn wait_at_most(&self, limit: Duration) {
+        let notified = self.entry.notify.notified();
+        // Either way the session looks again.
+        let _ = self.hub.core.env.timeout(limit, notified).await;
+    }
+
+    fn step(&self, window: usize, bytes_max: usize, may_read: bool) -> Step {
         let now_ms = self.hub.core.env.wall_ms();
         let mut state = self.entry.state.lock();
         if state.epoch != self.epoch || !state.online {
@@ -119,7 +149,7 @@ impl Session {
                 return Step::Retained(job.clone());
             }
         }
-        if state.inbox.room() > 0 && !state.inbox.has_first_batch() {
+        if may_read && state.inbox.room() > 0 && !state.inbox.has_first_batch() {
             // Before the queue is handed out: else one that never runs empty would never catch up.
             if let Some((partition, from)) = state.inbox.next_behind(|| self.hub.core.image()) {
                 return Step::CatchUp(partition, from);

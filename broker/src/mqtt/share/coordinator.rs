@@ -22,6 +22,7 @@ use super::{
 use crate::{
     coordinator::StateLog,
     mqtt::{
+        delivery::ReadTurns,
         hub::Hub,
         limits::{SHARE_PEER_BYTES_MAX, SHARE_READS_AT_ONCE, SHARE_SWEEP_INTERVAL},
         session::StartAt,
@@ -36,7 +37,7 @@ pub(crate) struct Coordinator {
     /// This node's own members.
     pub(super) local: Arc<Peer>,
     /// Turns to read the log for a group that is behind.
-    pub(super) reads: tokio::sync::Semaphore,
+    pub(super) reads: ReadTurns,
 }
 
 /// By what right this node coordinates a group.
@@ -64,7 +65,7 @@ impl Coordinator {
         Self {
             groups: Mutex::default(),
             local: Arc::new(Peer::new(me)),
-            reads: tokio::sync::Semaphore::new(SHARE_READS_AT_ONCE),
+            reads: ReadTurns::new(SHARE_READS_AT_ONCE),
         }
     }
 

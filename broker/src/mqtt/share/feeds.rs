@@ -166,8 +166,8 @@ impl Group {
     /// One read for the first feed that is behind. Returns `false` if it has to be tried again later.
     async fn read(&self, hub: &Hub, fetch: Fetch) -> bool {
         let (partition, from) = (fetch.partition, fetch.from);
-        // It is never closed.
-        let _turn = hub.shares.coordinator.reads.acquire().await;
+        let reads = &hub.shares.coordinator.reads;
+        let _turn = reads.wait(&hub.core, partition, from).await;
         let reading = hub.delivery.read_behind(partition, from).await;
         let state = &mut *self.state.lock();
         // An earlier record may have been released meanwhile.

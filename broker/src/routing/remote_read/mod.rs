@@ -1,33 +1,36 @@
-//! Remote reads: records that are missing locally, from the brokers that have them.
+//! Remote reads: records that are missing locally, from the brokers that have them or from the store.
 //!
 //! Whoever leads a partition need not hold the older segments of its chain: the replicas of the next
 //! segment may be any brokers (seal protocol R31), and what is sealed is read from whoever is complete
-//! (R32). So all who read a partition of this node read it by [`Core::read_replica`], and look up
+//! (R32), or else from the object store ([`super::stored`]). So all who read a partition of this node read it by [`Core::read_replica`], and look up
 //! times by [`Core::find_timestamp`] and [`Core::max_timestamp`].
 
-use mainstem_log::{Chunk, Partition, Read, ReadError, Sought, TimeFound};
+mod time;
+
+use mainstem_log::{Chunk, Partition, Read, ReadError};
 use mainstem_metadata::SegmentState;
 use mainstem_peers::{CallError, Service};
-use mainstem_record::{Batches, BrokerId, Offset, PartitionId, SegmentId, TimestampMs};
+use mainstem_record::{Batches, BrokerId, PartitionId};
 
 use super::{
     CALL_TIMEOUT, is_reachable,
     read_wire::{Answer, Question},
     serve_reads,
+    stored::{UNKNOWN_SEGMENT, is_only_stored, segment_at},
 };
 use crate::{Isolation, core::Core};
 
-/// Other brokers have the records, or may have them, and have not sent them.
-const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
+/// Other brokers or the store have the records, or may have them, and have not sent them.
+pub(super) const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
 
 // === impl Core ===
 
 impl Core {
     /// Reads what is committed of a partition: as [`Partition::read`] of the replica that is here,
-    /// and what is missing or damaged in it from other brokers.
+    /// and what is missing or damaged in it from other brokers or the store.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if no broker that has it answers: it may later. What is damaged
+    /// [`ReadError::NotHeld`] if no broker that has it answers, nor the store: they may later. What is damaged
     /// everywhere is [`ReadError::Damaged`].
     pub(crate) async fn read_replica(
         &self,
@@ -63,11 +66,13 @@ impl Core {
                 Ok(chunk) => chunk,
                 Err(error) => return passed.ok_or(error),
             };
-            if chunk.batches.is_empty() {
-                return Ok(passed.unwrap_or(chunk));
+            let is_gap = chunk.batches.is_empty();
+            if is_gap && !(ahead.from < chunk.next && chunk.next < ahead.end) {
+                let has_batch = |passed: &Chunk| !passed.batches.is_empty();
+                return Ok(passed.filter(has_batch).unwrap_or(chunk));
             }
             // What follows may be held by others, so the log has not looked for it.
-            if chunk.next >= ahead.end || !chunk.is_without_records() {
+            if chunk.next >= ahead.end || !(is_gap || chunk.is_without_records()) {
                 return Ok(chunk);
             }
             ahead.from = chunk.next;
@@ -85,7 +90,7 @@ impl Core {
         if isolation == Isolation::ReadUncommitted {
             return self.read_remote(id, read).await;
         }
-        match self.read_sealed_committed(here, read).await? {
+        match self.read_sealed_isolated(here, read, isolation).await? {
             Some(chunk) => Ok(chunk),
             None => {
                 let chunk = self.read_open(id, read, Isolation::ReadUncommitted).await?;
@@ -94,19 +99,23 @@ impl Core {
         }
     }
 
-    /// As [`Core::read_sealed`], below the last stable offset of `here`, with all aborted
-    /// transactions.
-    pub(super) async fn read_sealed_committed(
+    /// As [`Core::read_sealed`]; for `read_committed` below the last stable offset of `here`, with all
+    /// aborted transactions.
+    pub(super) async fn read_sealed_isolated(
         &self,
         here: &Partition,
         read: Read,
+        isolation: Isolation,
     ) -> Result<Option<Chunk>, ReadError> {
         let clean_end = here.clean_end();
-        let mut found = self.read_sealed(here.id(), read).await?;
-        if let Some(chunk) = &mut found {
-            here.add_spanning_aborted(chunk, read.from, clean_end)?;
-        }
-        Ok(found)
+        Ok(match self.read_sealed(here.id(), read, isolation).await? {
+            Some(Sealed::Replica(mut chunk)) if isolation == Isolation::ReadCommitted => {
+                here.add_spanning_aborted(&mut chunk, read.from, clean_end)?;
+                Some(chunk)
+            }
+            Some(Sealed::Replica(chunk) | Sealed::Store(chunk)) => Some(chunk),
+            None => None,
+        })
     }
 
     /// What `read_committed` gets for a chunk whose aborted transactions are not known; `read` ends
@@ -130,46 +139,68 @@ impl Core {
         Ok(within(chunk, &read))
     }
 
-    /// Reads from other brokers: what is sealed from those who are complete, what is open from its
-    /// leader and its other replicas.
+    /// Reads from other brokers and the store: what is sealed as [`Core::read_sealed`] does, what is
+    /// open from its leader and its other replicas.
     ///
     /// # Errors
     /// [`ReadError::NotHeld`] if nobody else has it, [`ReadError::Io`] if nobody who has it answers;
-    /// [`ReadError::OutOfRange`], [`ReadError::Removed`].
+    /// [`ReadError::Damaged`] if only the store has it, and damaged; [`ReadError::OutOfRange`],
+    /// [`ReadError::Removed`].
     pub(super) async fn read_remote(
         &self,
         id: PartitionId,
         read: Read,
     ) -> Result<Chunk, ReadError> {
-        match self.read_sealed(id, read).await? {
-            Some(chunk) => Ok(chunk),
-            None => self.read_open(id, read, Isolation::ReadUncommitted).await,
+        let isolation = Isolation::ReadUncommitted;
+        match self.read_sealed(id, read, isolation).await? {
+            Some(Sealed::Replica(chunk) | Sealed::Store(chunk)) => Ok(chunk),
+            None => self.read_open(id, read, isolation).await,
         }
     }
 
-    /// Reads from a broker that has all of a sealed segment; `None` if the segment is open.
-    async fn read_sealed(&self, id: PartitionId, read: Read) -> Result<Option<Chunk>, ReadError> {
+    /// Reads from a broker that has all of a sealed segment, or else from the store. `None` if the
+    /// leader has to be asked: the segment is open, or tiering is off on this node.
+    async fn read_sealed(
+        &self,
+        id: PartitionId,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Option<Sealed>, ReadError> {
         let image = self.image();
         let record = image.partition(id).ok_or(ReadError::Removed)?;
-        let (log_start, log_end) = (record.log_start, read.end);
-        if read.from < log_start {
+        let (from, log_start, log_end) = (read.from, record.log_start, read.end);
+        if from < log_start {
             return Err(ReadError::OutOfRange { log_start, log_end });
         }
-        // The one that holds it or else begins after it; most readers are near the end.
-        let newest_first = record.segments.iter().rev();
-        let segment = newest_first
-            .take_while(|segment| segment.end.is_none_or(|end| read.from < end))
-            .last();
-        if segment.is_none_or(|segment| segment.state != SegmentState::Sealed) {
+        if record.tier.is_some() && (record.tier_end()..record.local_start()).contains(&from) {
+            // A gap between the store and the chain.
+            let next = record.local_start().min(read.end).max(from);
+            return Ok(Some(Sealed::Store(Chunk::empty(next))));
+        }
+        if !self.is_left_to_store(id, from) {
+            let segment = segment_at(record, from);
+            if segment.is_none_or(|segment| segment.state != SegmentState::Sealed) {
+                return Ok(None);
+            }
+            let found = self.replication.read_remote(id, from, read.bytes_max).await;
+            // The segment may have left the chain meanwhile, and another one have been read.
+            let image = self.image();
+            let record = image.partition(id).ok_or(ReadError::Removed)?;
+            match found {
+                Ok(chunk) if !is_only_stored(record, from) => {
+                    return Ok(Some(Sealed::Replica(within(chunk, &read))));
+                }
+                _ if from < record.tier_end() => {}
+                // Another image has been newer.
+                Ok(_) | Err(ReadError::OutOfRange { .. }) => return Err(UNANSWERED),
+                Err(error) => return Err(error),
+            }
+        }
+        if self.tier().is_none() {
             return Ok(None);
         }
-        let (from, bytes_max) = (read.from, read.bytes_max);
-        match self.replication.read_remote(id, from, bytes_max).await {
-            Ok(chunk) => Ok(Some(within(chunk, &read))),
-            // Another image has been newer.
-            Err(ReadError::OutOfRange { .. }) => Err(UNANSWERED),
-            Err(error) => Err(error),
-        }
+        let chunk = self.read_stored(id, read, isolation).await?;
+        Ok(Some(Sealed::Store(chunk)))
     }
 
     /// Reads from the replicas of the open segment, which may know more than this node.
@@ -225,88 +256,6 @@ impl Core {
         })
     }
 
-    /// The first readable record with a timestamp of at least `at_least`: as
-    /// [`Partition::find_timestamp`], in segments that are not here by asking those who have them.
-    ///
-    /// # Errors
-    /// As [`Core::read_replica`].
-    pub(crate) async fn find_timestamp(
-        &self,
-        here: &Partition,
-        at_least: TimestampMs,
-    ) -> Result<TimeFound, ReadError> {
-        let mut from = here.ends().log_start;
-        loop {
-            let local_error = match here.find_timestamp(at_least, from).await {
-                Err(local_error @ ReadError::NotHeld { .. }) => local_error,
-                found => return found,
-            };
-            let ReadError::NotHeld { segment, end } = local_error else {
-                return Err(local_error);
-            };
-            // Only what is sealed can be missing.
-            let end = end.filter(|end| *end > from).ok_or(local_error)?;
-            let (id, sought) = (here.id(), Sought::AtLeast(at_least));
-            let found = self.replication.find_remote(id, (segment, from), sought);
-            match found.await {
-                Ok(None) => from = end,
-                Ok(found) => return Ok(found),
-                Err(ReadError::OutOfRange { .. }) => return Err(local_error),
-                Err(error) => return Err(worse(local_error, error)),
-            }
-        }
-    }
-
-    /// The readable record with the highest timestamp, the first of several, wherever its segment is.
-    ///
-    /// # Errors
-    /// As [`Core::read_replica`].
-    pub(crate) async fn max_timestamp(&self, here: &Partition) -> Result<TimeFound, ReadError> {
-        let known = here.max_timestamp().await?;
-        let (id, from) = (here.id(), here.ends().log_start);
-        let mut best = known.here;
-        let mut remote = self.by_highest(id, &known.remote);
-        remote.retain(|segment| segment.end > from);
-        for segment in remote {
-            if !segment.may_beat(best) {
-                continue;
-            }
-            let within = (segment.segment, from);
-            let found = self.replication.find_remote(id, within, Sought::Highest);
-            best = match found.await {
-                Ok(found) => better(best, found),
-                Err(ReadError::OutOfRange { .. }) => return Err(segment.error()),
-                Err(error) => return Err(worse(segment.error(), error)),
-            };
-        }
-        Ok(best)
-    }
-
-    /// Segments with what metadata knows of them, the likeliest first.
-    fn by_highest(&self, id: PartitionId, segments: &[SegmentId]) -> Vec<RemoteSegment> {
-        let image = self.image();
-        let record = image.partition(id);
-        let mut all: Vec<RemoteSegment> = segments
-            .iter()
-            .map(|id| {
-                let of = record.and_then(|record| record.segments.iter().find(|s| s.id == *id));
-                RemoteSegment {
-                    segment: *id,
-                    base: of.map_or(Offset::ZERO, |segment| segment.base),
-                    end: of
-                        .and_then(|segment| segment.end)
-                        .unwrap_or(Offset(i64::MAX)),
-                    highest: of.map_or(TimestampMs::NONE, |segment| segment.max_timestamp),
-                }
-            })
-            .collect();
-        all.sort_by_key(|segment| {
-            let is_known = segment.highest != TimestampMs::NONE;
-            (is_known, std::cmp::Reverse(segment.highest), segment.base)
-        });
-        all
-    }
-
     /// `None` if there is no answer, or none that helps.
     pub(super) async fn ask(&self, node: BrokerId, question: Question) -> Option<Answer> {
         self.try_ask(node, question).await.ok()
@@ -334,47 +283,19 @@ impl Core {
     }
 }
 
+/// Records of a sealed segment, by where they come from.
+enum Sealed {
+    /// Aborted transactions that span segments are not listed.
+    Replica(Chunk),
+    Store(Chunk),
+}
+
 /// Why another node has not answered a question.
 enum NoAnswer {
     /// Its replica is corrupt there.
     Corrupt,
     /// It may answer later.
     Other,
-}
-
-/// A sealed segment that is not here.
-struct RemoteSegment {
-    segment: SegmentId,
-    base: Offset,
-    end: Offset,
-    /// Its highest timestamp; [`TimestampMs::NONE`] if that is not known.
-    highest: TimestampMs,
-}
-
-// === impl RemoteSegment ===
-
-impl RemoteSegment {
-    /// Of two records with the same timestamp the first counts.
-    fn may_beat(&self, best: TimeFound) -> bool {
-        best.is_none_or(|(offset, timestamp)| {
-            let same = self.highest == timestamp && self.base < offset;
-            self.highest == TimestampMs::NONE || self.highest > timestamp || same
-        })
-    }
-
-    fn error(&self) -> ReadError {
-        ReadError::NotHeld {
-            segment: self.segment,
-            end: Some(self.end),
-        }
-    }
-}
-
-/// The record with the higher timestamp, or else the first.
-fn better(one: TimeFound, other: TimeFound) -> TimeFound {
-    let rank =
-        |(offset, timestamp): &(Offset, TimestampMs)| (*timestamp, std::cmp::Reverse(*offset));
-    one.into_iter().chain(other).max_by_key(rank)
 }
 
 /// Whether the records are missing or corrupt here, so that a remote read may succeed.
@@ -386,12 +307,25 @@ pub(crate) fn is_missing_locally(error: &ReadError) -> bool {
 fn worse(local_error: ReadError, error: ReadError) -> ReadError {
     match (&local_error, error) {
         (_, error @ (ReadError::OutOfRange { .. } | ReadError::Removed)) => error,
+        // Only the store has it.
+        (ReadError::NotHeld { .. }, error @ ReadError::Damaged { .. }) => error,
         // Others have it and do not answer now. What is damaged here is not lost.
         (ReadError::Damaged { segment, end, .. }, ReadError::Io(_)) => ReadError::NotHeld {
             segment: *segment,
             end: Some(*end),
         },
         _ => local_error,
+    }
+}
+
+/// What to say of records that failed with `error` and that this node does not hold.
+pub(super) fn not_held_if_unanswered(error: ReadError) -> ReadError {
+    match error {
+        UNANSWERED => ReadError::NotHeld {
+            segment: UNKNOWN_SEGMENT,
+            end: None,
+        },
+        error => error,
     }
 }
 

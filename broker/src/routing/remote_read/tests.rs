@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use mainstem_record::{BatchBuilder, LeaderEpoch, stamp};
+use mainstem_record::{BatchBuilder, LeaderEpoch, Offset, SegmentId, TimestampMs, stamp};
 use uuid::Uuid;
 
 use super::*;
@@ -79,30 +79,4 @@ fn only_what_nobody_else_has_is_damaged() {
     assert_eq!(worse(damaged, not_held), damaged);
     assert_eq!(worse(not_held, deleted), deleted);
     assert_eq!(worse(damaged, ReadError::Removed), ReadError::Removed);
-}
-
-#[test]
-fn of_the_highest_timestamps_the_first_counts() {
-    let at = |offset, timestamp| Some((Offset(offset), TimestampMs(timestamp)));
-    assert_eq!(better(None, None), None);
-    assert_eq!(better(at(5, 7), None), at(5, 7));
-    assert_eq!(better(at(5, 7), at(1, 7)), at(1, 7));
-    assert_eq!(better(at(1, 7), at(5, 8)), at(5, 8));
-    let remote = |highest| RemoteSegment {
-        segment: segment(),
-        base: Offset(10),
-        end: Offset(20),
-        highest: TimestampMs(highest),
-    };
-    let cases = [
-        (7, None, true),
-        (7, at(5, 6), true),
-        (7, at(5, 7), false),
-        (7, at(25, 7), true),
-        (7, at(25, 8), false),
-        (TimestampMs::NONE.0, at(5, 7), true),
-    ];
-    for (highest, best, beats) in cases {
-        assert_eq!(remote(highest).may_beat(best), beats, "{highest} {best:?}");
-    }
 }

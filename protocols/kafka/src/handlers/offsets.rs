@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join_all;
 use kafka_protocol::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, ListOffsetsRequest, ListOffsetsResponse,
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
@@ -21,6 +22,9 @@ use crate::context::Call;
 /// The first version whose responses carry leader epochs.
 const LIST_EPOCH_FROM: i16 = 4;
 
+/// Partitions of one request that are looked up at once: each may wait for the object store.
+const LOOKUPS_AT_ONCE: usize = 32;
+
 /// Offsets by time, or at the ends.
 pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let isolation = match request.isolation_level {
@@ -35,25 +39,37 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
                 .or_default() += 1;
         }
     }
-    let mut topics = Vec::with_capacity(request.topics.len());
-    for topic in &request.topics {
+    let (mut topics, mut lookups) = (Vec::with_capacity(request.topics.len()), Vec::new());
+    for (at, topic) in request.topics.iter().enumerate() {
         let authorized = call.authorize(Resource::Topic(&topic.name));
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
         for asked in &topic.partitions {
             // A partition that is named twice gets one answer.
             let times = times_asked.remove(&(topic.name.as_str(), asked.partition_index));
-            let result = match (times, authorized) {
+            let accepted = match (times, authorized) {
                 (None, _) => continue,
-                (_, Err(code)) => Err(code),
-                (Some(1), _) => list_one(call, &topic.name, asked, isolation).await,
-                (Some(_), _) => Err(ErrorCode::InvalidRequest),
+                (Some(2..), Ok(())) => Err(ErrorCode::InvalidRequest),
+                (Some(_), authorized) => authorized,
             };
-            partitions.push(listed(call, (&topic.name, asked.partition_index), result));
+            lookups.push((at, topic.name.as_str(), asked, accepted));
         }
-        let response = ListOffsetsTopicResponse::default()
-            .with_name(topic.name.clone())
-            .with_partitions(partitions);
-        topics.push(response);
+        topics.push(ListOffsetsTopicResponse::default().with_name(topic.name.clone()));
+    }
+    for group in lookups.chunks(LOOKUPS_AT_ONCE) {
+        let mut pending = Vec::with_capacity(group.len());
+        for &(at, topic, asked, accepted) in group {
+            pending.push(async move {
+                let result = match accepted {
+                    Ok(()) => list_one(call, topic, asked, isolation).await,
+                    Err(code) => Err(code),
+                };
+                (at, listed(call, (topic, asked.partition_index), result))
+            });
+        }
+        for (at, answer) in join_all(pending).await {
+            if let Some(topic) = topics.get_mut(at) {
+                topic.partitions.push(answer);
+            }
+        }
     }
     ListOffsetsResponse::default().with_topics(topics)
 }

@@ -204,6 +204,10 @@ impl<'a> Poll<'a> {
         if self.readings.is_empty() || self.limits.bytes_min == 0 || readings().any(failed) {
             return true;
         }
+        // The client has waited for the store, and its next fetch finds the download further on.
+        if readings().any(|reading| reading.remote == RemoteRead::Late) {
+            return true;
+        }
         let counted = readings()
             .map(Reading::counted)
             .fold(0, usize::saturating_add);
@@ -215,15 +219,15 @@ impl<'a> Poll<'a> {
     /// that has one is returned whatever its size (KIP-74).
     async fn read_all(&mut self) {
         let bytes_max = self.lease_memory();
-        self.read_here(bytes_max).await;
+        self.read_here(bytes_max, true).await;
         if self.read_remote(bytes_max).await {
             // What was kept free for those who have failed is for those behind them.
-            self.read_here(bytes_max).await;
+            self.read_here(bytes_max, false).await;
         }
     }
 
-    /// Reads what is here. For what is not, room is kept free in its place.
-    async fn read_here(&mut self, bytes_max: usize) {
+    /// Reads what is here. For what is not, room is kept free in its place if `keeps_room`.
+    async fn read_here(&mut self, bytes_max: usize, keeps_room: bool) {
         let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
         let (mut remaining, mut first) = (bytes_max, true);
         for (done, reading) in self.readings.iter_mut().enumerate() {
@@ -235,10 +239,10 @@ impl<'a> Poll<'a> {
                 .read(self.call, bytes_max, first, aborted_list)
                 .await;
             let bytes = match reading.remote {
-                RemoteRead::Wanted { bytes_max, .. } => bytes_max,
+                RemoteRead::Wanted { bytes_max, .. } if keeps_room => bytes_max,
                 _ => reading.response.bytes(),
             };
-            first &= bytes == 0 && !reading.is_wanted();
+            first &= bytes == 0 && !(keeps_room && reading.is_wanted());
             remaining = remaining.saturating_sub(bytes);
         }
     }
@@ -276,7 +280,7 @@ impl<'a> Poll<'a> {
             // The node stops.
             let read = read.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)));
             reading.take(self.call, read);
-            is_in_vain |= reading.remote == RemoteRead::Failed;
+            is_in_vain |= matches!(reading.remote, RemoteRead::Late | RemoteRead::Failed);
         }
         is_in_vain
     }

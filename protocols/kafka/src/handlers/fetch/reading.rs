@@ -8,7 +8,7 @@ use crate::{
     fetch::{encode::PartitionResponse, session::Wanted},
 };
 
-/// Records that this broker lacks, and gets from others.
+/// Records that this broker lacks, and gets from others or from the object store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RemoteRead {
     /// What is wanted is here.
@@ -22,6 +22,8 @@ pub(super) enum RemoteRead {
     },
     /// They are in the response. What is sealed does not change, so they are not read again.
     Read,
+    /// The store has not sent them in time. Their download goes on.
+    Late,
     /// Nobody gave them.
     Failed,
 }
@@ -83,7 +85,7 @@ impl Reading {
         let source = match (&self.source, self.remote) {
             (_, RemoteRead::Read) => return self.response.bytes(),
             (Ok(source), RemoteRead::No | RemoteRead::Wanted { .. }) => source,
-            (Err(_), _) | (_, RemoteRead::Failed) => return 0,
+            (Err(_), _) | (_, RemoteRead::Late | RemoteRead::Failed) => return 0,
         };
         let bytes = source.available_bytes(Offset(self.wanted.offset));
         usize::try_from(bytes)
@@ -150,7 +152,7 @@ impl Reading {
         };
         self.seen = source.high_watermark();
         self.readable_end = source.readable_end();
-        if let RemoteRead::Read | RemoteRead::Failed = self.remote {
+        if let RemoteRead::Read | RemoteRead::Late | RemoteRead::Failed = self.remote {
             return;
         }
         self.remote = RemoteRead::No;
@@ -194,15 +196,17 @@ impl Reading {
             return;
         };
         match read {
+            Ok(chunk) if chunk.batches.is_empty() => self.remote = RemoteRead::Late,
             Ok(chunk) if first || chunk.bytes <= bytes_max => {
                 (self.response.records, self.next) = (chunk.batches, chunk.next);
                 if let Some(aborted) = &mut self.response.aborted {
                     *aborted = chunk.aborted;
                 }
-                // Both may have moved since the response was begun, and the records with them.
+                // They may have moved since the response was begun, and the records with them.
                 if let Ok(source) = &self.source {
                     self.response.last_stable_offset = source.last_stable_offset().0;
                     self.response.high_watermark = source.high_watermark().0;
+                    self.response.log_start = source.log_start().0;
                 }
                 self.remote = RemoteRead::Read;
             }

@@ -1,0 +1,289 @@
+//! The cache's files: one for each download.
+//!
+//! The list of files is in memory only, and no file is synced. Room is made in that list. One writer
+//! then deletes and writes in the same order, so the directory never exceeds the capacity and no
+//! reader waits for either.
+
+use std::{
+    collections::VecDeque,
+    io::{self, IoSlice},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use mainstem_env::{Env, OpenMode};
+use parking_lot::Mutex;
+use prometheus::IntGauge;
+use tokio::sync::Semaphore;
+
+use super::{
+    CacheOptions,
+    lru::{Lru, Place},
+};
+
+/// Bytes that wait for the writer. A download beyond that is not written.
+const BACKLOG_BYTES_MAX: usize = 64 << 20;
+/// A file counts as a multiple of this, which also bounds the number of files.
+const FILE_UNIT_BYTES: u64 = 16 << 10;
+/// How long nothing is written after the disk has failed or was found full.
+const PAUSE: Duration = Duration::from_secs(10);
+/// Reads of files in flight.
+const READS_MAX: usize = 8;
+/// After this time the store is read instead.
+const READ_LIMIT: Duration = Duration::from_secs(2);
+/// Only files with this suffix are deleted.
+const SUFFIX: &str = ".cached";
+
+pub(super) struct Disk {
+    env: Env,
+    dir: PathBuf,
+    free_bytes_min: u64,
+    size: IntGauge,
+    state: Mutex<State>,
+    reads: Arc<Semaphore>,
+}
+
+struct State {
+    files: Lru<CachedFile>,
+    last_number: u64,
+    jobs: VecDeque<Job>,
+    /// The bytes of the writes among `jobs`.
+    backlog_bytes: usize,
+    is_writing: bool,
+    paused_until: Option<Duration>,
+}
+
+#[derive(Clone)]
+struct CachedFile {
+    number: u64,
+    bytes: u64,
+    /// Its content, until that is written.
+    pending: Option<Bytes>,
+}
+
+enum Job {
+    Clear,
+    Delete(u64),
+    Write {
+        start: Place,
+        number: u64,
+        content: Bytes,
+    },
+}
+
+// === impl Disk ===
+
+impl Disk {
+    /// Empties the directory in the background.
+    pub(super) fn start(env: Env, options: &CacheOptions, size: IntGauge) -> Arc<Self> {
+        let state = State {
+            files: Lru::new(options.bytes_max),
+            last_number: 0,
+            jobs: VecDeque::from([Job::Clear]),
+            backlog_bytes: 0,
+            is_writing: false,
+            paused_until: None,
+        };
+        let disk = Arc::new(Self {
+            env,
+            dir: options.dir.clone(),
+            free_bytes_min: options.free_bytes_min,
+            size,
+            state: Mutex::new(state),
+            reads: Arc::new(Semaphore::new(READS_MAX)),
+        });
+        disk.wake_writer();
+        disk
+    }
+
+    /// How many bytes it can hold; 0 while the disk is full or failing.
+    pub(super) fn capacity(&self) -> u64 {
+        let state = self.state.lock();
+        match state.paused_until {
+            Some(_) => 0,
+            None => state.files.capacity(),
+        }
+    }
+
+    pub(super) fn contains(&self, place: Place) -> bool {
+        self.state.lock().files.contains(place)
+    }
+
+    /// Stores a download, if it fits. Returns at once.
+    pub(super) fn insert(self: &Arc<Self>, start: Place, content: Bytes) {
+        let bytes = content.len() as u64;
+        let cost = bytes.next_multiple_of(FILE_UNIT_BYTES);
+        {
+            let state = &mut *self.state.lock();
+            let now = self.env.now();
+            if state.paused_until.take_if(|until| *until <= now).is_some() {
+                state.jobs.push_back(Job::Clear);
+            }
+            let fits = state.paused_until.is_none()
+                && cost <= state.files.capacity()
+                && state.backlog_bytes + content.len() <= BACKLOG_BYTES_MAX;
+            if fits {
+                state.last_number += 1;
+                let number = state.last_number;
+                let file = CachedFile {
+                    number,
+                    bytes,
+                    pending: Some(content.clone()),
+                };
+                let evicted = state.files.insert(start, bytes, cost, file);
+                let deletions = evicted.iter().map(|file| Job::Delete(file.number));
+                state.jobs.extend(deletions);
+                state.backlog_bytes += content.len();
+                state.jobs.push_back(Job::Write {
+                    start,
+                    number,
+                    content,
+                });
+                self.report_size(state);
+            }
+        }
+        self.wake_writer();
+    }
+
+    /// Up to `bytes_max` bytes from `place` on, unchecked; `None` if they cannot be read.
+    pub(super) async fn read(&self, place: Place, bytes_max: u64) -> Option<Bytes> {
+        let (offset, file) = {
+            let mut state = self.state.lock();
+            let (start, file) = state.files.get(place)?;
+            (place.1 - start, file.clone())
+        };
+        let len = usize::try_from(bytes_max.min(file.bytes - offset)).ok()?;
+        if let Some(content) = file.pending {
+            return Some(content.slice(usize::try_from(offset).ok()?..).slice(..len));
+        }
+        let (fs, path) = (self.env.fs.clone(), self.path(file.number));
+        let reading = async {
+            let permit = self.reads.clone().acquire_owned().await;
+            let read = move || {
+                let _permit = permit;
+                let file = fs.open(&path, OpenMode::Read).ok()?;
+                let mut buffer = Vec::with_capacity(len);
+                while buffer.len() < len {
+                    let (left, at) = (len - buffer.len(), offset + buffer.len() as u64);
+                    let read = file.read_append_at(&mut buffer, left, at);
+                    read.ok().filter(|read| *read > 0)?;
+                }
+                Some(Bytes::from(buffer))
+            };
+            self.env.blocking("tier-cache-read", read).await?
+        };
+        self.env.timeout(READ_LIMIT, reading).await.ok()?
+    }
+
+    /// Deletes the file that holds `place`.
+    pub(super) fn discard(self: &Arc<Self>, place: Place) {
+        {
+            let state = &mut *self.state.lock();
+            let start = state.files.get(place).map(|(start, _)| (place.0, start));
+            let file = start.and_then(|start| state.files.remove(start));
+            state.jobs.extend(file.map(|file| Job::Delete(file.number)));
+            self.report_size(state);
+        }
+        self.wake_writer();
+    }
+
+    fn wake_writer(self: &Arc<Self>) {
+        {
+            let mut state = self.state.lock();
+            if state.is_writing || state.jobs.is_empty() {
+                return;
+            }
+            state.is_writing = true;
+        }
+        let disk = self.clone();
+        let work = Box::new(move || disk.write_all());
+        self.env.tasks.blocking("tier-cache-write", work);
+    }
+
+    /// Blocks.
+    fn write_all(&self) {
+        while let Some(job) = self.next_job() {
+            let done = match job {
+                Job::Clear => self.clear(),
+                Job::Delete(number) => ignore_missing(self.env.fs.remove_file(&self.path(number))),
+                Job::Write {
+                    start,
+                    number,
+                    content,
+                } => self.write(start, number, &content),
+            };
+            if let Err(error) = done {
+                self.pause(&error);
+            }
+        }
+    }
+
+    fn next_job(&self) -> Option<Job> {
+        let mut state = self.state.lock();
+        let job = state.jobs.pop_front();
+        state.is_writing = job.is_some();
+        if let Some(Job::Write { content, .. }) = &job {
+            state.backlog_bytes -= content.len();
+        }
+        job
+    }
+
+    fn write(&self, start: Place, number: u64, content: &Bytes) -> io::Result<()> {
+        let fs = &self.env.fs;
+        let needed = self.free_bytes_min.saturating_add(content.len() as u64);
+        if fs.space(&self.dir)?.available < needed {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let file = fs.open(&self.path(number), OpenMode::Truncate)?;
+        file.write_all_vectored_at(&[IoSlice::new(content)], 0)?;
+        let mut state = self.state.lock();
+        if let Some(file) = state.files.peek_mut(start).filter(|it| it.number == number) {
+            file.pending = None;
+        }
+        Ok(())
+    }
+
+    fn clear(&self) -> io::Result<()> {
+        let fs = &self.env.fs;
+        fs.create_dir_all(&self.dir)?;
+        let entries = fs.read_dir(&self.dir)?;
+        let mut own = entries.iter().filter(|entry| entry.name.ends_with(SUFFIX));
+        own.try_for_each(|entry| ignore_missing(fs.remove_file(&self.dir.join(&entry.name))))
+    }
+
+    /// Gives up all files, which also leaves their space to the log.
+    fn pause(&self, error: &io::Error) {
+        tracing::warn!(
+            %error, dir = %self.dir.display(),
+            "failed to write to the tier cache; reads pass through memory"
+        );
+        {
+            let state = &mut *self.state.lock();
+            state.files = Lru::new(state.files.capacity());
+            state.jobs.clear();
+            state.backlog_bytes = 0;
+            state.paused_until = Some(self.env.now() + PAUSE);
+            self.report_size(state);
+        }
+        // It is cleared again before the next write.
+        let _ = self.clear();
+    }
+
+    fn report_size(&self, state: &State) {
+        let bytes = i64::try_from(state.files.used());
+        self.size.set(bytes.unwrap_or(i64::MAX));
+    }
+
+    fn path(&self, number: u64) -> PathBuf {
+        self.dir.join(format!("{number}{SUFFIX}"))
+    }
+}
+
+fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}

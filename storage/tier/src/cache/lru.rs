@@ -1,0 +1,131 @@
+//! Byte ranges of objects, in the order of their last use.
+
+use std::collections::BTreeMap;
+
+use crate::Key;
+
+/// A position in an object.
+pub(super) type Place = (Key, u64);
+
+/// Values for ranges that do not overlap, bounded by the sum of their costs.
+pub(super) struct Lru<V> {
+    capacity: u64,
+    used: u64,
+    slots: BTreeMap<Place, Slot<V>>,
+    /// The first is evicted first.
+    order: BTreeMap<Rank, Place>,
+    ticks: u64,
+}
+
+/// Whether it is still wanted, and when it was used.
+type Rank = (bool, u64);
+
+struct Slot<V> {
+    value: V,
+    bytes: u64,
+    cost: u64,
+    rank: Rank,
+}
+
+/// The start and the value of the range that holds `place`. `bytes` gives a value's length.
+pub(super) fn covering<V>(
+    ranges: &BTreeMap<Place, V>,
+    place: Place,
+    bytes: impl FnOnce(&V) -> u64,
+) -> Option<(Place, &V)> {
+    let (start, value) = ranges.range((place.0, 0)..=place).next_back()?;
+    (place.1 - start.1 < bytes(value)).then_some((*start, value))
+}
+
+// === impl Lru ===
+
+impl<V> Lru<V> {
+    pub(super) fn new(capacity: u64) -> Self {
+        Self {
+            capacity,
+            used: 0,
+            slots: BTreeMap::new(),
+            order: BTreeMap::new(),
+            ticks: 0,
+        }
+    }
+
+    pub(super) fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
+    /// The sum of the costs.
+    pub(super) fn used(&self) -> u64 {
+        self.used
+    }
+
+    /// Whether a range holds `place`. This is no use of it.
+    pub(super) fn contains(&self, place: Place) -> bool {
+        self.start_of(place).is_some()
+    }
+
+    /// The start and the value of the range that holds `place`, which becomes the last to be evicted.
+    pub(super) fn get(&mut self, place: Place) -> Option<(u64, &V)> {
+        let start = self.start_of(place)?;
+        Some((start.1, self.rank(start, true)?))
+    }
+
+    /// The value of the range that begins at `start`. This is no use of it.
+    pub(super) fn peek_mut(&mut self, start: Place) -> Option<&mut V> {
+        self.slots.get_mut(&start).map(|slot| &mut slot.value)
+    }
+
+    /// Has the range that ends at `end` evicted before all that are still wanted.
+    pub(super) fn demote(&mut self, end: Place) {
+        let before = end
+            .1
+            .checked_sub(1)
+            .and_then(|last| self.start_of((end.0, last)));
+        if let Some(start) = before.filter(|start| self.start_of(end) != Some(*start)) {
+            self.rank(start, false);
+        }
+    }
+
+    /// Adds a range of `bytes` and returns the values that it evicts. One that costs more than the
+    /// capacity is kept alone.
+    pub(super) fn insert(&mut self, start: Place, bytes: u64, cost: u64, value: V) -> Vec<V> {
+        let mut evicted = Vec::from_iter(self.remove(start));
+        while self.used.saturating_add(cost) > self.capacity
+            && let Some((_, oldest)) = self.order.pop_first()
+        {
+            evicted.extend(self.remove(oldest));
+        }
+        self.ticks += 1;
+        let rank = (true, self.ticks);
+        let slot = Slot {
+            value,
+            bytes,
+            cost,
+            rank,
+        };
+        self.used += cost;
+        self.order.insert(rank, start);
+        self.slots.insert(start, slot);
+        evicted
+    }
+
+    pub(super) fn remove(&mut self, start: Place) -> Option<V> {
+        let slot = self.slots.remove(&start)?;
+        self.order.remove(&slot.rank);
+        self.used -= slot.cost;
+        Some(slot.value)
+    }
+
+    fn start_of(&self, place: Place) -> Option<Place> {
+        covering(&self.slots, place, |slot| slot.bytes).map(|(start, _)| start)
+    }
+
+    fn rank(&mut self, start: Place, is_wanted: bool) -> Option<&V> {
+        let slot = self.slots.get_mut(&start)?;
+        self.ticks += 1;
+        self.order.remove(&slot.rank);
+        slot.rank = (is_wanted, self.ticks);
+        self.order.insert(slot.rank, start);
+        Some(&slot.value)
+    }
+}

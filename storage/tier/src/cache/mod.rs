@@ -1,0 +1,367 @@
+//! The read cache: chunks of packs, and parsed manifests, pages, indexes and dictionaries.
+//!
+//! A look-up tries memory, the loads in flight, the cache's files and the store, in that order. A load
+//! is a task of its own: it serves all who wait for it, and goes on when they are gone. Bytes are
+//! checked whenever they enter memory, from the store or from a file, and never again while they stay.
+
+mod disk;
+mod load;
+mod lru;
+#[cfg(test)]
+mod tests;
+
+use std::{any::Any, collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use mainstem_env::Env;
+use mainstem_log::CHUNK_BYTES;
+use parking_lot::Mutex;
+use prometheus::IntGauge;
+use tokio::sync::{Semaphore, watch};
+
+use self::{
+    disk::Disk,
+    load::{Checked, Load},
+    lru::{Lru, Place, covering},
+};
+use crate::{Key, Store};
+
+/// The most chunks of one request.
+pub(crate) const REQUEST_CHUNKS_MAX: usize = 8;
+/// Chunks in memory take as much as the cache's files may, within these bounds.
+const CHUNKS_BYTES: Range<u64> = 32 << 20..128 << 20;
+/// Parsed manifests, pages, indexes and dictionaries in memory. A larger one is kept alone.
+const PARSED_BYTES_MAX: u64 = 64 << 20;
+/// What the bookkeeping of an item in memory counts as.
+const ITEM_BYTES: u64 = 1 << 10;
+/// Chunks that are being downloaded; a smaller request counts as one. More requests wait.
+const DOWNLOAD_CHUNKS_MAX: u32 = 64;
+/// Nothing is read ahead while so many chunks are being loaded: the rest is for readers that wait.
+const READ_AHEAD_CHUNKS_MAX: u32 = 48;
+/// Loads that are in flight or wait for their turn. A reader that needs another one fails.
+const LOADS_MAX: usize = 4096;
+/// How long a corrupt range is not requested again.
+const CORRUPT_MEMORY: Duration = Duration::from_secs(2);
+
+/// Where the cache keeps its files, and how many.
+#[derive(Clone, Debug)]
+pub struct CacheOptions {
+    /// The directory. It is created, and emptied at start.
+    pub dir: PathBuf,
+    /// The most bytes of files.
+    pub bytes_max: u64,
+    /// The cache leaves so much of its disk free.
+    pub free_bytes_min: u64,
+}
+
+/// Why a range of an object cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    /// The store is down or slow, or too many downloads wait for it.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The store has no such object.
+    #[error("the object is missing")]
+    Missing,
+    /// Two downloads in a row were wrong.
+    #[error("the object is corrupt")]
+    Corrupt,
+}
+
+/// Checks the chunks of one segment.
+pub(crate) trait Digests: Send + Sync + 'static {
+    fn is_chunk(&self, number: usize, bytes: &[u8]) -> bool;
+}
+
+/// The batches of one segment in a pack, cut into chunks from their first byte on.
+#[derive(Clone)]
+pub(crate) struct Chunked {
+    pub(crate) pack: Key,
+    pub(crate) range: Range<u64>,
+    pub(crate) digests: Arc<dyn Digests>,
+}
+
+pub(crate) struct Cache {
+    env: Env,
+    store: Arc<dyn Store>,
+    disk: Arc<Disk>,
+    /// Locked before the state of `disk`.
+    state: Mutex<State>,
+    downloads: Semaphore,
+}
+
+struct State {
+    chunks: Lru<Bytes>,
+    parsed: Lru<Parsed>,
+    loads: BTreeMap<Place, InFlight>,
+    /// The sum of [`Load::weight`] of `loads`.
+    loading_chunks: u32,
+    /// The ranges that were wrong twice, and until when they are not requested.
+    corrupt: BTreeMap<Place, Duration>,
+}
+
+type Parsed = Arc<dyn Any + Send + Sync>;
+type Outcome = Option<Result<Checked, Fault>>;
+
+struct InFlight {
+    bytes: u64,
+    outcome: watch::Receiver<Outcome>,
+}
+
+/// What a look-up that has missed memory waits for.
+struct Pending {
+    /// Where the load begins.
+    start: u64,
+    outcome: watch::Receiver<Outcome>,
+    /// The load, if it is new. It is started after the lock is released.
+    new: Option<(Load, watch::Sender<Outcome>)>,
+}
+
+// === impl Chunked ===
+
+impl Chunked {
+    pub(crate) fn count(&self) -> usize {
+        (self.range.end - self.range.start).div_ceil(CHUNK_BYTES) as usize
+    }
+
+    /// Where a chunk begins; the end of the range beyond the last one.
+    fn place(&self, number: usize) -> Place {
+        let position = self.range.start + number as u64 * CHUNK_BYTES;
+        (self.pack, position.min(self.range.end))
+    }
+}
+
+// === impl Cache ===
+
+impl Cache {
+    /// `size` is set to the bytes of its files.
+    pub(crate) fn start(
+        env: Env,
+        store: Arc<dyn Store>,
+        options: &CacheOptions,
+        size: IntGauge,
+    ) -> Arc<Self> {
+        let chunks_bytes = options
+            .bytes_max
+            .clamp(CHUNKS_BYTES.start, CHUNKS_BYTES.end);
+        let state = State {
+            chunks: Lru::new(chunks_bytes),
+            parsed: Lru::new(PARSED_BYTES_MAX),
+            loads: BTreeMap::new(),
+            loading_chunks: 0,
+            corrupt: BTreeMap::new(),
+        };
+        Arc::new(Self {
+            disk: Disk::start(env.clone(), options, size),
+            env,
+            store,
+            state: Mutex::new(state),
+            downloads: Semaphore::new(DOWNLOAD_CHUNKS_MAX as usize),
+        })
+    }
+
+    /// How many chunks it can hold at present.
+    pub(crate) fn room(&self) -> usize {
+        let memory = self.state.lock().chunks.capacity();
+        usize::try_from(memory.max(self.disk.capacity()) / CHUNK_BYTES).unwrap_or(usize::MAX)
+    }
+
+    /// A chunk, and those that follow it in the same buffer. If it has to be downloaded, the request
+    /// is for up to `window` chunks.
+    pub(crate) async fn chunks(
+        self: &Arc<Self>,
+        of: &Chunked,
+        number: usize,
+        window: usize,
+    ) -> Result<Bytes, Fault> {
+        let place = of.place(number);
+        let rest = |start: u64, bytes: &Bytes| {
+            let skipped = usize::try_from(place.1 - start).ok()?;
+            (skipped < bytes.len()).then(|| bytes.slice(skipped..))
+        };
+        loop {
+            let pending = {
+                let mut state = self.state.lock();
+                let found = state.chunks.get(place);
+                if let Some(bytes) = found.and_then(|(start, bytes)| rest(start, bytes)) {
+                    return Ok(bytes);
+                }
+                let plan = |state: &State| self.plan(state, of, number, window);
+                self.join(&mut state, place, plan)?
+            };
+            let start = pending.start;
+            // A load ends at its first wrong chunk, which says nothing of the later ones.
+            match self.wait(pending).await {
+                Ok(checked) => match rest(start, &checked.bytes) {
+                    Some(bytes) => return Ok(bytes),
+                    None => continue,
+                },
+                Err(Fault::Corrupt) if start != place.1 => continue,
+                Err(fault) => return Err(fault),
+            }
+        }
+    }
+
+    /// Whether a chunk can be had without waiting for the store.
+    pub(crate) fn has(&self, of: &Chunked, number: usize) -> bool {
+        let place = of.place(number);
+        self.state.lock().chunks.contains(place) || self.disk.contains(place)
+    }
+
+    /// Starts requests of up to `window` chunks for those of `numbers` that it lacks, as far as the
+    /// limit on downloads allows.
+    pub(crate) fn read_ahead(self: &Arc<Self>, of: &Chunked, numbers: Range<usize>, window: usize) {
+        for number in numbers.start..numbers.end.min(of.count()) {
+            let place = of.place(number);
+            let pending = {
+                let mut state = self.state.lock();
+                if self.is_known(&state, place) {
+                    continue;
+                }
+                if state.loading_chunks >= READ_AHEAD_CHUNKS_MAX {
+                    return;
+                }
+                let plan = |state: &State| self.plan(state, of, number, window);
+                self.join(&mut state, place, plan)
+            };
+            match pending {
+                Ok(pending) => self.spawn(pending.new),
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Notes that a sequential reader is done with what precedes a chunk. That leaves memory before
+    /// anything that was read ahead.
+    pub(crate) fn passed(&self, of: &Chunked, number: usize) {
+        self.state.lock().chunks.demote(of.place(number));
+    }
+
+    /// A range of an object, parsed. `parse` checks the bytes and returns the value with its size in
+    /// memory; it runs off the async workers. The object may end before the range does.
+    pub(crate) async fn parsed<T: Send + Sync + 'static>(
+        self: &Arc<Self>,
+        key: Key,
+        range: Range<u64>,
+        parse: impl Fn(Bytes) -> Option<(T, usize)> + Send + Sync + 'static,
+    ) -> Result<Arc<T>, Fault> {
+        let place = (key, range.start);
+        let pending = {
+            let mut state = self.state.lock();
+            if let Some((_, parsed)) = state.parsed.get(place) {
+                return parsed.clone().downcast().map_err(|_| Fault::Corrupt);
+            }
+            self.join(&mut state, place, |_| Load::parsed(key, range, parse))?
+        };
+        let (parsed, _) = self.wait(pending).await?.parsed.ok_or(Fault::Corrupt)?;
+        parsed.downcast().map_err(|_| Fault::Corrupt)
+    }
+
+    fn is_known(&self, state: &State, place: Place) -> bool {
+        state.chunks.contains(place)
+            || covering(&state.loads, place, |load| load.bytes).is_some()
+            || self.disk.contains(place)
+    }
+
+    /// The load for a chunk that is neither in memory nor in flight. It overlaps nothing that is known.
+    fn plan(&self, state: &State, of: &Chunked, number: usize, window: usize) -> Load {
+        let limit = match self.disk.contains(of.place(number)) {
+            true => number + 1,
+            false => of.count().min(number + window.clamp(1, REQUEST_CHUNKS_MAX)),
+        };
+        let known = (number + 1..limit).find(|later| self.is_known(state, of.place(*later)));
+        Load::chunks(of, number..known.unwrap_or(limit))
+    }
+
+    /// The load that is in flight for `place`, or else the one that `plan` returns.
+    fn join(
+        &self,
+        state: &mut State,
+        place: Place,
+        plan: impl FnOnce(&State) -> Load,
+    ) -> Result<Pending, Fault> {
+        if let Some((start, load)) = covering(&state.loads, place, |load| load.bytes) {
+            return Ok(Pending {
+                start: start.1,
+                outcome: load.outcome.clone(),
+                new: None,
+            });
+        }
+        let corrupt = state.corrupt.get(&place);
+        if corrupt.is_some_and(|until| self.env.now() < *until) {
+            return Err(Fault::Corrupt);
+        }
+        if state.loads.len() >= LOADS_MAX {
+            return Err(Fault::Unavailable("too many downloads wait".to_owned()));
+        }
+        let load = plan(state);
+        let (sender, outcome) = watch::channel(None);
+        let in_flight = InFlight {
+            bytes: load.bytes(),
+            outcome: outcome.clone(),
+        };
+        state.loading_chunks += load.weight;
+        state.loads.insert(place, in_flight);
+        Ok(Pending {
+            start: place.1,
+            outcome,
+            new: Some((load, sender)),
+        })
+    }
+
+    async fn wait(self: &Arc<Self>, mut pending: Pending) -> Result<Checked, Fault> {
+        self.spawn(pending.new);
+        let outcome = pending.outcome.wait_for(Option::is_some).await;
+        let outcome = outcome.ok().and_then(|outcome| outcome.clone());
+        outcome.unwrap_or_else(|| Err(Fault::stopping()))
+    }
+
+    fn spawn(self: &Arc<Self>, new: Option<(Load, watch::Sender<Outcome>)>) {
+        let Some((load, sender)) = new else {
+            return;
+        };
+        let cache = self.clone();
+        self.env.spawn("tier download", async move {
+            let outcome = cache.load(&load).await;
+            cache.finish(&load, &outcome);
+            sender.send_replace(Some(outcome));
+        });
+    }
+
+    fn finish(&self, load: &Load, outcome: &Result<Checked, Fault>) {
+        let start = load.start();
+        // Freed after the lock is released.
+        let (_chunks, _parsed);
+        let mut state = self.state.lock();
+        state.loads.remove(&start);
+        state.loading_chunks -= load.weight;
+        match outcome {
+            Ok(Checked { bytes, parsed }) => {
+                let len = bytes.len() as u64;
+                if let Some((value, size)) = parsed {
+                    let cost = *size as u64 + ITEM_BYTES;
+                    _parsed = state.parsed.insert(start, len, cost, value.clone());
+                } else {
+                    let cost = len + ITEM_BYTES;
+                    _chunks = state.chunks.insert(start, len, cost, bytes.clone());
+                }
+            }
+            Err(Fault::Corrupt) => {
+                let now = self.env.now();
+                state.corrupt.retain(|_, until| now < *until);
+                if state.corrupt.len() < LOADS_MAX {
+                    state.corrupt.insert(start, now + CORRUPT_MEMORY);
+                }
+            }
+            Err(Fault::Unavailable(_) | Fault::Missing) => {}
+        }
+    }
+}
+
+// === impl Fault ===
+
+impl Fault {
+    pub(crate) fn stopping() -> Self {
+        Self::Unavailable("the node is stopping".to_owned())
+    }
+}

@@ -1,0 +1,303 @@
+//! Reading a partition from the store: the manifest, one index, then chunks, all through the cache.
+//!
+//! It reports what it finds. Whether a missing object is damage or the work of retention is for the
+//! caller to decide, from the metadata.
+
+mod segment;
+mod streams;
+#[cfg(test)]
+mod tests;
+mod time;
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_env::Env;
+use mainstem_log::{Chunk, Read};
+use mainstem_record::{LeaderEpoch, Offset};
+use parking_lot::Mutex;
+use prometheus::IntGauge;
+
+pub use self::time::TimeSearch;
+use self::{
+    segment::{Cursor, Segment, chunk_of},
+    streams::{Pace, Stream, Streams},
+};
+use crate::{
+    Entry, Key, MANIFEST_BYTES_MAX, Manifest, PageSource, PageSummary, Store,
+    cache::{Cache, CacheOptions, Chunked, Fault},
+};
+
+/// Small segments that are read ahead of a sequential reader.
+const SEGMENTS_AHEAD_MAX: usize = 8;
+
+/// Reads tiered records. A node has one. Cheap to clone.
+#[derive(Clone)]
+pub struct Reader {
+    env: Env,
+    cache: Arc<Cache>,
+    streams: Arc<Mutex<Streams>>,
+}
+
+/// What the store has of a partition, according to the metadata.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tiered {
+    /// The key of its manifest.
+    pub manifest: Key,
+    /// The digest of the manifest.
+    pub digest: u128,
+    /// The offset after the last tiered segment.
+    pub end: Offset,
+}
+
+/// Why records cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: {fault}")]
+pub struct Failure {
+    /// The object that was needed.
+    pub key: Key,
+    /// What is wrong with it.
+    pub fault: Fault,
+    /// The first offset after those that it affects.
+    pub end: Offset,
+}
+
+/// What the dictionary of a tiered segment says.
+#[derive(Clone, Debug)]
+pub enum Lookup {
+    /// Up to the end of these, only they have to be read.
+    Hits(Hits),
+    /// Everything has to be read up to this offset.
+    All(Offset),
+}
+
+/// The batches of one tiered segment that have what was looked for.
+#[derive(Clone, Debug)]
+pub struct Hits {
+    entry: Arc<Entry>,
+    /// Byte positions, rising.
+    positions: Arc<[u32]>,
+}
+
+// === impl Hits ===
+
+impl Hits {
+    /// The offset after the segment.
+    pub fn end(&self) -> Offset {
+        self.entry.end
+    }
+}
+
+// === impl Reader ===
+
+impl Reader {
+    /// Empties the cache's directory in the background, and keeps `cache_bytes` at its size.
+    pub fn start(
+        env: Env,
+        store: Arc<dyn Store>,
+        cache: &CacheOptions,
+        cache_bytes: IntGauge,
+    ) -> Self {
+        Self {
+            cache: Cache::start(env.clone(), store, cache, cache_bytes),
+            env,
+            streams: Arc::default(),
+        }
+    }
+
+    /// Whole batches of the segment that holds `read.from`, or else begins after it, with all their
+    /// aborted transactions. Where no tiered record follows, the chunk is empty and leads past the gap.
+    ///
+    /// Cancelling it cancels no download, so a repeated call gets further.
+    pub async fn read(&self, of: &Tiered, read: Read) -> Result<Chunk, Failure> {
+        let end = read.end.min(of.end);
+        if read.from >= end {
+            return Ok(Chunk::empty(read.from));
+        }
+        let manifest = self.manifest(of, read.from).await?;
+        let entry = manifest.at(read.from, self).await?;
+        let Some(entry) = entry.filter(|entry| entry.base < end) else {
+            return Ok(Chunk::empty(end));
+        };
+        let id = manifest.partition;
+        let (last, readers) = {
+            let mut streams = self.streams.lock();
+            (streams.find(id, read.from, self.env.now()), streams.len())
+        };
+        let run = last.as_ref().map_or(0, |last| last.run_at(read.from));
+        let same = last.as_ref().filter(|last| last.segment == entry.id);
+        let has_changed_segment = last.is_some() && same.is_none();
+        let pace = Pace::of(run, has_changed_segment, self.cache.room() / readers.max(1));
+        let segment = self.segment(&entry).await?;
+        let from = read.from.max(entry.base);
+        let mut cursor = Cursor::new(&self.cache, &segment, pace);
+        let chunk = cursor.read(Read { from, end, ..read }).await?;
+        let mut has_looked_beyond = same.is_some_and(|last| last.has_looked_beyond);
+        if pace.ahead > 0 {
+            let (position, _) = segment.index.by_offset(from);
+            self.cache.passed(&segment.chunked, chunk_of(position));
+            let (next, _) = segment.index.by_offset(chunk.next);
+            if !has_looked_beyond && chunk_of(next) + pace.ahead >= segment.chunked.count() {
+                has_looked_beyond = true;
+                let ahead = self.clone().read_ahead(manifest, entry.end..end, pace);
+                self.env.spawn("tier read-ahead", ahead);
+            }
+        }
+        let stream = Stream {
+            offsets: read.from..chunk.next,
+            bytes: chunk.bytes as u64,
+            run,
+            segment: entry.id,
+            has_looked_beyond,
+            at: self.env.now(),
+        };
+        self.streams.lock().advance(id, last.as_ref(), stream);
+        Ok(chunk)
+    }
+
+    /// Requests the first chunks of the segments in `offsets`. The reader meets any error itself.
+    async fn read_ahead(self, manifest: Arc<Manifest>, mut offsets: Range<Offset>, pace: Pace) {
+        let mut left = pace.ahead;
+        for _ in 0..SEGMENTS_AHEAD_MAX {
+            let entry = manifest.at(offsets.start, &self).await.ok().flatten();
+            let Some(entry) = entry.filter(|entry| left > 0 && entry.base < offsets.end) else {
+                return;
+            };
+            let Ok(Segment { chunked, .. }) = self.segment(&entry).await else {
+                return;
+            };
+            self.cache.read_ahead(&chunked, 0..1, pace.window);
+            left = left.saturating_sub(chunked.count());
+            offsets.start = entry.end;
+        }
+    }
+
+    /// Looks in the dictionary of the segment that holds `from`, or else begins after it.
+    pub async fn matching(
+        &self,
+        of: &Tiered,
+        from: Offset,
+        matches: impl FnMut(&[u8]) -> bool + Send + 'static,
+    ) -> Result<Lookup, Failure> {
+        let manifest = self.manifest(of, from).await?;
+        let Some(entry) = manifest.at(from, self).await? else {
+            return Ok(Lookup::All(of.end));
+        };
+        let Some(range) = entry.dictionary_range() else {
+            return Ok(Lookup::All(entry.end));
+        };
+        let parse = move |bytes: Bytes| {
+            let size = bytes.len();
+            Some((entry.parse_dictionary(bytes).ok()?, size))
+        };
+        let dictionary = match self.cache.parsed(entry.pack, range, parse).await {
+            Ok(dictionary) => dictionary,
+            Err(Fault::Corrupt) => {
+                tracing::warn!(key = %entry.pack, "label dictionary in the store is corrupt");
+                return Ok(Lookup::All(entry.end));
+            }
+            Err(fault) => return Err(failure(&entry, fault)),
+        };
+        let find = move || dictionary.find(matches);
+        let found = self.env.blocking("tier-dictionary", find).await;
+        Ok(match found.flatten() {
+            Some(positions) => Lookup::Hits(Hits {
+                entry: Arc::new(entry),
+                positions: positions.into(),
+            }),
+            None => Lookup::All(entry.end),
+        })
+    }
+
+    /// Those of `hits` that have records from `from` on, with their aborted transactions: at least one
+    /// batch, unless the chunk leads to [`Hits::end`]. Downloads only the chunks that they are in.
+    pub async fn read_hits(
+        &self,
+        hits: &Hits,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Chunk, Failure> {
+        if hits.positions.is_empty() {
+            return Ok(Chunk::empty(hits.end()));
+        }
+        let segment = self.segment(&hits.entry).await?;
+        let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
+        cursor.read_hits(&hits.positions, from, bytes_max).await
+    }
+
+    /// `offset`, or the base of the next segment if it lies in a gap, and the leader epoch of that
+    /// segment. `None` if no tiered segment ends above it. Reads no pack.
+    pub async fn locate(
+        &self,
+        of: &Tiered,
+        offset: Offset,
+    ) -> Result<Option<(Offset, LeaderEpoch)>, Failure> {
+        let entry = self.manifest(of, offset).await?.at(offset, self).await?;
+        Ok(entry.map(|entry| (offset.max(entry.base), entry.epoch)))
+    }
+
+    /// The manifest, for a look-up from `from` on.
+    async fn manifest(&self, of: &Tiered, from: Offset) -> Result<Arc<Manifest>, Failure> {
+        let Tiered {
+            manifest: key,
+            digest,
+            end,
+        } = *of;
+        let parse = move |bytes: Bytes| {
+            let manifest = Manifest::decode(key, &bytes, Some(digest)).ok()?;
+            let size = manifest.size_bytes();
+            Some((manifest, size))
+        };
+        let loaded = self.cache.parsed(key, 0..MANIFEST_BYTES_MAX, parse).await;
+        // What was trimmed must not pass for a gap.
+        let covering = loaded.and_then(|manifest| match manifest.log_start() <= from {
+            true => Ok(manifest),
+            false => Err(Fault::Unavailable("the log start has moved".to_owned())),
+        });
+        covering.map_err(|fault| Failure { key, fault, end })
+    }
+
+    async fn segment(&self, entry: &Entry) -> Result<Segment, Failure> {
+        let of = *entry;
+        let parse = move |bytes: Bytes| {
+            let index = of.parse_index(&bytes).ok()?;
+            let size = index.size_bytes();
+            Some((index, size))
+        };
+        let loaded = self.cache.parsed(entry.pack, entry.index_range(), parse);
+        let index = loaded.await.map_err(|fault| failure(entry, fault))?;
+        let chunked = Chunked {
+            pack: entry.pack,
+            range: entry.log_range(),
+            digests: index.clone(),
+        };
+        Ok(Segment { index, chunked })
+    }
+}
+
+impl PageSource for Reader {
+    type Error = Failure;
+
+    async fn page(&self, summary: &PageSummary) -> Result<Arc<[Entry]>, Failure> {
+        let summary = *summary;
+        let parse = move |bytes: Bytes| {
+            let entries = summary.decode(&bytes).ok()?;
+            let size = size_of_val(&*entries);
+            Some((entries, size))
+        };
+        let (key, end) = (summary.key, summary.end);
+        match self.cache.parsed(key, 0..summary.object.bytes, parse).await {
+            Ok(entries) => Ok(Arc::clone(&*entries)),
+            Err(fault) => Err(Failure { key, fault, end }),
+        }
+    }
+}
+
+/// That nothing of a segment can be read.
+fn failure(entry: &Entry, fault: Fault) -> Failure {
+    Failure {
+        key: entry.pack,
+        fault,
+        end: entry.end,
+    }
+}

@@ -1,0 +1,281 @@
+//! Reading the batches of one tiered segment through the cache.
+//!
+//! Chunks have passed their digests, so neither batch checksums nor offsets are checked again.
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::{Bytes, BytesMut};
+use mainstem_log::{CHUNK_BYTES, Chunk, Read, SegmentIndex};
+use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader, Offset};
+
+use super::{Failure, streams::Pace};
+use crate::cache::{Cache, Chunked, Digests, Fault};
+
+/// One read returns no more, however much was asked for; a single batch may be larger.
+const READ_BYTES_MAX: usize = 16 << 20;
+/// Fewer bytes are copied out of their download, so that they do not keep all of it in memory.
+const SHARED_BYTES_MIN: usize = 512 << 10;
+/// Chunks with later hits that are requested along with the one that is read.
+const HIT_CHUNKS_AHEAD: usize = 2;
+
+/// A segment whose index is loaded.
+#[derive(Clone)]
+pub(super) struct Segment {
+    pub(super) index: Arc<SegmentIndex>,
+    pub(super) chunked: Chunked,
+}
+
+/// Reads bytes of a segment, and holds on to the download that they are in.
+pub(super) struct Cursor<'a> {
+    cache: &'a Arc<Cache>,
+    segment: &'a Segment,
+    pub(super) pace: Pace,
+    /// Where `buffer` begins.
+    start: u64,
+    buffer: Bytes,
+}
+
+impl Digests for SegmentIndex {
+    fn is_chunk(&self, number: usize, bytes: &[u8]) -> bool {
+        SegmentIndex::is_chunk(self, number, bytes)
+    }
+}
+
+pub(super) fn chunk_of(position: u64) -> usize {
+    (position / CHUNK_BYTES) as usize
+}
+
+// === impl Segment ===
+
+impl Segment {
+    /// That the batches around `position` cannot be read.
+    fn failure(&self, fault: Fault, position: u64) -> Failure {
+        let last = self.index.chunk_range(chunk_of(position)).end;
+        let after = self.index.offset_after(last.saturating_sub(1));
+        let after = after.filter(|_| fault == Fault::Corrupt);
+        Failure {
+            key: self.chunked.pack,
+            end: after.unwrap_or(self.index.offsets().end),
+            fault,
+        }
+    }
+}
+
+// === impl Cursor ===
+
+impl<'a> Cursor<'a> {
+    pub(super) fn new(cache: &'a Arc<Cache>, segment: &'a Segment, pace: Pace) -> Self {
+        Self {
+            cache,
+            segment,
+            pace,
+            start: 0,
+            buffer: Bytes::new(),
+        }
+    }
+
+    /// As [`mainstem_log::Partition::read`], from an offset of this segment. It waits for the store only
+    /// until it has one batch.
+    pub(super) async fn read(&mut self, read: Read) -> Result<Chunk, Failure> {
+        let index = &self.segment.index;
+        let (mut position, first) = self.seek(read.from).await?;
+        if first.base_offset >= read.end {
+            // All before it was compacted away.
+            return Ok(Chunk::empty(read.end));
+        }
+        let mut chunk = Chunk::empty(read.from);
+        let bytes_max = read.bytes_max.min(READ_BYTES_MAX);
+        if first.size_bytes() > bytes_max && !read.at_least_one_batch {
+            return Ok(chunk);
+        }
+        let wanted = bytes_max.max(first.size_bytes());
+        let mut header = first;
+        loop {
+            let run = match self.at_least(position, header.size_bytes()).await {
+                Ok(run) => run,
+                Err(_) if chunk.bytes > 0 => break,
+                Err(failure) => return Err(failure),
+            };
+            let (len, next) = whole_batches(&run, wanted - chunk.bytes, read.end);
+            push(&mut chunk, run.slice(..len), next);
+            position += len as u64;
+            let Some(following) = self.header_at_hand(position).await else {
+                break;
+            };
+            let size = following.size_bytes();
+            let fits = following.base_offset < read.end && chunk.bytes + size <= wanted;
+            if !fits || !self.has(position, size) {
+                break;
+            }
+            header = following;
+        }
+        index.add_aborted(&mut chunk, read.from);
+        Ok(chunk)
+    }
+
+    /// As [`mainstem_log::Partition::read_hits`], for the batches at `positions`.
+    pub(super) async fn read_hits(
+        &mut self,
+        positions: &[u32],
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Chunk, Failure> {
+        let index = &self.segment.index;
+        let (start, _) = index.by_offset(from);
+        let passed = positions.partition_point(|position| u64::from(*position) < start);
+        let mut left = positions.get(passed..).unwrap_or_default();
+        self.request_hits(left);
+        let mut chunk = Chunk::empty(from);
+        while let Some((position, later)) = left.split_first() {
+            let position = u64::from(*position);
+            let header = match chunk.bytes {
+                0 => Some(self.header(position).await?),
+                _ => self.header_at_hand(position).await.filter(|header| {
+                    let size = header.size_bytes();
+                    chunk.bytes + size <= bytes_max && self.has(position, size)
+                }),
+            };
+            let Some(header) = header else { break };
+            if header.last_offset() >= from {
+                match self.batch(position, &header).await {
+                    Ok(batch) => push(&mut chunk, batch, header.next_offset()),
+                    Err(_) if chunk.bytes > 0 => break,
+                    Err(failure) => return Err(failure),
+                }
+            }
+            left = later;
+        }
+        if left.is_empty() {
+            chunk.next = index.offsets().end;
+        }
+        index.add_aborted(&mut chunk, from);
+        Ok(chunk)
+    }
+
+    /// Starts the downloads of the first few chunks that hold `positions`.
+    fn request_hits(&self, mut positions: &[u32]) {
+        for _ in 0..=HIT_CHUNKS_AHEAD {
+            let Some(first) = positions.first() else {
+                return;
+            };
+            let number = chunk_of(u64::from(*first));
+            let chunked = &self.segment.chunked;
+            self.cache.read_ahead(chunked, number..number + 1, 1);
+            let same = positions.partition_point(|it| chunk_of(u64::from(*it)) == number);
+            positions = positions.get(same..).unwrap_or_default();
+        }
+    }
+
+    /// The batch that a reader from `from` on gets first, and its position.
+    async fn seek(&mut self, from: Offset) -> Result<(u64, BatchHeader), Failure> {
+        let index = &self.segment.index;
+        let (mut position, _) = index.by_offset(from);
+        loop {
+            let header = self.header(position).await?;
+            let is_last = header.next_offset() >= index.offsets().end;
+            if header.last_offset() >= from && (header.record_count > 0 || is_last) {
+                return Ok((position, header));
+            }
+            position += header.size_bytes() as u64;
+        }
+    }
+
+    pub(super) async fn header(&mut self, position: u64) -> Result<BatchHeader, Failure> {
+        let bytes = self.at_least(position, BATCH_HEADER_BYTES).await?;
+        BatchHeader::parse(&bytes).map_err(|_| self.corrupt(position))
+    }
+
+    pub(super) async fn batch(
+        &mut self,
+        position: u64,
+        header: &BatchHeader,
+    ) -> Result<Bytes, Failure> {
+        let bytes = self.at_least(position, header.size_bytes()).await?;
+        Ok(bytes.slice(..header.size_bytes()))
+    }
+
+    pub(super) fn corrupt(&self, position: u64) -> Failure {
+        self.segment.failure(Fault::Corrupt, position)
+    }
+
+    /// `None` at the end of the segment, and if it would have to be downloaded.
+    async fn header_at_hand(&mut self, position: u64) -> Option<BatchHeader> {
+        match position < self.segment.index.bytes() && self.has(position, BATCH_HEADER_BYTES) {
+            true => self.header(position).await.ok(),
+            false => None,
+        }
+    }
+
+    /// Whether these bytes can be had without waiting for the store.
+    fn has(&self, position: u64, len: usize) -> bool {
+        let buffered = self.buffered();
+        (chunk_of(position)..=chunk_of(position + len as u64 - 1)).all(|number| {
+            buffered.contains(&(number as u64 * CHUNK_BYTES))
+                || self.cache.has(&self.segment.chunked, number)
+        })
+    }
+
+    fn buffered(&self) -> Range<u64> {
+        self.start..self.start + self.buffer.len() as u64
+    }
+
+    /// `len` bytes or more from `position` on. Only what spans downloads is copied.
+    async fn at_least(&mut self, position: u64, len: usize) -> Result<Bytes, Failure> {
+        let end = position + len as u64;
+        if end > self.segment.index.bytes() {
+            return Err(self.corrupt(position));
+        }
+        let first = self.rest(position, end).await?;
+        if first.len() >= len {
+            return Ok(first);
+        }
+        let mut joined = BytesMut::with_capacity(len);
+        joined.extend_from_slice(&first);
+        while joined.len() < len {
+            let more = self.rest(position + joined.len() as u64, end).await?;
+            joined.extend_from_slice(&more.slice(..more.len().min(len - joined.len())));
+        }
+        Ok(joined.freeze())
+    }
+
+    /// The rest of the download that holds `position`. The caller needs everything up to `end`.
+    async fn rest(&mut self, position: u64, end: u64) -> Result<Bytes, Failure> {
+        if !self.buffered().contains(&position) {
+            let (chunked, number) = (&self.segment.chunked, chunk_of(position));
+            let needed = chunk_of(end - 1) + 1 - number;
+            let Pace { window, ahead } = self.pace;
+            let window = window.max(needed);
+            if ahead > 0 {
+                let numbers = number..number + 1 + ahead;
+                self.cache.read_ahead(chunked, numbers, window);
+            }
+            let loaded = self.cache.chunks(chunked, number, window).await;
+            self.buffer = loaded.map_err(|fault| self.segment.failure(fault, position))?;
+            self.start = number as u64 * CHUNK_BYTES;
+        }
+        Ok(self.buffer.slice((position - self.start) as usize..))
+    }
+}
+
+/// The size of the whole batches at the start of `bytes` that fit into `bytes_max` and begin below
+/// `bound`, and the offset after them.
+fn whole_batches(bytes: &[u8], bytes_max: usize, bound: Offset) -> (usize, Offset) {
+    let (mut len, mut next) = (0, bound);
+    while let Some(Ok(header)) = bytes.get(len..).map(BatchHeader::parse)
+        && header.base_offset < bound
+        && len + header.size_bytes() <= bytes_max.min(bytes.len())
+    {
+        len += header.size_bytes();
+        next = header.next_offset();
+    }
+    (len, next)
+}
+
+fn push(chunk: &mut Chunk, run: Bytes, next: Offset) {
+    (chunk.next, chunk.from_cache) = (next, false);
+    chunk.bytes += run.len();
+    chunk.batches.push(match run.len() < SHARED_BYTES_MIN {
+        true => Bytes::copy_from_slice(&run),
+        false => run,
+    });
+}

@@ -1,0 +1,98 @@
+//! Looking tiered records up by their timestamp.
+
+use std::ops::Range;
+
+use mainstem_log::{Sought, TimeFound, find_in_batch};
+use mainstem_record::{Offset, TimestampMs};
+
+use super::{Failure, Reader, Tiered, failure, segment::Cursor, streams::Pace};
+use crate::{Entry, cache::Fault};
+
+/// A look-up by time.
+#[derive(Clone, Debug)]
+pub struct TimeSearch {
+    /// Which record.
+    pub sought: Sought,
+    /// The records that count: from `start` on, in the segments that begin below `end`.
+    pub offsets: Range<Offset>,
+    /// A batch that decompresses to more counts as corrupt.
+    pub decompressed_bytes_max: usize,
+}
+
+impl Reader {
+    /// The sought record. That takes the manifest, one index and one chunk, unless the segment's best
+    /// record is below the start: the rest of that segment is then read.
+    ///
+    /// [`Sought::Highest`] considers all tiered segments from the start on, whatever the end.
+    pub async fn find(&self, of: &Tiered, search: &TimeSearch) -> Result<TimeFound, Failure> {
+        let mut from = search.offsets.start;
+        let manifest = self.manifest(of, from).await?;
+        if let Sought::AtLeast(at_least) = search.sought {
+            while let Some(entry) = manifest.at_time(at_least, from, self).await?
+                && entry.base < search.offsets.end
+            {
+                if let Some(found) = self.find_in(&entry, search.sought, search).await? {
+                    return Ok(Some(found));
+                }
+                from = entry.end;
+            }
+            return Ok(None);
+        }
+        let mut best: TimeFound = None;
+        for entry in manifest.highest(from, self).await? {
+            let top = Sought::AtLeast(entry.max_timestamp);
+            let found = match self.find_in(&entry, top, search).await? {
+                None => self.find_in(&entry, Sought::Highest, search).await?,
+                found => found,
+            };
+            best = higher(best, found);
+        }
+        Ok(best)
+    }
+
+    async fn find_in(
+        &self,
+        entry: &Entry,
+        sought: Sought,
+        search: &TimeSearch,
+    ) -> Result<TimeFound, Failure> {
+        let segment = self.segment(entry).await?;
+        let (index, from) = (&segment.index, search.offsets.start);
+        let mut at_least = match sought {
+            Sought::AtLeast(at_least) => at_least,
+            Sought::Highest => TimestampMs(i64::MIN),
+        };
+        let start = index.by_timestamp(at_least).0.max(index.by_offset(from).0);
+        let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
+        let (mut position, mut best) = (start, None);
+        let readers = self.streams.lock().len() + 1;
+        let room = self.cache.room() / readers;
+        while position < index.bytes() {
+            let header = cursor.header(position).await?;
+            if header.last_offset() >= from && header.max_timestamp >= at_least {
+                let batch = cursor.batch(position, &header).await?;
+                let (offsets, limit) = (from..entry.end, search.decompressed_bytes_max);
+                let look = move || find_in_batch(&batch, sought, offsets, limit);
+                let found = self.env.blocking("tier-time", look).await;
+                let found = found.ok_or_else(|| failure(entry, Fault::stopping()))?;
+                best = higher(best, found.ok_or_else(|| cursor.corrupt(position))?);
+                match (best, sought) {
+                    (Some(_), Sought::AtLeast(_)) => break,
+                    (Some((_, top)), _) => at_least = TimestampMs(top.0.saturating_add(1)),
+                    (None, _) => {}
+                }
+            }
+            position += header.size_bytes() as u64;
+            cursor.pace = Pace::of(position - start, false, room);
+        }
+        Ok(best)
+    }
+}
+
+/// The record with the higher timestamp, or else the `earlier` one.
+fn higher(earlier: TimeFound, later: TimeFound) -> TimeFound {
+    match (earlier, later) {
+        (Some((_, first)), Some((_, second))) if second > first => later,
+        _ => earlier.or(later),
+    }
+}
