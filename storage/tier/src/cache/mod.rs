@@ -8,7 +8,7 @@ mod disk;
 mod load;
 mod lru;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::{any::Any, collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
