@@ -6,6 +6,7 @@
 pub(crate) mod describe;
 mod health;
 mod open;
+mod producer_state;
 mod status;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -45,6 +46,8 @@ pub(crate) struct Tier {
 /// Starts the background work of tiering, on a node of any role.
 pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
     core.spawn("tier health", health::watch(core.clone(), tier.clone()));
+    let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
+    core.replication.set_tiered_indexes(Box::new(indexes));
     core.spawn(
         "tier gauges",
         status::refresh_gauges(core.clone(), tier.clone()),

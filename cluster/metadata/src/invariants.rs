@@ -82,7 +82,7 @@ pub fn check_tier(partition: &PartitionRecord) -> Result<(), String> {
     if partition.segments.iter().any(is_split) {
         return fail("the tier ends inside a segment");
     }
-    if tier.manifest.is_none() && (tier.end.0 != 0 || tier.bytes != 0) {
+    if tier.manifest.is_none() && partition.tiered_range().is_some() {
         return fail("records are tiered without a manifest");
     }
     if tier.holes.len() > TIER_HOLES_MAX || !tier.holes.is_sorted_by_key(|hole| hole.start) {

@@ -6,6 +6,7 @@ mod random;
 mod recreation;
 mod restarts;
 mod seals;
+mod tier;
 mod topics;
 mod walks;
 

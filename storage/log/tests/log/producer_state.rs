@@ -4,8 +4,8 @@ use std::{path::Path, sync::Arc};
 
 use mainstem_env::Fs;
 use mainstem_log::{
-    Ack, Append, AppendError, Flush, Log, LogEvent, Partition, PartitionSpec, QOS2_HEADER, Qos2Id,
-    SegmentSpec, verify::verify,
+    Ack, Append, AppendError, Commit, Flush, Log, LogEvent, Partition, PartitionSpec, QOS2_HEADER,
+    Qos2Id, Read, ReadError, Role, SegmentSpec, verify::verify,
 };
 use mainstem_record::{Codec, LeaderEpoch, Offset, TimestampMs};
 use mainstem_simulation::SimFs;
@@ -95,6 +95,15 @@ impl Node {
             .drop_segments(&sealed, active.base)
             .await
             .unwrap();
+    }
+
+    /// Metadata leaves all sealed segments to the object store; the log has not heard of it yet.
+    fn decide_drop_tiered(&mut self) -> SegmentSpec {
+        let active = self.chain.segments.pop().unwrap();
+        (self.chain.segments, self.chain.tier_end) = (vec![active], active.base);
+        // A host opens such a log fenced.
+        self.chain.role = Role::Fenced;
+        active
     }
 
     /// Everything that was sent before is sent again; and by a producer that was fenced off.
@@ -223,5 +232,81 @@ fn nothing_is_written_where_nothing_is_remembered() {
         other.roll().await;
         assert_eq!(with_memory, other.fs.syncs() - syncs + 1);
         assert_eq!(node.partition.ends().log_end, Offset(2));
+    });
+}
+
+#[test]
+fn state_at_the_base_outlives_tiered_segments_and_later_recovery_points() {
+    for (end, is_down) in ENDS.into_iter().flat_map(|end| [(end, false), (end, true)]) {
+        run(async {
+            let what = format!("{end:?}, down at the drop: {is_down}");
+            let mut node = Node::start(SimFs::new(), spec(Flush::Always)).await;
+            node.put(publish()).await;
+            node.put(produce(1, 2)).await;
+            node.roll().await;
+            for _ in 0..50 {
+                node.put(append(batch(&["later"]))).await;
+            }
+            let active = node.decide_drop_tiered();
+            if !is_down {
+                node.partition.drop_tiered(active.base).await.unwrap();
+            }
+            let node = node.restart(end).await;
+            assert_eq!(node.fs.files(".log").len(), 1, "{what}");
+
+            // A replica that never had the partition takes the state from this one.
+            let new = Node::start(SimFs::new(), node.chain.clone()).await;
+            let leader = Role::Leader(Commit::Own);
+            assert!(new.partition.set_role(leader).await.is_err(), "{what}");
+            let state = node.partition.producer_state(active.id).await.unwrap();
+            new.partition.install_producer_state(state).await.unwrap();
+            for node in [node, new] {
+                node.partition.set_role(leader).await.unwrap();
+                node.check(&what).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn offsets_between_the_log_start_and_the_local_start_are_not_held() {
+    run(async {
+        let mut node = Node::start(SimFs::new(), spec(Flush::Always)).await;
+        node.put(append(batch(&["a", "b", "c"]))).await;
+        node.roll().await;
+        node.put(append(batch(&["d"]))).await;
+        let active = node.decide_drop_tiered();
+        node.partition.drop_tiered(active.base).await.unwrap();
+        node.chain.log_start = Offset(1);
+        node.partition.set_log_start(Offset(1)).await.unwrap();
+        for _ in 0..2 {
+            let partition = &node.partition;
+            let starts = (partition.ends().log_start, partition.local_start());
+            assert_eq!(starts, (Offset(1), Offset(3)));
+            let read = async |from| {
+                let read = Read {
+                    from: Offset(from),
+                    bytes_max: 1000,
+                    at_least_one_batch: true,
+                    end: Offset(4),
+                };
+                partition.read(read).await.map(|chunk| chunk.next)
+            };
+            let is_tiered = |error| {
+                matches!(
+                    error,
+                    ReadError::NotHeld {
+                        end: Some(Offset(3)),
+                        ..
+                    }
+                )
+            };
+            assert!(matches!(read(0).await, Err(ReadError::OutOfRange { .. })));
+            assert!(read(2).await.is_err_and(is_tiered));
+            assert!(read(3).await.is_ok());
+            let by_time = partition.find_timestamp(TimestampMs(0), Offset(0)).await;
+            assert!(by_time.is_err_and(is_tiered));
+            node = node.restart(End::Killed).await;
+        }
     });
 }

@@ -1,13 +1,15 @@
 //! Random walks of several brokers through one partition: what of the invariants metadata alone can
-//! keep (I-SEAL-4, 9, 10), and that a walk finds by itself when a rule is off that keeps them.
+//! keep (I-SEAL-4, 9, 10, 12), and that a walk finds by itself when a rule is off that keeps them.
 
 use super::{
     cluster::{Cluster, ID, Restart, id},
+    tier::{DISABLE, ENABLE},
     *,
 };
 use crate::{
-    command::{RemoveCopy, SegmentCopy},
-    invariants::{check_chain, check_change},
+    NO_END,
+    command::{RemoveCopy, SegmentCopy, TierChange},
+    invariants::{check_chain, check_change, check_tier, check_tier_change},
     rules::{Rule, without},
 };
 
@@ -59,6 +61,54 @@ impl Walk {
             self.check(&before)?;
         }
         Ok(())
+    }
+
+    /// With tiering. I-SEAL-9 is left out: a segment has its copies again only some time after a rewind.
+    fn run_tiered(&mut self) -> Result<(), String> {
+        self.cluster.enable_tiering();
+        for _ in 0..3 * STEPS {
+            let was = self.cluster.record().clone();
+            match self.dice.below(3) {
+                0 => self.tier_step(),
+                _ => self.step(),
+            }
+            let now = self.cluster.record();
+            check_chain(&now.segments)?;
+            check_tier(now)?;
+            check_tier_change(&was, now)?;
+            check_epoch_ends(&was, now)?;
+        }
+        Ok(())
+    }
+
+    fn tier_step(&mut self) {
+        let cluster = &mut self.cluster;
+        let (place, count) = (self.dice.below(3) as usize, 1 + self.dice.below(2) as usize);
+        let record = cluster.record();
+        let base = record
+            .segments
+            .get(place)
+            .map_or(Offset::ZERO, |it| it.base);
+        let untiered = record.untiered().take(count).map(|it| it.id).collect();
+        let _ = match self.dice.below(32) {
+            0..12 => cluster.change_tier(TierChange::Append(untiered)),
+            12..14 => cluster.change_tier(TierChange::Append(cluster.ids(place, count))),
+            14..17 => cluster.change_tier(TierChange::Rewind(base)),
+            17 => cluster.change_tier(TierChange::Keep),
+            18 => cluster.configure(&DISABLE),
+            19..22 => cluster.configure(&[ENABLE]),
+            22 => {
+                let log_start = cluster.record().log_start.plus(count as i64);
+                cluster.set_log_start(log_start.min(cluster.open().base).0);
+                return;
+            }
+            23 => cluster.log.apply(&Command::DeleteSegments {
+                partition: ID,
+                segments: cluster.ids(0, count),
+                log_start: Offset::ZERO,
+            }),
+            _ => cluster.drop_local(count),
+        };
     }
 
     fn segments(&self) -> BTreeMap<SegmentId, SegmentRecord> {
@@ -230,6 +280,46 @@ impl Walk {
         }
         Ok(())
     }
+}
+
+/// While the log start stands still and nothing is lost, every epoch keeps its end.
+fn check_epoch_ends(was: &PartitionRecord, now: &PartitionRecord) -> Result<(), String> {
+    if was.log_start != now.log_start || was.active() != now.active() {
+        return Ok(());
+    }
+    let end = |record: &PartitionRecord, epoch| {
+        let end = record.end_of_epoch(LeaderEpoch(epoch)).map(|(_, end)| end);
+        end.unwrap_or(NO_END)
+    };
+    let has_moved = |epoch: &i32| {
+        let before = end(was, *epoch);
+        before > was.log_start && before != end(now, *epoch)
+    };
+    match (0..=was.epoch().0).find(has_moved) {
+        Some(epoch) => Err(format!(
+            "epoch {epoch} ends elsewhere: {was:?} became {now:?}"
+        )),
+        None => Ok(()),
+    }
+}
+
+#[test]
+fn tiered_walks_keep_the_invariants_unless_segments_are_dropped_early() {
+    let (mut dropped, mut holes) = (0, 0);
+    for seed in 0..WALKS / 2 {
+        let mut walk = Walk::new(seed);
+        walk.run_tiered()
+            .unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
+        let record = walk.cluster.record();
+        dropped += usize::from(record.log_start < record.local_start());
+        holes += record.tiered_holes().count();
+    }
+    assert!(
+        dropped > 100 && holes > 5,
+        "{dropped} dropped, {holes} holes"
+    );
+    let _off = without(&[Rule::R40]);
+    assert!((0..WALKS).any(|seed| Walk::new(seed).run_tiered().is_err()));
 }
 
 #[test]

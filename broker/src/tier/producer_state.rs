@@ -1,0 +1,84 @@
+//! The object store as the last source of producer state, for a leader that no replica can give it to.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::{Command, PartitionRecord};
+use mainstem_record::PartitionId;
+use mainstem_replication::TieredIndexes;
+use mainstem_tier::{Key, Manifest, ObjectError, Store};
+
+use super::Tier;
+
+/// Reads the index of a partition's newest tiered segment.
+pub(super) struct NewestIndexes(pub(super) Weak<Tier>);
+
+impl TieredIndexes for NewestIndexes {
+    fn newest<'a>(
+        &'a self,
+        id: PartitionId,
+        record: &'a PartitionRecord,
+    ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
+        Box::pin(async move {
+            let tier = self.0.upgrade().ok_or("the node is stopping")?;
+            newest(&tier, id, record).await
+        })
+    }
+}
+
+/// Giving the state up admits duplicates, so damage must show twice, in the right store and under a
+/// manifest that is still the current one.
+async fn newest(
+    tier: &Arc<Tier>,
+    id: PartitionId,
+    record: &PartitionRecord,
+) -> Result<Option<Bytes>, String> {
+    let store = &**tier.store().map_err(|down| down.to_string())?;
+    let mut read = read_index(store, record).await;
+    if matches!(read, Err(ObjectError::Damaged { .. })) {
+        read = read_index(store, record).await;
+    }
+    let (key, flaw) = match read {
+        Ok(index) => return Ok(index),
+        Err(ObjectError::Unavailable(why)) => return Err(why),
+        Err(ObjectError::Damaged { key, flaw }) => (key, flaw),
+    };
+    tier.check().await.map_err(|down| down.to_string())?;
+    let barrier = tier.metadata.propose(Command::Barrier).await;
+    barrier.map_err(|error| error.to_string())?;
+    let image = tier.metadata.image();
+    if image.partition(id).map(|now| now.tier_seq()) != Some(record.tier_seq()) {
+        return Err("the manifest was replaced".to_owned());
+    }
+    tier.metrics.damaged.inc();
+    let partition = image.partition_name(id);
+    tracing::error!(%partition, %key, %flaw, "tiered object is corrupt or missing");
+    Ok(None)
+}
+
+/// `None` if the manifest lists no segment that ends at the tier end.
+async fn read_index(
+    store: &dyn Store,
+    record: &PartitionRecord,
+) -> Result<Option<Bytes>, ObjectError> {
+    let named = record
+        .manifest()
+        .and_then(|it| Some((Key::parse(&it.key)?, it.digest)));
+    let Some((key, digest)) = named else {
+        return Ok(None);
+    };
+    let manifest = Manifest::load(store, key, Some(u128::from_be_bytes(digest))).await?;
+    let entry = manifest.at(record.tier_end().plus(-1), store).await?;
+    let Some(entry) = entry.filter(|entry| entry.end == record.tier_end()) else {
+        return Ok(None);
+    };
+    let index = store
+        .get(&entry.pack.to_string(), entry.index_range())
+        .await;
+    let index = index.map_err(|error| ObjectError::of_request(entry.pack, error))?;
+    entry
+        .check_index(&index)
+        .map_err(|flaw| flaw.of(entry.pack))?;
+    Ok(Some(index))
+}
