@@ -53,7 +53,7 @@ pub trait PageSource: Sync {
     ) -> impl Future<Output = Result<Arc<[Entry]>, Self::Error>> + Send;
 }
 
-impl PageSource for dyn Store {
+impl PageSource for dyn Store + '_ {
     type Error = ObjectError;
 
     async fn page(&self, summary: &PageSummary) -> Result<Arc<[Entry]>, ObjectError> {
