@@ -9,8 +9,8 @@ ENV CARGO_TARGET_DIR=/target ROCKSDB_COMPILE=1
 RUN cargo build --release --locked && strip /target/release/mainstem
 
 FROM debian:bookworm-slim
-# libstdc++ for RocksDB; curl for the health check.
-RUN apt-get update && apt-get install -y --no-install-recommends libstdc++6 curl \
+# libstdc++ for RocksDB; curl for the health check; the CAs for S3.
+RUN apt-get update && apt-get install -y --no-install-recommends libstdc++6 curl ca-certificates \
     && rm -rf /var/lib/apt/lists/* && useradd --system --uid 10001 mainstem \
     && mkdir /data /secrets && chown mainstem /data /secrets
 COPY --from=build /target/release/mainstem /usr/local/bin/mainstem

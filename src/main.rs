@@ -24,6 +24,10 @@ use mainstem_config::Config;
 
 use crate::watchdog::{Limits, Watchdog};
 
+/// How long the exit waits for blocking calls, after the log and the metadata are closed. A call to the
+/// object store, on a mount or through a resolver that hangs, may never return.
+const BLOCKED_THREADS_WAIT_MAX: Duration = Duration::from_secs(5);
+
 fn main() -> ExitCode {
     let arguments = admin_command::hoist_command(std::env::args_os().collect());
     match cli::Cli::parse_from(arguments).command {
@@ -77,7 +81,9 @@ fn run_node(config: Config) -> std::io::Result<ExitCode> {
     };
     let limits = Limits::new(Duration::from_millis(config.drain_ms));
     let _watchdog = Watchdog::start(runtime.handle(), limits)?;
-    let Err(error) = runtime.block_on(serve::serve(config, signals)) else {
+    let served = runtime.block_on(serve::serve(config, signals));
+    runtime.shutdown_timeout(BLOCKED_THREADS_WAIT_MAX);
+    let Err(error) = served else {
         return Ok(ExitCode::SUCCESS);
     };
     tracing::error!(%error, "fatal error; exiting");

@@ -1,7 +1,10 @@
 """A store that is down, hangs, rejects the keys, is emptied or belongs to another cluster."""
 
+import asyncio
 import json
 import os
+import ssl
+import urllib.request
 
 import pytest
 
@@ -9,8 +12,10 @@ from differential.batches import Record, batch
 from differential.cases.shapes import position
 from harness import disk, tier
 from harness.admin_wire import TOPIC, Wire
-from harness.broker import Broker
+from harness.broker import Broker, free_ports
 from harness.kafka_connection import KafkaConnection, errors, values
+from harness.relay import Relay
+from harness.secured import init
 from harness.wait import until
 
 NOT_LEADER, STORAGE_ERROR = 6, 56
@@ -187,6 +192,9 @@ def test_a_large_pack_is_a_multipart_upload_with_keys_from_the_environment(make_
     # With these two set, no other source of credentials is asked.
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", tier.KEY_ID)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", tier.SECRET)
+    # Nothing listens there, and nothing unencrypted goes to a proxy.
+    monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{free_ports(1)[0]}")
+    monkeypatch.setattr(urllib.request, "_opener", urllib.request.build_opener(urllib.request.ProxyHandler({})))
     store = tier.S3Store(s3_server, "multipart")
     settings = {key: value for key, value in store.settings().items() if "access.key" not in key}
     node = make_broker("s3-multipart", {**settings, "mainstem.tier.s3.credentials": "environment"})
@@ -199,6 +207,33 @@ def test_a_large_pack_is_a_multipart_upload_with_keys_from_the_environment(make_
     assert node.metric("mainstem_tier_uploaded_bytes_total") >= sum(store.objects().values())
     assert b"<Upload>" not in s3_server.request("GET", "?uploads=")
     assert tier.consume(node, "t", len(written)) == written
+    node.stop()
+
+
+class TlsRelay(Relay):
+    def __init__(self, target, keystore):
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context.load_cert_chain(keystore)
+        super().__init__(*free_ports(1), target)
+
+    async def _listen(self):
+        self.server = await asyncio.start_server(self._accept, "127.0.0.1", self.port, ssl=self.context)
+
+
+@pytest.mark.long
+def test_s3_over_tls_needs_a_trusted_certificate(request, make_broker, s3_server, monkeypatch, tmp_path):
+    for name in ("ours", "other"):
+        assert init(tmp_path / name).returncode == 0
+    relay = TlsRelay(("127.0.0.1", s3_server.port), tmp_path / "ours" / "node.pem")
+    request.addfinalizer(relay.close)
+    store = tier.S3Store(s3_server, "tls")
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "other" / "ca.pem"))
+    node = make_broker("s3-tls", store.settings({"mainstem.tier.s3.endpoint": f"https://127.0.0.1:{relay.port}"}), True)
+    tier.wait_degraded(node, "certificate")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ours" / "ca.pem"))
+    tier.wait_up(node.restart())
+    assert list(store.objects()) == ["store.json"]
     node.stop()
 
 

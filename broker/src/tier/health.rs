@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_metadata::{Command, ProposeError};
+use mainstem_metadata::{Command, FeatureLevel, Metadata, ProposeError};
 use mainstem_tier::{Marker, MarkerError, StoreError};
 use tokio::sync::watch;
 
@@ -60,6 +60,15 @@ pub(super) struct Health {
     last: watch::Sender<(u64, Result<(), TierDown>)>,
 }
 
+/// What changes in the metadata when the store can be claimed, is claimed, or is taken over by a restore.
+/// A node that is down checks again then, without waiting for the end of its backoff.
+#[derive(PartialEq, Eq)]
+struct ClaimSigns {
+    feature_level: FeatureLevel,
+    is_marked: bool,
+    topics: usize,
+}
+
 /// Checks the store each round, and sooner after a failed request and while it is down.
 pub(super) async fn watch(core: Arc<Core>, tier: Arc<Tier>) {
     let round = Duration::from_millis(core.config.tier.task_interval_ms);
@@ -69,8 +78,11 @@ pub(super) async fn watch(core: Arc<Core>, tier: Arc<Tier>) {
         let mut backoff = backoff_min;
         loop {
             tier.forget_deleted(&core.image());
+            let before = ClaimSigns::of(&core.metadata);
             if tier.check_and_claim().await.is_err() {
-                core.env.sleep(backoff).await;
+                core.env.sleep(backoff_min).await;
+                let changed = before.changed(&core.metadata);
+                let _ = core.env.timeout(backoff - backoff_min, changed).await;
                 backoff = backoff.saturating_mul(2).min(backoff_max);
                 continue;
             }
@@ -81,6 +93,24 @@ pub(super) async fn watch(core: Arc<Core>, tier: Arc<Tier>) {
         }
     };
     core.stop.run_until_cancelled(rounds).await;
+}
+
+// === impl ClaimSigns ===
+
+impl ClaimSigns {
+    fn of(metadata: &Metadata) -> Self {
+        let image = metadata.image();
+        Self {
+            feature_level: image.feature_level,
+            is_marked: image.tier.store_marked,
+            topics: image.topics.len(),
+        }
+    }
+
+    async fn changed(self, metadata: &Metadata) {
+        let mut changes = metadata.changes();
+        while Self::of(metadata) == self && changes.changed().await.is_ok() {}
+    }
 }
 
 // === impl Health ===

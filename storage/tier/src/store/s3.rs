@@ -94,7 +94,14 @@ impl S3Store {
         // Always set, so that no variable sends the records elsewhere.
         let aws = format!("https://s3.{}.amazonaws.com", options.region);
         let endpoint = options.endpoint.unwrap_or(&aws);
+        check_signable(&builder, endpoint)?;
         let is_plain = endpoint.starts_with("http://");
+        if is_plain {
+            // No `HTTP_PROXY` gets unencrypted records: only a proxy of our own turns that variable off.
+            builder = builder
+                .with_proxy_url(endpoint)
+                .with_proxy_excludes("*,0.0.0.0/0,::/0");
+        }
         if is_plain && matches!(options.keys, S3Keys::Static { .. }) {
             let key = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
             builder = builder.with_config(key, "true");
@@ -302,6 +309,24 @@ impl Drop for S3Upload {
     }
 }
 
+/// The library panics when it signs a request with a value that is no URL or does not fit into a header.
+fn check_signable(builder: &AmazonS3Builder, endpoint: &str) -> Result<(), StoreError> {
+    if let Err(error) = reqwest::Url::parse(endpoint) {
+        return Err(StoreError::Unavailable(format!(
+            "invalid S3 endpoint: {error}"
+        )));
+    }
+    for key in [AmazonS3ConfigKey::AccessKeyId, AmazonS3ConfigKey::Token] {
+        let value = builder.get_config_value(&key).unwrap_or_default();
+        if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let name = key.as_ref().to_ascii_uppercase();
+            let why = format!("{name} contains a blank, a line break or a non-ASCII character");
+            return Err(StoreError::Unavailable(why));
+        }
+    }
+    Ok(())
+}
+
 /// The code in the body of an error response. The library gives the body only as text.
 fn error_code(text: &str) -> Option<&str> {
     let (code, _) = text.split_once("<Code>")?.1.split_once("</Code>")?;
@@ -336,6 +361,16 @@ fn reason(cause: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_cannot_be_signed_is_an_error() {
+        let builder = AmazonS3Builder::new();
+        assert!(check_signable(&builder, "http://127.0.0.1:9").is_ok());
+        assert!(check_signable(&builder, "http://127.0.0.999:9").is_err());
+        let with_line_break = builder.with_token("dummy\n");
+        let error = check_signable(&with_line_break, "http://127.0.0.1:9").expect_err("rejected");
+        assert!(error.to_string().starts_with("AWS_SESSION_TOKEN contains"));
+    }
 
     #[test]
     fn reason_quotes_no_body() {
