@@ -87,7 +87,7 @@ fn credentials_have_one_source_and_are_never_shown() {
 fn kafkas_keys_are_taken_and_its_plug_ins_ignored() {
     let loaded = load_in_detail(file(
         "remote.log.storage.system.enable=true\nremote.fetch.max.wait.ms=70\n\
-         remote.log.storage.manager.class.name=org.example.Plugin\n",
+         remote.log.storage.manager.class.name='org.example.Plugin'\n",
     ));
     assert!(warnings(&loaded).concat().contains("set mainstem.tier.url"));
     let tier = loaded.config.expect("valid").tier;

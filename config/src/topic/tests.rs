@@ -118,11 +118,7 @@ fn every_key_takes_its_default_and_shows_it_again() {
 
 #[test]
 fn keys_without_effect_say_so_and_why() {
-    let idle = [
-        "index.interval.bytes",
-        "local.retention.ms",
-        "local.retention.bytes",
-    ];
+    let idle = ["index.interval.bytes"];
     let says_so =
         |doc: &str| doc.starts_with("Accepted for compatibility; has no effect yet because ");
     for name in idle {

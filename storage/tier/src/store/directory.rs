@@ -170,10 +170,11 @@ impl Tree<'_> {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        if let Some(file) = self.unless_missing(self.fs.open(path, OpenMode::CreateNew))? {
-            return Ok(file);
+        let parent = path.parent().unwrap_or(self.root);
+        if !self.fs.exists(parent)? {
+            self.check_root()?;
+            self.fs.create_dir_all(parent)?;
         }
-        self.fs.create_dir_all(path.parent().unwrap_or(self.root))?;
         self.fs.open(path, OpenMode::CreateNew)
     }
 
