@@ -7,7 +7,7 @@ use crate::{FeatureLevel, raft::NodeId};
 
 /// How long a gateway waits for the connections of another process with its id to close, and for a
 /// new cluster to raise its feature level. Connections to a dead host close after 3 s.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(6);
 
 /// What the metadata service has to know about gateways.
 #[derive(Clone, Copy, Debug)]

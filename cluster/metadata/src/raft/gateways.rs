@@ -1,5 +1,9 @@
 //! Gateways as learners, on the metadata leader: a process takes over the id of an earlier one, and
-//! one that stays unreachable is removed.
+//! one that is unreachable is removed.
+//!
+//! Removal has two steps. A silent learner goes within seconds, because the leader reads and encodes
+//! entries for it at every retry, and many of them would cost it the leadership. Its entry in the image
+//! costs nothing, and stays for the registration timeout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,19 +12,27 @@ use std::{
 
 use mainstem_record::Member;
 use openraft::ChangeMembers;
+use uuid::Uuid;
 
 use super::{
-    JoinAnswer, JoinRequest, NodeId, QuorumNode, RaftLog, members::nodes_of, network::broker,
-    node::PROPOSE_MAX,
+    JoinAnswer, JoinRequest, NodeId, QuorumNode, RaftLog,
+    members::nodes_of,
+    network::broker,
+    node::{PROPOSE_MAX, Proposed},
 };
 use crate::{
     FeatureLevel,
     command::{Command, Envelope},
 };
 
-/// What changes while a gateway is reachable: its entry in the membership, and the wall time of its
-/// last answer to a heartbeat.
-type Trace = (Option<QuorumNode>, Option<i64>);
+/// How long a fenced gateway may leave Raft's heartbeats unanswered and remain a learner.
+const FENCED_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// The same for one that has not registered yet.
+const STARTING_SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// What changes while a gateway is reachable: its directory id, and the wall time of its last answer
+/// to a heartbeat. `None` while it is not a learner.
+type Trace = Option<(Uuid, Option<i64>)>;
 
 /// Since when each gateway has been silent, as far as this leader knows.
 #[derive(Debug, Default)]
@@ -42,21 +54,19 @@ pub(super) fn role_conflict(node: NodeId, is_of_gateway: bool) -> String {
 // === impl Absences ===
 
 impl Absences {
-    /// Takes the traces of all gateways; returns those that have not changed for `timeout`.
-    fn expired(
-        &mut self,
-        traces: BTreeMap<NodeId, Trace>,
-        now: Duration,
-        timeout: Duration,
-    ) -> BTreeSet<NodeId> {
-        let traced = traces.into_iter().map(|(id, trace)| {
-            let unchanged = self.0.get(&id).filter(|(before, _)| *before == trace);
-            (id, (trace, unchanged.map_or(now, |(_, since)| *since)))
+    /// Takes the traces of all gateways.
+    fn look(&mut self, traces: impl Iterator<Item = (NodeId, Trace)>, now: Duration) {
+        let traced = traces.map(|(id, trace)| {
+            let known = self.0.get(&id);
+            let silent = known.filter(|(before, _)| trace.is_none() || *before == trace);
+            (id, (trace, silent.map_or(now, |(_, since)| *since)))
         });
         self.0 = traced.collect();
-        let expired = self.0.iter();
-        let expired = expired.filter(|(_, (_, since))| now.saturating_sub(*since) >= timeout);
-        expired.map(|(id, _)| *id).collect()
+    }
+
+    fn silent_for(&self, id: NodeId, now: Duration) -> Duration {
+        let since = self.0.get(&id).map_or(now, |(_, since)| *since);
+        now.saturating_sub(since)
     }
 }
 
@@ -120,46 +130,64 @@ impl RaftLog {
         self.change(removal).await
     }
 
-    /// As the leader, removes the gateways that have no session and have been silent for `timeout`.
-    /// What fails is tried again at the next call.
+    /// As the leader, removes the gateways that have no session and are silent: from the learners, and
+    /// after `timeout` from the image. What fails is tried again at the next call.
     pub(crate) async fn expire_gateways(&self, absences: &mut Absences, timeout: Duration) {
         if !self.leadership.borrow().leads {
             *absences = Absences::default();
             return;
         }
-        let (members, image) = (self.members(), self.published.image());
-        let traces = {
+        let (mut learners, image, now) = (self.members(), self.published.image(), self.env.now());
+        let registered = image.gateways();
+        let registered = registered.filter_map(|it| Some((NodeId::try_from(it.id.0).ok()?, it)));
+        let registered: BTreeMap<NodeId, _> = registered.collect();
+        {
             let mut contacts = self.contacts.lock();
-            contacts.retain(|id, _| members.contains_key(id));
-            let learners = members.iter().filter(|(_, node)| node.gateway);
-            let registered = image.gateways().flat_map(|it| NodeId::try_from(it.id.0));
-            let ids = learners.map(|(id, _)| *id).chain(registered);
-            let answered = |id| contacts.get(&id).and_then(|contact| contact.answered_ms);
-            ids.map(|id| (id, (members.get(&id).cloned(), answered(id))))
-                .collect()
-        };
-        let mut expired = absences.expired(traces, self.env.now(), timeout);
-        expired.retain(|id| image.gateway(broker(*id)).is_none_or(|it| it.fenced));
-        if expired.is_empty() {
-            return;
+            contacts.retain(|id, _| learners.contains_key(id));
+            learners.retain(|_, node| node.gateway);
+            let traces = learners.keys().chain(registered.keys()).map(|id| {
+                let answered = contacts.get(id).and_then(|contact| contact.answered_ms);
+                (*id, learners.get(id).map(|it| (it.directory_id, answered)))
+            });
+            absences.look(traces, now);
         }
-        tracing::info!(nodes = ?expired, ?timeout, "removing unreachable gateways");
-        for gateway in expired.iter().filter_map(|id| image.gateway(broker(*id))) {
-            let member = Member::new(gateway.id, gateway.incarnation);
-            let removal = Envelope::new(Command::RemoveGateway { member });
-            self.write_here(removal, PROPOSE_MAX).await;
+        learners.retain(|id, learner| {
+            let entry = registered.get(id);
+            let silent = absences.silent_for(*id, now);
+            match entry.filter(|entry| entry.directory_id == learner.directory_id) {
+                Some(entry) => entry.fenced && silent >= FENCED_SILENCE_MAX,
+                None => silent >= STARTING_SILENCE_MAX,
+            }
+        });
+        if let Err(why) = self.remove_learners(learners).await {
+            tracing::debug!(%why, "failed to remove gateways from the metadata quorum; will retry");
+        }
+        for (id, gateway) in registered {
+            if gateway.fenced && absences.silent_for(id, now) >= timeout {
+                let member = Member::new(gateway.id, gateway.incarnation);
+                let removal = Envelope::new(Command::RemoveGateway { member });
+                let Proposed::Applied(_, Ok(_)) = self.write_here(removal, PROPOSE_MAX).await
+                else {
+                    return;
+                };
+                tracing::info!(%member, ?timeout, "removed unreachable gateway");
+            }
+        }
+    }
+
+    /// Removes those of `learners` that have not been replaced meanwhile.
+    async fn remove_learners(
+        &self,
+        mut learners: BTreeMap<NodeId, QuorumNode>,
+    ) -> Result<(), String> {
+        if learners.is_empty() {
+            return Ok(());
         }
         let _admission = self.admission.lock().await;
         let present = self.members();
-        expired.retain(|id| {
-            let learner = present.get(id);
-            learner.is_some_and(|node| node.gateway) && learner == members.get(id)
-        });
-        if !expired.is_empty()
-            && let Err(why) = self.change(ChangeMembers::RemoveNodes(expired)).await
-        {
-            tracing::debug!(%why, "failed to remove gateways from the metadata quorum; will retry");
-        }
+        learners.retain(|id, learner| present.get(id) == Some(learner));
+        let removal = ChangeMembers::RemoveNodes(learners.into_keys().collect());
+        self.change(removal).await
     }
 
     fn members(&self) -> BTreeMap<NodeId, QuorumNode> {
@@ -172,17 +200,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_gateway_that_is_silent_for_the_whole_timeout_expires() {
+    fn silence_ends_with_an_answer_or_a_new_process_but_not_with_the_removal_of_the_learner() {
         let mut absences = Absences::default();
-        let mut look = |now_s, answers: &[(NodeId, i64)]| {
-            let traces = answers.iter().map(|(id, at)| (*id, (None, Some(*at))));
-            let (now, timeout) = (Duration::from_secs(now_s), Duration::from_secs(10));
-            Vec::from_iter(absences.expired(traces.collect(), now, timeout))
+        let mut look = |now_s, trace: Option<(u128, i64)>| {
+            let trace = trace.map(|(process, at)| (Uuid::from_u128(process), Some(at)));
+            let now = Duration::from_secs(now_s);
+            absences.look([(1, trace)].into_iter(), now);
+            absences.silent_for(1, now).as_secs()
         };
-        assert!(look(100, &[(1, 5), (2, 5)]).is_empty());
-        assert!(look(109, &[(1, 5), (2, 6)]).is_empty());
-        assert_eq!(look(110, &[(1, 5), (2, 6)]), [1]);
-        assert!(look(111, &[(2, 6)]).is_empty());
-        assert_eq!(look(119, &[(1, 5), (2, 6)]), [2]);
+        assert_eq!(look(100, Some((1, 5))), 0);
+        assert_eq!(look(103, Some((1, 5))), 3);
+        assert_eq!(look(104, Some((1, 6))), 0);
+        assert_eq!(look(110, None), 6);
+        assert_eq!(look(111, Some((2, 6))), 0);
     }
 }

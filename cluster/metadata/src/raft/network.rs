@@ -29,6 +29,8 @@ pub(super) const SNAPSHOT_CHUNK_MS: u64 = 10_000;
 /// The pause before a node that cannot be reached is tried again: shorter than openraft's limits for
 /// a call.
 const BACKOFF: Duration = Duration::from_millis(50);
+/// For a gateway the pause doubles up to this: there may be many, and none is needed for a commit.
+const GATEWAY_BACKOFF_MAX: Duration = Duration::from_millis(800);
 
 /// The connections to the other nodes, and the name of our cluster. A quorum of one has none.
 #[derive(Clone)]
@@ -41,6 +43,9 @@ pub(crate) struct Links {
 pub(crate) struct Link {
     links: Links,
     target: NodeId,
+    /// The pause after the next append that fails.
+    backoff: Duration,
+    backoff_max: Duration,
 }
 
 /// Everything of a snapshot's chunk but its data.
@@ -163,10 +168,15 @@ pub(crate) fn broker(node: NodeId) -> BrokerId {
 impl RaftNetworkFactory<Types> for Links {
     type Network = Link;
 
-    async fn new_client(&mut self, target: NodeId, _node: &QuorumNode) -> Link {
+    async fn new_client(&mut self, target: NodeId, node: &QuorumNode) -> Link {
         Link {
             links: self.clone(),
             target,
+            backoff: BACKOFF,
+            backoff_max: match node.gateway {
+                true => GATEWAY_BACKOFF_MAX,
+                false => BACKOFF,
+            },
         }
     }
 }
@@ -187,13 +197,20 @@ impl RaftNetwork<Types> for Link {
             _ => None,
         };
         match checked(sent.await, &request.vote, higher) {
-            Ok(answer) => Ok(answer),
+            Ok(answer) => {
+                self.backoff = BACKOFF;
+                Ok(answer)
+            }
             Err(LinkError::Wire(WireError::Large(_))) if entries > 1 => {
                 let half = u64::try_from(entries / 2).unwrap_or(1);
                 let hint = PayloadTooLarge::new_entries_hint(half);
                 Err(RPCError::PayloadTooLarge(hint))
             }
-            Err(error) => Err(failed(&error).await),
+            Err(error) => {
+                let pause = self.backoff;
+                self.backoff = (pause * 2).min(self.backoff_max);
+                Err(failed(&error, pause).await)
+            }
         }
     }
 
@@ -217,7 +234,7 @@ impl RaftNetwork<Types> for Link {
         };
         let answer = match checked(sent.await, &request.vote, vote) {
             Ok(answer) => answer,
-            Err(error) => return Err(failed(&error).await),
+            Err(error) => return Err(failed(&error, self.backoff_max).await),
         };
         answer.map_err(|error| {
             let remote = RemoteError::new(target, RaftError::APIError(error));
@@ -235,7 +252,7 @@ impl RaftNetwork<Types> for Link {
         let vote = |answer: &VoteResponse<NodeId>| Some(answer.vote);
         match checked(sent.await, &request.vote, vote) {
             Ok(answer) => Ok(answer),
-            Err(error) => Err(failed(&error).await),
+            Err(error) => Err(failed(&error, BACKOFF).await),
         }
     }
 }
@@ -243,9 +260,12 @@ impl RaftNetwork<Types> for Link {
 /// What openraft does next: it tries again. Without a pause if a connection broke, else after one,
 /// which is taken here: openraft's own, for what is `Unreachable`, chooses between events and its
 /// timer by dice that the environment does not give, so that a simulation would not repeat itself.
-async fn failed<E: std::error::Error>(error: &LinkError) -> RPCError<NodeId, QuorumNode, E> {
+async fn failed<E: std::error::Error>(
+    error: &LinkError,
+    pause: Duration,
+) -> RPCError<NodeId, QuorumNode, E> {
     if !matches!(error, LinkError::Call(CallError::OutcomeUnknown)) {
-        EnvRuntime::sleep(BACKOFF).await;
+        EnvRuntime::sleep(pause).await;
     }
     NetworkError::new(error).into()
 }
