@@ -116,7 +116,7 @@ def test_a_broker_cannot_become_a_gateway_and_loses_nothing(tmp_path):
     with Gateways(alone) as gateways:
         try:
             # It waits for the cluster, which it neither founds nor prevents from being founded.
-            gateway = gateways.create()
+            gateway = gateways.create({"broker.session.timeout.ms": 600, "broker.heartbeat.interval.ms": 100})
             gateway.launch()
             until(lambda: "waiting to bootstrap or join" in gateway.log_tail(), gateway.log_tail, LIMIT_S)
             alone.start()

@@ -10,6 +10,7 @@ from differential.session import Session
 from harness.broker import binary
 from harness.cluster import SECRET, Cluster
 from harness.device import Device
+from harness.gateways import Gateways
 from harness.mqtt_operator import Operator
 from harness.secured_cluster import SecuredMember
 from harness.wait import let_pass, until
@@ -241,4 +242,24 @@ def test_share_groups_of_single_nodes_become_one_and_lose_nothing(request, relea
     keeper.expect_payloads(b"released", b"mixed", *values)
     for device in (*online, heir, keeper):
         device.stop()
+    end_cluster(cluster)
+
+
+def test_a_gateway_joins_only_an_upgraded_cluster(request, released, end_cluster):
+    cluster = Cluster(request.session.directory / "upgrade-gateway", 1)
+    request.session.clusters.append(cluster)
+    broker = cluster.nodes[1]
+    run_release(broker, released)
+    cluster.start()
+    with Gateways(cluster) as gateways:
+        early = gateways.create()
+        early.launch()
+        assert early.process.wait(60) == 1
+        early.kill()
+        assert "gateways need feature level 2" in early.log_tail(1)
+        assert broker.cluster_status()["nodes"] == "1"
+        broker.stop()
+        del broker.command
+        broker.start()
+        assert Device(gateways.add()).start().publish("home/state", b"upgraded") == 0
     end_cluster(cluster)
