@@ -210,6 +210,18 @@ pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
+/// The keys and values of `--set` options.
+pub(crate) fn settings(pairs: &[String]) -> Vec<(String, String)> {
+    let settings = pairs.iter().map(|pair| {
+        // Without `=` the value is empty, but a slip must not switch a listener off.
+        let is_listener = pair.ends_with(".listen") && pair != "cluster.listen";
+        let missing = if is_listener { "(missing)" } else { "" };
+        let (key, value) = pair.split_once('=').unwrap_or((pair, missing));
+        (key.trim().to_owned(), value.trim().to_owned())
+    });
+    settings.collect()
+}
+
 // === impl ServeArguments ===
 
 impl ServeArguments {
@@ -219,14 +231,7 @@ impl ServeArguments {
 
     /// The environment and the flags.
     pub(crate) fn sources(&self) -> Sources {
-        let mut flags: Vec<(String, String)> = Vec::new();
-        for pair in &self.set {
-            // Without `=` the value is empty, but a slip must not switch a listener off.
-            let is_listener = pair.ends_with(".listen") && pair != "cluster.listen";
-            let missing = if is_listener { "(missing)" } else { "" };
-            let (key, value) = pair.split_once('=').unwrap_or((pair, missing));
-            flags.push((key.trim().to_owned(), value.trim().to_owned()));
-        }
+        let mut flags = settings(&self.set);
         let data_dir = self
             .data_dir
             .as_ref()

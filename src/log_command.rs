@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Exit code for damage.
-const DAMAGED: u8 = 3;
+pub(crate) const DAMAGED: u8 = 3;
 
 /// The most bytes of one batch that is unpacked to show its records.
 const DECOMPRESSED_BYTES_MAX: usize = 256 << 20;

@@ -21,7 +21,7 @@ mod quotas;
 mod reply;
 mod routes;
 mod status;
-mod tier;
+pub(crate) mod tier;
 mod users;
 
 use std::sync::{Arc, OnceLock};

@@ -35,6 +35,8 @@ const ROUTES: &[Route] = &[
     }),
     read("/cluster/nodes", |call| now(status::nodes_of(call.admin()))),
     read("/tier/status", |call| now(tier::status(&call))),
+    change("/tier/restore", |call| Box::pin(tier::restore(call))),
+    read("/tier/restore/status", |call| now(tier::restoring(&call))),
     read("/users", |call| Box::pin(users::list(call))),
     change("/users/add", |call| Box::pin(users::add(call))),
     change("/users/passwd", |call| Box::pin(users::passwd(call))),

@@ -1,13 +1,38 @@
 //! The routes under `/tier`.
 
-use mainstem_broker::tier_status;
+use std::collections::BTreeSet;
+
+use mainstem_broker::{restore_status, start_restore, tier_status};
+use serde::{Deserialize, Serialize};
 
 use super::{
-    call::Call,
-    reply::{Reply, as_json},
+    call::{BODY_BYTES_MAX, Call},
+    reply::{Rejection, Reply, as_json},
 };
+
+/// The body of `/tier/restore`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StartRestore {
+    /// Empty for all.
+    #[serde(default)]
+    pub(crate) topics: BTreeSet<String>,
+}
 
 pub(super) fn status(call: &Call) -> Reply {
     let image = call.admin().node()?.core.image();
     Ok(as_json(&tier_status(&image)))
+}
+
+pub(super) async fn restore(mut call: Call) -> Reply {
+    let StartRestore { topics } = call.json(BODY_BYTES_MAX).await?;
+    let node = call.admin().node()?;
+    let status = start_restore(&node.core, node.security.clone(), &call.caller, topics)?;
+    Ok(as_json(&status))
+}
+
+pub(super) fn restoring(call: &Call) -> Reply {
+    let status = restore_status(&call.admin().node()?.core);
+    let none = || Rejection::NotFound("no restore has run since this node started".to_owned());
+    Ok(as_json(&status.ok_or_else(none)?))
 }

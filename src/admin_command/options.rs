@@ -31,7 +31,7 @@ pub(crate) struct ConnectionOptions {
     /// admin address, the certificate to trust and the bootstrap user's login. The other options
     /// override it.
     #[arg(long, global = true, value_name = "FILE", value_parser = path())]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
     /// The admin address (`admin.listen`) of any node: HOST:PORT, or https://HOST:PORT for TLS
     /// [default: 127.0.0.1:9404].
     #[arg(long, global = true, value_name = "ADDRESS", value_parser = AdminAddress::parse)]
@@ -119,6 +119,12 @@ fn usage(text: &str) -> CommandError {
 // === impl ConnectionOptions ===
 
 impl ConnectionOptions {
+    /// Whether an option is set that matters only for a call to a node.
+    pub(super) fn names_a_node(&self) -> bool {
+        let has_login = self.login.is_some() || self.login_password_file.is_some();
+        self.admin.is_some() || self.ca.is_some() || has_login
+    }
+
     /// Reads the files that the options name.
     pub(super) fn target(&self) -> Result<Target, CommandError> {
         let config = self.config.as_deref().map(load_config).transpose()?;

@@ -182,6 +182,18 @@ impl Core {
         self.replication.settled(partitions, SETTLE_LIMIT).await;
     }
 
+    /// Whether this node's image reaches `version` within `limit`.
+    pub(crate) async fn has_applied(&self, version: u64, limit: Duration) -> bool {
+        let mut changes = self.metadata.changes();
+        let applied = async {
+            while self.image().version < version {
+                changes.changed().await.ok()?;
+            }
+            Some(())
+        };
+        matches!(self.env.timeout(limit, applied).await, Ok(Some(())))
+    }
+
     /// Waits, within limits, until all partitions here have the present configs.
     pub(crate) async fn settle_configs(&self) {
         let all = self.replication.all_held();

@@ -103,7 +103,7 @@ impl Core {
     /// A producer id that nobody in the cluster ever had.
     pub(crate) async fn new_producer_id(&self) -> Result<ProducerId, ErrorCode> {
         let mut ids = self.producer_ids.lock().await;
-        if ids.next >= ids.end {
+        if ids.next >= ids.end || ids.next < self.image().tier.first_producer_id {
             let command = Command::AllocateProducerIds {
                 count: PRODUCER_ID_BLOCK,
             };

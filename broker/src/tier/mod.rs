@@ -7,6 +7,7 @@ pub(crate) mod describe;
 mod health;
 mod open;
 mod producer_state;
+mod restore;
 mod status;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -22,6 +23,7 @@ pub(crate) use self::status::tiered_topics;
 pub use self::{
     health::TierDown,
     open::open_store,
+    restore::{RestoreStatus, TopicOutcome, restore_status, start_restore},
     status::{TierStatus, tier_status},
 };
 use crate::{
@@ -39,12 +41,14 @@ pub(crate) struct Tier {
     pub(crate) metrics: TierMetrics,
     health: Health,
     pub(crate) reads: StoreReads,
+    restore: restore::LatestRestore,
     /// What is wrong with single partitions, by the part that reports it.
     degraded: Mutex<BTreeMap<(PartitionId, &'static str), String>>,
 }
 
 /// Starts the background work of tiering, on a node of any role.
 pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
+    restore::answer_peers(core);
     core.spawn("tier health", health::watch(core.clone(), tier.clone()));
     let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
     core.replication.set_tiered_indexes(Box::new(indexes));
@@ -89,6 +93,7 @@ impl Tier {
             timed,
             metrics,
             health: Health::default(),
+            restore: restore::LatestRestore::default(),
             degraded: Mutex::default(),
         })))
     }

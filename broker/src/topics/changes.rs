@@ -26,7 +26,7 @@ pub(super) struct Committed {
 pub(super) type Changed = Result<Arc<Topic>, TopicError>;
 
 /// The partitions of a topic with these indexes.
-pub(super) fn partition_ids(topic: TopicId, indexes: Range<i32>) -> Vec<PartitionId> {
+pub(crate) fn partition_ids(topic: TopicId, indexes: Range<i32>) -> Vec<PartitionId> {
     let id = |index| PartitionId {
         topic,
         index: PartitionIndex(index),

@@ -29,7 +29,7 @@ pub(crate) const REPLICAS_USUAL: usize = 3;
 const MIN_INSYNC_USUAL: usize = 2;
 
 /// How often a placement is tried anew because a broker's session ended meanwhile.
-const PLACEMENTS_MAX: usize = 3;
+pub(super) const PLACEMENTS_MAX: usize = 3;
 
 /// Which brokers hold the partitions of a new topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub(crate) fn usual_min_insync(image: &Image, factor: i16) -> Option<String> {
 }
 
 /// Whether another placement may be taken where this one was refused.
-fn is_outdated(error: &ProposeError) -> bool {
+pub(super) fn is_outdated(error: &ProposeError) -> bool {
     matches!(
         error,
         ProposeError::Apply(ApplyError::Fenced { .. } | ApplyError::UnknownBroker { .. })
@@ -139,7 +139,7 @@ impl Core {
     }
 
     /// The first segments of new partitions.
-    fn first_segments(
+    pub(super) fn first_segments(
         &self,
         (count, factor): (i32, i16),
         replicas: &Replicas,

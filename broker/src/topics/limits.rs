@@ -11,7 +11,7 @@ const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
 
 /// Whether a topic counts towards `mainstem.partitions.max`. The broker cannot work without the
 /// others, so they can always be created.
-pub(super) fn is_counted(name: &str, is_internal: bool) -> bool {
+pub(crate) fn is_counted(name: &str, is_internal: bool) -> bool {
     !is_internal && name != OVERFLOW_TOPIC
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod configs;
 mod create;
 mod grow;
 pub(crate) mod limits;
+mod restore;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,6 +27,7 @@ use crate::{
 
 pub(crate) use self::create::{NewTopic, REPLICAS_USUAL, Replicas, usual_min_insync};
 pub use self::grow::NewPartitionsRequest;
+pub(crate) use self::{changes::partition_ids, restore::History};
 
 /// Kafka's metadata log, whose name no topic may have.
 const KRAFT_TOPIC: &str = "__cluster_metadata";

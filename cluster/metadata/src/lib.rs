@@ -44,7 +44,7 @@ pub use chain::{Chain, ChainIter};
 pub use cluster::{ClusterOptions, GatewayOptions};
 pub use command::{
     AlterIsr, Answer, Applied, ApplyError, BeginSeal, Command, CommitSeal, CommitTier,
-    EvictReplica, NewGateway, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment,
+    EvictReplica, NewGateway, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment, RestoredPartition, RestoredTopic,
     SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy, TierChange,
 };
 pub use epoch_floors::EpochFloors;

@@ -12,6 +12,7 @@ mod marker;
 mod metrics;
 mod pack;
 mod read;
+mod recover;
 mod store;
 mod verify;
 
@@ -27,6 +28,7 @@ pub use marker::{Marker, MarkerError};
 pub use metrics::TierMetrics;
 pub use pack::{PackCheck, PackError, PackSegment, read_pack_entries, verify_pack, write_pack};
 pub use read::{Failure, Hits, Lookup, Reader, Tiered, TimeSearch};
+pub use recover::{Recovered, recover_partition};
 pub use store::{
     DirectoryStore, Object, Page, S3Keys, S3Options, S3Store, Store, StoreError, TimedStore, Upload,
 };

@@ -184,18 +184,11 @@ impl Router {
 
     /// Whether this node, with its authorizer, has reached `version` in time.
     async fn until_applied(&self, version: u64) -> bool {
-        let mut changes = self.core.metadata.changes();
-        let applied = async {
-            while self.core.image().version < version {
-                changes.changed().await.ok()?;
-            }
-            Some(())
-        };
-        let waited = self.core.env.timeout(APPLY_TIMEOUT, applied).await;
+        let has_applied = self.core.has_applied(version, APPLY_TIMEOUT).await;
         if let Some(security) = &self.security {
             security.authorizer().refresh();
         }
-        matches!(waited, Ok(Some(())))
+        has_applied
     }
 }
 

@@ -8,7 +8,7 @@ mod alter;
 mod describe;
 mod group;
 pub(super) mod tier;
-pub(super) mod validate;
+pub(crate) mod validate;
 
 use mainstem_record::BrokerId;
 

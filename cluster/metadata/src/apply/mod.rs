@@ -11,6 +11,7 @@ mod copies;
 mod gateways;
 mod isr;
 mod mqtt_routes;
+mod restore;
 mod seals;
 mod security;
 mod segments;
@@ -149,6 +150,7 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         } => tier::drop_local(image, *partition, segments),
         Command::MarkTierStore => Ok(tier::mark_store(image)),
         Command::ForgetTieredTopic { id } => Ok(tier::forget_topic(image, *id)),
+        Command::RestoreTopic { topic } => restore::topic(image, topic),
         Command::AllocateProducerIds { count } => allocate_producer_ids(image, *count),
         Command::DecideRoute { level, target } => decide_route(image, level, *target),
         Command::AlterMqttRoutes { change } => mqtt_routes::alter(image, change),

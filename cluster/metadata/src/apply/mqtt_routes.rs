@@ -21,7 +21,9 @@ pub const MQTT_ROUTES_KEPT_MAX: usize = 2_000;
 pub const MQTT_ROUTE_OFFSETS_MAX: usize = 500_000;
 
 pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, ApplyError> {
-    if let RouteChange::Add { expected, .. } | RouteChange::Remove { expected, .. } = change
+    if let RouteChange::Add { expected, .. }
+    | RouteChange::Remove { expected, .. }
+    | RouteChange::Restore { expected, .. } = change
         && *expected != image.mqtt_routes.version()
     {
         return Err(ApplyError::MqttRoutesChanged);
@@ -60,6 +62,9 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
             let found = found.ok_or(ApplyError::MqttRoutesChanged)?;
             Arc::make_mut(found).removed = Some(begin(offsets));
         }
+        RouteChange::Restore {
+            route, existing, ..
+        } => restore(&mut routes, route, *existing, image.version)?,
         RouteChange::Settle { boundary, offsets } => {
             let is_open = |last: &Boundary| last.version == *boundary && !last.is_settled;
             let Some(route) = routes.iter_mut().find(|it| is_open(it.last_change())) else {
@@ -76,6 +81,31 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
     image.mqtt_routes = Arc::new(RouteTable::from(routes));
     let version = image.version;
     Ok(Applied::MqttRoutesAltered { version })
+}
+
+/// [`RouteChange::Restore`]. Versions of the other cluster mean nothing here, so it gets `version`.
+fn restore(
+    routes: &mut Vec<Arc<MqttRoute>>,
+    restored: &MqttRoute,
+    existing: Option<u64>,
+    version: u64,
+) -> Result<(), ApplyError> {
+    let Some(existing) = existing else {
+        check_room(routes)?;
+        let mut route = restored.clone();
+        for boundary in route.removed.iter_mut().chain([&mut route.added]) {
+            (boundary.version, boundary.is_settled) = (version, true);
+        }
+        routes.push(Arc::new(route));
+        return Ok(());
+    };
+    let route = routes.iter_mut().find(|it| it.added.version == existing);
+    let route = Arc::make_mut(route.ok_or(ApplyError::MqttRoutesChanged)?);
+    route.added.offsets.extend(restored.added.offsets.clone());
+    if let (Some(removed), Some(restored)) = (&mut route.removed, &restored.removed) {
+        removed.offsets.extend(restored.offsets.clone());
+    }
+    Ok(())
 }
 
 /// Forgets the removed routes into a topic that was just deleted, unless other records need them.

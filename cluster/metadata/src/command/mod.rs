@@ -7,6 +7,7 @@
 
 mod answer;
 mod gateways;
+mod restore;
 mod segments;
 mod stored;
 mod tier;
@@ -21,6 +22,7 @@ pub(crate) use self::stored::Envelope;
 pub use self::{
     answer::{Applied, ApplyError, Opened},
     gateways::NewGateway,
+    restore::{RestoredPartition, RestoredTopic},
     segments::{
         AlterIsr, Answer, BeginSeal, CommitSeal, EvictReplica, NewSegment, NextSegment, RemoveCopy,
         ReplacementSegment, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
@@ -327,6 +329,11 @@ pub enum Command {
         /// Which.
         id: TopicId,
     },
+    /// Creates a topic whose history is in the store. Answers [`Applied::TopicCreated`].
+    RestoreTopic {
+        /// The topic, and where each partition continues.
+        topic: Box<RestoredTopic>,
+    },
     /// Takes a block of producer ids. Answers [`Applied::ProducerIds`].
     AllocateProducerIds {
         /// How many; 1 to [`PRODUCER_IDS_MAX`](crate::apply::PRODUCER_IDS_MAX).
@@ -386,6 +393,7 @@ impl Command {
             | Self::CommitTier { .. }
             | Self::DropLocal { .. }
             | Self::MarkTierStore
+            | Self::RestoreTopic { .. }
             | Self::ForgetTieredTopic { .. }
             | Self::EnableSecurity
             | Self::AlterAcls { .. }

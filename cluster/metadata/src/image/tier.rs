@@ -30,6 +30,9 @@ pub struct TierState {
     pub store_marked: bool,
     /// Deleted topics that may still have objects.
     pub deleted_topics: OrdSet<TopicId>,
+    /// Restored records may have lower producer ids, so brokers discard their blocks of those.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub first_producer_id: i64,
 }
 
 /// What the object store has of a partition: everything from the log start to `end`.
@@ -70,6 +73,10 @@ pub struct Hole {
     pub next_base: Offset,
     /// The leader epoch of that segment.
     pub next_epoch: LeaderEpoch,
+}
+
+fn is_zero(number: &i64) -> bool {
+    *number == 0
 }
 
 /// Whether a boolean topic config is set to true. Configs are kept as clients wrote them.

@@ -89,6 +89,15 @@ pub enum RouteChange {
         /// The ends of the topics that take its MQTT topics over.
         offsets: TopicOffsets,
     },
+    /// Appends a route of the cluster that restored topics come from, active or removed, and settled.
+    Restore {
+        /// The [`RouteTable::version`] that the proposer has checked it against.
+        expected: u64,
+        /// The route, with the offsets of the restored topics. Its topic need not exist.
+        route: Box<MqttRoute>,
+        /// The version at which the same route was added here, which then only gains those offsets.
+        existing: Option<u64>,
+    },
     /// Settles a boundary. The first one stands, and a later one is no error.
     Settle {
         /// The boundary's version.

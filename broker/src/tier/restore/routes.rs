@@ -1,0 +1,120 @@
+//! The MQTT routes that a restore adds. Pure.
+//!
+//! Each topic's manifest has the whole table as of its last commit, with that topic's offsets. The newest
+//! table decides which routes there are. Where an older one lacks a change, all records that its topic
+//! has in the store precede that change.
+
+use std::sync::Arc;
+
+use mainstem_metadata::mqtt_routes::{Boundary, MqttRoute};
+use mainstem_record::{Offset, TopicId};
+
+/// What a topic's newest manifest says of the routes.
+pub(super) struct TopicRoutes<'a> {
+    pub(super) id: TopicId,
+    pub(super) routes: &'a [MqttRoute],
+    /// The tier end of each partition.
+    pub(super) ends: Vec<Offset>,
+}
+
+fn is_same(one: &MqttRoute, other: &MqttRoute) -> bool {
+    one.pattern == other.pattern && one.topic == other.topic
+}
+
+/// The route of `table` that `wanted[at]` is. A route may have been removed and added again.
+fn counterpart<'a>(
+    wanted: &[MqttRoute],
+    at: usize,
+    table: impl Iterator<Item = &'a MqttRoute>,
+) -> Option<&'a MqttRoute> {
+    let route = wanted.get(at)?;
+    let earlier = wanted.iter().take(at).filter(|it| is_same(it, route));
+    table.filter(|it| is_same(it, route)).nth(earlier.count())
+}
+
+/// One table with the offsets of all `topics`, of which the first is the newest.
+pub(super) fn merged(topics: &[TopicRoutes<'_>]) -> Vec<MqttRoute> {
+    let newest = topics.first().map_or(&[][..], |newest| newest.routes);
+    let mut table = newest.to_vec();
+    for (at, route) in table.iter_mut().enumerate() {
+        for topic in topics {
+            let own = counterpart(newest, at, topic.routes.iter());
+            topic.set_offsets(&mut route.added, own.map(|own| &own.added));
+            if let Some(removed) = &mut route.removed {
+                topic.set_offsets(removed, own.and_then(|own| own.removed.as_ref()));
+            }
+        }
+    }
+    table
+}
+
+/// The version of the cluster's route that `wanted[at]` is, if an earlier restore or the operator has
+/// added it.
+pub(super) fn existing(wanted: &[MqttRoute], at: usize, table: &[Arc<MqttRoute>]) -> Option<u64> {
+    let is_active = wanted.get(at)?.is_active();
+    let mut table = table.iter().map(|route| &**route);
+    let found = match is_active {
+        true => table.find(|it| it.is_active() && wanted.get(at).is_some_and(|w| is_same(it, w))),
+        false => counterpart(wanted, at, table.filter(|it| !it.is_active())),
+    };
+    found.map(|route| route.added.version)
+}
+
+impl TopicRoutes<'_> {
+    /// Gives `boundary` this topic's offsets, from what its own table has of that change.
+    fn set_offsets(&self, boundary: &mut Boundary, own: Option<&Boundary>) {
+        let offsets = match own.map(|own| (own.offsets.get(&self.id), own.is_settled)) {
+            Some((Some(offsets), _)) => offsets.clone(),
+            Some((None, true)) => return,
+            Some((None, false)) | None => self.ends.clone(),
+        };
+        boundary.offsets.insert(self.id, offsets);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_metadata::mqtt_routes::RoutePattern;
+    use uuid::Uuid;
+
+    use super::*;
+
+    const NEW: TopicId = TopicId(Uuid::from_u128(1));
+    const OLD: TopicId = TopicId(Uuid::from_u128(2));
+
+    fn route(filter: &str, id: TopicId, added: i64, removed: Option<i64>) -> MqttRoute {
+        let boundary = |offset| Boundary {
+            version: 7,
+            offsets: [(id, vec![Offset(offset)])].into(),
+            is_settled: true,
+        };
+        MqttRoute {
+            pattern: RoutePattern::parse(filter, None).expect("a filter"),
+            topic: "t".to_owned(),
+            partitions: 1,
+            from_now: false,
+            added: boundary(added),
+            removed: removed.map(boundary),
+        }
+    }
+
+    #[test]
+    fn changes_that_an_older_manifest_lacks_follow_all_its_records() {
+        let new = [route("a/#", NEW, 1, Some(2)), route("a/#", NEW, 3, None)];
+        let old = [route("a/#", OLD, 10, None)];
+        let topics = [(NEW, &new[..], 9), (OLD, &old[..], 99)].map(|(id, routes, end)| {
+            let ends = vec![Offset(end)];
+            TopicRoutes { id, routes, ends }
+        });
+        let table = merged(&topics);
+        let offsets = |it: &Boundary| [NEW, OLD].map(|id| it.offsets[&id][0].0);
+        assert_eq!(offsets(&table[0].added), [1, 10]);
+        assert_eq!(table[0].removed.as_ref().map(offsets), Some([2, 99]));
+        assert_eq!(offsets(&table[1].added), [3, 99]);
+        assert!(table[1].is_active());
+
+        let cluster = [Arc::new(route("a/#", NEW, 0, None))];
+        assert_eq!(existing(&table, 0, &cluster), None);
+        assert_eq!(existing(&table, 1, &cluster), Some(7));
+    }
+}

@@ -1,0 +1,70 @@
+//! [`Command::RestoreTopic`].
+
+use std::sync::Arc;
+
+use mainstem_record::{BrokerId, LeaderEpoch, Offset};
+
+use super::{MANIFEST_KEY_BYTES_MAX, decide_route, topic_mut, topics};
+use crate::{
+    command::{Applied, ApplyError, Command, RestoredPartition, RestoredTopic},
+    image::{Image, PartitionRecord, RouteTarget, TopicOrigin, tier::enables_tiering},
+    invariants::check_tier,
+};
+
+pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied, ApplyError> {
+    let id = topic.id;
+    // The controller is emptying its prefix.
+    if image.tier.deleted_topics.contains(&id) {
+        return Err(ApplyError::TopicIdTaken { id });
+    }
+    let configs = topic.configs.clone().into_iter().collect();
+    if !enables_tiering(&configs) || topic.origin == TopicOrigin::Internal {
+        return Err(ApplyError::TieringDisabled);
+    }
+    let create = Command::CreateTopic {
+        id,
+        name: topic.name.clone(),
+        internal: false,
+        origin: topic.origin,
+        replication_factor: topic.replication_factor,
+        configs: topic.configs.clone(),
+        partitions: topic.partitions.iter().map(|it| it.segment.clone()).collect(),
+        // No broker has this id, so a segment that names no replicas is rejected.
+        leader: BrokerId(-1),
+    };
+    // A copy shares its maps with the image, and leaves it unchanged if a later check fails.
+    let mut next = image.clone();
+    topics::create(&mut next, &create)?;
+    let records = topic_mut(&mut next, id)?.partitions.iter_mut();
+    for (record, restored) in records.zip(&topic.partitions) {
+        add_history(Arc::make_mut(record), restored)?;
+    }
+    for level in &topic.overflow_levels {
+        // A level that finds no room is treated like every other one beyond the limit.
+        let _ = decide_route(&mut next, level, RouteTarget::Overflow);
+    }
+    next.next_producer_id = next.next_producer_id.max(topic.first_producer_id);
+    next.tier.first_producer_id = next.tier.first_producer_id.max(topic.first_producer_id);
+    *image = next;
+    Ok(Applied::TopicCreated)
+}
+
+/// Moves the empty chain of a new partition above what the store has.
+fn add_history(record: &mut PartitionRecord, restored: &RestoredPartition) -> Result<(), ApplyError> {
+    let (tier, base) = (&restored.tier, restored.base);
+    let key_bytes = tier.manifest.as_ref().map_or(0, |it| it.key.len());
+    let is_possible = (Offset::ZERO..base).contains(&tier.end)
+        && (Offset::ZERO..=base).contains(&restored.log_start)
+        && (1..=MANIFEST_KEY_BYTES_MAX).contains(&key_bytes);
+    let active = record.segments.back_mut().filter(|_| is_possible);
+    let active = active.ok_or(ApplyError::InvalidRange)?;
+    // A deleted topic of this name may have raised the epoch of new ones.
+    active.epoch = active.epoch.max(restored.epoch);
+    active.base = base;
+    let active = active.clone();
+    record.first_epoch = LeaderEpoch(0);
+    record.log_start = restored.log_start;
+    record.tier = Some(tier.clone());
+    record.record_hole(tier.end, &active);
+    check_tier(record).map_err(|_| ApplyError::InvalidRange)
+}

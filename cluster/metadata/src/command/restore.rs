@@ -1,0 +1,47 @@
+//! What commands say of a restore from the object store.
+
+use std::collections::BTreeMap;
+
+use mainstem_record::{LeaderEpoch, Offset, TopicId};
+use serde::{Deserialize, Serialize};
+
+use super::NewSegment;
+use crate::image::{TierRecord, TopicOrigin};
+
+/// A topic whose history is in the store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoredTopic {
+    /// The id under which the store has it.
+    pub id: TopicId,
+    /// Its name.
+    pub name: String,
+    /// Who created it at first.
+    pub origin: TopicOrigin,
+    /// Replicas of each segment.
+    pub replication_factor: i16,
+    /// Its configs, which must enable tiering.
+    pub configs: BTreeMap<String, String>,
+    /// Its partitions, by index.
+    pub partitions: Vec<RestoredPartition>,
+    /// First levels of MQTT topics that go to the overflow topic, unless they are decided already.
+    pub overflow_levels: Vec<String>,
+    /// No lower producer id is assigned from here on: records in the store may have it.
+    pub first_producer_id: i64,
+}
+
+/// A partition whose chain begins above its tiered history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoredPartition {
+    /// Its only segment, which is active and empty.
+    pub segment: NewSegment,
+    /// That segment's base offset, above the tier end.
+    pub base: Offset,
+    /// Its leader epoch, above all that the partition has had.
+    pub epoch: LeaderEpoch,
+    /// The first offset that may be read.
+    pub log_start: Offset,
+    /// What the store has, without the hole before `base`.
+    pub tier: TierRecord,
+}

@@ -1,0 +1,139 @@
+//! What a restore takes of a partition, from the store alone.
+
+use std::collections::BTreeMap;
+
+use mainstem_record::{Offset, PartitionId};
+
+use crate::{
+    format::{Flaw, ObjectError},
+    key::{Key, Kind},
+    listing::Listing,
+    manifest::{Entry, Manifest, TopicDescription},
+    pack::read_pack_entries,
+    store::Store,
+};
+
+/// The tiered history of a partition.
+#[derive(Clone, Debug)]
+pub struct Recovered {
+    /// It ends with its last entry. Its topic has no name if no manifest was readable.
+    pub manifest: Manifest,
+    /// The highest offset that a manifest mentions.
+    pub reached: Offset,
+    /// The highest `seq` of any object.
+    pub seq: u64,
+    /// Where offsets jump: the offset at which each gap begins, and the entry after it. The first gap
+    /// may begin at 0.
+    pub gaps: Vec<(Offset, Entry)>,
+    /// The objects that are damaged or missing. No batch was read, so there may be more.
+    pub flaws: Vec<ObjectError>,
+}
+
+/// A partition of which the store has nothing.
+impl From<Manifest> for Recovered {
+    fn from(manifest: Manifest) -> Self {
+        Self {
+            manifest,
+            reached: Offset::ZERO,
+            seq: 0,
+            gaps: Vec::new(),
+            flaws: Vec::new(),
+        }
+    }
+}
+
+/// Takes the manifest with the highest `seq`, and of several the one that lacks the fewest packs. If
+/// none of them is readable with all its pages, the entries come from the headers of the packs:
+/// otherwise the sweep would delete the packs that no readable manifest names.
+///
+/// # Errors
+/// The store does not answer, or an object has a format that this version cannot read.
+pub async fn recover_partition(
+    store: &(dyn Store + 'static),
+    partition: PartitionId,
+    listing: &Listing,
+) -> Result<Recovered, ObjectError> {
+    let (mut flaws, mut candidates) = (Vec::new(), Vec::new());
+    for key in listing.newest_manifests() {
+        let load = async {
+            let manifest = Manifest::load(store, key, None).await?;
+            Ok((manifest.all_entries(store).await?, manifest))
+        };
+        candidates.extend(unless_damaged(load.await, &mut flaws)?);
+    }
+    let best = candidates
+        .into_iter()
+        .min_by_key(|(entries, _)| missing_packs(entries, listing).len());
+    let (entries, mut manifest) = match best {
+        Some(best) => best,
+        None => rebuild(store, partition, listing, &mut flaws).await?,
+    };
+    flaws.extend(missing_packs(&entries, listing));
+    let bounds = [manifest.end(), manifest.log_start(), manifest.restored_base];
+    let reached = bounds.into_iter().max().unwrap_or(Offset::ZERO);
+    let end = entries.last().map_or(manifest.end(), |last| last.end);
+    manifest.truncate(end, store).await?;
+    let ends = [Offset::ZERO].into_iter().chain(entries.iter().map(|it| it.end));
+    let neighbours = ends.zip(entries.iter().copied());
+    Ok(Recovered {
+        manifest,
+        reached,
+        seq: listing.objects.keys().map(|key| key.seq).max().unwrap_or(0),
+        gaps: neighbours.filter(|(end, next)| *end < next.base).collect(),
+        flaws,
+    })
+}
+
+/// What was read; `None` if it is damaged, which is noted.
+fn unless_damaged<T>(
+    read: Result<T, ObjectError>,
+    flaws: &mut Vec<ObjectError>,
+) -> Result<Option<T>, ObjectError> {
+    match read {
+        Err(error @ ObjectError::Damaged { flaw, .. }) if !matches!(flaw, Flaw::Version(_)) => {
+            if !flaws.contains(&error) {
+                flaws.push(error);
+            }
+            Ok(None)
+        }
+        read => read.map(Some),
+    }
+}
+
+fn missing_packs(entries: &[Entry], listing: &Listing) -> Vec<ObjectError> {
+    let mut packs: Vec<Key> = entries.iter().map(|entry| entry.pack).collect();
+    packs.dedup();
+    packs.retain(|pack| !listing.objects.contains_key(pack));
+    packs.into_iter().map(|it| Flaw::Missing.of(it)).collect()
+}
+
+/// A manifest of all packs, with what the newest readable manifest says of the rest.
+async fn rebuild(
+    store: &(dyn Store + 'static),
+    partition: PartitionId,
+    listing: &Listing,
+    flaws: &mut Vec<ObjectError>,
+) -> Result<(Vec<Entry>, Manifest), ObjectError> {
+    let of_kind = |kind| listing.objects.iter().filter(move |it| it.0.kind == kind);
+    let mut manifest = Manifest::new(partition, TopicDescription::default());
+    let manifests: Vec<Key> = of_kind(Kind::Manifest).map(|(key, _)| *key).collect();
+    for key in manifests.into_iter().rev() {
+        if let Some(older) = unless_damaged(Manifest::load(store, key, None).await, flaws)? {
+            manifest = older;
+            break;
+        }
+    }
+    manifest.truncate(Offset::ZERO, store).await?;
+    // A segment that was uploaded again is taken from the later pack.
+    let mut by_base = BTreeMap::new();
+    let packs: Vec<(Key, u64)> = of_kind(Kind::Pack).map(|(key, it)| (*key, *it)).collect();
+    for (pack, bytes) in packs {
+        let entries = unless_damaged(read_pack_entries(store, pack, bytes).await, flaws)?;
+        by_base.extend(entries.into_iter().flatten().map(|it| (it.base, it)));
+    }
+    let mut entries: Vec<Entry> = by_base.into_values().collect();
+    entries.retain(|entry| {
+        entry.end > manifest.log_start() && manifest.append(&[*entry], entry.end, entry.epoch).is_ok()
+    });
+    Ok((entries, manifest))
+}
