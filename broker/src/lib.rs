@@ -57,7 +57,10 @@ pub use crate::{
         produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified},
         source::FetchSubscription,
     },
-    tier::{RestoreStatus, TierDown, TierStatus, TopicOutcome, open_store, restore_status, start_restore, tier_status},
+    tier::{
+        RestoreStatus, TierDown, TierStatus, TopicOutcome, open_store, restore_status,
+        start_restore, tier_status,
+    },
     topics::{
         CreatedTopic, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
         configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},

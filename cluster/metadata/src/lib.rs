@@ -44,8 +44,9 @@ pub use chain::{Chain, ChainIter};
 pub use cluster::{ClusterOptions, GatewayOptions};
 pub use command::{
     AlterIsr, Answer, Applied, ApplyError, BeginSeal, Command, CommitSeal, CommitTier,
-    EvictReplica, NewGateway, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment, RestoredPartition, RestoredTopic,
-    SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy, TierChange,
+    EvictReplica, NewGateway, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment,
+    RestoredPartition, RestoredTopic, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
+    TierChange,
 };
 pub use epoch_floors::EpochFloors;
 pub use error::{IdentityDamage, MetadataError, ProposeError, StoreError, Unavailability};

@@ -30,7 +30,11 @@ fn failure(reason: String) -> CommandError {
 fn line(outcome: &TopicOutcome) -> String {
     format!(
         "{} topic={} partitions={} replicas={} tier_bytes={}",
-        if outcome.restored { "restored" } else { "present" },
+        if outcome.restored {
+            "restored"
+        } else {
+            "present"
+        },
         escape::value(&outcome.topic),
         outcome.partitions,
         outcome.replicas,

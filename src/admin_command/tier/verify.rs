@@ -15,8 +15,6 @@ use crate::{
     cli, config_command, escape, log_command,
 };
 
-const ENABLE: &str = "remote.log.storage.system.enable";
-
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArguments {
     /// Set a configuration key, for example --set mainstem.tier.url=file:///mnt/tier. May be
@@ -97,14 +95,10 @@ impl VerifyArguments {
             let text = "tier verify reads the store itself: give --config or --set, not --admin";
             return Err(CommandError::Usage(text.to_owned()));
         }
-        let mut flags = cli::settings(&self.set);
-        // The keys of the store are checked only with it.
-        flags.retain(|(key, _)| key != ENABLE);
-        flags.push((ENABLE.to_owned(), "true".to_owned()));
         let sources = Sources {
             file: None,
             env: process_env(),
-            flags,
+            flags: cli::settings(&self.set),
         };
         let mut loaded = config_command::load(options.config.as_deref(), sources);
         // They are the node's to report.

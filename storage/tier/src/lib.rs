@@ -2,6 +2,9 @@
 //!
 //! Like the log, this crate reads neither metadata nor the configuration. The broker decides what is
 //! uploaded, dropped and deleted.
+//!
+//! A **pack** holds neighbouring segments. A partition's [`Manifest`] has an [`Entry`] for each tiered
+//! segment, the older ones in **pages**. `docs/internals/formats.md` specifies their bytes.
 
 mod cache;
 mod format;

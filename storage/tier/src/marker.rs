@@ -61,7 +61,8 @@ impl Marker {
         store.put(Self::KEY, text.into()).await
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, MarkerError> {
+    /// Parses the object.
+    pub fn decode(bytes: &[u8]) -> Result<Self, MarkerError> {
         #[derive(Deserialize)]
         struct Versioned {
             format: u32,

@@ -49,7 +49,7 @@ impl From<Manifest> for Recovered {
 /// # Errors
 /// The store does not answer, or an object has a format that this version cannot read.
 pub async fn recover_partition(
-    store: &(dyn Store + 'static),
+    store: &dyn Store,
     partition: PartitionId,
     listing: &Listing,
 ) -> Result<Recovered, ObjectError> {
@@ -73,7 +73,9 @@ pub async fn recover_partition(
     let reached = bounds.into_iter().max().unwrap_or(Offset::ZERO);
     let end = entries.last().map_or(manifest.end(), |last| last.end);
     manifest.truncate(end, store).await?;
-    let ends = [Offset::ZERO].into_iter().chain(entries.iter().map(|it| it.end));
+    let ends = [Offset::ZERO]
+        .into_iter()
+        .chain(entries.iter().map(|it| it.end));
     let neighbours = ends.zip(entries.iter().copied());
     Ok(Recovered {
         manifest,
@@ -109,7 +111,7 @@ fn missing_packs(entries: &[Entry], listing: &Listing) -> Vec<ObjectError> {
 
 /// A manifest of all packs, with what the newest readable manifest says of the rest.
 async fn rebuild(
-    store: &(dyn Store + 'static),
+    store: &dyn Store,
     partition: PartitionId,
     listing: &Listing,
     flaws: &mut Vec<ObjectError>,
@@ -133,7 +135,8 @@ async fn rebuild(
     }
     let mut entries: Vec<Entry> = by_base.into_values().collect();
     entries.retain(|entry| {
-        entry.end > manifest.log_start() && manifest.append(&[*entry], entry.end, entry.epoch).is_ok()
+        entry.end > manifest.log_start()
+            && manifest.append(&[*entry], entry.end, entry.epoch).is_ok()
     });
     Ok((entries, manifest))
 }

@@ -63,7 +63,7 @@ pub struct VerifyError(String);
 
 struct Verifier<'a, F> {
     env: &'a Env,
-    store: &'a (dyn Store + 'static),
+    store: &'a dyn Store,
     report: Report,
     on_progress: F,
     /// The segments of the current partition that were sound, by pack and position.
@@ -82,7 +82,7 @@ struct Round {
 /// Reads every object that the newest manifests name, and checks it against its digests. Changes nothing.
 pub async fn verify_store(
     env: &Env,
-    store: &(dyn Store + 'static),
+    store: &dyn Store,
     on_progress: impl FnMut(Progress),
 ) -> Result<Report, VerifyError> {
     let mut verifier = Verifier {

@@ -1,6 +1,6 @@
 //! The changes of a restore: the marker, the MQTT routes, and the topics.
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_metadata::{
     Command, Hole, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord, Topic,
     mqtt_routes::RouteChange,
@@ -67,7 +67,11 @@ impl Restore {
         let topics = plan.topics.iter().map(|topic| TopicRoutes {
             id: topic.id,
             routes: &topic.details.routes,
-            ends: topic.partitions.iter().map(|it| it.manifest.end()).collect(),
+            ends: topic
+                .partitions
+                .iter()
+                .map(|it| it.manifest.end())
+                .collect(),
         });
         let mut wanted = routes::merged(&topics.collect::<Vec<_>>());
         // A publish would create the topic of any other route, and take its name.
@@ -77,7 +81,11 @@ impl Restore {
             let table = self.core.image().mqtt_routes.clone();
             let existing = routes::existing(&wanted, at, table.all());
             let described = format!("route {} to {}", route.pattern.filter(), route.topic);
-            let is_taken = || table.active().any(|it| it.pattern.plain() == route.pattern.plain());
+            let is_taken = || {
+                table
+                    .active()
+                    .any(|it| it.pattern.plain() == route.pattern.plain())
+            };
             if existing.is_none() && route.is_active() && is_taken() {
                 self.warn(format!("skipped {described}: another route has its filter"));
                 continue;
@@ -105,7 +113,10 @@ impl Restore {
             ..describe::origin(&self.core.env, &image)
         };
         let writes = topic.partitions.into_iter();
-        let writes = writes.map(|it| self.write_manifest(it, &description, origin.clone()));
+        let writes = writes.map(|it| {
+            self.write_manifest(it, &description, origin.clone())
+                .boxed()
+        });
         let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
         let histories: Vec<History> = writes.try_collect().await?;
         let (name, wanted) = (description.name, description.replication_factor);
@@ -150,7 +161,9 @@ impl Restore {
         let seq = recovered.seq.saturating_add(SEQ_GAP);
         let mut gaps = recovered.gaps.into_iter().peekable();
         let first = gaps.next_if(|(start, _)| *start == Offset::ZERO);
-        let log_start = manifest.log_start().max(first.map_or(Offset::ZERO, |it| it.1.base));
+        let log_start = manifest
+            .log_start()
+            .max(first.map_or(Offset::ZERO, |it| it.1.base));
         (manifest.topic, manifest.restored_base) = (description.clone(), base);
         let raised = manifest.append(&[], end, epoch);
         raised.map_err(|error| rejected(error.to_string()))?;

@@ -147,7 +147,7 @@ impl Restore {
         })
     }
 
-    fn store(&self) -> &(dyn Store + 'static) {
+    fn store(&self) -> &dyn Store {
         &**self.tier.unchecked_store()
     }
 
@@ -171,7 +171,9 @@ impl Restore {
         tracing::warn!(%warning, "restore from the store is incomplete");
         self.update(|status| match status.warnings.len() {
             ..WARNINGS_MAX => status.warnings.push(warning),
-            WARNINGS_MAX => status.warnings.push("more warnings follow in the log".into()),
+            WARNINGS_MAX => status
+                .warnings
+                .push("more warnings follow in the log".into()),
             _ => {}
         });
     }
@@ -189,7 +191,9 @@ impl Restore {
             tracing::warn!(%error, "restore from the store failed");
         }
         self.update(|status| {
-            status.topics.sort_by(|one, other| one.topic.cmp(&other.topic));
+            status
+                .topics
+                .sort_by(|one, other| one.topic.cmp(&other.topic));
             (status.step, status.error) = (None, error);
         });
     }

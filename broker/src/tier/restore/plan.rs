@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_metadata::{Command, Image, apply::PARTITIONS_PER_TOPIC_MAX};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use mainstem_tier::{
@@ -59,7 +59,9 @@ fn is_newer(one: &Origin, other: &Origin) -> bool {
 /// Rejects a cluster whose own topics have moved on in the store: it is the one that was replaced.
 fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), AdminError> {
     for (id, listing) in listings {
-        let next = image.partition(*id).map(|it| it.tier_seq().saturating_add(1));
+        let next = image
+            .partition(*id)
+            .map(|it| it.tier_seq().saturating_add(1));
         if next.is_some() && listing.newest_seq() > next {
             return Err(rejected(format!(
                 "another cluster has continued partition {} in the store: restore into a new cluster",
@@ -94,13 +96,16 @@ impl Restore {
         let ids: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
         let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
         let present = present.filter(|topic| is_selected(&topic.name));
-        let present: BTreeMap<String, TopicId> = present.map(|it| (it.name.clone(), it.id)).collect();
+        let present: BTreeMap<String, TopicId> =
+            present.map(|it| (it.name.clone(), it.id)).collect();
         listings.retain(|id, _| {
             image.topic_by_id(id.topic).is_none() && !image.tier.deleted_topics.contains(&id.topic)
         });
         let mut topics = self.read_topics(listings).await?;
         let manifests = topics.iter().flat_map(|topic| &topic.partitions);
-        let assigned = manifests.map(|it| it.manifest.origin.next_producer_id).max();
+        let assigned = manifests
+            .map(|it| it.manifest.origin.next_producer_id)
+            .max();
         topics.retain(|topic| is_selected(&topic.description.name));
         let topics = self.newest_of_each_name(topics, &present);
         let stored: BTreeSet<&String> = topics.iter().map(|it| &it.description.name).collect();
@@ -130,7 +135,9 @@ impl Restore {
         }
         listings.retain(|id, _| alive.contains(&id.topic) && id.index.0 < PARTITIONS_PER_TOPIC_MAX);
         self.begin_step("reading manifests", listings.len());
-        let reads = listings.into_iter().map(|(id, it)| self.read_partition(id, it));
+        let reads = listings
+            .into_iter()
+            .map(|(id, it)| self.read_partition(id, it).boxed());
         let reads = stream::iter(reads.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
         let partitions: Vec<Recovered> = reads.try_collect().await?;
         let mut by_topic: BTreeMap<TopicId, Vec<Recovered>> = BTreeMap::new();
@@ -142,7 +149,9 @@ impl Restore {
             let topic = StoredTopic::new(id, partitions);
             if topic.is_none() {
                 let prefix = Key::topic_prefix(id);
-                self.warn(format!("skipped {prefix}: none of its manifests is readable"));
+                self.warn(format!(
+                    "skipped {prefix}: none of its manifests is readable"
+                ));
             }
             topic
         });
@@ -225,14 +234,18 @@ impl StoredTopic {
         let manifests = found.iter().map(|partition| &partition.manifest);
         let newest = manifests
             .filter(|manifest| !manifest.topic.name.is_empty())
-            .reduce(|newest, other| match is_newer(&other.origin, &newest.origin) {
-                true => other,
-                false => newest,
-            })?;
+            .reduce(
+                |newest, other| match is_newer(&other.origin, &newest.origin) {
+                    true => other,
+                    false => newest,
+                },
+            )?;
         let (mut description, origin) = (newest.topic.clone(), newest.origin.clone());
         let details = serde_json::from_str(&description.details).ok()?;
         let listed = found.last()?.manifest.partition.index.0 + 1;
-        description.partitions = description.partitions.clamp(listed, PARTITIONS_PER_TOPIC_MAX);
+        description.partitions = description
+            .partitions
+            .clamp(listed, PARTITIONS_PER_TOPIC_MAX);
         let mut found = found.into_iter().peekable();
         let partitions = (0..description.partitions).map(|index| {
             let (topic, index) = (id, PartitionIndex(index));

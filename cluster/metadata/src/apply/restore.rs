@@ -28,7 +28,11 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         origin: topic.origin,
         replication_factor: topic.replication_factor,
         configs: topic.configs.clone(),
-        partitions: topic.partitions.iter().map(|it| it.segment.clone()).collect(),
+        partitions: topic
+            .partitions
+            .iter()
+            .map(|it| it.segment.clone())
+            .collect(),
         // No broker has this id, so a segment that names no replicas is rejected.
         leader: BrokerId(-1),
     };
@@ -50,7 +54,10 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
 }
 
 /// Moves the empty chain of a new partition above what the store has.
-fn add_history(record: &mut PartitionRecord, restored: &RestoredPartition) -> Result<(), ApplyError> {
+fn add_history(
+    record: &mut PartitionRecord,
+    restored: &RestoredPartition,
+) -> Result<(), ApplyError> {
     let (tier, base) = (&restored.tier, restored.base);
     let key_bytes = tier.manifest.as_ref().map_or(0, |it| it.key.len());
     let is_possible = (Offset::ZERO..base).contains(&tier.end)

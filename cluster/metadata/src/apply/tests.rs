@@ -5,6 +5,7 @@ mod mqtt_routes;
 mod random;
 mod recreation;
 mod restarts;
+mod restore;
 mod seals;
 mod tier;
 mod topics;

@@ -7,6 +7,8 @@
 //! a pack can be read without a manifest.
 
 mod check;
+#[cfg(test)]
+mod tests;
 mod write;
 
 use bytes::Bytes;

@@ -8,6 +8,7 @@ mod journal;
 mod node;
 mod peers;
 mod security;
+mod tier;
 
 use crate::Trace;
 
@@ -44,6 +45,11 @@ pub static TARGETS: &[Target] = &[
     files::SCRUB,
     files::FORMAT,
     files::MARK,
+    tier::MANIFEST,
+    tier::PAGE,
+    tier::PACK,
+    tier::SEGMENT_INDEX,
+    tier::MARKER,
     peers::HANDSHAKE,
     peers::FRAMES,
     bodies::BODIES,

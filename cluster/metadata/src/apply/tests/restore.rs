@@ -1,0 +1,86 @@
+//! Topics that are restored from the store.
+
+use super::*;
+use crate::{
+    FeatureLevel,
+    command::{RestoredPartition, RestoredTopic},
+    image::{ManifestRef, NO_END, TierRecord},
+};
+
+const END: Offset = Offset(100);
+const EPOCH: LeaderEpoch = LeaderEpoch(5000);
+
+fn prepared() -> (Log, RestoredTopic) {
+    let mut log = Log::with_broker();
+    log.image.feature_level = FeatureLevel::V2;
+    let partition = RestoredPartition {
+        segment: NewSegment {
+            replicas: vec![BROKER],
+            ..new_segment(log.fresh())
+        },
+        base: END.plus(UNCLEAN_GAP),
+        epoch: EPOCH,
+        log_start: Offset(7),
+        tier: TierRecord {
+            manifest: Some(ManifestRef {
+                key: "key".to_owned(),
+                digest: [1; 16],
+            }),
+            end: END,
+            ..TierRecord::empty(1 << 32)
+        },
+    };
+    let topic = RestoredTopic {
+        id: TopicId(Uuid::from_u128(1)),
+        name: "t1".to_owned(),
+        origin: TopicOrigin::Mqtt,
+        replication_factor: 1,
+        configs: [("remote.storage.enable".to_owned(), "true".to_owned())].into(),
+        partitions: vec![partition],
+        overflow_levels: vec!["level".to_owned()],
+        first_producer_id: 1 << 32,
+    };
+    (log, topic)
+}
+
+fn restore(log: &mut Log, topic: RestoredTopic) -> Result<Applied, ApplyError> {
+    let topic = Box::new(topic);
+    log.apply(&Command::RestoreTopic { topic })
+}
+
+#[test]
+fn restored_partition_continues_above_a_hole_at_which_old_epochs_end() {
+    let (mut log, topic) = prepared();
+    assert_eq!(restore(&mut log, topic), Ok(Applied::TopicCreated));
+    let record = log.image.partition(partition(1, 0)).expect("partition");
+    assert_eq!(record.tiered_range(), Some(Offset(7)..END));
+    assert_eq!(record.local_start(), END.plus(UNCLEAN_GAP));
+    let old = LeaderEpoch(9);
+    assert_eq!(record.end_of_epoch(old), Some((old, END)));
+    assert_eq!(record.end_of_epoch(EPOCH), Some((EPOCH, NO_END)));
+    assert_eq!(log.image.routes["level"].target, RouteTarget::Overflow);
+    let (first, count) = (1 << 32, 1);
+    let allocated = log.apply(&Command::AllocateProducerIds { count });
+    assert_eq!(allocated, Ok(Applied::ProducerIds { first, count }));
+}
+
+#[test]
+fn rejected_restore_changes_nothing() {
+    let faults: [fn(&mut Log, &mut RestoredTopic); 7] = [
+        |log, topic| log.image.tier.deleted_topics.extend([topic.id]),
+        |log, _| assert!(log.create(1, 1).is_ok()),
+        |_, topic| topic.configs.clear(),
+        |_, topic| topic.partitions[0].base = END,
+        |_, topic| topic.partitions[0].log_start = Offset(i64::MAX),
+        |_, topic| topic.partitions[0].tier.manifest = None,
+        |_, topic| topic.partitions[0].segment.replicas.clear(),
+    ];
+    for (number, fault) in faults.into_iter().enumerate() {
+        let (mut log, mut topic) = prepared();
+        fault(&mut log, &mut topic);
+        let mut before = log.image.clone();
+        assert!(restore(&mut log, topic).is_err(), "fault {number}");
+        before.version = log.image.version;
+        assert_eq!(log.image, before, "fault {number}");
+    }
+}

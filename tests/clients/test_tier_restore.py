@@ -1,0 +1,332 @@
+"""`mainstem tier restore`: a new cluster on the store of one that is gone."""
+
+import json
+import shutil
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+from confluent_kafka import TopicCollection
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka.cimpl import NewPartitions
+
+from harness import tier, transactional
+from harness.broker import binary
+from harness.history import Client
+from harness.kafka_clients import Confluent, Java
+from harness.secured import basic
+from harness.wait import until
+
+GAP = 1 << 32
+LIMIT_S = tier.LIMIT_S
+VALUES = tier.numbered(120)
+
+
+def restore(node, *arguments, code=0):
+    done = tier.command(node, "restore", *arguments)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done
+
+
+def route(node, *arguments):
+    command = [binary(), "mqtt", "route", *arguments, "--admin", f"{node.host}:{node.ports['admin']}"]
+    return subprocess.check_output(command, text=True, timeout=LIMIT_S)
+
+
+def topic_id(target, name):
+    admin = AdminClient(target.librdkafka())
+    return str(admin.describe_topics(TopicCollection([name]))[name].result(LIMIT_S).topic_id)
+
+
+def topic_names(node):
+    return {name for name in AdminClient(node.librdkafka()).list_topics(timeout=LIMIT_S).topics if name[0] != "_"}
+
+
+def tier_end(node, topic, partition=0):
+    return tier.status(node, topic)[partition].tier_end
+
+
+def read_all(target, topic, tmp_path, kind=Confluent):
+    """(partition, offset, value) from the beginning to the end."""
+    client = kind(target, tmp_path)
+    try:
+        return sorted((it.partition, it.offset, it.value) for it in client.consume([topic])[topic])
+    finally:
+        client.close()
+
+
+def rows(values, base=0, partition=0):
+    return [(partition, base + number, value) for number, value in enumerate(values)]
+
+
+def manifests(store, text):
+    """The keys of the manifests that contain `text`, such as a topic's name."""
+    found = []
+    for key in store.objects("topics/"):
+        try:
+            found += [key] if key.endswith(".manifest") and text.encode() in store.get(key) else []
+        except FileNotFoundError:
+            continue
+    return found
+
+
+def write_transactions(node):
+    """One aborted and one committed transaction, and an aborted one whose marker is never tiered."""
+    producer = transactional.Librdkafka(node.bootstrap, "writer")
+    for name, end in (("aborted", producer.abort), ("committed", producer.commit), ("cut", producer.abort)):
+        producer.write("ledger", [])
+        for number in range(5):
+            producer.send("ledger", [(0, f"{name} {number}".ljust(7000))])
+        end()
+    tier.wait_tiered(node, "ledger", 13)
+
+
+@pytest.fixture(scope="module")
+def old(make_store, make_broker):
+    """A node that has tiered several topics and is stopped, and a copy of its store that nobody changes."""
+    store = make_store("restore-old")
+    node = make_broker("restore-old", store.settings(), restartable=True)
+    admin = AdminClient(node.librdkafka())
+    for name in ("orders", "ledger", "fleet"):
+        tier.create_topic(node, name)
+    route(node, "add", "site/+/temp", "--topic", "fleet")
+    tier.produce(node, "orders", VALUES)
+    admin.create_partitions([NewPartitions("orders", 2)])["orders"].result(LIMIT_S)
+    change = ConfigEntry("retention.ms", "987654321", incremental_operation=AlterConfigOpType.SET)
+    resource = ConfigResource("topic", "orders", incremental_configs=[change])
+    admin.incremental_alter_configs([resource])[resource].result(LIMIT_S)
+    publisher = Client(node)
+    for value in VALUES[:40]:
+        publisher.store("site/7/temp", [value])
+    publisher.close()
+    write_transactions(node)
+    tier.wait_tiered(node, "orders", 100)
+    tier.wait_tiered(node, "fleet", 10)
+    until(lambda: manifests(store, "987654321"), "a manifest has the new config", LIMIT_S)
+    orders_id = topic_id(node, "orders")
+    node.stop()
+    copy = make_store("restore-copy")
+    shutil.copytree(store.root, copy.root, dirs_exist_ok=True)
+    return SimpleNamespace(node=node, store=store, copy=copy, orders_id=orders_id)
+
+
+@pytest.fixture
+def store(old, tmp_path):
+    copy = tier.DirectoryStore(tmp_path / "store")
+    shutil.copytree(old.copy.root, copy.root, dirs_exist_ok=True)
+    return copy
+
+
+@pytest.fixture
+def start(request, make_broker):
+    """A function that starts a new node on a store."""
+    nodes = []
+
+    def make(store, more=None):
+        nodes.append(make_broker(f"{request.node.name[5:45]}-{len(nodes)}", store.settings(more), restartable=True))
+        return nodes[-1]
+
+    yield make
+    for node in nodes:
+        node.stop()
+
+
+@pytest.fixture(scope="module")
+def restored(old, make_store, make_broker):
+    store = make_store("restore-new")
+    shutil.copytree(old.copy.root, store.root, dirs_exist_ok=True)
+    node = make_broker("restore-new", store.settings(), restartable=True)
+    tier.wait_degraded(node, "names another cluster")
+    # The node takes a block of producer ids that the old one has used.
+    transactional.Librdkafka(node.bootstrap, "early")
+    lines = restore(node).stdout.splitlines()
+    assert [line.split()[:2] for line in lines] == [["restored", f"topic={it}"] for it in ("fleet", "ledger", "orders")]
+    assert node.status()["degraded"] == []
+    yield node
+    node.stop()
+
+
+def test_a_topic_keeps_its_id_configs_and_offsets_and_continues_above_the_gap(old, restored, tmp_path):
+    assert topic_id(restored, "orders") == old.orders_id
+    admin, resource = AdminClient(restored.librdkafka()), ConfigResource("topic", "orders")
+    assert admin.describe_configs([resource])[resource].result(LIMIT_S)["retention.ms"].value == "987654321"
+    first, empty = tier.status(restored, "orders")
+    end = first.tier_end
+    assert end >= 100 and (first.log_start, first.local_start) == (0, end + GAP)
+    assert (empty.log_start, empty.local_start, empty.tier_bytes) == (GAP, GAP, 0)
+    assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end])
+
+    more = tier.numbered(60, first=1000)
+    tier.produce(restored, "orders", more)
+    tier.produce(restored, "orders", more, partition=1)
+    tier.wait_dropped(restored, "orders", end + GAP + 1)
+    tier.wait_dropped(restored, "orders", GAP + 1, partition=1)
+    restored.restart()
+    assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end]) + rows(more, end + GAP) + rows(more, GAP, 1)
+
+
+def test_read_committed_skips_aborted_records_and_passes_a_lost_marker(restored):
+    committed = [(0, f"committed {number}".ljust(7000)) for number in range(5)]
+    assert transactional.read(restored.bootstrap, "ledger", 1) == committed
+    assert transactional.read(restored.bootstrap, "ledger", 1, "read_uncommitted")[-1][1].startswith("cut")
+    # With the producer id of the cut transaction, a consumer would skip this one.
+    producer = transactional.Librdkafka(restored.bootstrap, "writer")
+    producer.write("ledger", [(0, "new")])
+    producer.commit()
+    transactional.expect(restored.bootstrap, "ledger", 1, [*committed, (0, "new")])
+
+
+def test_mqtt_routes_return_and_a_replay_crosses_the_gap(restored):
+    assert "site/+/temp" in route(restored, "list")
+    end, client = tier_end(restored, "fleet"), Client(restored)
+    client.store("site/8/temp", [b"new"])
+    client.subscribe("$replay/earliest/site/+/temp")
+    assert client.payloads_until(b"new") == VALUES[:end]
+    client.close()
+    assert tier.consume(restored, "fleet", 1, end + GAP) == [b"new"]
+
+
+def test_a_repeated_restore_changes_nothing(restored):
+    routes = route(restored, "list")
+    outcomes = [json.loads(line) for line in restore(restored, "--json").stdout.splitlines()]
+    assert [it["topic"] for it in outcomes if not it["restored"]] == ["fleet", "ledger", "orders"]
+    assert route(restored, "list") == routes
+
+
+def test_a_name_clash_or_an_unknown_name_changes_nothing_and_others_can_be_selected(store, start):
+    node, before = start(store), {key: store.get(key) for key in store.objects()}
+    tier.create_topic(node, "orders", config={})
+    error = restore(node, code=1).stderr
+    assert "orders" in error and "nothing was changed" in error
+    assert "no topic named nowhere" in restore(node, "--topic", "ledger", "--topic", "nowhere", code=1).stderr
+    assert {key: store.get(key) for key in store.objects()} == before
+    assert topic_names(node) == {"orders"} and "site" not in route(node, "list")
+
+    assert restore(node, "--topic", "ledger").stdout.startswith("restored topic=ledger")
+    assert topic_names(node) == {"orders", "ledger"} and "site" not in route(node, "list")
+    admin = AdminClient(node.librdkafka())
+    admin.delete_topics(["orders"])["orders"].result(LIMIT_S)
+    assert [line.split()[0] for line in restore(node).stdout.splitlines()] == ["restored", "present", "restored"]
+    assert tier.consume(node, "orders", 100) == VALUES[:100]
+
+
+def test_a_store_that_is_down_or_tiering_that_is_off_is_an_error(store, start):
+    node = start(store)
+    store.stop()
+    assert "the store failed" in restore(node, code=1).stderr
+    store.start()
+    off = start(store, {"remote.log.storage.system.enable": "false"})
+    assert "remote.log.storage.system.enable" in restore(off, code=1).stderr
+
+
+def test_packs_stand_in_for_a_damaged_manifest_and_a_nameless_topic_is_left_alone(store, start):
+    damaged = max(key for key in manifests(store, "orders") if "/0/" in key)
+    nameless = manifests(store, "ledger")
+    for key in (damaged, *nameless):
+        store.put(key, b"rubbish, and more of it")
+    prefix = nameless[0].rsplit("/", 2)[0]
+    before, node = store.objects(prefix), start(store)
+    warnings = restore(node).stderr
+    assert f"damage {damaged}" in warnings and f"skipped {prefix}/" in warnings
+    until(lambda: damaged not in store.objects(), "the sweep has run", LIMIT_S)
+    assert tier.consume(node, "orders", 100) == VALUES[:100]
+    assert topic_names(node) == {"orders", "fleet"} and store.objects(prefix) == before
+
+
+def test_of_two_topics_with_one_name_the_newer_returns_and_a_second_restore_jumps_further(store, start, tmp_path):
+    first = start(store)
+    restore(first, "--topic", "fleet")
+    base = tier.status(first, "fleet")[0].local_start
+    # The store keeps the older topic of this name, as after a deletion during an outage.
+    tier.create_topic(first, "orders")
+    newer = tier.numbered(60, first=5000)
+    tier.produce(first, "orders", newer)
+    tier.wait_tiered(first, "orders", 30)
+    first.kill()
+
+    second = start(store)
+    assert "an older topic named orders" in restore(second).stderr
+    assert read_all(second, "orders", tmp_path) == rows(newer[: tier_end(second, "orders")])
+    assert tier.status(second, "fleet")[0].local_start == base + GAP
+    assert "an older topic named orders" in restore(second).stderr
+
+
+def test_the_old_cluster_that_returns_writes_and_deletes_nothing(old, start):
+    new = start(old.store)
+    restore(new)
+    end = tier_end(new, "orders")
+    new.stop()
+    before = {key: old.store.get(key) for key in old.store.objects()}
+
+    node = old.node.start()
+    tier.wait_degraded(node, "names another cluster")
+    tier.produce(node, "orders", tier.numbered(60))
+    admin = AdminClient(node.librdkafka())
+    admin.delete_topics(["ledger"])["ledger"].result(LIMIT_S)
+    checks = node.metric("mainstem_tier_requests_total", op="get", result="ok")
+    until(lambda: node.metric("mainstem_tier_requests_total", op="get", result="ok") > checks + 3, "rounds", LIMIT_S)
+    assert "another cluster has continued" in restore(node, code=1).stderr
+    node.stop()
+    assert {key: old.store.get(key) for key in old.store.objects()} == before
+    assert tier.consume(new.start(), "orders", end) == VALUES[:end]
+
+
+def test_a_restore_needs_alter_on_the_cluster_and_is_audited(store, make_secured):
+    node = make_secured("restore-secured", store.settings())
+    password = node.add_user("viewer")
+    node.allow("User:viewer", "describe", "--cluster")
+    headers = {**basic("viewer", password), "Content-Type": "application/json"}
+    assert node.request("POST", "/tier/restore", headers, b"{}")[0] == 403
+    assert node.request("GET", "/tier/restore/status", headers)[0] == 404
+    node.cli("tier", "restore", "--topic", "orders")
+    node.audited(operation="take-over-store")
+    node.audited(operation="restore-topic", resource="topic orders")
+    node.stop()
+
+
+@pytest.mark.long
+def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
+    s3_server, make_cluster, end_cluster, start, tmp_path
+):
+    store = tier.S3Store(s3_server, "restore")
+    lost = make_cluster("restore-lost", 3, store.settings())
+    config = {**tier.TOPIC, "segment.bytes": "1500000", "min.insync.replicas": "2"}
+    lost.create_topic("events", 3, config=config)
+    written = [tier.numbered(2000, first=10_000 * partition, size=2000) for partition in range(3)]
+    for partition, values in enumerate(written):
+        tier.produce(lost, "events", values, partition, **{"batch.size": 100_000})
+    for partition in range(3):
+        tier.wait_dropped(lost.nodes[1], "events", 1000, partition)
+    lost.kill()
+    for node in lost.nodes.values():
+        shutil.rmtree(node.data_dir)
+
+    new = make_cluster("restore-found", 3, store.settings())
+    with ThreadPoolExecutor() as pool:
+        both = list(pool.map(restore, (new.nodes[1], new.nodes[2])))
+    assert all("topic=events partitions=3 replicas=3" in done.stdout for done in both)
+    assert all(node.metric("mainstem_tier_up") == 1 for node in new.nodes.values())
+    ends = [row.tier_end for row in tier.status(new.nodes[1], "events")]
+    expected = [row for index, end in enumerate(ends) for row in rows(written[index][:end], partition=index)]
+    assert min(ends) >= 1000
+    for kind in (Confluent, Java):
+        assert read_all(new, "events", tmp_path, kind) == expected
+    client = Client(new.nodes[3])
+    client.subscribe("$replay/earliest/events/#")
+    replayed = client.payloads(len(expected))
+    client.close()
+    assert sorted(replayed, key=lambda value: int(value[:9]) // 10_000) == [value for _, _, value in expected]
+
+    more = tier.numbered(1000, first=90_000, size=2000)
+    tier.produce(new, "events", more, **{"batch.size": 100_000})
+    tier.wait_dropped(new.nodes[1], "events", ends[0] + GAP + 1)
+    assert read_all(new, "events", tmp_path) == sorted(expected + rows(more, ends[0] + GAP))
+    assert all(node.status()["degraded"] == [] for node in new.nodes.values())
+    end_cluster(new)
+
+    alone = start(store)
+    assert "lowered the replication factor from 3" in restore(alone).stderr
+    tier.produce(alone, "events", [b"last"])
+    tiered = tier_end(alone, "events") - ends[0] - GAP
+    assert tier.consume(alone, "events", ends[0] + tiered + 1) == [*written[0][: ends[0]], *more[:tiered], b"last"]
