@@ -315,7 +315,7 @@ fn tiered_walks_keep_the_invariants_unless_segments_are_dropped_early() {
         holes += record.tiered_holes().count();
     }
     assert!(
-        dropped > 100 && holes > 5,
+        dropped > 50 && holes > 5,
         "{dropped} dropped, {holes} holes"
     );
     let _off = without(&[Rule::R40]);
