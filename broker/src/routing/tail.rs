@@ -26,6 +26,8 @@ use crate::core::Core;
 
 /// Bytes of records that a tail keeps for those who are a little behind.
 const TAIL_BYTES_MAX: usize = 2 << 20;
+/// About how much all tails of a gateway keep together. It may follow every partition of the cluster.
+const GATEWAY_TAILS_BYTES_MAX: usize = 512 << 20;
 /// The pause before a leader is looked for again.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often a tail that nothing happens to looks whether somebody still reads it.
@@ -202,6 +204,10 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
             },
             Err(_) => {}
         }
+        if core.is_gateway() {
+            let share = GATEWAY_TAILS_BYTES_MAX / tails.tails.lock().len().max(1);
+            tail.state.lock().trim(share, 0);
+        }
         // Whoever asked for it first may wait until it is known.
         if core.env.now().saturating_sub(looked) >= IDLE {
             if tails.end_if_unread(&tail) {
@@ -302,13 +308,8 @@ impl Tail {
                     chunks.push_back((from.max(reported.log_start), answer.next, answer.batches));
                 }
             }
-            while *bytes > TAIL_BYTES_MAX
-                && chunks.len() > 1
-                && let Some((_, _, oldest)) = chunks.pop_front()
-            {
-                *bytes -= oldest.len();
-            }
             *ends = Some(reported);
+            state.trim(TAIL_BYTES_MAX, 1);
         }
         for (_, notify) in &self.subscribers.lock().list {
             notify.notify_one();
@@ -319,6 +320,16 @@ impl Tail {
 // === impl State ===
 
 impl State {
+    /// Drops the oldest chunks until the rest fits, or only `chunks_min` are left.
+    fn trim(&mut self, bytes_max: usize, chunks_min: usize) {
+        while self.bytes > bytes_max
+            && self.chunks.len() > chunks_min
+            && let Some((_, _, oldest)) = self.chunks.pop_front()
+        {
+            self.bytes -= oldest.len();
+        }
+    }
+
     /// The place of the chunk that holds `offset`.
     fn position(&self, offset: Offset) -> Option<usize> {
         let at = self.chunks.partition_point(|(_, next, _)| *next <= offset);

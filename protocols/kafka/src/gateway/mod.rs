@@ -15,6 +15,7 @@
 
 mod order;
 mod produce;
+mod ranks;
 mod split;
 mod upstream;
 
@@ -93,7 +94,7 @@ async fn serve_relayed<R: Relayed>(job: &Job<'_>, body: Bytes) -> Result<Served,
 /// Sends all parts before it awaits the first response, so that the brokers work at the same time.
 async fn scatter<R: Relayed>(job: &Job<'_>, request: R) -> Result<R::Response, End> {
     let call = job.call;
-    let mut sent = Vec::new();
+    let (ranks, mut sent) = (request.ranks(), Vec::new());
     for (broker, part) in request.split(call) {
         let body = encode_body(call.version, &part)?;
         let channel = job.upstreams.channel(call, broker, Traffic::Control).await;
@@ -102,6 +103,7 @@ async fn scatter<R: Relayed>(job: &Job<'_>, request: R) -> Result<R::Response, E
         }
         sent.push((channel, body));
     }
+    let is_split = sent.len() > 1;
     let mut merged: Option<R::Response> = None;
     for (channel, body) in sent {
         let frame = match &channel {
@@ -124,7 +126,11 @@ async fn scatter<R: Relayed>(job: &Job<'_>, request: R) -> Result<R::Response, E
             None => merged = Some(part),
         }
     }
-    Ok(merged.unwrap_or_default())
+    let mut merged = merged.unwrap_or_default();
+    if is_split {
+        R::sort(&mut merged, &ranks);
+    }
+    Ok(merged)
 }
 
 /// The response to a part that no broker has responded to.

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, pin::pin, sync::Arc};
 use bytes::Bytes;
 use kafka_protocol::{
     messages::{
-        ProduceRequest, ProduceResponse,
+        ProduceRequest, ProduceResponse, TopicName,
         produce_request::TopicProduceData,
         produce_response::{PartitionProduceResponse, TopicProduceResponse},
     },
@@ -14,11 +14,14 @@ use kafka_protocol::{
 };
 use mainstem_broker::{Channel, ErrorCode, TopicRef, Traffic, security::Rate};
 use mainstem_record::{BatchHeader, BrokerId, PartitionIndex, TopicId};
+use uuid::Uuid;
 
 use super::{
     Job, decode_response, encode_body,
     order::{Batch, ProduceOrder, Way},
-    own_frame, upstream,
+    own_frame,
+    ranks::{Name, Ranks},
+    upstream,
 };
 use crate::{
     connection::{Answer, End, Outcome, Served},
@@ -49,6 +52,7 @@ struct Pending {
     version: i16,
     correlation: i32,
     is_acknowledged: bool,
+    ranks: Ranks,
     parts: Vec<(Part, Source)>,
 }
 
@@ -76,7 +80,11 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
         // The gateway must learn of an error, because it reports it by closing the connection.
         request.acks = 1;
     }
-    let mut routed = Vec::new();
+    let (mut ranks, mut routed) = (Ranks::default(), Vec::new());
+    for topic in &request.topic_data {
+        let indexes = topic.partition_data.iter().map(|data| data.index);
+        ranks.add(&name_of(&topic.name, topic.topic_id), indexes);
+    }
     for (leader, part) in split(call, std::mem::take(&mut request.topic_data)).await {
         let channel = job.upstreams.channel(call, leader, Traffic::Records).await;
         let way = Way::of(channel.as_ref());
@@ -108,8 +116,17 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
         version: call.version,
         correlation: job.correlation,
         is_acknowledged,
+        ranks,
         parts,
     })
+}
+
+/// Each version has one of the two.
+fn name_of(name: &TopicName, id: Uuid) -> Name {
+    match id.is_nil() {
+        true => Name::from(&name.0),
+        false => Name::Id(id),
+    }
 }
 
 /// Groups the batches by their leaders.
@@ -187,7 +204,7 @@ impl Pending {
                 }
             }
             for topic in responses {
-                let key = (topic.name.clone(), topic.topic_id);
+                let key = name_of(&topic.name, topic.topic_id);
                 let place = *places.entry(key).or_insert(topics.len());
                 match topics.get_mut(place) {
                     Some(known) => known.partition_responses.extend(topic.partition_responses),
@@ -197,6 +214,13 @@ impl Pending {
         }
         if !self.is_acknowledged {
             return first_error(&topics).map_or(Ok(Outcome::Silent), Err);
+        }
+        let (ranks, name) = (&self.ranks, |it: &TopicProduceResponse| {
+            name_of(&it.name, it.topic_id)
+        });
+        ranks.sort(&mut topics, name);
+        for topic in &mut topics {
+            ranks.sort_partitions(&name(topic), &mut topic.partition_responses, |it| it.index);
         }
         let response = ProduceResponse::default()
             .with_responses(topics)

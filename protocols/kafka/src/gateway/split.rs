@@ -9,6 +9,7 @@ use kafka_protocol::{
 use mainstem_broker::{ErrorCode, TopicRef};
 use mainstem_record::{BrokerId, PartitionIndex};
 
+use super::ranks::{Name, Ranks};
 use crate::context::Call;
 
 /// The first version of OffsetFetch that names several groups (KIP-709).
@@ -26,6 +27,14 @@ pub(crate) trait Relayed: Request<Response: Default + Send> + Send + Sync + 'sta
 
     /// Adds the response to a further part. A request with one part needs none.
     fn merge(_merged: &mut Self::Response, _part: Self::Response) {}
+
+    /// The order of its items.
+    fn ranks(&self) -> Ranks {
+        Ranks::default()
+    }
+
+    /// Puts the results of several parts into that order.
+    fn sort(_merged: &mut Self::Response, _ranks: &Ranks) {}
 
     /// The response to a part that no broker has responded to, unless the gateway's own handler
     /// gives the right one.
@@ -115,9 +124,10 @@ to_coordinator! {
     EndTxnRequest: transaction(transactional_id);
 }
 
-/// Requests with a list of keys: the kind of coordinator, that list, and the list of results.
+/// Requests with a list of keys: the kind of coordinator, that list, the list of results, and
+/// the key of one.
 macro_rules! to_coordinators {
-    ($($request:ident: $coordinator:ident($keys:ident) -> $results:ident;)*) => {$(
+    ($($request:ident: $coordinator:ident($keys:ident) -> $results:ident . $key:ident;)*) => {$(
         impl Relayed for m::$request {
             fn split(self, call: &Call<'_>) -> Parts<Self> {
                 deal(self, |it| &mut it.$keys, |key| [($coordinator(call, &key), key)])
@@ -125,21 +135,28 @@ macro_rules! to_coordinators {
             fn merge(merged: &mut Self::Response, part: Self::Response) {
                 merged.$results.extend(part.$results);
             }
+            fn ranks(&self) -> Ranks {
+                Ranks::of(self.$keys.iter().map(|key| &key.0))
+            }
+            fn sort(merged: &mut Self::Response, ranks: &Ranks) {
+                ranks.sort(&mut merged.$results, |it| Name::from(&it.$key.0));
+            }
             set_throttle!();
         }
     )*};
 }
 
 to_coordinators! {
-    DescribeGroupsRequest: group(groups) -> groups;
-    ConsumerGroupDescribeRequest: group(group_ids) -> groups;
-    DeleteGroupsRequest: group(groups_names) -> results;
-    DescribeTransactionsRequest: transaction(transactional_ids) -> transaction_states;
+    DescribeGroupsRequest: group(groups) -> groups.group_id;
+    ConsumerGroupDescribeRequest: group(group_ids) -> groups.group_id;
+    DeleteGroupsRequest: group(groups_names) -> results.group_id;
+    DescribeTransactionsRequest: transaction(transactional_ids) -> transaction_states.transactional_id;
 }
 
-/// Requests with partitions by topic: a topic's name and partitions, and a partition's index.
+/// Requests with partitions by topic: a topic's name and partitions, a partition's index, and the
+/// index of its result.
 macro_rules! to_leaders {
-    ($($request:ident: $name:ident, $partitions:ident $(. $index:ident)?;)*) => {$(
+    ($($request:ident: $name:ident, $partitions:ident $(. $index:ident)? -> $result:ident;)*) => {$(
         impl Relayed for m::$request {
             fn split(self, call: &Call<'_>) -> Parts<Self> {
                 deal(self, |it| &mut it.topics, |topic| {
@@ -154,16 +171,31 @@ macro_rules! to_leaders {
                     known.partitions.extend(topic.partitions);
                 });
             }
+            fn ranks(&self) -> Ranks {
+                let mut ranks = Ranks::default();
+                for topic in &self.topics {
+                    let indexes = topic.$partitions.iter().cloned().map(|it| it $(.$index)?);
+                    ranks.add(&Name::from(&topic.$name.0), indexes);
+                }
+                ranks
+            }
+            fn sort(merged: &mut Self::Response, ranks: &Ranks) {
+                ranks.sort(&mut merged.topics, |it| Name::from(&it.$name.0));
+                for topic in &mut merged.topics {
+                    let name = Name::from(&topic.$name.0);
+                    ranks.sort_partitions(&name, &mut topic.partitions, |it| it.$result);
+                }
+            }
             set_throttle!();
         }
     )*};
 }
 
 to_leaders! {
-    ListOffsetsRequest: name, partitions.partition_index;
-    OffsetForLeaderEpochRequest: topic, partitions.partition;
-    DeleteRecordsRequest: name, partitions.partition_index;
-    DescribeProducersRequest: name, partition_indexes;
+    ListOffsetsRequest: name, partitions.partition_index -> partition_index;
+    OffsetForLeaderEpochRequest: topic, partitions.partition -> partition;
+    DeleteRecordsRequest: name, partitions.partition_index -> partition_index;
+    DescribeProducersRequest: name, partition_indexes -> partition_index;
 }
 
 /// Listings, which clients request from every node that they know: the list of results, and the key
@@ -236,6 +268,14 @@ impl Relayed for m::OffsetFetchRequest {
 
     fn merge(merged: &mut Self::Response, part: Self::Response) {
         merged.groups.extend(part.groups);
+    }
+
+    fn ranks(&self) -> Ranks {
+        Ranks::of(self.groups.iter().map(|it| &it.group_id.0))
+    }
+
+    fn sort(merged: &mut Self::Response, ranks: &Ranks) {
+        ranks.sort(&mut merged.groups, |it| Name::from(&it.group_id.0));
     }
 
     set_throttle!();
