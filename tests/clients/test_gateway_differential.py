@@ -1,0 +1,46 @@
+"""A gateway answers every API in its oldest and newest version as Apache Kafka does, but for the known differences."""
+
+import pytest
+
+import differential
+from differential import answers
+from differential.cases import SCENARIOS
+from differential.session import Session
+from harness.gateways import Gateways
+from harness.wait import until
+
+KAFKA = answers.recorded()
+# What a gateway reports differently from a broker.
+OF_GATEWAYS = [
+    answers.Explanation(["*"], ["brokers/1=absent", "brokers/101", "*_id=101", "*_nodes=[[]101]"]),
+    answers.Explanation(["DescribeQuorum *"], ["observers/0"]),
+    answers.Explanation(["ListConfigResources *"], ["config_resources/1=absent", "config_resources/1 again=absent"]),
+    answers.Explanation(["DescribeLogDirs *"], ["topics/dirs=absent"]),
+    # Like any node, it has the configs of its own id only.
+    answers.Explanation(["DescribeConfigs *"], ["results/1/error_code=INVALID_REQUEST"]),
+]
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def nodes(make_cluster):
+    settings = {key: value for key, value in differential.SETTINGS.items() if key != "node.id"}
+    cluster = make_cluster("gateway-differential", 1, settings)
+    with Gateways(cluster) as gateways:
+        yield cluster.nodes[1], gateways.add()
+    cluster.kill()
+
+
+@pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name != "alter_broker_configs"])
+def test_every_difference_is_explained(nodes, scenario):
+    def settle():
+        wanted = max(node.status()["metadata"]["applied"] for node in nodes)
+        until(lambda: all(node.status()["metadata"]["applied"] >= wanted for node in nodes), "one image")
+
+    session = Session(nodes[1].ports["kafka"], settle)
+    SCENARIOS[scenario](session)
+    listed, kafka = [*answers.explanations(), *OF_GATEWAYS], KAFKA[scenario]
+    found = (one for case in kafka for one in answers.differences(case, kafka[case], session.answers[case]))
+    unexplained = [str(one) for one in found if not any(row.matches(one) for row in listed)]
+    if unexplained:
+        pytest.fail("\n".join(unexplained), pytrace=False)

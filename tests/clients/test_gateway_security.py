@@ -1,0 +1,116 @@
+"""Kafka clients log in at a gateway, and the ACLs of their user hold for what it serves and what it relays."""
+
+import pytest
+from confluent_kafka import Consumer, Producer
+
+from differential.batches import batch
+from differential.cases.shapes import committing, joining, named, position, records
+from harness import tier
+from harness.gateways import Gateways
+from harness.kafka_connection import KafkaConnection, errors, logged_in, values
+from harness.secured_cluster import KafkaLogin, SecuredCluster
+from harness.wait import until
+
+LIMIT_S = 60
+USER, PASSWORD = "alice", "a password of alice"
+TOPIC_DENIED, GROUP_DENIED, CLUSTER_DENIED, TRANSACTION_DENIED, LOGIN_FAILED = 29, 30, 31, 53, 58
+pytestmark = pytest.mark.timeout(240)
+
+
+@pytest.fixture(scope="module")
+def gateways(request):
+    """Alice may use the topic and the group `open`, and nothing called `closed`."""
+    cluster = SecuredCluster(request.session.directory / "gateway-security", 1, {"group.initial.rebalance.delay.ms": 0})
+    request.session.clusters.append(cluster)
+    broker = cluster.start().nodes[1]
+    broker.add_user(USER, PASSWORD)
+    broker.allow(f"User:{USER}", "read,write", "--topic", "open")
+    broker.allow(f"User:{USER}", "read", "--group", "open")
+    with Gateways(cluster) as gateways:
+        gateways.add()
+        for topic in ("open", "closed"):
+            tier.create_topic(gateways, topic, 1, {}, 1)
+            tier.produce(gateways, topic, [topic.encode()])
+        yield gateways
+    cluster.kill()
+
+
+@pytest.fixture
+def alice(gateways):
+    with KafkaLogin(gateways.nodes[0], USER, PASSWORD) as connection:
+        assert connection.code == 0
+        yield connection
+
+
+def test_a_user_produces_and_consumes_in_a_group_over_tls(gateways):
+    settings = gateways.nodes[0].librdkafka(USER, PASSWORD)
+    producer = Producer({**settings, "enable.idempotence": True})
+    producer.produce("open", b"from alice")
+    assert producer.flush(LIMIT_S) == 0
+    consumer = Consumer({**settings, "group.id": "open", "auto.offset.reset": "earliest"})
+    consumer.subscribe(["open"])
+    assert [message.value() for message in consumer.consume(2, LIMIT_S)] == [b"open", b"from alice"]
+    assert [one.offset for one in consumer.commit(asynchronous=False)] == [2]
+    consumer.close()
+
+
+def test_each_listener_is_told_its_own_address_of_the_gateway(gateways, alice):
+    gateway = gateways.nodes[0]
+    with logged_in(gateway) as plain:
+        for connection, listener in ((alice, "kafka"), (plain, "sasl")):
+            assert list(values(connection.call("Metadata v12", topics=[]), "port")) == [gateway.ports[listener]]
+            assert connection.call("FindCoordinator v3", key="open")["port"] == gateway.ports[listener]
+
+
+@pytest.mark.parametrize(
+    ("what", "fields", "code"),
+    [
+        ("Metadata v12", {"topics": named("closed")}, TOPIC_DENIED),
+        ("Fetch v12", position("closed"), TOPIC_DENIED),
+        ("Produce v9", records("closed", batch()), TOPIC_DENIED),
+        ("Produce v9", records("absent", batch()), TOPIC_DENIED),
+        ("ListOffsets v7", {"topics": [{"name": "closed", "partitions": [{"timestamp": -1}]}]}, TOPIC_DENIED),
+        ("DeleteRecords v2", {"topics": [{"name": "open", "partitions": [{"offset": 1}]}]}, TOPIC_DENIED),
+        ("JoinGroup v5", joining("closed"), GROUP_DENIED),
+        ("OffsetCommit v8", committing("open", "closed"), TOPIC_DENIED),
+        ("InitProducerId v1", {"transactional_id": "closed", "transaction_timeout_ms": 1000}, TRANSACTION_DENIED),
+        ("DescribeLogDirs v4", {"topics": None}, CLUSTER_DENIED),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_denial_is_returned_and_counted_once(gateways, alice, what, fields, code):
+    def denials():
+        return sum(node.metric("mainstem_denied_total") for node in [*gateways.nodes, *gateways.cluster.running()])
+
+    before = denials()
+    assert errors(alice.call(what, **fields)) == {code}
+    assert denials() == before + 1
+
+
+def test_the_broker_audits_a_relayed_denial_with_the_clients_principal(gateways, alice):
+    assert errors(alice.call("Heartbeat v4", group_id="audited")) == {GROUP_DENIED}
+    gateways.cluster.nodes[1].audited(event="denied", principal=f"User:{USER}", resource="group audited")
+
+
+def test_listings_show_only_what_the_user_may_see(gateways, alice):
+    with logged_in(gateways.nodes[0]) as admin:
+        fields = committing("closed", "closed") | {"generation_id_or_member_epoch": -1}
+        assert not errors(admin.call("OffsetCommit v8", **fields))
+        assert "closed" in values(admin.call("ListGroups v4"), "group_id")
+    listed = alice.call("ListGroups v4")
+    assert not errors(listed) and "closed" not in values(listed, "group_id")
+
+
+def test_a_wrong_password_and_an_anonymous_client_get_nothing(gateways):
+    with KafkaLogin(gateways.nodes[0], USER, "wrong") as stranger:
+        assert stranger.code == LOGIN_FAILED
+    with KafkaConnection(gateways.nodes[0].ports["anonymous"]) as anonymous:
+        assert errors(anonymous.call("Produce v9", **records("open", batch()))) == {TOPIC_DENIED}
+
+
+def test_a_changed_acl_reaches_a_channel_that_is_open(gateways, alice):
+    broker, rule = gateways.cluster.nodes[1], (f"User:{USER}", "write", "--topic", "closed")
+    fields = records("closed", batch())
+    for change, wanted in ((broker.allow, set()), (broker.revoke, {TOPIC_DENIED})):
+        change(*rule)
+        until(lambda it=wanted: errors(alice.call("Produce v9", **fields)) == it, "the ACL", LIMIT_S)
