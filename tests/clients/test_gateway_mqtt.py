@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from harness import tier
 from harness.device import V5, V311, Device
@@ -95,6 +96,37 @@ def test_a_new_gateway_has_the_retained_messages_and_the_history(gateways, devic
     assert replaying.subscribe("$replay/earliest/past/a", qos=1) == [1]
     replaying.expect_payloads(*payloads(10))
     fresh.stop()
+
+
+def test_a_session_that_resumes_at_a_new_gateway_gets_only_the_qos_0_that_follows(gateways, device):
+    publisher = device(gateways.nodes[0])
+    client = device(gateways.nodes[0], "returning", clean=False, expiry=600)
+    client.subscribe("cold/#")
+    client.stop()
+    publisher.publish("cold/a", b"offline", qos=0)
+    assert publisher.publish("cold/a", b"kept") == 0
+    fresh = gateways.add()
+    client = device(fresh, "returning", clean=False, expiry=600)
+    publisher.publish("cold/a", b"online", qos=0)
+    client.expect_payloads(b"kept", b"online")
+    client.stop()
+    fresh.stop()
+
+
+def test_records_from_before_a_topic_was_exposed_stay_hidden(gateways, device):
+    cluster = gateways.cluster
+    cluster.create_topic("hidden", 1, config={"mqtt.access": "none"})
+    client = device(gateways.nodes[0], "curious", clean=False, expiry=600)
+    client.subscribe("hidden/#")
+    client.stop()
+    # The second gateway has never followed the partition.
+    client = device(gateways.nodes[1], "curious", clean=False, expiry=600)
+    tier.produce(cluster, "hidden", [b"secret"])
+    admin, entry = cluster.admin(), ConfigEntry("mqtt.access", "both", incremental_operation=AlterConfigOpType.SET)
+    resource = ConfigResource("topic", "hidden", incremental_configs=[entry])
+    admin.incremental_alter_configs([resource])[resource].result(LIMIT_S)
+    until(lambda: tier.produce(cluster, "hidden", [b"shown"]) or client.received, "the topic is delivered", LIMIT_S)
+    assert {message.payload for message in client.settled()} == {b"shown"}
 
 
 def test_wills_and_sessions_outlive_a_gateway_that_never_returns(gateways, device):

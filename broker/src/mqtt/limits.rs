@@ -200,6 +200,9 @@ pub(crate) const SHARE_READS_AT_ONCE: usize = 64;
 /// How long a SUBACK waits for the coordinator of a share group: longer than a failover takes.
 pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
 
+/// How long a CONNACK waits for the ends of a resumed session's partitions that have no replica here.
+pub(crate) const FEED_RESUME_WAIT: Duration = Duration::from_secs(1);
+
 /// How long a CONNACK waits for a resumed session to join its share groups again.
 pub(crate) const SHARE_RESUME_WAIT: Duration = Duration::from_secs(1);
 

@@ -18,9 +18,11 @@ use crate::{
         ConnectError, ConnectRequest, Connected, Disconnect, PublishError, Will,
         delivery::partitions_of,
         hub::Hub,
+        limits::FEED_RESUME_WAIT,
         rules::{Standing, User},
         topic,
     },
+    routing::Leader,
     security::UserId,
 };
 
@@ -180,6 +182,7 @@ impl Hub {
                 true => Handover::NotAsked,
                 false => Handover::Ready,
             };
+            state.deferred.clear();
             state.online = true;
             state.epoch
         };
@@ -202,6 +205,9 @@ impl Hub {
         let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound.keys().copied().collect();
         inbound_qos2.sort_unstable();
         self.attach_feeds(entry);
+        if !entry.state.lock().deferred.is_empty() {
+            Box::pin(self.attach_deferred(entry)).await;
+        }
         // The rules may have changed before the session was listed as online.
         if self.rules.is_some() {
             Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
@@ -317,6 +323,27 @@ impl Hub {
         entry.notify.notify_one();
     }
 
+    /// Gives the leaders of deferred partitions a moment to report their ends. QoS 0 is delivered from
+    /// there, so the client would miss what is published between its CONNACK and the answer.
+    async fn attach_deferred(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let deferred: Vec<PartitionId> = entry.state.lock().deferred.keys().copied().collect();
+        let opening = async {
+            for id in &deferred {
+                if matches!(self.core.leader(*id), Leader::At(_)) {
+                    // A partition that is still not open gets its feed when it is.
+                    let _ = self.core.reader_when_open(*id).await;
+                }
+            }
+        };
+        let _ = self.core.env.timeout(FEED_RESUME_WAIT, opening).await;
+        let image = self.core.image();
+        for of_topic in deferred.chunk_by(|one, next| one.topic == next.topic) {
+            if let Some(topic) = image.topic_by_id(of_topic[0].topic) {
+                self.add_feeds(entry, &image, topic, StartAt::Resumed);
+            }
+        }
+    }
+
     /// Makes the session follow a topic that it wants and does not follow yet.
     pub(crate) fn add_feeds(
         self: &Arc<Self>,
@@ -378,18 +405,24 @@ impl Hub {
         (partition, left): (PartitionId, Offset),
         start: StartAt,
     ) {
-        let Ok(opened) = self.core.reader(partition) else {
-            return;
-        };
-        let Ok((position, interest)) = self.follow(topic, partition) else {
+        let opened = self.core.reader(partition).ok();
+        let followed = opened.and_then(|it| Some((it, self.follow(topic, partition).ok()?)));
+        let Some((opened, (position, interest))) = followed else {
+            let mut state = entry.state.lock();
+            if start != StartAt::Left && !state.inbox.has_feed(partition) {
+                let known = state.deferred.entry(partition).or_insert(start);
+                *known = start.max(*known);
+            }
             return;
         };
         let ends = opened.ends();
+        let mut state = entry.state.lock();
+        let deferred = state.deferred.remove(&partition);
+        let start = deferred.map_or(start, |deferred| deferred.max(start));
         let mode = match start {
             StartAt::Left | StartAt::Resumed => Mode::Behind(self.left_off(left, &ends)),
             StartAt::End => Mode::Live(ends.committed_end),
         };
-        let mut state = entry.state.lock();
         if state.online {
             let feed = Feed {
                 mode,

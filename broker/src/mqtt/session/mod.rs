@@ -150,6 +150,9 @@ pub(crate) struct State {
     pub(crate) inbox: Inbox,
     /// Where partitions without a feed go on: all of them while there is no connection.
     pub(crate) cursors: HashMap<PartitionId, Offset>,
+    /// How feeds are to begin that wait for their partition's end, which a node without a replica
+    /// has to ask for. Unless listed here, they begin as [`StartAt::Left`].
+    deferred: BTreeMap<PartitionId, StartAt>,
     /// The publishes of the present connection.
     appends: Option<Arc<Appends>>,
     /// What earlier connections have left.
@@ -270,6 +273,7 @@ impl State {
             publishes: 0,
             inbox: Inbox::new(limits),
             cursors: HashMap::new(),
+            deferred: BTreeMap::new(),
             appends: None,
             pending: None,
             handover: Handover::Ready,

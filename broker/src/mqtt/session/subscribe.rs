@@ -39,8 +39,8 @@ const NOT_AUTHORIZED: u8 = 0x87;
 const TOPIC_FILTER_INVALID: u8 = 0x8f;
 pub(super) const QUOTA_EXCEEDED: u8 = 0x97;
 
-/// Where a session begins in a partition that it did not follow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Where a session begins in a partition that it did not follow. A later variant skips more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StartAt {
     /// Where it left off, or where its subscriptions begin.
     Left,
