@@ -95,7 +95,7 @@ def test_the_stateful_set_gives_every_pod_the_same_cluster():
 def made(tmp_path):
     """scripts/cluster under way, with the output so far; ended like Ctrl-C does at the end."""
     out = tmp_path / "out"
-    environment = {**os.environ, "CLUSTER_DIR": str(tmp_path / "nodes"), "BROKER_BINARY": binary()}
+    environment = {**os.environ, "CLUSTER_DIR": str(tmp_path / "nodes"), "BROKER_BINARY": binary(), "GATEWAYS": "2"}
     with open(out, "wb") as file:
         running = subprocess.Popen(
             [str(ROOT / "scripts" / "cluster")],
@@ -140,11 +140,12 @@ def free(port):
 
 
 @pytest.mark.skipif(not free(9092), reason="port 9092, which `make cluster` takes, is in use")
-def test_make_cluster_starts_three_nodes_and_stops_all_of_them(made):
+def test_make_cluster_starts_brokers_and_gateways_and_stops_all_of_them(made):
     running, out, directory = made
     until(lambda: "Ctrl-C stops" in out.read_text(), lambda: out.read_text(), LIMIT_S)
     assert status()["brokers"] == "1,2,3"
-    assert len(nodes_of(directory)) == 3
+    until(lambda: status()["live_gateways"] == "4,5", status, LIMIT_S)
+    assert len(nodes_of(directory)) == 5
     running.send_signal(signal.SIGINT)
     assert running.wait(LIMIT_S) == 130, out.read_text()
     assert nodes_of(directory) == []
