@@ -12,6 +12,7 @@ use mainstem_metadata::{
 use mainstem_record::{
     EncodedRecord, Offset, PartitionId, PartitionIndex, SegmentId, TimestampMs, TopicId,
 };
+use mainstem_tier::Store;
 use uuid::Uuid;
 
 use super::{BrokerDeps, Core};
@@ -23,6 +24,15 @@ pub(crate) async fn start() -> (Arc<Core>, PartitionId, Partition) {
 
 /// With a tail cache of so many bytes.
 pub(crate) async fn start_with_cache(
+    tail_cache_bytes: usize,
+) -> (Arc<Core>, PartitionId, Partition) {
+    start_with(Config::default(), None, tail_cache_bytes).await
+}
+
+/// With this configuration, and this back end for tiered storage.
+pub(crate) async fn start_with(
+    config: Config,
+    tier_store: Option<Arc<dyn Store>>,
     tail_cache_bytes: usize,
 ) -> (Arc<Core>, PartitionId, Partition) {
     let env = Env::real().with_fs(Arc::new(MemFs::new()));
@@ -46,7 +56,7 @@ pub(crate) async fn start_with_cache(
         .expect("the log");
     let deps = BrokerDeps {
         env,
-        config: Arc::new(Config::default()),
+        config: Arc::new(config),
         metadata,
         log,
         log_events,
@@ -55,7 +65,7 @@ pub(crate) async fn start_with_cache(
         registry,
         listeners: Default::default(),
         directory_id: Uuid::from_u128(1),
-        tier_store: None,
+        tier_store,
     };
     let core = Core::start(deps).await.expect("the core");
     let new = NewTopic {
@@ -74,7 +84,7 @@ pub(crate) async fn start_with_cache(
     (core, id, partition)
 }
 
-async fn put(partition: &Partition) -> Offset {
+pub(crate) async fn put(partition: &Partition) -> Offset {
     let records = vec![(EncodedRecord::new(None, Some(b"x"), []), TimestampMs(1))];
     let append = Append::Records {
         records,

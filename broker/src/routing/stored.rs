@@ -275,6 +275,7 @@ impl Core {
     fn report_damage(&self, tier: &Tier, id: PartitionId, failure: &Failure) {
         tier.reads.note_damaged(failure.key, self.env.now());
         tier.metrics.damaged.inc();
+        self.report_tier_damage(failure.key);
         tracing::error!(
             partition = %self.partition_name(id), key = %failure.key, error = %failure.fault,
             "failed to read tiered records"

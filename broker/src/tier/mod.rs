@@ -8,7 +8,10 @@ mod health;
 mod open;
 mod producer_state;
 mod restore;
+mod retention;
 mod status;
+mod sweep;
+pub(crate) mod upload;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -39,6 +42,7 @@ pub(crate) struct Tier {
     /// `timed`, as callers take it.
     store: Arc<dyn Store>,
     pub(crate) metrics: TierMetrics,
+    pub(crate) uploads: upload::Uploads,
     health: Health,
     pub(crate) reads: StoreReads,
     restore: restore::LatestRestore,
@@ -92,6 +96,7 @@ impl Tier {
             store,
             timed,
             metrics,
+            uploads: upload::Uploads::new(&deps.env, &deps.config),
             health: Health::default(),
             restore: restore::LatestRestore::default(),
             degraded: Mutex::default(),

@@ -33,3 +33,4 @@ pub use controller::{Counts, NewPartitions, PlaceError};
 pub use host::{Lag, RollError};
 pub use repair::{TieredIndexes, TooFewCopies};
 pub use replication::{NotLed, Policies, Replication, ReplicationDeps, ReplicationError};
+pub use throttle::Throttle;

@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 /// How far ahead of its rate the throttle lets a burst go.
 const BURST: Duration = Duration::from_millis(100);
 
-/// Bounds the bytes per second of one kind of work: reads for followers that are not in sync, copies.
-pub(crate) struct Throttle {
+/// Bounds the bytes per second of one kind of work: reads for followers that are not in sync, copies,
+/// uploads.
+pub struct Throttle {
     env: Env,
     /// Bytes per second.
     rate: u64,
@@ -20,7 +21,8 @@ pub(crate) struct Throttle {
 // === impl Throttle ===
 
 impl Throttle {
-    pub(crate) fn new(env: &Env, rate: u64) -> Self {
+    /// Allows `rate` bytes per second.
+    pub fn new(env: &Env, rate: u64) -> Self {
         Self {
             env: env.clone(),
             rate: rate.max(1),
@@ -29,7 +31,7 @@ impl Throttle {
     }
 
     /// Takes `bytes`, which were read or are about to be; waits until that many more may be.
-    pub(crate) async fn take(&self, bytes: usize) {
+    pub async fn take(&self, bytes: usize) {
         let wait = {
             let now = self.env.now();
             let mut due = self.due.lock();

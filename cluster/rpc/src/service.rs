@@ -103,6 +103,8 @@ impl Service {
     pub const KAFKA_TUNNEL: Self = Self(DATA_FIRST + 14);
     /// Has a node check the object store once it has applied a restore.
     pub const TIER_RESTORE: Self = Self(DATA_FIRST + 19);
+    /// Notices to the leader of a tiered partition: a corrupt object, a disk that is low on space.
+    pub const TIER_UPLOAD: Self = Self(DATA_FIRST + 20);
 
     /// The lane that carries it.
     pub const fn lane(self) -> Lane {

@@ -166,6 +166,10 @@ impl Retained {
     pub(crate) async fn start(self: &Arc<Self>) {
         self.start_applying().await;
         self.recovered().await;
+        if let Some(tier) = self.core.tier() {
+            let reader = Arc::downgrade(self);
+            tier.uploads.set_local_reader(reader);
+        }
         self.spawn_until_stop(self.clone().watch_metadata());
         self.spawn_until_stop(self.clone().keep_sweeping());
     }

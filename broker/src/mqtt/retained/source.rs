@@ -27,6 +27,7 @@ use crate::{
         PublishError,
         limits::{APPLY_WAIT, RETRY_PAUSE},
     },
+    tier::upload::LocalReader,
 };
 
 /// The mark moves once it is this many records behind, which bounds the scan at a start.
@@ -348,6 +349,21 @@ impl Retained {
         };
         // The tasks go on, and report what fails.
         let _ = self.core.env.timeout(APPLY_WAIT, all).await;
+    }
+}
+
+impl LocalReader for Retained {
+    /// A new leader scans from the mark, and the last values are derived from their progress on.
+    fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
+        let source = self.sources.read().get(&id).cloned()?;
+        let mark = source.state.lock().mark;
+        if mark.is_some_and(|mark| mark < wanted) {
+            source.request_mark();
+        }
+        let progress = self
+            .is_last_value(id)
+            .then(|| source.progress.borrow().stable);
+        mark.into_iter().chain(progress).min()
     }
 }
 

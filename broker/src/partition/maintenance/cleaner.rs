@@ -165,7 +165,8 @@ impl Cleaner {
                 continue;
             };
             let config = self.core.topic_config(topic);
-            if !config.cleanup.compact || self.uncleanable.contains_key(&id) {
+            // A broker's default may ask for compaction of a tiered topic, which is never compacted.
+            if !config.cleanup.compact || topic.is_tiered() || self.uncleanable.contains_key(&id) {
                 continue;
             }
             let now = self.core.env.wall_ms();

@@ -98,6 +98,13 @@ fn check_rewind(partition: &PartitionRecord, base: Offset) -> Result<Offset, App
     Ok(end.or_else(|| Some(hole?.start)).unwrap_or(base))
 }
 
+impl PartitionRecord {
+    /// The tier end after [`TierChange::Rewind`] to `base`; `None` if that would be rejected.
+    pub fn tier_end_after_rewind(&self, base: Offset) -> Option<Offset> {
+        check_rewind(self, base).ok()
+    }
+}
+
 /// Whether a segment of the chain has readable records and has lost all its replicas since it was
 /// tiered. Repair does not replace them.
 fn is_only_in_store(partition: &PartitionRecord, segment: &SegmentRecord) -> bool {

@@ -57,18 +57,25 @@ impl Log {
                 let Some(labeller) = labels.labeller(partition.id()) else {
                     break;
                 };
-                made += usize::from(make(tools, segment, labeller).await);
+                made += usize::from(
+                    make(tools, segment, labeller, Some(SEALED_BYTES_PER_SECOND)).await,
+                );
             }
         }
         made
     }
 
-    /// Whether sealed segment `id` has its dictionary, or is not going to get one.
-    pub fn is_dictionary_settled(&self, partition: &Partition, id: SegmentId) -> bool {
-        let segment = partition.shared().segment(id);
-        let is_due = segment.is_some_and(|segment| needs_dictionary(&segment, self.tools()));
+    /// Builds the dictionary of sealed segment `id` at once, if it is to have one and has none. It is not
+    /// paced, so that an export keeps up with any producer. After a failure the segment has none.
+    pub async fn settle_dictionary(&self, partition: &Partition, id: SegmentId) {
+        let (tools, segment) = (self.tools(), partition.shared().segment(id));
+        let segment = segment.filter(|segment| needs_dictionary(segment, tools));
         let labeller = || self.labels()?.labeller(partition.id());
-        !is_due || labeller().is_none()
+        if let Some(segment) = segment
+            && let Some(labeller) = labeller()
+        {
+            make(tools, segment, labeller, None).await;
+        }
     }
 }
 
@@ -88,7 +95,12 @@ fn needs_dictionary(segment: &Segment, tools: &Tools) -> bool {
 
 /// Whether a dictionary was made. A failure is logged and tried again later: it costs reads, no
 /// records.
-async fn make(tools: &Tools, segment: Arc<Segment>, labeller: Box<dyn Labeller>) -> bool {
+async fn make(
+    tools: &Tools,
+    segment: Arc<Segment>,
+    labeller: Box<dyn Labeller>,
+    bytes_per_second: Option<u64>,
+) -> bool {
     let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
     let decompressed_bytes_max = tools.options.decompressed_bytes_max;
     let opened = tools
@@ -116,6 +128,10 @@ async fn make(tools: &Tools, segment: Arc<Segment>, labeller: Box<dyn Labeller>)
         None => return false,
     };
     loop {
+        if segment.labelled() != Labelled::NotYet {
+            // An export has built it meanwhile.
+            return false;
+        }
         let before = making.position;
         let progress = tools.env.blocking("log-labels", || making.slice()).await;
         making = match progress {
@@ -132,8 +148,9 @@ async fn make(tools: &Tools, segment: Arc<Segment>, labeller: Box<dyn Labeller>)
             Some(Err(error)) => return failed(&error, &segment),
             None => return false,
         };
-        let read = making.position - before;
-        tools.env.sleep(pause(read, SEALED_BYTES_PER_SECOND)).await;
+        if let Some(rate) = bytes_per_second {
+            tools.env.sleep(pause(making.position - before, rate)).await;
+        }
     }
 }
 

@@ -1,0 +1,118 @@
+//! Total retention: `retention.ms`, `retention.bytes` and the log start, over local and tiered segments.
+//!
+//! It sends no request to the store. The uploader trims the manifest once the log start has moved.
+
+use mainstem_log::Partition;
+use mainstem_metadata::{ApplyError, Command, PartitionRecord, ProposeError};
+use mainstem_record::{Offset, SegmentId};
+
+use super::spans::{self, Limits, Span};
+use crate::core::Core;
+
+/// Why records were not deleted.
+#[derive(Debug, thiserror::Error)]
+enum DeleteError {
+    #[error(transparent)]
+    Metadata(#[from] ProposeError),
+    #[error(transparent)]
+    Log(#[from] mainstem_log::PartitionError),
+}
+
+// === impl Core ===
+
+impl Core {
+    /// One round: by time and size per topic, then the node-wide budget of topics that MQTT created.
+    pub(crate) async fn apply_retention(&self) {
+        for partition in self.led_partitions() {
+            if let Some(last) = self.last_expired(&partition) {
+                self.delete_through(&partition, last).await;
+            }
+        }
+        self.keep_mqtt_budget().await;
+    }
+
+    /// The newest span that time, size or the log start have passed, with all before it.
+    fn last_expired(&self, partition: &Partition) -> Option<Span> {
+        // Read before the image: a segment leaves the log only after it has left the metadata.
+        let segments = partition.segments();
+        let (image, id) = (self.image(), partition.id());
+        let (topic, record) = (image.topic_by_id(id.topic)?, image.partition(id)?);
+        let spans = match record.tier {
+            None => spans::of_log(segments),
+            Some(_) => {
+                let mut all = self.spans_only_in_store(id, record);
+                all.extend(spans::of_chain(record, segments));
+                all
+            }
+        };
+        let limits = Limits::total(&self.topic_config(topic), partition.ends().log_start);
+        let count = spans::expired(&spans, limits, self.env.wall_ms());
+        spans.get(count.checked_sub(1)?).copied()
+    }
+
+    /// Deletes `last` and all before it. If it is the active segment, it is sealed first.
+    pub(super) async fn delete_through(&self, partition: &Partition, last: Span) {
+        let find = || {
+            let mut segments = partition.segments().into_iter();
+            segments.find(|segment| segment.base == last.base)
+        };
+        let mut end = last.end;
+        if end.is_none()
+            && let Some(active) = find()
+            && self.roll(partition.id(), active.id).await.is_ok()
+        {
+            // Records that arrived meanwhile are judged at the next check.
+            end = find().and_then(|sealed| sealed.end.filter(|_| sealed.bytes == last.bytes));
+        }
+        match self.delete_below(partition, end.unwrap_or(last.base)).await {
+            // Local retention or compaction has changed the chain; the next check continues.
+            Ok(())
+            | Err(DeleteError::Metadata(ProposeError::Apply(ApplyError::StaleSegment {
+                ..
+            }))) => {}
+            Err(reason) => tracing::warn!(
+                partition = %self.partition_name(partition.id()),
+                %reason,
+                "failed to delete segments for retention"
+            ),
+        }
+    }
+
+    async fn delete_below(&self, partition: &Partition, end: Offset) -> Result<(), DeleteError> {
+        let id = partition.id();
+        let record = || self.image().partition(id).cloned();
+        // The log start moves even if local retention takes the same segments off the chain.
+        if record().is_some_and(|record| record.tier.is_some() && record.log_start < end) {
+            let command = Command::SetLogStart {
+                partition: id,
+                log_start: end,
+            };
+            self.metadata.propose(command).await?;
+            partition.set_log_start(end).await?;
+        }
+        let segments = record().map_or_else(Vec::new, |record| segments_below(&record, end));
+        if segments.is_empty() {
+            return Ok(());
+        }
+        let log_start = end.max(partition.ends().log_start);
+        let command = Command::DeleteSegments {
+            partition: id,
+            segments: segments.clone(),
+            log_start,
+        };
+        self.metadata.propose(command).await?;
+        partition.drop_segments(&segments, log_start).await?;
+        tracing::info!(
+            partition = %self.partition_name(id),
+            segments = segments.len(),
+            "segments deleted"
+        );
+        Ok(())
+    }
+}
+
+fn segments_below(record: &PartitionRecord, end: Offset) -> Vec<SegmentId> {
+    let segments = record.segments.iter();
+    let below = segments.take_while(|segment| segment.end.is_some_and(|it| it <= end));
+    below.map(|segment| segment.id).collect()
+}

@@ -1,0 +1,162 @@
+//! The decisions of retention, on the sizes and ages of segments. Pure.
+
+use std::{cmp::Reverse, collections::BinaryHeap};
+
+use mainstem_config::TopicConfig;
+use mainstem_log::SegmentInfo;
+use mainstem_metadata::PartitionRecord;
+use mainstem_record::{Offset, TimestampMs};
+
+use super::dated;
+
+/// Records that retention removes together: a segment, or several that only the store has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(crate) base: Offset,
+    /// `None` for the active segment.
+    pub(crate) end: Option<Offset>,
+    pub(crate) bytes: u64,
+    /// The time from which it ages; `None` if that is unknown.
+    pub(crate) newest_ms: Option<i64>,
+}
+
+/// How much of a partition is kept. A negative limit is none.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    pub(crate) ms: i64,
+    pub(crate) bytes: i64,
+    /// What ends at or below it is not kept.
+    pub(crate) start: Offset,
+}
+
+/// The spans of the segments that the log has.
+pub(crate) fn of_log(segments: Vec<SegmentInfo>) -> Vec<Span> {
+    let spans = dated(segments).into_iter().map(|segment| Span {
+        base: segment.base,
+        end: segment.end,
+        bytes: segment.bytes,
+        newest_ms: segment.newest_ms,
+    });
+    spans.collect()
+}
+
+/// One span for each segment in the chain of `record`. The log's `segments`, which may be behind or ahead
+/// of it, add what the metadata lacks.
+pub(crate) fn of_chain(record: &PartitionRecord, segments: Vec<SegmentInfo>) -> Vec<Span> {
+    let local = of_log(segments);
+    let spans = record.segments.iter().map(|segment| {
+        let found = local.binary_search_by_key(&segment.base, |span| span.base);
+        let local = found.ok().and_then(|index| local.get(index));
+        let stamped = Some(segment.max_timestamp).filter(|it| *it > TimestampMs::NONE);
+        Span {
+            base: segment.base,
+            end: segment.end,
+            bytes: segment.bytes.max(local.map_or(0, |span| span.bytes)),
+            newest_ms: stamped.map(|it| it.0).or_else(|| local?.newest_ms),
+        }
+    });
+    spans.collect()
+}
+
+/// How many of the oldest spans are past the limits. The active segment counts only by its age, and must
+/// be sealed before it can be removed.
+///
+/// As in Kafka, a span is removed for size only if those after it still reach the limit. So its own size,
+/// and that of older ones, need not be known.
+pub(crate) fn expired(spans: &[Span], limits: Limits, now_ms: i64) -> usize {
+    let mut after: u64 = spans.iter().map(|span| span.bytes).sum();
+    let is_expired = |span: &&Span| {
+        after -= span.bytes;
+        let age_ms = span.newest_ms.map(|newest| now_ms.saturating_sub(newest));
+        let is_too_old = limits.ms >= 0 && age_ms > Some(limits.ms);
+        let is_too_much = u64::try_from(limits.bytes).is_ok_and(|limit| after >= limit);
+        match span.end {
+            Some(end) => end <= limits.start || is_too_old || is_too_much,
+            None => is_too_old && span.bytes > 0,
+        }
+    };
+    spans.iter().take_while(is_expired).count()
+}
+
+/// How many spans of each partition are to be removed to free `bytes`, the oldest of all first.
+pub(crate) fn oldest_first(partitions: &[Vec<Span>], mut bytes: u64) -> Vec<usize> {
+    let next = |partition: usize, place: usize| {
+        let span = partitions.get(partition)?.get(place)?;
+        let is_removable = span.end.is_some() || span.bytes > 0;
+        is_removable.then_some(Reverse((span.newest_ms, partition, span.bytes)))
+    };
+    let mut counts = vec![0; partitions.len()];
+    let mut oldest: BinaryHeap<_> = (0..partitions.len()).filter_map(|it| next(it, 0)).collect();
+    while bytes > 0
+        && let Some(Reverse((_, partition, freed))) = oldest.pop()
+        && let Some(count) = counts.get_mut(partition)
+    {
+        bytes = bytes.saturating_sub(freed);
+        *count += 1;
+        oldest.extend(next(partition, *count));
+    }
+    counts
+}
+
+// === impl Limits ===
+
+impl Limits {
+    /// `retention.*` and the log start.
+    pub(super) fn total(config: &TopicConfig, log_start: Offset) -> Self {
+        let applied = |limit| if config.cleanup.delete { limit } else { -1 };
+        Self {
+            ms: applied(config.retention_ms),
+            bytes: applied(config.retention_bytes),
+            start: log_start,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Spans of 10 offsets and 100 bytes; the last one is active.
+    fn chain(newest: &[i64]) -> Vec<Span> {
+        let spans = newest.iter().zip(0..).map(|(newest_ms, index)| Span {
+            base: Offset(index * 10),
+            end: (index + 1 < newest.len() as i64).then_some(Offset(index * 10 + 10)),
+            bytes: 100,
+            newest_ms: Some(*newest_ms),
+        });
+        spans.collect()
+    }
+
+    fn count(spans: &[Span], ms: i64, bytes: i64, start: i64) -> usize {
+        let start = Offset(start);
+        expired(spans, Limits { ms, bytes, start }, 1000)
+    }
+
+    #[test]
+    fn size_leaves_at_least_the_limit_and_never_takes_the_active_segment() {
+        let spans = chain(&[1, 2, 3, 4]);
+        let counts = [-1, 301, 300, 201, 200, 0].map(|bytes| count(&spans, -1, bytes, 0));
+        assert_eq!(counts, [0, 0, 1, 1, 2, 3]);
+    }
+
+    #[test]
+    fn age_stops_at_the_first_young_or_undated_span() {
+        let mut spans = chain(&[100, 900, 100, 100]);
+        assert_eq!(count(&spans, 500, -1, 0), 1);
+        assert_eq!(count(&spans, 500, -1, 19), 1);
+        assert_eq!(count(&spans, 500, -1, 20), 4, "the active one too");
+        spans[3].bytes = 0;
+        assert_eq!(count(&spans, 500, -1, 20), 3);
+        spans[0].newest_ms = None;
+        assert_eq!(count(&spans, 0, -1, 0), 0);
+    }
+
+    #[test]
+    fn budget_takes_the_oldest_of_all_partitions_in_the_order_of_each() {
+        let partitions = [chain(&[1, 5, 9]), chain(&[3, 2, 4]), Vec::new()];
+        assert_eq!(oldest_first(&partitions, 0), [0, 0, 0]);
+        assert_eq!(oldest_first(&partitions, 101), [1, 1, 0]);
+        assert_eq!(oldest_first(&partitions, 400), [1, 3, 0]);
+        assert_eq!(oldest_first(&partitions, u64::MAX), [3, 3, 0]);
+    }
+}

@@ -1,0 +1,47 @@
+//! Freeing a disk that is low on space of tiered segments, whatever their local retention.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{core::Core, partition::maintenance::spans, tier::upload::round};
+
+/// How often the free space is read, unless a round is shorter.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Segments are dropped below this multiple of `mainstem.low.space.bytes`, so before appends are rejected.
+const MARGIN: u64 = 2;
+
+/// Has the oldest sealed segments of the tiered partitions on this node's disk dropped, as a leader and as
+/// a follower. The leader uploads first those that the store lacks, and all replicas drop them.
+pub(in crate::tier) async fn watch_space(core: Arc<Core>) {
+    let wanted = core.config.storage.low_space_bytes.saturating_mul(MARGIN);
+    loop {
+        core.env.sleep(INTERVAL.min(round(&core.config))).await;
+        let space = core.env.fs.space(&core.config.data_dir);
+        let lacking = space.map_or(0, |space| wanted.saturating_sub(space.available));
+        if lacking > 0 {
+            release_oldest(&core, lacking);
+        }
+    }
+}
+
+fn release_oldest(core: &Core, bytes: u64) {
+    let image = core.image();
+    let mut partitions = core.replication.all_held();
+    partitions.retain(|it| {
+        image
+            .topic_by_id(it.id().topic)
+            .is_some_and(|it| it.is_tiered())
+    });
+    let chains = partitions.iter().map(|partition| {
+        let mut segments = partition.segments();
+        segments.retain(|segment| segment.held && segment.end.is_some());
+        spans::of_log(segments)
+    });
+    let chains: Vec<_> = chains.collect();
+    let counts = spans::oldest_first(&chains, bytes);
+    for ((partition, chain), count) in partitions.iter().zip(&chains).zip(counts) {
+        if let Some(last) = chain.iter().take(count).next_back() {
+            core.release_local(partition.id(), last.base);
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The committed manifest in the leader's memory, so that a round needs no request.
+
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
+
+use mainstem_metadata::{ManifestRef, PartitionRecord};
+use mainstem_record::Offset;
+use mainstem_tier::{Entry, Key, Manifest, ObjectError, PageSource, Store};
+
+use super::{View, Worker};
+use crate::{partition::maintenance::spans::Span, tier::describe::describe};
+
+/// A partition's manifest as of one commit.
+pub(in crate::tier) struct Catalog {
+    pub(in crate::tier) seq: u64,
+    /// The manifest's key and digest; `None` if the metadata names none.
+    pub(in crate::tier) object: Option<(Key, u128)>,
+    pub(in crate::tier) manifest: Manifest,
+    /// The log start that it was trimmed to. A corrupt page keeps the manifest's own below it.
+    pub(super) trimmed_to: Offset,
+}
+
+/// The key and the digest of the manifest that the metadata names.
+fn committed_object(record: &PartitionRecord) -> Result<Option<(Key, u128)>, ObjectError> {
+    let Some(ManifestRef { key, digest }) = record.manifest() else {
+        return Ok(None);
+    };
+    let invalid = || ObjectError::Unavailable(format!("invalid key of a manifest: {key}"));
+    let key = Key::parse(key).ok_or_else(invalid)?;
+    Ok(Some((key, u128::from_be_bytes(*digest))))
+}
+
+/// The entries of `manifest` that overlap `offsets`. Loads only the pages that do.
+async fn entries_in(
+    manifest: &Manifest,
+    offsets: Range<Offset>,
+    store: &dyn Store,
+) -> Result<Vec<Entry>, ObjectError> {
+    let overlaps = |base, end| base < offsets.end && end > offsets.start;
+    let mut entries = Vec::new();
+    for summary in manifest.pages() {
+        if overlaps(summary.base, summary.end) {
+            entries.extend_from_slice(summary.covered(&store.page(summary).await?));
+        }
+    }
+    entries.extend_from_slice(manifest.entries());
+    entries.retain(|entry| overlaps(entry.base, entry.end));
+    Ok(entries)
+}
+
+/// The spans of a manifest: each segment of its `first_page`, if that is loaded, and each later page as one.
+fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
+    let of_entry = |entry: &Entry| Span {
+        base: entry.base,
+        end: Some(entry.end),
+        bytes: entry.bytes,
+        newest_ms: Some(entry.newest_ms),
+    };
+    let pages = manifest.pages().iter();
+    let pages = pages.skip(usize::from(!first_page.is_empty()));
+    let pages = pages.map(|page| Span {
+        base: page.base,
+        end: Some(page.end),
+        bytes: page.bytes,
+        newest_ms: Some(page.newest_ms),
+    });
+    let (first, last) = (first_page.iter(), manifest.entries().iter());
+    let all = first.map(of_entry).chain(pages).chain(last.map(of_entry));
+    all.collect()
+}
+
+// === impl Catalog ===
+
+impl Catalog {
+    /// A manifest without entries that ends at `end`, in place of the one that `view` names.
+    pub(super) fn empty(worker: &Worker, view: &View, end: Offset) -> Self {
+        let mut manifest = Manifest::new(worker.id, describe(&view.image, &view.topic));
+        if end > Offset::ZERO {
+            // Nothing precedes that it could overlap.
+            let _ = manifest.append(&[], end, view.record.epoch());
+        }
+        Self {
+            seq: view.record.tier_seq(),
+            object: None,
+            manifest,
+            trimmed_to: Offset::ZERO,
+        }
+    }
+
+    /// The entries that overlap `offsets`.
+    pub(in crate::tier) async fn entries_in(
+        &self,
+        offsets: Range<Offset>,
+        store: &dyn Store,
+    ) -> Result<Vec<Entry>, ObjectError> {
+        entries_in(&self.manifest, offsets, store).await
+    }
+
+    /// The manifest without what ends at or below `log_start`, and the pages and packs that this releases.
+    /// A corrupt page stays until the log start has passed all of it, and its packs are left to the sweep.
+    pub(super) async fn trimmed(
+        &self,
+        log_start: Offset,
+        store: &dyn Store,
+    ) -> Result<(Manifest, BTreeSet<Key>), ObjectError> {
+        let mut manifest = self.manifest.clone();
+        match manifest.trim(log_start, store).await {
+            Err(ObjectError::Damaged { key, .. }) => {
+                let page = manifest.pages().iter().find(|page| page.key == key);
+                let base = page.map_or(Offset::ZERO, |page| page.base);
+                manifest.trim(base, store).await?;
+            }
+            trimmed => trimmed?,
+        }
+        if manifest.segments() == self.manifest.segments() {
+            return Ok((manifest, BTreeSet::new()));
+        }
+        // A pack holds neighbours, so of the trimmed ones only that of the first kept entry stays named.
+        let paged = manifest.pages().first().map(|page| page.base);
+        let kept = paged.or_else(|| Some(manifest.entries().first()?.base));
+        let until = kept.map_or(Offset(i64::MAX), Offset::next);
+        let entries = match self.entries_in(Offset::ZERO..until, store).await {
+            Err(ObjectError::Damaged { .. }) => Vec::new(),
+            entries => entries?,
+        };
+        let mut released: BTreeSet<Key> = entries.iter().map(|entry| entry.pack).collect();
+        if let Some(first_kept) = entries.last().filter(|_| kept.is_some()) {
+            released.remove(&first_kept.pack);
+        }
+        let gone = self.manifest.pages().len() - manifest.pages().len();
+        released.extend(self.manifest.pages().iter().take(gone).map(|page| page.key));
+        Ok((manifest, released))
+    }
+}
+
+// === impl Worker ===
+
+impl Worker {
+    /// Loads the manifest that `view` names, unless it is loaded.
+    pub(super) async fn load_catalog(&mut self, view: &View) -> Result<(), ObjectError> {
+        if self.catalog_of(view).is_ok() {
+            return Ok(());
+        }
+        let object = committed_object(&view.record)?;
+        if self.catalog.take().is_some() {
+            // Tiering was turned off, or another leader came and went unnoticed.
+            self.sweep.start_over(object.is_none());
+        }
+        let catalog = match object {
+            None => Catalog::empty(self, view, view.record.tier_end()),
+            Some((key, digest)) => {
+                let manifest = Manifest::load(&*self.store, key, Some(digest)).await?;
+                Catalog {
+                    seq: view.record.tier_seq(),
+                    object,
+                    trimmed_to: manifest.log_start(),
+                    manifest,
+                }
+            }
+        };
+        self.adopt(catalog).await;
+        Ok(())
+    }
+
+    /// Makes a committed manifest the current one, and shows it to total retention.
+    pub(super) async fn adopt(&mut self, catalog: Catalog) {
+        let catalog = self.catalog.insert(Arc::new(catalog)).clone();
+        let mut first_page = Vec::new();
+        if let Some(summary) = catalog.manifest.pages().first() {
+            if self
+                .first_page
+                .as_ref()
+                .is_none_or(|(key, _)| *key != summary.key)
+            {
+                // Without it, retention takes the page as one span until the next commit.
+                let loaded = self.store.page(summary).await.ok();
+                self.first_page = loaded.map(|entries| (summary.key, entries));
+            }
+            if let Some((_, entries)) = &self.first_page {
+                first_page.extend_from_slice(summary.covered(entries));
+            }
+        }
+        self.handle.state.lock().history = spans(&catalog.manifest, &first_page);
+    }
+}

@@ -1,0 +1,90 @@
+//! Starts, wakes and stops the workers as the metadata changes.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_metadata::{Image, PartitionRecord, Topic};
+use mainstem_record::{Member, PartitionId, PartitionIndex};
+use tokio::sync::Notify;
+
+use super::{Handle, Worker, commit::CommitMetrics};
+use crate::{
+    core::{Core, leads_since},
+    tier::Tier,
+};
+
+/// Changes of the metadata within this time are handled together.
+const PAUSE: Duration = Duration::from_millis(10);
+
+pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>, metrics: CommitMetrics) {
+    let mut changes = core.metadata.changes();
+    let mut before = Arc::new(Image::default());
+    loop {
+        changes.mark_unchanged();
+        let image = core.image();
+        {
+            let mut workers = tier.uploads.workers.lock();
+            stop_former(&mut workers, &image, core.me());
+            for id in changed(&before, &image, core.me()) {
+                let handle = workers.entry(id).or_insert_with(|| {
+                    let handle = Arc::new(Handle {
+                        wake: Notify::new(),
+                        stop: core.stop.child_token(),
+                        state: Default::default(),
+                    });
+                    let worker = Worker::new(&core, &tier, id, handle.clone(), metrics.clone());
+                    core.spawn("tier upload", Box::pin(worker.run()));
+                    handle
+                });
+                handle.wake.notify_one();
+            }
+        }
+        before = image;
+        core.env.sleep(PAUSE).await;
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn leads(record: &PartitionRecord, me: Member) -> bool {
+    leads_since(record, me, record.epoch())
+}
+
+fn stop_former(workers: &mut BTreeMap<PartitionId, Arc<Handle>>, image: &Image, me: Member) {
+    workers.retain(|id, handle| {
+        let is_led = image.partition(*id).is_some_and(|record| leads(record, me));
+        if !is_led {
+            handle.stop.cancel();
+        }
+        is_led
+    });
+}
+
+/// The partitions that `me` leads, that may have objects, and whose worker has something new to look at.
+fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
+    let has_same_routes = Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes);
+    let mut changed = Vec::new();
+    for topic in image.topics_by_id.values() {
+        let old = before.topic_by_id(topic.id).filter(|_| has_same_routes);
+        if old.is_some_and(|old| Arc::ptr_eq(old, topic)) || !topic.may_have_objects() {
+            continue;
+        }
+        let is_alike = |old: &&Arc<Topic>| {
+            old.partitions.len() == topic.partitions.len() && old.configs == topic.configs
+        };
+        let mut old = old
+            .filter(is_alike)
+            .into_iter()
+            .flat_map(|it| &it.partitions);
+        for (record, index) in topic.partitions.iter().zip(0..) {
+            let is_same = old.next().is_some_and(|old| Arc::ptr_eq(old, record));
+            if !is_same && leads(record, me) {
+                changed.push(PartitionId {
+                    topic: topic.id,
+                    index: PartitionIndex(index),
+                });
+            }
+        }
+    }
+    changed
+}
