@@ -42,8 +42,8 @@ QUICK = {
 }
 # A topic with the smallest segments, which keeps its local copies.
 KEPT_TOPIC = {"remote.storage.enable": "true", "segment.bytes": "16384"}
-# One that drops them once they are tiered.
-TOPIC = {**KEPT_TOPIC, "local.retention.bytes": "1"}
+# One that drops them once they are tiered. With 1 byte the newest would stay while the active segment is empty.
+TOPIC = {**KEPT_TOPIC, "local.retention.bytes": "0"}
 
 
 class Target(Protocol):
