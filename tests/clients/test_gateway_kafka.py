@@ -195,6 +195,7 @@ def test_errors_come_back_for_their_partitions_and_close_a_connection_without_ac
     assert wire.is_closed()
 
 
+@long
 def test_requests_and_responses_larger_than_a_message_between_nodes_pass(gateways, wire):
     topic = create(gateways, 1, {"max.message.bytes": str(10 << 20)})
     data = batch(WireRecord(value=b"x" * (9 << 20)))
@@ -272,7 +273,7 @@ def test_groups_and_transactions_of_all_coordinators_are_described_and_listed_on
 
 
 @pytest.mark.parametrize("client", ["librdkafka", pytest.param("java", marks=long)])
-@pytest.mark.parametrize("protocol", ["cooperative", "uniform"])
+@pytest.mark.parametrize("protocol", ["eager", "uniform"])
 def test_members_of_a_group_share_a_topic(cluster, gateways, topic, client, protocol):
     with closing(ConsumerGroup(gateways.bootstrap, cluster.directory, topic)) as group:
         for name in ("first", "second"):
@@ -335,12 +336,12 @@ def test_quotas_are_charged_once_at_the_gateway(cluster, gateways, wire, topic):
 def test_tiered_history_comes_from_the_store_and_not_from_brokers(cluster, gateways):
     topic, sent = create(gateways, 1, tier.TOPIC), tier.numbered(200)
     tier.produce(gateways, topic, sent)
-    for node in cluster.running():
-        status = tier.wait_only_active(node, topic)
+    for node in [*cluster.running(), *gateways.nodes]:
+        tier.wait_dropped(node, topic, 150)
     before = [total(nodes, "tier_cache_bytes") for nodes in (cluster.running(), gateways.nodes)]
     assert tier.consume(gateways, topic, len(sent)) == sent
     assert total(cluster.running(), "tier_cache_bytes") == before[0]
-    assert total(gateways.nodes, "tier_cache_bytes") - before[1] >= 1000 * status.local_start
+    assert total(gateways.nodes, "tier_cache_bytes") - before[1] >= sum(map(len, sent[:150]))
 
 
 @long
