@@ -5,11 +5,13 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 import yaml
 
+from harness import tier
 from harness.broker import binary
 from harness.wait import until
 
@@ -149,3 +151,57 @@ def test_make_cluster_starts_brokers_and_gateways_and_stops_all_of_them(made):
     running.send_signal(signal.SIGINT)
     assert running.wait(LIMIT_S) == 130, out.read_text()
     assert nodes_of(directory) == []
+
+
+@contextmanager
+def tiered_example(directory):
+    """examples/tiered/run in a process group of its own, which gets Ctrl-C at the end."""
+    out = directory / "out"
+    with open(out, "wb") as file:
+        running = subprocess.Popen(
+            [ROOT / "examples" / "tiered" / "run"],
+            cwd=directory,
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=subprocess.STDOUT,
+            env={**os.environ, "BROKER_BINARY": binary()},
+            start_new_session=True,
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        )
+    try:
+        until(lambda: "Ctrl-C stops" in out.read_text(), lambda: out.read_text(), LIMIT_S)
+        yield
+    finally:
+        os.killpg(running.pid, signal.SIGINT)
+        running.wait(LIMIT_S)
+    assert nodes_of(directory) == [] and free(9000)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not (free(9092) and free(9000)), reason="a port of the example is in use")
+def test_the_tiered_example_runs_as_written(tmp_path):
+    tier.S3Server(tmp_path)
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "examples" / "tiered" / "README.md").read_text(), re.S)
+    _, (publish, produce, show, consume, replay), (delete, _), (restore, consume_again) = map(str.splitlines, blocks)
+
+    def run(line):
+        line = re.sub("^mainstem", binary(), line)
+        done = subprocess.run(line, shell=True, cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT_S)
+        assert done.returncode == 0, f"{line}: {done.stderr}"
+        return done.stdout
+
+    def settled():
+        found = {name: int(value) for name, value in re.findall(r"(\w+)=(\d+)", run(show))}
+        return found.get("local_start") and not found["pending_bytes"] and found
+
+    with tiered_example(tmp_path):
+        run(publish)
+        run(produce)
+        until(settled, "history is only in the bucket", LIMIT_S)
+        assert int(run(consume)) == int(run(replay)) == 10_001
+        tiered = until(settled, "every sealed segment is tiered", LIMIT_S)["tier_end"]
+    run(delete)
+    with tiered_example(tmp_path):
+        run(restore)
+        # The stop may have sealed and uploaded one more segment.
+        assert tiered <= int(run(consume_again)) <= 10_001
