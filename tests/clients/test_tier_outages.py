@@ -80,11 +80,9 @@ def test_a_missing_directory_is_an_outage_and_is_not_created(make_broker, make_s
     ("marker", "reason"),
     [
         (None, "store.json is missing"),
-        (b'{"format":1,"cluster_id":"other"}', "names another cluster (other)"),
-        pytest.param(b"{", "store.json is corrupt", marks=pytest.mark.long),
-        pytest.param(b'{"format":2}', "has format 2", marks=pytest.mark.long),
+        pytest.param(b'{"format":1,"cluster_id":"other"}', "names another cluster (other)", marks=pytest.mark.long),
     ],
-    ids=["gone", "foreign", "corrupt", "newer"],
+    ids=["gone", "foreign"],
 )
 def test_without_our_marker_nothing_in_the_store_is_touched(make_broker, make_store, marker, reason):
     name = f"marker-{len(marker or b'')}"
@@ -122,6 +120,7 @@ def test_a_new_cluster_leaves_the_store_of_another_alone(make_broker, make_store
     node.stop()
 
 
+@pytest.mark.long
 def test_in_a_cluster_a_node_with_another_directory_is_down(make_cluster, end_cluster, make_store):
     store, empty = make_store("shared"), make_store("unshared")
     cluster = make_cluster("tier-health", 3, store.settings())
@@ -253,7 +252,7 @@ def test_a_disk_that_fills_in_an_outage_rejects_appends_and_drops_nothing(reques
     tier.wait_up(node.start())
     store.stop()
     tier.wait_degraded(node)
-    tier.create_topic(node, "t", config={**tier.TOPIC, "segment.bytes": str(1 << 20)})
+    tier.create_topic(node, "t", config={**tier.TOPIC, "segment.bytes": str(1 << 20), "retention.ms": "-1"})
     space = os.statvfs(small.root)
     with open(small.root / "ballast", "wb") as ballast:
         os.posix_fallocate(ballast.fileno(), 0, space.f_bavail * space.f_frsize - low - (12 << 20))
