@@ -120,7 +120,8 @@ def test_show_prints_each_value_with_its_source_and_no_secret(tmp_path):
     assert tomllib.loads(text)["node"]["id"] == 7
     file.write_text(text)
     again = json.loads(run("config", "show", file, "--json").stdout)
-    assert {key: again[key]["value"] for key in shown} == {key: one["value"] for key, one in shown.items()}
+    # A secret that the file names is hidden, also if it is empty.
+    assert {key: again[key]["value"] or "" for key in shown} == {key: one["value"] for key, one in shown.items()}
 
 
 @pytest.mark.parametrize(("level", "code"), [("warning", 0), ("info,mainstem_log=debug", 0), ("loud", 2)])

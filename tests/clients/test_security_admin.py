@@ -111,8 +111,10 @@ def test_no_route_serves_a_caller_without_login_or_rights(secured):
         assert route["needs"] == {"GET": "describe", "POST": "alter"}[method], route
         assert {status(method, path, stranger) for stranger in strangers} == {401}, route
         assert status(method, path, nobody) == 403, route
-        assert status(method, path, reader) in ((403,) if method == "POST" else (200, 400)), route
-        assert status(method, path, basic(ADMIN, secured.admin_password)) in (200, 400), route
+        # No restore has run.
+        served = (404,) if path == "/tier/restore/status" else (200, 400)
+        assert status(method, path, reader) in ((403,) if method == "POST" else served), route
+        assert status(method, path, basic(ADMIN, secured.admin_password)) in served, route
         assert {status(other, path, {}) for other in ("HEAD", "GET", "POST", "DELETE")} == {401}, route
     for path in ("/absent", "/healthz/", "/healthz/../status", "//status", "/%73tatus"):
         assert [status("GET", path, one) for one in ({}, nobody, reader)] == [401, 403, 404], path
