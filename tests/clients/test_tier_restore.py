@@ -90,7 +90,7 @@ def old(make_store, make_broker):
     admin = AdminClient(node.librdkafka())
     for name in ("orders", "ledger", "fleet"):
         tier.create_topic(node, name)
-    route(node, "add", "site/+/temp", "--topic", "fleet")
+    route(node, "add", "--filter", "site/+/temp", "--topic", "fleet")
     tier.produce(node, "orders", VALUES)
     admin.create_partitions([NewPartitions("orders", 2)])["orders"].result(LIMIT_S)
     change = ConfigEntry("retention.ms", "987654321", incremental_operation=AlterConfigOpType.SET)
