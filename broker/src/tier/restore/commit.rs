@@ -190,7 +190,7 @@ impl Restore {
                 }),
                 end,
                 bytes: manifest.bytes(),
-                max_timestamp: manifest.max_timestamp(),
+                max_timestamp: manifest.newest(),
                 holes,
             },
         })

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_metadata::{Command, CommitTier, ManifestRef, ProposeError, TierChange};
-use mainstem_record::{LeaderEpoch, Offset, TimestampMs};
-use mainstem_tier::{Entry, Key, Manifest};
+use mainstem_record::{LeaderEpoch, Offset};
+use mainstem_tier::{Entry, Key};
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 
 use super::{Catalog, Failure, Next, View, Worker};
@@ -39,14 +39,6 @@ pub(super) struct CommitMetrics {
     committed: IntCounter,
     rejected: IntCounter,
     unknown: IntCounter,
-}
-
-/// No record of `manifest` is younger, with or without a timestamp.
-fn newest(manifest: &Manifest) -> TimestampMs {
-    let paged = manifest.pages().iter().map(|page| page.newest_ms);
-    let listed = manifest.entries().iter().map(|entry| entry.newest_ms);
-    let newest = paged.chain(listed).max();
-    newest.map_or(TimestampMs::NONE, TimestampMs)
 }
 
 // === impl CommitMetrics ===
@@ -143,7 +135,7 @@ impl Worker {
                 digest: written.digest.to_be_bytes(),
             },
             bytes: manifest.bytes(),
-            max_timestamp: newest(&manifest),
+            max_timestamp: manifest.newest(),
             change,
         };
         let catalog = Catalog {

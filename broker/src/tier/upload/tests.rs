@@ -266,7 +266,7 @@ async fn uploader_that_was_overtaken_is_rejected_and_deletes_nothing_named() {
             digest: written.digest.to_be_bytes(),
         },
         bytes: manifest.bytes(),
-        max_timestamp: manifest.max_timestamp(),
+        max_timestamp: manifest.newest(),
         change: TierChange::Keep,
     };
     let committed = core.metadata.propose(Command::CommitTier { commit }).await;

@@ -423,7 +423,7 @@ fn seek(
 }
 
 /// How many bytes of good batches there are that begin below `bound`, and what comes after them.
-pub(crate) fn whole_batches(
+fn whole_batches(
     bytes: &[u8],
     rule: BatchRule,
     (first, bound): (Offset, Offset),

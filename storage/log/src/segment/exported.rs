@@ -11,12 +11,11 @@ use twox_hash::XxHash3_128;
 
 use crate::{
     integrity::digest::chunk_range,
-    partition::{read::Chunk, reader::whole_batches},
-    producer_state::aborted::{AbortedTransaction, retain_in},
+    partition::read::Chunk,
+    producer_state::aborted::retain_in,
     segment::{
         index::Index,
         index_file::{self, Dictionary, Header},
-        scan::BatchRule,
     },
 };
 
@@ -112,32 +111,15 @@ impl SegmentIndex {
         self.index.by_timestamp(at_least)
     }
 
-    /// Position and offset of the last indexed batch at or before `position`.
-    pub fn by_position(&self, position: u64) -> (u64, Offset) {
-        self.index.by_position(position)
-    }
-
     /// The offset of the first indexed batch after `position`.
     pub fn offset_after(&self, position: u64) -> Option<Offset> {
         self.index.offset_after(position)
     }
 
-    /// The aborted transactions that overlap the offsets from `from` up to `end`.
-    pub fn aborted(&self, from: Offset, end: Offset) -> impl Iterator<Item = AbortedTransaction> {
-        self.index.aborted.overlapping(from, end)
-    }
-
     /// Sets [`Chunk::aborted`] of batches of this segment that were read from `from` on.
     pub fn add_aborted(&self, chunk: &mut Chunk, from: Offset) {
-        chunk.aborted = self.aborted(from, chunk.next).collect();
+        chunk.aborted = self.index.aborted.overlapping(from, chunk.next).collect();
         retain_in(&mut chunk.aborted, &chunk.batches);
-    }
-
-    /// The size of the whole, valid batches at the start of `bytes` that begin below `bound`, and the
-    /// offset after them. `first` is the base offset of the first one.
-    pub fn whole_batches(&self, bytes: &[u8], first: Offset, bound: Offset) -> (usize, Offset) {
-        let rule = BatchRule::new(self.header.epoch, self.header.compacted_from);
-        whole_batches(bytes, rule, (first, bound))
     }
 }
 

@@ -159,11 +159,12 @@ impl Manifest {
         paged.chain(self.entries.iter().map(|it| it.bytes)).sum()
     }
 
-    /// Their highest timestamp; [`TimestampMs::NONE`] if they have none.
-    pub fn max_timestamp(&self) -> TimestampMs {
-        let paged = self.pages.iter().map(|page| page.max_timestamp);
-        let all = paged.chain(self.entries.iter().map(|entry| entry.max_timestamp));
-        all.max().unwrap_or(TimestampMs::NONE)
+    /// Their highest [`Entry::newest_ms`], which no timestamp exceeds; [`TimestampMs::NONE`] without
+    /// entries.
+    pub fn newest(&self) -> TimestampMs {
+        let paged = self.pages.iter().map(|page| page.newest_ms);
+        let all = paged.chain(self.entries.iter().map(|entry| entry.newest_ms));
+        all.max().map_or(TimestampMs::NONE, TimestampMs)
     }
 
     /// Bytes of memory, about.

@@ -23,18 +23,6 @@ impl Manifest {
         self.at_time(TimestampMs(i64::MIN), from, source).await
     }
 
-    /// The entry of [`Manifest::at`] and those after it in the same page, or in the manifest itself.
-    pub async fn run_at<P: PageSource + ?Sized>(
-        &self,
-        from: Offset,
-        source: &P,
-    ) -> Result<Vec<Entry>, P::Error> {
-        Ok(match self.pages_above(from).first() {
-            Some(first) => ending_above(first.covered(&source.page(first).await?), from).to_vec(),
-            None => ending_above(&self.entries, from).to_vec(),
-        })
-    }
-
     /// The first entry with a timestamp of at least `at_least`. If it holds `from`, that record may be
     /// below `from`: the caller then continues at the entry's end.
     pub async fn at_time<P: PageSource + ?Sized>(
@@ -64,13 +52,9 @@ impl Manifest {
         from: Offset,
         source: &P,
     ) -> Result<Vec<Entry>, P::Error> {
-        let is_inside_page = self
-            .pages_above(from)
-            .first()
-            .is_some_and(|it| it.base < from);
-        let first_run = match is_inside_page {
-            true => self.run_at(from, source).await?,
-            false => Vec::new(),
+        let first_run = match self.pages_above(from).first().filter(|it| it.base < from) {
+            Some(first) => ending_above(first.covered(&source.page(first).await?), from).to_vec(),
+            None => Vec::new(),
         };
         let listed = || first_run.iter().chain(ending_above(&self.entries, from));
         let whole_pages = self.pages.iter().filter(|page| page.base >= from);

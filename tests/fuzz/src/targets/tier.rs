@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_log::{SegmentDictionary, SegmentHasher, SegmentIndex};
+use mainstem_log::{Chunk, SegmentDictionary, SegmentHasher, SegmentIndex};
 use mainstem_record::{
     LeaderEpoch, Offset, PartitionId, PartitionIndex, SegmentId, TimestampMs, TopicId,
 };
@@ -240,9 +240,11 @@ fn index(input: &[u8], trace: &mut Trace) {
         trace.note_size("position", position as usize);
     }
     assert!(index.by_timestamp(index.max_timestamp()).0 <= index.bytes());
-    trace.note_size("aborted", index.aborted(offsets.start, offsets.end).count());
-    let (length, _) = index.whole_batches(BATCHES, offsets.start, offsets.end);
-    trace.note_size("batches", length);
+    let mut chunk = Chunk::empty(offsets.end);
+    chunk.batches.push(Bytes::from_static(BATCHES));
+    index.add_aborted(&mut chunk, offsets.start);
+    trace.note_size("aborted", chunk.aborted.len());
+    trace.note_kind("chunk", &index.is_chunk(0, BATCHES));
 }
 
 fn markers() -> Vec<Vec<u8>> {
