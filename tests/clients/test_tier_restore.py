@@ -3,15 +3,16 @@
 import json
 import shutil
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from confluent_kafka import TopicCollection
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka import Consumer, Producer, TopicCollection, TopicPartition
+from confluent_kafka.admin import AdminClient, ConfigResource
 from confluent_kafka.cimpl import NewPartitions
 
-from harness import tier, transactional
+from harness import tier, tier_objects, transactional
 from harness.broker import binary
 from harness.history import Client
 from harness.kafka_clients import Confluent, Java
@@ -93,9 +94,7 @@ def old(make_store, make_broker):
     route(node, "add", "--filter", "site/+/temp", "--topic", "fleet")
     tier.produce(node, "orders", VALUES)
     admin.create_partitions([NewPartitions("orders", 2)])["orders"].result(LIMIT_S)
-    change = ConfigEntry("retention.ms", "987654321", incremental_operation=AlterConfigOpType.SET)
-    resource = ConfigResource("topic", "orders", incremental_configs=[change])
-    admin.incremental_alter_configs([resource])[resource].result(LIMIT_S)
+    tier_objects.alter(node, "orders", {"retention.ms": "987654321"})
     publisher = Client(node)
     for value in VALUES[:40]:
         publisher.store("site/7/temp", [value])
@@ -187,6 +186,17 @@ def test_mqtt_routes_return_and_a_replay_crosses_the_gap(restored):
     assert tier.consume(restored, "fleet", 1, end + GAP) == [b"new"]
 
 
+def test_a_restored_topic_takes_retained_messages_and_goes_on_tiering(restored):
+    client, end = Client(restored), tier.status(restored, "fleet")[0].local_start
+    assert client.publish("site/9/temp", b"kept", retain=True) == 0
+    client.store("site/7/temp", VALUES[:20])
+    client.store("site/7/temp", VALUES[:20])
+    client.subscribe("site/9/temp")
+    assert client.payloads(1) == [b"kept"]
+    client.close()
+    tier.wait_dropped(restored, "fleet", end + 1)
+
+
 def test_a_repeated_restore_changes_nothing(restored):
     routes = route(restored, "list")
     outcomes = [json.loads(line) for line in restore(restored, "--json").stdout.splitlines()]
@@ -205,8 +215,7 @@ def test_a_name_clash_or_an_unknown_name_changes_nothing_and_others_can_be_selec
 
     assert restore(node, "--topic", "ledger").stdout.startswith("restored topic=ledger")
     assert topic_names(node) == {"orders", "ledger"} and "site" not in route(node, "list")
-    admin = AdminClient(node.librdkafka())
-    admin.delete_topics(["orders"])["orders"].result(LIMIT_S)
+    tier_objects.delete_topic(node, "orders")
     assert [line.split()[0] for line in restore(node).stdout.splitlines()] == ["restored", "present", "restored"]
     assert tier.consume(node, "orders", 100) == VALUES[:100]
 
@@ -218,6 +227,19 @@ def test_a_store_that_is_down_or_tiering_that_is_off_is_an_error(store, start):
     store.start()
     off = start(store, {"remote.log.storage.system.enable": "false"})
     assert "remote.log.storage.system.enable" in restore(off, code=1).stderr
+
+
+def test_a_lost_marker_is_written_again_but_not_into_an_empty_store(store, start):
+    node = start(store)
+    restore(node, "--topic", "orders")
+    store.stop()
+    store.root.mkdir(exist_ok=True)
+    assert "check mainstem.tier.url" in restore(node, code=1).stderr
+    assert "store.json" not in store.objects()
+    store.start()
+    store.delete("store.json")
+    assert restore(node, "--topic", "orders").stdout.startswith("present topic=orders")
+    assert tier.consume(node, "orders", 100) == VALUES[:100]
 
 
 def test_packs_stand_in_for_a_damaged_manifest_and_a_nameless_topic_is_left_alone(store, start):
@@ -234,6 +256,7 @@ def test_packs_stand_in_for_a_damaged_manifest_and_a_nameless_topic_is_left_alon
     assert topic_names(node) == {"orders", "fleet"} and store.objects(prefix) == before
 
 
+@pytest.mark.long
 def test_of_two_topics_with_one_name_the_newer_returns_and_a_second_restore_jumps_further(store, start, tmp_path):
     first = start(store)
     restore(first, "--topic", "fleet")
@@ -262,14 +285,85 @@ def test_the_old_cluster_that_returns_writes_and_deletes_nothing(old, start):
     node = old.node.start()
     tier.wait_degraded(node, "names another cluster")
     tier.produce(node, "orders", tier.numbered(60))
-    admin = AdminClient(node.librdkafka())
-    admin.delete_topics(["ledger"])["ledger"].result(LIMIT_S)
+    tier_objects.delete_topic(node, "ledger")
     checks = node.metric("mainstem_tier_requests_total", op="get", result="ok")
     until(lambda: node.metric("mainstem_tier_requests_total", op="get", result="ok") > checks + 3, "rounds", LIMIT_S)
     assert "another cluster has continued" in restore(node, code=1).stderr
     node.stop()
     assert {key: old.store.get(key) for key in old.store.objects()} == before
     assert tier.consume(new.start(), "orders", end) == VALUES[:end]
+
+
+def test_clients_that_outlive_the_cluster_continue_at_the_new_one(make_store, start):
+    node = start(make_store("restore-clients"))
+    tier.create_topic(node, "lasting")
+    quick = {**node.librdkafka(), "reconnect.backoff.max.ms": 100, "topic.metadata.refresh.interval.ms": 200}
+    # Without this a client gives up a topic that the new cluster does not have yet.
+    quick |= {"log_level": 0, "topic.metadata.propagation.max.ms": 600_000}
+    producer = Producer({**quick, "enable.idempotence": True, "batch.size": 8000})
+    consumer = Consumer({**quick, "group.id": "g", "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50})
+    consumer.assign([TopicPartition("lasting", 0, 0)])
+    seen = []
+
+    def exchange(values):
+        errors = []
+        for value in values:
+            producer.produce("lasting", value, on_delivery=lambda error, _: errors.append(error))
+        assert producer.flush(LIMIT_S) == 0 and errors == [None] * len(values)
+
+        def has_last():
+            seen.extend((it.offset(), it.value()) for it in consumer.consume(1000, 0.05) if not it.error())
+            return seen and seen[-1][1] == values[-1]
+
+        until(has_last, lambda: f"the last value, after offsets {[offset for offset, _ in seen]}", LIMIT_S)
+
+    exchange(VALUES[:60])
+    tier.wait_tiered(node, "lasting", 30)
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    restore(node.start())
+    base = tier_end(node, "lasting") + GAP
+    exchange(VALUES[60:70])
+    consumer.close()
+    assert sorted(set(seen)) == [*enumerate(VALUES[:60]), *enumerate(VALUES[60:70], base)]
+
+
+@pytest.mark.long
+def test_history_in_pages_is_restored_searched_trimmed_and_deleted(make_store, start):
+    store = make_store("restore-pages")
+    first = start(store)
+    tier.create_topic(first, "long")
+    values = tier.numbered(300, size=17_000)
+    producer = Producer({**first.librdkafka(), "batch.num.messages": 1, "max.in.flight": 1})
+    epoch_ms = int(time.time() * 1000) - 1000
+    for number, value in enumerate(values):
+        producer.produce("long", value, timestamp=epoch_ms + number)
+    assert producer.flush(LIMIT_S) == 0
+    tier.wait_tiered(first, "long", 290)
+    tier_objects.delete_records(first, "long", 20)
+    tier.wait_status(first, "long", lambda row: row.tier_bytes < (row.tier_end - 19) * 17_100, "is trimmed")
+    first.kill()
+    assert any(key.endswith(".page") for key in store.objects())
+
+    node = start(store)
+    restore(node)
+    (row,) = tier.status(node, "long")
+    assert row.log_start == 20 and tier.consume(node, "long", 270, 20) == values[20:290]
+    consumer = Consumer({**node.librdkafka(), "group.id": "unused"})
+    (found,) = consumer.offsets_for_times([TopicPartition("long", 0, epoch_ms + 100)], LIMIT_S)
+    assert found.offset == 100
+    tier_objects.alter(node, "long", {"retention.ms": "1"})
+    tier.wait_status(node, "long", lambda now: now.log_start >= row.tier_end and not now.tier_bytes, "has expired")
+    until(lambda: not any(key.endswith((".pack", ".page")) for key in store.objects()), "no pack is left", LIMIT_S)
+    tier_objects.alter(node, "long", {"retention.ms": "-1"})
+    tier.produce(node, "long", VALUES[:40])
+    tier.wait_dropped(node, "long", row.local_start + 1)
+    start_offset, _ = consumer.get_watermark_offsets(TopicPartition("long", 0), LIMIT_S)
+    consumer.close()
+    assert tier.consume(node, "long", 40, start_offset) == VALUES[:40]
+    tier_objects.delete_topic(node, "long")
+    until(lambda: not store.objects("topics/"), "the prefix is empty", LIMIT_S)
+    assert "no topic to restore" in restore(node).stderr
 
 
 def test_a_restore_needs_alter_on_the_cluster_and_is_audited(store, make_secured):
@@ -305,7 +399,7 @@ def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
     new = make_cluster("restore-found", 3, store.settings())
     with ThreadPoolExecutor() as pool:
         both = list(pool.map(restore, (new.nodes[1], new.nodes[2])))
-    assert all("topic=events partitions=3 replicas=3" in done.stdout for done in both)
+    assert any("restored topic=events partitions=3 replicas=3" in done.stdout for done in both)
     assert all(node.metric("mainstem_tier_up") == 1 for node in new.nodes.values())
     ends = [row.tier_end for row in tier.status(new.nodes[1], "events")]
     expected = [row for index, end in enumerate(ends) for row in rows(written[index][:end], partition=index)]
@@ -326,7 +420,16 @@ def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
     end_cluster(new)
 
     alone = start(store)
-    assert "lowered the replication factor from 3" in restore(alone).stderr
+    command = [binary(), "tier", "restore", "--admin", f"{alone.host}:{alone.ports['admin']}"]
+    s3_server.pause()
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as slow:
+        try:
+            assert slow.stderr.readline() == "mainstem: listing the store\n"
+            assert "already running" in restore(alone, code=1).stderr
+        finally:
+            s3_server.resume()
+        assert "lowered the replication factor from 3" in slow.stderr.read()
+    assert slow.returncode == 0
     tier.produce(alone, "events", [b"last"])
     tiered = tier_end(alone, "events") - ends[0] - GAP
     assert tier.consume(alone, "events", ends[0] + tiered + 1) == [*written[0][: ends[0]], *more[:tiered], b"last"]

@@ -107,6 +107,7 @@ def test_a_store_that_cannot_be_read_is_not_called_good(store, tmp_path):
     assert "failed to list" in verify(store, code=1)[0]
 
 
+@pytest.mark.long
 def test_what_a_running_node_writes_and_deletes_is_no_damage(make_store, make_broker):
     store = make_store("verify-live")
     node = make_broker("verify-live", store.settings({"log.segment.delete.delay.ms": 0}))

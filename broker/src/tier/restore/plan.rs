@@ -72,6 +72,25 @@ fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), AdminErr
     Ok(())
 }
 
+/// Rejects a store that has none of the cluster's own manifests. With a marker in it, all history would
+/// count as damaged, and MQTT sessions would skip it.
+fn check_not_mistaken(image: &Image, listings: &Listings) -> Result<(), AdminError> {
+    let records = image.topics_by_id.values().flat_map(|it| &it.partitions);
+    let keys = records.filter_map(|record| Key::parse(&record.manifest()?.key));
+    let keys: Vec<Key> = keys.collect();
+    let is_listed = |key: &Key| {
+        let listing = listings.get(&key.partition);
+        listing.is_some_and(|listing| listing.objects.contains_key(key))
+    };
+    if keys.is_empty() || keys.iter().any(is_listed) {
+        return Ok(());
+    }
+    Err(rejected(
+        "the store has nothing of this cluster's tiered topics: check mainstem.tier.url, or turn \
+         their tiering off first if their store is lost",
+    ))
+}
+
 // === impl Restore ===
 
 impl Restore {
@@ -91,6 +110,7 @@ impl Restore {
         let takes_over = marker.is_none_or(|marker| marker.cluster_id != image.cluster_id);
         if takes_over {
             check_not_replaced(&image, &listings)?;
+            check_not_mistaken(&image, &listings)?;
         }
         let is_selected = |name: &String| names.is_empty() || names.contains(name);
         let ids: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
