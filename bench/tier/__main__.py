@@ -11,7 +11,7 @@ SUITE = Suite(
     description="Cold reads from an object store, produce latency while uploading, and the size of the metadata",
     sections=SECTIONS,
     work={
-        "cold-reads": lambda context, _: cold_reads.run(context),
+        **dict.fromkeys(("cold-reads", "requests"), lambda context, _: cold_reads.run(context)),
         "uploads": lambda context, _: uploads.run(context),
         "metadata": lambda context, _: metadata.run(context),
     },

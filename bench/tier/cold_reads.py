@@ -13,24 +13,26 @@ from ..core.context import ClientError, Context
 from . import nodes
 from .client import Client
 from .distance import distant
-from .sections import COLD_READS, CPU, OF_STORE, STORE, TIERED
+from .sections import COLD_READS, CONSUMING, CPU, OF_STORE, REQUESTS, STORE, STORING, TIERED
 
 SECTION = "cold-reads"
 ROUNDS_MAX = 3
-BYTES = 1 << 30
+BYTES, SEGMENT_BYTES = 1 << 30, 256 << 20
 # Batches of 64 kB.
 RECORDS, VALUE_BYTES = 64, 1000
-CONFIGS = {"remote.storage.enable": "true", "segment.bytes": str(64 << 20), "local.retention.bytes": "1"}
+CONFIGS = {"remote.storage.enable": "true", "local.retention.bytes": "0"}
 
 
 def run(context: Context) -> None:
     context = replace(context, rounds=min(context.rounds, ROUNDS_MAX))
     with nodes.s3_server(context) as port, nodes.node(context, nodes.s3_settings(port)) as node:
-        topics.create(node.kafka_port, nodes.TOPIC, CONFIGS)
+        configs = CONFIGS | {"segment.bytes": str(int(SEGMENT_BYTES * context.scale))}
+        topics.create(node.kafka_port, nodes.TOPIC, configs)
         with closing(Client(node, RECORDS, VALUE_BYTES)) as client:
             for _ in range(int(BYTES * context.scale * 1.07) // len(client.batch)):
                 client.produce()
         end = nodes.wait_dropped(node)
+        count_requests(context, node, STORING)
         packs = re.findall(r"<Key>([^<]+\.pack)</Key>", curl(port, "?list-type=2").decode())
         get_mb_per_s(port, packs)
         for round_ in range(context.rounds):
@@ -53,7 +55,16 @@ def compare(
         machine.wait_for_disk(context.work)
         store = get_mb_per_s(endpoint, packs)
         tiered, cpu = fetch_all(node, end, bytes_max)
+        count_requests(context, node, CONSUMING)
     return {TIERED: {row: tiered}, STORE: {row: store}, OF_STORE: {row: tiered / store}, CPU: {row: cpu}}
+
+
+def count_requests(context: Context, node: targets.Mainstem, column: str) -> None:
+    """Those since the node's start, health checks included."""
+    gib = nodes.status(node)["tier_bytes"] / (1 << 30)
+    for row, operations in REQUESTS.items():
+        count = sum(nodes.metric(node, "mainstem_tier_requests_total", f'op="{op}"') for op in operations)
+        context.results.add("requests", column, {row: count / gib})
 
 
 def fetch_all(node: targets.Mainstem, end: int, bytes_max: int) -> tuple[float, float]:

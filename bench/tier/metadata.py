@@ -14,7 +14,7 @@ from .sections import FEW, GROWTH, MANY, SNAPSHOT
 SEGMENTS = {FEW: 100, MANY: 10_000}
 # Each batch fills a segment.
 SEGMENT_BYTES = 16_384
-CONFIGS = {"remote.storage.enable": "true", "internal.segment.bytes": str(SEGMENT_BYTES), "local.retention.bytes": "1"}
+CONFIGS = {"remote.storage.enable": "true", "internal.segment.bytes": str(SEGMENT_BYTES), "local.retention.bytes": "0"}
 # A node stores a snapshot after so many metadata commands.
 SNAPSHOT_COMMANDS = 5000
 

@@ -70,9 +70,10 @@ def status(broker: targets.Mainstem) -> dict[str, int]:
     return first
 
 
-def metric(broker: targets.Mainstem, name: str) -> float:
+def metric(broker: targets.Mainstem, name: str, label: str = "") -> float:
+    """The sum of the series whose text has `label`."""
     lines = broker.ask("/metrics").decode().splitlines()
-    return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
+    return sum(float(line.split()[1]) for line in lines if line.startswith((f"{name} ", f"{name}{{")) and label in line)
 
 
 def wait(condition: Callable[[], object], what: str) -> None:

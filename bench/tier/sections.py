@@ -10,6 +10,9 @@ COLD_READS = {
     "store behind 20 ms and 100 MB/s a connection, fetches of 1 MiB": (1 << 20, 100),
 }
 
+STORING, CONSUMING = "to store", "to consume"
+REQUESTS = {"PUT and LIST": ("put", "put_part", "list"), "GET": ("get",)}
+
 LOCAL, UPLOADING, SLOWDOWN = "not tiered", "uploading", "uploading ÷ not tiered"
 S3, DIRECTORY = "S3", "directory"
 QUANTILES = {"p50": 0.5, "p99": 0.99}
@@ -29,6 +32,13 @@ SECTIONS = (
         (TIERED, STORE, OF_STORE, CPU),
         tuple(COLD_READS),
         "One consumer reads 1 GB of one partition from MinIO, through an empty cache. GET is curl reading the packs.",
+    ),
+    Section(
+        "requests",
+        "Requests for each GiB",
+        (STORING, CONSUMING),
+        tuple(REQUESTS),
+        "Of the cold reads, with segments of 256 MiB.",
     ),
     Section(
         "uploads",
