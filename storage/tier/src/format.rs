@@ -114,6 +114,22 @@ pub(crate) async fn get(
     read.map_err(|error| ObjectError::of_request(key, error))
 }
 
+/// Reads the first `bytes_max` of an object, and decodes them. One wrong read is no proof of damage, so
+/// it is repeated.
+pub(crate) async fn load<T>(
+    store: &dyn Store,
+    key: Key,
+    bytes_max: u64,
+    decode: impl Fn(&[u8]) -> Result<T, Flaw>,
+) -> Result<T, ObjectError> {
+    let first = get(store, key, 0..bytes_max).await?;
+    if let Ok(decoded) = decode(&first) {
+        return Ok(decoded);
+    }
+    let second = get(store, key, 0..bytes_max).await?;
+    decode(&second).map_err(|flaw| flaw.of(key))
+}
+
 /// Writes a small object, and reads it back.
 pub(crate) async fn put_verified(
     store: &dyn Store,

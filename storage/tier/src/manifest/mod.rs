@@ -118,8 +118,8 @@ impl Manifest {
         key: Key,
         digest: Option<u128>,
     ) -> Result<Self, ObjectError> {
-        let bytes = format::get(store, key, 0..MANIFEST_BYTES_MAX).await?;
-        Self::decode(key, &bytes, digest).map_err(|flaw| flaw.of(key))
+        let decode = |bytes: &[u8]| Self::decode(key, bytes, digest);
+        format::load(store, key, MANIFEST_BYTES_MAX, decode).await
     }
 
     /// The partition's log start when it was last trimmed. It may be above [`Manifest::end`].

@@ -57,8 +57,8 @@ impl PageSource for dyn Store + '_ {
     type Error = ObjectError;
 
     async fn page(&self, summary: &PageSummary) -> Result<Arc<[Entry]>, ObjectError> {
-        let bytes = format::get(self, summary.key, 0..summary.object.bytes).await?;
-        summary.decode(&bytes).map_err(|flaw| flaw.of(summary.key))
+        let decode = |bytes: &[u8]| summary.decode(bytes);
+        format::load(self, summary.key, summary.object.bytes, decode).await
     }
 }
 
