@@ -126,3 +126,11 @@ fn from_bytes<'a, T: Deserialize<'a>>(
 ) -> Result<T, StoreError> {
     serde_json::from_slice(bytes).map_err(|error| StoreError::Decode { what, error })
 }
+
+/// The command of a stored log entry, if it has one.
+pub(crate) fn command_of(entry: &[u8]) -> Option<crate::Command> {
+    match from_bytes::<Entry>("log entry", entry).ok()?.payload {
+        openraft::EntryPayload::Normal(envelope) => Some(envelope.command),
+        _ => None,
+    }
+}

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use parking_lot::Mutex;
 
 use super::{Durability, Key, Store};
-use crate::error::StoreError;
+use crate::{command::Command, error::StoreError, raft::command_of};
 
 /// A disk in memory. Clones share it; it outlives the service that keeps its log there, as a disk
 /// would: a simulation that restarts nodes hands it from one to the next.
@@ -29,6 +29,13 @@ impl MemoryDisk {
     /// every write is synced.
     pub fn copy(&self) -> Self {
         Self(Arc::new(Mutex::new(self.0.lock().clone())))
+    }
+
+    /// The commands in its log, applied or rejected, oldest first.
+    pub fn commands(&self) -> Vec<Command> {
+        let content = self.0.lock();
+        let entries = content.log.values();
+        entries.filter_map(|entry| command_of(entry)).collect()
     }
 }
 

@@ -226,14 +226,19 @@ impl Node {
 
     /// A metric, over all its labels.
     pub(crate) fn metric(&self, name: &str) -> f64 {
-        let families = self.wired.registry.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        let metrics = family.map(|family| family.get_metric()).unwrap_or_default();
-        let value = |metric: &prometheus::proto::Metric| {
-            metric.get_counter().get_value() + metric.get_gauge().get_value()
-        };
-        metrics.iter().map(value).sum()
+        metric(self.registry(), name)
     }
+}
+
+/// A metric, over all its labels.
+pub(crate) fn metric(registry: &Registry, name: &str) -> f64 {
+    let families = registry.gather();
+    let family = families.iter().find(|family| family.name() == name);
+    let metrics = family.map(|family| family.get_metric()).unwrap_or_default();
+    let value = |metric: &prometheus::proto::Metric| {
+        metric.get_counter().get_value() + metric.get_gauge().get_value()
+    };
+    metrics.iter().map(value).sum()
 }
 
 /// The binary's node, with its metadata in memory.

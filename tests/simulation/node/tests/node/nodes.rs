@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use mainstem_config::Config;
 use mainstem_env::{Clock as _, Env, Fs as _};
-use mainstem_metadata::MemoryDisk;
+use mainstem_metadata::{Command, MemoryDisk};
 use mainstem_simulation::{Dice, Fault, HostId, SimFs, Step, World};
 use parking_lot::Mutex;
 
@@ -173,6 +173,11 @@ impl Nodes {
     pub(crate) fn disk(&self, host: HostId) -> Option<SimFs> {
         let running = self.nodes[usize::from(host.0 - 1)].running.as_ref()?;
         Some(running.disk.present())
+    }
+
+    /// The commands in the Raft log of the first node.
+    pub(crate) fn commands(&self) -> Vec<Command> {
+        self.nodes[0].metadata.commands()
     }
 
     /// Where clients that live in `clients` find all of them together; only the gateways, if there are any.

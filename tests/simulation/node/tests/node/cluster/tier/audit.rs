@@ -13,7 +13,7 @@ use std::{
 
 use mainstem_env::{Clock as _, Env};
 use mainstem_metadata::{
-    Image, ManifestRef, PartitionRecord, Topic,
+    Command, Image, ManifestRef, PartitionRecord, Topic,
     invariants::{check_tier, check_tier_change},
 };
 use mainstem_record::{PartitionId, TopicId};
@@ -24,6 +24,7 @@ use prometheus::Registry;
 use super::{Counts, DROPS, ORPHANS, SWEEP_INTERVAL};
 use crate::{
     cluster::{LOOK, Run, watch::partitions},
+    node,
     store::{LATE_MAX, MARKER, SimStore},
 };
 
@@ -98,8 +99,9 @@ pub(super) fn unsettled(topic: &Topic, record: &PartitionRecord) -> Option<Strin
     let limit = topic.configs.get("local.retention.bytes")?;
     let limit: u64 = limit.parse().expect("a number");
     // The oldest segment stays as long as less than the limit would be left without it.
-    let sealed = record.segments.iter().filter(|it| it.end.is_some());
-    let bytes: u64 = sealed.skip(1).map(|segment| segment.bytes).sum();
+    let mut sealed = record.segments.iter().filter(|it| it.end.is_some());
+    sealed.next()?;
+    let bytes: u64 = sealed.map(|segment| segment.bytes).sum();
     (bytes >= limit).then(|| format!("{}: {bytes} bytes are not dropped", topic.name))
 }
 
@@ -335,34 +337,25 @@ impl<'a> Audit<'a> {
         let orphans = state.seen.difference(&state.named);
         let orphans = orphans.filter(|key| Key::parse(key).is_some_and(|key| !is_deleted(key)));
         let pages = state.named.iter().filter(|key| key.ends_with(".page"));
-        let total = |name, label| {
-            let registries = state.registries.values();
-            registries.map(|it| counter(it, name, label)).sum()
-        };
-        let commits = |result| total("mainstem_tier_commits_total", Some(result));
+        let manifests = state.named.iter().filter(|key| key.ends_with(".manifest"));
+        let mut rejected = self.run.nodes.borrow().commands();
+        rejected.retain(|command| match command {
+            Command::CommitTier { commit } => !state.named.contains(&commit.manifest.key),
+            _ => false,
+        });
         let mut counts = self.store.counts();
         counts.extend([
             (ORPHANS, orphans.count() as u64),
-            (super::COMMITS, commits("committed")),
-            (super::STALE_COMMITS, commits("rejected")),
-            ("commits with unknown outcome", commits("unknown")),
+            (super::COMMITS, manifests.count() as u64),
+            (super::STALE_COMMITS, rejected.len() as u64),
             ("pages", pages.count() as u64),
             ("objects abandoned with their topic", abandoned as u64),
         ]);
-        let damaged: u64 = total("mainstem_tier_damaged_total", None);
-        assert_eq!(damaged, 0, "a node has reported damage");
+        for (incarnation, registry) in &state.registries {
+            let damaged = node::metric(registry, "mainstem_tier_damaged_total");
+            assert!(damaged == 0.0, "{incarnation:?} has reported damage");
+        }
         counts.extend(state.counts);
         counts
     }
-}
-
-/// A counter, of the series with this value of a label, or of all.
-fn counter(registry: &Registry, name: &str, label: Option<&str>) -> u64 {
-    let families = registry.gather();
-    let family = families.iter().filter(|family| family.name() == name);
-    let series = family.flat_map(|family| family.get_metric());
-    let series = series.filter(|series| {
-        label.is_none_or(|label| series.get_label().iter().any(|it| it.value() == label))
-    });
-    series.map(|it| it.get_counter().get_value() as u64).sum()
 }

@@ -55,7 +55,7 @@ pub(super) struct Clients {
 
 /// The configs of a tiered topic with little local retention.
 fn tiered(dice: &mut Dice) -> Configs {
-    let local_bytes = ["1", "16384", "40000"][dice.index(3)];
+    let local_bytes = ["0", "16384", "40000"][dice.index(3)];
     let mut configs = vec![
         ("remote.storage.enable", "true"),
         ("segment.bytes", "16384"),

@@ -8,14 +8,16 @@ use mainstem_simulation::{Fault, HostId, Step, World};
 
 use crate::{
     cluster::Run,
-    store::{Chances, Change, Outage, SimStore},
+    store::{Chances, Outage, SimStore},
 };
 
 /// The longest outage, and the longest time between the beginnings of two.
 const OUTAGE_MS_MAX: u64 = 6000;
 const BETWEEN_MS_MAX: u64 = 10_000;
-/// An ambushed node is away for this long and up to half as long again: another one leads by then.
-const AMBUSH: Duration = Duration::from_secs(5);
+/// The longest that an ambushed node is away.
+const AMBUSH_MAX: Duration = Duration::from_secs(6);
+/// A commit that is held for this long arrives after its leader was fenced, on a connection that is open.
+const HOLD: Duration = Duration::from_millis(2200);
 /// Writers have found their leaders after this time, and the first packs are being uploaded.
 const WARM_UP: Duration = Duration::from_secs(3);
 
@@ -67,52 +69,58 @@ pub(super) async fn disturb(world: &World, store: &SimStore, hosts: &[HostId], l
     store.set_chances(Chances::default());
 }
 
-/// Stops nodes that have just sent a write or a delete to the store, for so long. The first one is
-/// paused between its manifest and its commit.
+/// Hits nodes that have just sent a write or a delete to the store, for so long.
 pub(super) async fn ambush(world: &World, run: &Run, store: &SimStore, lasts: Duration) {
     let (clock, mut dice) = (world.clock(), world.dice(8202));
-    let last = (clock.now() + lasts).saturating_sub(2 * AMBUSH);
-    for turn in 0.. {
+    let last = (clock.now() + lasts).saturating_sub(AMBUSH_MAX);
+    let left = || last.saturating_sub(clock.now());
+    let hosts = run.nodes.borrow().hosts();
+    loop {
         let pause = Duration::from_millis(dice.below(BETWEEN_MS_MAX));
-        clock
-            .sleep(pause.min(last.saturating_sub(clock.now())))
-            .await;
-        let kind = if turn == 0 { 0 } else { dice.below(3) };
-        let is_target = |change: &Change| match kind {
-            0 => !change.is_delete && change.key.ends_with(".manifest"),
-            1 => !change.is_delete && change.key.ends_with(".pack"),
-            _ => change.is_delete,
+        clock.sleep(pause.min(left())).await;
+        let holds_commit = dice.one_in(2);
+        // `None` is any delete.
+        let targets = [Some(".manifest"), Some(".pack"), None];
+        let target = targets[if holds_commit { 0 } else { dice.index(3) }];
+        let host = tokio::select! {
+            biased;
+            () = clock.sleep(left()) => return,
+            host = next_sender(store, target) => host,
         };
-        let mut changes = store.changes();
-        let host = loop {
-            tokio::select! {
-                biased;
-                () = clock.sleep(last.saturating_sub(clock.now())) => return,
-                _ = changes.changed() => {}
-            }
-            let change = changes.borrow_and_update();
-            if is_target(&change) {
-                break HostId(change.host);
-            }
-        };
-        let faults = [Fault::Pause(host), Fault::Isolate(host), Fault::Kill(host)];
-        let fault = faults[if turn == 0 {
-            0
+        let (faults, lasts) = if holds_commit {
+            let others = hosts.iter().filter(|other| **other != host);
+            (others.map(|to| Fault::Hold(host, *to)).collect(), HOLD)
         } else {
-            dice.index(faults.len())
-        }];
-        // Up to a few requests later.
-        clock.sleep(Duration::from_millis(dice.below(40))).await;
+            // Up to a few requests later.
+            clock.sleep(Duration::from_millis(dice.below(40))).await;
+            let faults = [Fault::Pause(host), Fault::Isolate(host), Fault::Kill(host)];
+            let lasts = Duration::from_millis(dice.below(AMBUSH_MAX.as_millis() as u64));
+            (vec![faults[dice.index(faults.len())]], lasts)
+        };
         let apply = |begins| {
-            let at = Duration::ZERO;
-            run.nodes.borrow_mut().apply(Step { at, fault, begins });
+            for &fault in &faults {
+                let at = Duration::ZERO;
+                run.nodes.borrow_mut().apply(Step { at, fault, begins });
+            }
         };
         apply(true);
-        let extra = Duration::from_millis(dice.below(AMBUSH.as_millis() as u64 / 2));
-        clock.sleep(AMBUSH + extra).await;
+        clock.sleep(lasts).await;
         apply(false);
-        clock
-            .sleep(AMBUSH.min(last.saturating_sub(clock.now())))
-            .await;
+    }
+}
+
+/// The next host that writes a key with this ending, or with `None` deletes one.
+async fn next_sender(store: &SimStore, ending: Option<&str>) -> HostId {
+    let mut changes = store.changes();
+    loop {
+        changes.changed().await.expect("the store exists");
+        let change = changes.borrow_and_update();
+        let is_target = match ending {
+            Some(ending) => !change.is_delete && change.key.ends_with(ending),
+            None => change.is_delete,
+        };
+        if is_target {
+            return HostId(change.host);
+        }
     }
 }

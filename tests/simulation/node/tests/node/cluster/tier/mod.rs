@@ -44,6 +44,12 @@ const FLAGS: &[(&str, &str)] = &[
     ("log.segment.delete.delay.ms", "500"),
 ];
 
+/// A leader is fenced before its connections time out, so a commit that it has sent can still arrive.
+const CLUSTER_FLAGS: &[(&str, &str)] = &[
+    ("mainstem.tier.url", "file:///simulated"),
+    ("broker.session.timeout.ms", "1500"),
+];
+
 const COMMITS: &str = "commits";
 const DROPS: &str = "drops";
 const STORE_READS: &str = "fetches below the local start";
@@ -62,7 +68,7 @@ fn has_transactions(seed: u64) -> bool {
 /// The nodes of the cluster test with a store, and in every third seed with two gateways.
 fn cluster(world: &World, store: &SimStore) -> Run {
     let run = Run::with_configs(world, world.seed(), |count, flags| {
-        let flags = [flags, FLAGS, &[("mainstem.tier.url", "file:///simulated")]].concat();
+        let flags = [flags, FLAGS, CLUSTER_FLAGS].concat();
         let gateways = if world.seed() % 3 == 1 { 2 } else { 0 };
         let mut configs = node::configs(count, &flags);
         configs.extend(node::gateways(count, gateways, &flags));
@@ -120,6 +126,7 @@ fn run(seed: u64, faults: Duration, keep: bool) -> (Counts, String) {
             phase.set("the last reads");
             Box::pin(clients.check(&door, &audit)).await;
             Box::pin(clients.trim(&door, &audit)).await;
+            audit.until_settled().await;
         });
         tokio::select! {
             biased;

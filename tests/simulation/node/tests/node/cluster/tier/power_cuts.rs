@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use kafka_protocol::messages::{
     IncrementalAlterConfigsRequest,
     incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig},
@@ -20,7 +21,7 @@ use super::{
 use crate::{
     actors::{Idempotent, Records},
     disk::{Crash, Disk},
-    kafka::{Kafka, NONE, records_of, text},
+    kafka::{Kafka, NONE, NOT_LEADER, records_of, text},
     node::{self, Node},
     seeds,
     store::MARKER,
@@ -79,7 +80,7 @@ impl Life {
         };
         let configs = [
             ("remote.storage.enable", "true"),
-            ("local.retention.bytes", "1"),
+            ("local.retention.bytes", "0"),
         ];
         let resource = AlterConfigsResource::default()
             .with_resource_type(2)
@@ -134,7 +135,12 @@ impl Life {
         while all.contains_key(&next) {
             assert!(self.node.clients.now() - began < SETTLES, "none at {next}");
             let fetched = kafka.fetch(TOPIC, next).await.expect("an answer");
-            let (from, (batches, _)) = (next, fetched.expect("no error"));
+            // Until the node has checked its store.
+            let batches = fetched.map(|(batches, _)| batches).unwrap_or_else(|error| {
+                assert_eq!(error, NOT_LEADER);
+                Bytes::new()
+            });
+            let from = next;
             for (offset, value) in records_of(batches).into_iter().filter(|it| it.0 >= from) {
                 assert!(offset == next && all[&offset] == value, "{next} differs");
                 next += 1;
