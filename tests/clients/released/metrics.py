@@ -10,6 +10,8 @@ from typing import Any, TypedDict
 
 from confluent_kafka import TopicPartition
 
+from harness import tier
+from harness.broker import Broker
 from harness.device import Device
 from harness.records import Record
 from harness.secured import SecuredNode
@@ -54,6 +56,8 @@ def collect(directory: Path, wanted: Collection[str], limit_s: float = LIMIT_S) 
     A family with labels is absent from a scrape until it has a series. A new one may need a step in `provoke`.
     """
     families = of_secured_node(directory / "secured") if "mainstem_logins_total" in wanted else {}
+    if "mainstem_tier_up" in wanted:
+        families |= of_tiering_node(directory / "tiering")
     with Deployment(directory, 3, SETTINGS) as deployment:
 
         def scrape() -> bool:
@@ -67,6 +71,18 @@ def collect(directory: Path, wanted: Collection[str], limit_s: float = LIMIT_S) 
         with suppress(Late):
             until(scrape, "all metrics are reported", limit_s, every_s=0.2)
     return dict(sorted(families.items()))
+
+
+def of_tiering_node(directory: Path) -> dict[str, Family]:
+    """Some families exist only with tiered storage."""
+    node = Broker(directory, SETTINGS | tier.QUICK)
+    node.start()
+    try:
+        tier.create_topic(node, "history")
+        until(lambda: b"mainstem_tier_bytes{" in node.get("/metrics")[2], "the topic has its series", LIMIT_S)
+        return parse(node.get("/metrics", limit_s=LIMIT_S)[2].decode())
+    finally:
+        node.stop()
 
 
 def of_secured_node(directory: Path) -> dict[str, Family]:

@@ -54,6 +54,7 @@ curl -H 'Accept: application/openmetrics-text' 127.0.0.1:9404/metrics
 - A histogram has the series `_bucket` (with the label `le`), `_sum` and `_count`.
 - The `mainstem_cluster_` and `mainstem_controller_` metrics come from the node whose `mainstem_controller_active` is 1.
 - The `mainstem_peers_` metrics exist only on nodes that listen for other nodes.
+- The `mainstem_tier_` metrics exist only with [tiered storage](tiering.md). Sum the `topic` series over all nodes.
 """
 # Heading -> prefixes of names, after `mainstem_`. A metric is listed under the first that matches.
 AREAS = {
@@ -67,6 +68,8 @@ AREAS = {
     "Topics and partitions": ("topic", "partition"),
     "Log": ("log_",),
     "Compaction": ("compaction_",),
+    "Tiered storage": ("tier_",),
+    "Gateways": ("gateways_", "node_is_gateway"),
     "Replication and repair": ("replication_", "repair_"),
     "Cluster and controller": ("cluster_", "controller_"),
     "Metadata quorum": ("metadata_",),
