@@ -172,7 +172,7 @@ def test_retained_messages_do_not_keep_segments_on_the_disk_for_long(node):
 def test_a_follower_that_is_low_on_space_has_tiered_segments_dropped(make_cluster, end_cluster, make_store):
     store = make_store("low-space")
     cluster = make_cluster("low-space", 3, store.settings())
-    create_topic(cluster, "roomy", config=KEPT_TOPIC, replicas=3)
+    cluster.create_topic("roomy", 1, config=KEPT_TOPIC)
     cluster.wait_whole("roomy")
     produce(cluster, "roomy", numbered(200))
     leader = cluster.nodes[cluster.topic("roomy")[0].leader]

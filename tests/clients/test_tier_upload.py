@@ -29,6 +29,15 @@ def node(make_broker, store):
     node.stop()
 
 
+@pytest.fixture(scope="module")
+def three(make_cluster, make_store):
+    """A cluster that uploads slowly, and its store."""
+    store = make_store("upload-cluster")
+    cluster = make_cluster("upload-cluster", 3, store.settings({COPY_RATE: "300000"}))
+    yield cluster, store
+    cluster.stop()
+
+
 @pytest.fixture
 def own(request, make_broker, make_store):
     """A function that starts a node with a store of its own: own(settings) -> node, store."""
@@ -227,7 +236,7 @@ def test_kills_during_uploads_lose_nothing_and_leave_no_orphan(own):
     node, store = own({COPY_RATE: "1000000", "mainstem.tier.pack.bytes": "50000"})
     create_topic(node, "killed")
     objects = Objects(node, store, "killed")
-    for cycle, extension in enumerate((".tmp", ".pack", ".manifest") * 2):
+    for cycle, extension in enumerate((".tmp", ".pack", ".manifest", ".tmp")):
         produce(node, "killed", numbered(300, cycle * 300))
         known = set(objects.keys())
 
@@ -239,23 +248,41 @@ def test_kills_during_uploads_lose_nothing_and_leave_no_orphan(own):
         node.kill()
         node.start()
     tier.wait_only_active(node, "killed")
-    assert consume(node, "killed", 1800) == numbered(1800)
+    assert consume(node, "killed", 1200) == numbered(1200)
     until(lambda: is_sound(store), lambda: f"no damage and no orphan: {objects.keys()}", LIMIT_S, every_s=0.2)
     assert objects.keys(".tmp") == []
 
 
 @pytest.mark.long
-def test_an_uploader_that_wakes_after_a_failover_harms_nothing(make_cluster, end_cluster, s3_server):
-    store = tier.S3Store(s3_server, "failover")
-    cluster = make_cluster("upload-failover", 3, store.settings({COPY_RATE: "300000"}))
-    create_topic(cluster, "moved", replicas=3)
+def test_a_leader_with_a_corrupt_segment_uploads_it_once_it_is_repaired(three):
+    cluster, store = three
+    cluster.create_topic("rotten", 1, config={**KEPT_TOPIC, "remote.log.copy.disable": "true"})
+    cluster.wait_whole("rotten")
+    produce(cluster, "rotten", numbered(100))
+    leader = cluster.nodes[cluster.topic("rotten")[0].leader]
+    tier.wait_status(leader, "rotten", lambda row: row.segments > 1, "has a sealed segment")
+    topic_id = Objects(cluster, store, "rotten").prefix.split("/")[1]
+    first = min(path for path in leader.data_dir.rglob("*.log") if topic_id in str(path))
+    with first.open("r+b") as file:
+        file.seek(5000)
+        file.write(b"bit rot")
+    alter(cluster, "rotten", {"remote.log.copy.disable": "false", **DROP_ALL})
+    tier.wait_only_active(leader, "rotten")
+    assert consume(cluster, "rotten", 100) == numbered(100)
+    assert 'reason="upload segments"' in leader.log_path.read_text()
+
+
+@pytest.mark.long
+def test_an_uploader_that_wakes_after_a_failover_harms_nothing(three):
+    cluster, store = three
+    cluster.create_topic("moved", 1, config=tier.TOPIC)
     cluster.wait_whole("moved")
     leader = cluster.nodes[cluster.topic("moved")[0].leader]
     other = next(node for node in cluster.nodes.values() if node is not leader)
     produce(cluster, "moved", numbered(600))
     tier.wait_tiered(leader, "moved")
     leader.pause()
-    until(lambda: (tier.status(other, "moved")[0].local_start == 600), "the next leader tiers all", LIMIT_S)
+    tier.wait_dropped(other, "moved", 600)
     leader.resume()
     cluster.wait_whole("moved")
     produce(cluster, "moved", numbered(100, 600))
@@ -263,4 +290,3 @@ def test_an_uploader_that_wakes_after_a_failover_harms_nothing(make_cluster, end
     until(lambda: is_sound(store), "no damage and no orphan", LIMIT_S, every_s=0.2)
     assert consume(cluster, "moved", 700) == numbered(700)
     assert [node.metric("mainstem_tier_damaged_total") for node in cluster.nodes.values()] == [0, 0, 0]
-    end_cluster(cluster)

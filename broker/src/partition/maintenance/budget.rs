@@ -32,10 +32,12 @@ impl Core {
             let Some(last) = chain.iter().take(count).next_back() else {
                 continue;
             };
-            match topic_of(partition).is_some_and(|topic| topic.is_tiered()) {
-                true => self.release_local(partition.id(), last.base),
-                false => self.delete_through(partition, *last).await,
+            if topic_of(partition).is_some_and(|topic| topic.is_tiered()) {
+                self.release_local(partition.id(), last.base);
+                continue;
             }
+            let end = self.seal(partition, *last).await;
+            self.delete_below(partition, end.unwrap_or(last.base)).await;
         }
     }
 }

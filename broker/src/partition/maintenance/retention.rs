@@ -24,8 +24,15 @@ impl Core {
     /// One round: by time and size per topic, then the node-wide budget of topics that MQTT created.
     pub(crate) async fn apply_retention(&self) {
         for partition in self.led_partitions() {
-            if let Some(last) = self.last_expired(&partition) {
-                self.delete_through(&partition, last).await;
+            let mut last = self.last_expired(&partition);
+            if let Some(active) = last.filter(|span| span.end.is_none()) {
+                self.seal(&partition, active).await;
+                // Younger records may have arrived meanwhile.
+                last = self.last_expired(&partition);
+            }
+            if let Some(last) = last {
+                self.delete_below(&partition, last.end.unwrap_or(last.base))
+                    .await;
             }
         }
         self.keep_mqtt_budget().await;
@@ -50,21 +57,23 @@ impl Core {
         spans.get(count.checked_sub(1)?).copied()
     }
 
-    /// Deletes `last` and all before it. If it is the active segment, it is sealed first.
-    pub(super) async fn delete_through(&self, partition: &Partition, last: Span) {
+    /// Seals `span` if it is the active segment. Returns its end, unless that has failed.
+    pub(super) async fn seal(&self, partition: &Partition, span: Span) -> Option<Offset> {
+        if span.end.is_some() {
+            return span.end;
+        }
         let find = || {
             let mut segments = partition.segments().into_iter();
-            segments.find(|segment| segment.base == last.base)
+            segments.find(|segment| segment.base == span.base)
         };
-        let mut end = last.end;
-        if end.is_none()
-            && let Some(active) = find()
-            && self.roll(partition.id(), active.id).await.is_ok()
-        {
-            // Records that arrived meanwhile are judged at the next check.
-            end = find().and_then(|sealed| sealed.end.filter(|_| sealed.bytes == last.bytes));
-        }
-        match self.delete_below(partition, end.unwrap_or(last.base)).await {
+        // A failure is logged, and it is tried again at the next check.
+        self.roll(partition.id(), find()?.id).await.ok()?;
+        find()?.end
+    }
+
+    /// Deletes the records below `end`, where a segment begins or ends.
+    pub(super) async fn delete_below(&self, partition: &Partition, end: Offset) {
+        match self.try_delete_below(partition, end).await {
             // Local retention or compaction has changed the chain; the next check continues.
             Ok(())
             | Err(DeleteError::Metadata(ProposeError::Apply(ApplyError::StaleSegment {
@@ -78,7 +87,11 @@ impl Core {
         }
     }
 
-    async fn delete_below(&self, partition: &Partition, end: Offset) -> Result<(), DeleteError> {
+    async fn try_delete_below(
+        &self,
+        partition: &Partition,
+        end: Offset,
+    ) -> Result<(), DeleteError> {
         let id = partition.id();
         let record = || self.image().partition(id).cloned();
         // The log start moves even if local retention takes the same segments off the chain.

@@ -120,6 +120,11 @@ impl Worker {
     pub(super) async fn survey(&mut self, view: &View) -> Result<Option<ObjectError>, Failure> {
         let (named, damage) = match self.named().await {
             Err(error @ ObjectError::Unavailable(_)) => return Err(error.into()),
+            Err(damage) if !self.sweep.is_store_unknown() => {
+                self.confirm_damage(view, &damage).await?;
+                return Ok(Some(damage));
+            }
+            // A listing must still show that the store is not ahead.
             Err(damage) => (None, Some(damage)),
             Ok(named) => (named, None),
         };

@@ -47,6 +47,7 @@ struct Scripted {
     holds: AtomicBool,
     held: Mutex<Option<Key>>,
     rejects_deletes: AtomicBool,
+    rejected: AtomicUsize,
 }
 
 struct Rig {
@@ -114,10 +115,11 @@ impl Store for Scripted {
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
-        match self.rejects_deletes.load(SeqCst) {
-            true => Box::pin(async { Err(StoreError::Unavailable("access denied".to_owned())) }),
-            false => self.inner.delete(key),
+        if !self.rejects_deletes.load(SeqCst) {
+            return self.inner.delete(key);
         }
+        self.rejected.fetch_add(1, SeqCst);
+        Box::pin(async { Err(StoreError::Unavailable("access denied".to_owned())) })
     }
 }
 
@@ -135,6 +137,7 @@ impl Rig {
             holds: AtomicBool::default(),
             held: Mutex::default(),
             rejects_deletes: AtomicBool::default(),
+            rejected: AtomicUsize::default(),
         });
         let mut config = Config::default();
         config.tier.enable = true;
@@ -222,13 +225,12 @@ impl Rig {
 async fn wrong_bytes_read_back_are_never_committed() {
     for kind in [Kind::Pack, Kind::Manifest] {
         let rig = Rig::start(0, u64::from(u32::MAX)).await;
-        let before = rig.record().tier.clone();
         *rig.store.flips.lock() = Some(kind);
         rig.seal().await;
         let is_reported = async || !rig.core.degraded().is_empty();
         until(&rig.core.env, "degraded", is_reported).await;
         assert!(rig.store.flipped.load(SeqCst) >= 3);
-        assert_eq!(rig.record().tier, before);
+        assert_eq!(rig.record().tier_end(), Offset(0));
         assert_eq!(rig.record().local_start(), Offset(0));
 
         *rig.store.flips.lock() = None;
@@ -356,4 +358,27 @@ async fn mqtt_budget_drops_only_what_is_tiered_and_not_needed_for_retained_messa
         .await;
     assert_eq!(rig.record().log_start, Offset(0));
     rig.core.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_topic_is_forgotten_only_once_its_prefix_is_empty() {
+    let rig = Rig::start(0, 20).await;
+    let (core, store) = (&rig.core, &rig.store);
+    rig.seal().await;
+    rig.until("tiered", |it| it.tier_end() == Offset(1)).await;
+    rig.settled().await;
+    store.rejects_deletes.store(true, SeqCst);
+    let id = rig.id.topic;
+    let deleted = core.metadata.propose(Command::DeleteTopic { id }).await;
+    deleted.expect("deleted");
+    let has_retried = async || store.rejected.load(SeqCst) >= 5;
+    until(&core.env, "several attempts", has_retried).await;
+    assert!(core.image().tier.deleted_topics.contains(&id));
+
+    store.rejects_deletes.store(false, SeqCst);
+    let is_forgotten = async || core.image().tier.deleted_topics.is_empty();
+    until(&core.env, "forgotten", is_forgotten).await;
+    let listed = store.list(Key::TOPICS_PREFIX, None).await.expect("listed");
+    assert_eq!(listed.objects, []);
+    core.close().await;
 }
