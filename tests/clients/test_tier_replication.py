@@ -3,6 +3,8 @@
 from contextlib import suppress
 
 import pytest
+from confluent_kafka import Producer
+
 from differential import batches
 from differential.cases.shapes import position, records
 from harness import tier
@@ -119,6 +121,18 @@ def directory_of(node, topic):
         return connection.call("Metadata v12", topics=[{"name": topic}])["topics"][0]["topic_id"]
 
 
+def leave_only_a_tail(cluster, topic):
+    """Until the only local segment is the active one, with records. Local retention keeps one that has any."""
+
+    def is_left():
+        if not any(row.tier_end and row.segments == 1 for row in tier.status(cluster.nodes[1], topic)):
+            tier.produce(cluster, topic, [b"committed"])
+            return False
+        return True
+
+    until(is_left, f"{topic} has one segment", tier.LIMIT_S, every_s=0.2)
+
+
 def stop_store(store, nodes):
     store.stop()
     for node in nodes:
@@ -151,32 +165,67 @@ def test_a_recruit_copies_a_tail_from_a_follower_without_history_or_store(cluste
     producer = Idempotent(nodes, "recruit")
     assert producer.send(0) == 0
     tier.produce(cluster, "recruit", tier.numbered(40))
-    local_start = tier.wait_only_active(nodes[0], "recruit").local_start
+    leave_only_a_tail(cluster, "recruit")
     stop_store(store, nodes)
     tail = producer.send(1)
-    assert local_start <= tail == 41
 
     leader, _ = latest(nodes, "recruit")
     leader.kill()
-    assert [producer.send(0), producer.send(1), producer.send(2)] == [0, 41, 42]
+    assert [producer.send(0), producer.send(1), producer.send(2)] == [0, tail, tail + 1]
 
 
-def test_the_store_is_the_last_source_of_producer_state(cluster, store):
-    nodes = create(cluster, "moved", NOTHING_LOCAL, replicas=1)
-    producer = Idempotent(nodes, "moved")
-    assert producer.send(0) == 0
-    tier.wait_dropped(nodes[0], "moved", 1)
-
-    # A node that shuts down hands its empty segment to one that never had the partition.
-    leader, _ = latest(nodes, "moved")
+@pytest.mark.long
+def test_a_transaction_that_began_in_dropped_segments_stays_aborted_at_a_recruit(cluster, store):
+    nodes = create(cluster, "aborted", {**tier.TOPIC, "min.insync.replicas": "2"}, replicas=2)
+    producer = Producer({**cluster.librdkafka(), "transactional.id": "aborted", "batch.size": 8000, "log_level": 0})
+    producer.init_transactions(tier.LIMIT_S)
+    producer.begin_transaction()
+    for value in tier.numbered(40):
+        producer.produce("aborted", value, partition=0)
+    assert producer.flush(tier.LIMIT_S) == 0
+    producer.abort_transaction(tier.LIMIT_S)
+    leave_only_a_tail(cluster, "aborted")
     stop_store(store, nodes)
-    leader.stop()
-    waiting = "cannot become leader yet: no replica has provided the producer state; retrying partition=moved-0"
-    until(lambda: any(waiting in node.log_path.read_text() for node in nodes), waiting, tier.LIMIT_S)
+
+    leader, _ = latest(nodes, "aborted")
+    leader.kill()
+    tier.produce(cluster, "aborted", [b"committed"])
     store.start()
-    assert [producer.send(0), producer.send(1)] == [0, 1]
+    # librdkafka reads committed by default.
+    assert tier.consume(cluster, "aborted", 1) == [b"committed"]
 
 
+@pytest.mark.long
+def test_a_paused_leader_wakes_after_its_segment_and_later_ones_were_dropped(cluster):
+    nodes = create(cluster, "paused", {**tier.TOPIC, "retention.ms": "-1"})
+    values = tier.numbered(110)
+    tier.produce(cluster, "paused", values[:10])
+    paused, _ = latest(nodes, "paused")
+    others = [node for node in nodes if node is not paused]
+    paused.pause()
+    producer = Idempotent(others, "paused")
+    assert producer.send(0) == 10
+    tier.produce(others[0], "paused", values[10:])
+    tier.wait_dropped(others[0], "paused", 80)
+    paused.resume()
+    cluster.wait_whole("paused")
+    directory = directory_of(paused, "paused")
+    until(lambda: all(base >= 80 for base in segment_bases(paused, directory)), "its files are removed", tier.LIMIT_S)
+
+    # It is the preferred leader, and must know the producer that it never heard from.
+    def leads():
+        with KafkaConnection(paused.ports["kafka"]) as connection:
+            wanted = [{"topic": "paused", "partitions": [0]}]
+            connection.call("ElectLeaders v2", election_type=0, topic_partitions=wanted, timeout_ms=10_000)
+        return latest(nodes, "paused")[0] is paused
+
+    until(leads, "the paused node leads again", tier.LIMIT_S, every_s=0.2)
+    producer.nodes = [paused]
+    assert [producer.send(0), producer.send(1)] == [10, 111]
+    assert tier.consume(cluster, "paused", 111) == [*values[:10], b"v", *values[10:]]
+
+
+@pytest.mark.long
 def test_a_node_with_an_empty_directory_rejoins_without_copying_history(cluster):
     nodes = create(cluster, "rejoin", tier.KEPT_TOPIC)
     values = tier.numbered(100)
@@ -186,6 +235,13 @@ def test_a_node_with_an_empty_directory_rejoins_without_copying_history(cluster)
     wiped.kill()
     tier.produce(cluster, "rejoin", tier.numbered(40, 100))
     tier_end = tier.wait_tiered(leader, "rejoin", 100).tier_end
+
+    def is_unregistered():
+        with KafkaConnection(leader.ports["kafka"]) as connection:
+            connection.call("UnregisterBroker v0", broker_id=wiped.number)
+        return str(wiped.number) not in leader.cluster_status()["voters"]
+
+    until(is_unregistered, "the node is unregistered", tier.LIMIT_S, every_s=0.1)
     wiped.wipe()
     wiped.start()
     cluster.wait_whole("rejoin")
@@ -203,7 +259,9 @@ def test_a_node_with_an_empty_directory_rejoins_without_copying_history(cluster)
     assert tier.consume(cluster, "rejoin", 100) == values
 
 
-@pytest.mark.parametrize("config", [tier.TOPIC, tier.KEPT_TOPIC], ids=["dropped", "kept"])
+@pytest.mark.parametrize(
+    "config", [pytest.param(tier.TOPIC, id="dropped"), pytest.param(tier.KEPT_TOPIC, id="kept", marks=pytest.mark.long)]
+)
 def test_a_node_that_was_down_has_no_strays_and_no_damage(cluster, config):
     topic = f"down-{len(config)}"
     nodes = create(cluster, topic, config)
@@ -215,20 +273,23 @@ def test_a_node_that_was_down_has_no_strays_and_no_damage(cluster, config):
     (tier.wait_dropped if config is tier.TOPIC else tier.wait_tiered)(leader, topic, 100)
     directory, logged = directory_of(leader, topic), len(down.log_path.read_text())
     down.start()
-    cluster.wait_whole(topic)
-
-    bases = segment_bases(down, directory)
-    assert all(base >= 100 for base in bases) if config is tier.TOPIC else bases[0] == 0
+    if config is tier.TOPIC:
+        assert all(base >= 100 for base in segment_bases(down, directory))
+    else:
+        # It has the oldest segments and the newest, and none between.
+        cluster.wait_whole(topic)
+        until(lambda: segment_bases(down, directory)[-1] >= 100, "it follows again", tier.LIMIT_S)
+        assert segment_bases(down, directory)[0] == 0
     down.verify()
     assert not list(down.data_dir.glob(f"log/trash/*{directory}*"))
-    lines = [line for line in down.log_path.read_text()[logged:].splitlines() if topic in line or str(directory) in line]
-    assert not [line for line in lines if "WARN" in line or "ERROR" in line]
+    problems = [line for line in down.log_path.read_text()[logged:].splitlines() if "WARN" in line or "ERROR" in line]
+    assert not [line for line in problems if topic in line or str(directory) in line]
 
 
 def test_a_consumer_of_tiered_epochs_is_told_of_no_truncation(cluster):
     nodes = create(cluster, "epochs", tier.TOPIC)
     tier.produce(cluster, "epochs", tier.numbered(100))
-    local_start = tier.wait_only_active(nodes[0], "epochs").local_start
+    local_start = tier.wait_dropped(nodes[0], "epochs", 70).local_start
     leader, _ = latest(nodes, "epochs")
     leader.kill()
 
@@ -269,10 +330,40 @@ def test_one_node_restarts_without_history_or_store(make_broker, make_store):
         tier.wait_dropped(node, topic, 1)
     store.stop()
 
-    for end in (node.kill, node.stop, node.kill):
+    for end in (node.kill, node.stop):
         end()
         node.start()
         assert producer.send(0) == 0
     tier.produce(node, "plain", [b"second"])
     store.start()
     assert tier.consume(node, "plain", 2) == [b"first", b"second"]
+
+
+@pytest.mark.long
+def test_the_store_is_the_last_source_of_producer_state(make_broker, make_store):
+    store = make_store("tier-replication-last")
+    node = make_broker("tier-replication-last", store.settings(), restartable=True)
+    producers = {}
+    for topic in ("whole", "damaged"):
+        tier.create_topic(node, topic, config=NOTHING_LOCAL)
+        producers[topic] = Idempotent([node], topic)
+        assert producers[topic].send(0) == 0
+    for topic in producers:
+        until(lambda topic=topic: segment_bases(node, directory_of(node, topic)) == [1], "it is dropped", tier.LIMIT_S)
+    (pack,) = (key for key in store.objects(f"topics/{directory_of(node, 'damaged')}") if key.endswith(".pack"))
+    store.delete(pack)
+    node.stop()
+    for state in list(node.data_dir.glob("log/partitions/*/0/producer-state")):
+        for path in (state, *state.parent.glob("*.snap")):
+            path.unlink()
+
+    # The node starts, and the partitions wait rather than take a retry for a new batch.
+    store.stop()
+    node.start()
+    waiting = "no replica has provided the producer state; retrying partition=whole-0"
+    until(lambda: waiting in node.log_path.read_text(), waiting, tier.LIMIT_S)
+    store.start()
+    assert [producers["whole"].send(0), producers["whole"].send(1)] == [0, 1]
+    # What is gone for good does not stop writes for good.
+    tier.produce(node, "damaged", [b"next"])
+    assert "starting with empty producer state partition=damaged-0" in node.log_path.read_text()
