@@ -28,6 +28,9 @@ use crate::{
 
 /// Nodes of a cluster.
 const NODES_MAX: usize = 1000;
+/// Gateways of a cluster. Each takes up to four of a broker's 1,024 connections to other nodes, and
+/// must leave enough for brokers and voters.
+const GATEWAYS_MAX: usize = 200;
 /// Bytes of an address.
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Entries that a learner may lack when it becomes a voter.
@@ -89,6 +92,7 @@ fn admit(nodes: &BTreeMap<NodeId, QuorumNode>, request: &JoinRequest) -> Admissi
     if let Some((id, _)) = twin {
         return Admission::Rejected(format!("the data directory belongs to node {id}"));
     }
+    let gateways = nodes.values().filter(|known| known.gateway).count();
     match nodes.get(node) {
         Some(known) if known == me => Admission::Known,
         Some(known) if known.gateway != me.gateway => {
@@ -105,6 +109,9 @@ fn admit(nodes: &BTreeMap<NodeId, QuorumNode>, request: &JoinRequest) -> Admissi
         )),
         None if nodes.len() >= NODES_MAX => Admission::Rejected(format!(
             "the cluster already has the maximum of {NODES_MAX} nodes"
+        )),
+        None if me.gateway && gateways >= GATEWAYS_MAX => Admission::Rejected(format!(
+            "the cluster already has the maximum of {GATEWAYS_MAX} gateways"
         )),
         None => Admission::Change,
     }

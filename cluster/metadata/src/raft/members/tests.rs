@@ -9,6 +9,14 @@ fn node(addr: &str, directory: u128) -> QuorumNode {
     }
 }
 
+fn gateway(addr: &str, directory: u128) -> QuorumNode {
+    QuorumNode {
+        controller: false,
+        gateway: true,
+        ..node(addr, directory)
+    }
+}
+
 fn request(id: NodeId, me: QuorumNode) -> JoinRequest {
     JoinRequest {
         node: id,
@@ -64,15 +72,25 @@ fn what_old_stores_say_of_a_node_is_read() {
 
 #[test]
 fn a_gateway_may_replace_a_gateway_and_no_other_node() {
-    let gateway = |addr, directory| QuorumNode {
-        controller: false,
-        gateway: true,
-        ..node(addr, directory)
-    };
     let nodes = BTreeMap::from([(1, node("a:1", 1)), (2, gateway("b:1", 2))]);
     let asks = |id, me| admit(&nodes, &request(id, me));
     assert_eq!(asks(2, gateway("b:1", 2)), Admission::Known);
     assert_eq!(asks(2, gateway("b:1", 3)), Admission::Change);
     assert!(matches!(asks(1, gateway("a:1", 1)), Admission::Rejected(_)));
     assert!(matches!(asks(2, node("b:1", 2)), Admission::Rejected(_)));
+}
+
+#[test]
+fn the_limit_of_gateways_keeps_out_only_further_gateways() {
+    let ids = (1..).take(GATEWAYS_MAX);
+    let nodes = ids
+        .map(|id: NodeId| (id, gateway("a:1", id.into())))
+        .collect();
+    let asks = |id, me| admit(&nodes, &request(id, me));
+    assert!(matches!(
+        asks(900, gateway("b:1", 900)),
+        Admission::Rejected(_)
+    ));
+    assert_eq!(asks(1, gateway("b:1", 900)), Admission::Change);
+    assert_eq!(asks(900, node("b:1", 900)), Admission::Change);
 }
