@@ -31,10 +31,15 @@ def connect(node):
     return KafkaConnection(node.ports["kafka"])
 
 
+def wait_fetch(wire, topic, codes):
+    until(lambda: errors(wire.call("Fetch v12", **position(topic))) == codes, f"Fetch gives {codes}", LIMIT_S)
+
+
 def test_a_dead_broker_gives_each_api_its_retriable_code_and_no_batch_overtakes(make_cluster):
     cluster = make_cluster("gateway-dead-broker", 1, {"group.initial.rebalance.delay.ms": "0"})
     broker = cluster.nodes[1]
-    cluster.create_topic("t", 1, 1)
+    for topic in ("t", "followed"):
+        cluster.create_topic(topic, 1, 1)
 
     def numbered(number):
         return records("t", batch(producer_id=7, producer_epoch=0, base_sequence=number))
@@ -50,6 +55,7 @@ def test_a_dead_broker_gives_each_api_its_retriable_code_and_no_batch_overtakes(
             member.send("JoinGroup v3", **joining("g"))
             until(has_begun(broker, "JoinGroup", joins + 1), "a join waits", LIMIT_S)
             assert not errors(producer.call("Produce v12", **numbered(0)))
+            wait_fetch(wire, "followed", set())
             broker.pause()
             producer.send("Produce v12", **numbered(1))
             until(has_begun(gateway, "Produce", 2), "the batch is in flight", LIMIT_S)
@@ -61,6 +67,8 @@ def test_a_dead_broker_gives_each_api_its_retriable_code_and_no_batch_overtakes(
             asked = [{"name": "t", "partitions": [{"timestamp": -1}]}]
             assert errors(wire.call("ListOffsets v7", topics=asked)) == {NOT_LEADER}
             assert errors(wire.call("Fetch v12", **position("t"))) == {NOT_LEADER}
+            # The end of a tail without a leader is not the end of the partition.
+            wait_fetch(wire, "followed", {NOT_LEADER})
             assert errors(wire.call("Heartbeat v4", group_id="g")) == {NOT_COORDINATOR}
             assert errors(wire.call("DescribeGroups v5", groups=["g"])) == {NOT_COORDINATOR}
             assert errors(wire.call("ListGroups v4")) == errors(wire.call("ListTransactions v1")) == {LOAD_IN_PROGRESS}
@@ -77,6 +85,7 @@ def test_a_dead_broker_gives_each_api_its_retriable_code_and_no_batch_overtakes(
             for number in (1, 2):
                 until(lambda n=number: not errors(wire.call("Produce v12", **numbered(n))), "a retry", LIMIT_S)
             assert list(values(wire.call("ListOffsets v7", topics=asked), "offset")) == [3]
+            wait_fetch(wire, "followed", set())
     cluster.kill()
 
 

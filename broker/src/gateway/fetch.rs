@@ -19,7 +19,7 @@ use crate::{
     routing::{Reader, ReaderSubscription},
 };
 
-/// How long a Fetch waits for a leader to report its ends.
+/// How long a Fetch waits for a leader to report its ends, and a tail may be without one.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// What records that are not in the tail count for: one remote read.
@@ -133,6 +133,11 @@ impl Followed {
             return Err(read_code(&ReadError::OutOfRange { log_start, log_end }));
         }
         if read.from >= read.end {
+            // An empty response would claim that the partition ends here, and keep the client from
+            // looking for another gateway.
+            if self.reader.is_detached_for(LEADER_WAIT_MAX) {
+                return Err(ErrorCode::NotLeaderOrFollower);
+            }
             return Ok(Some(Chunk::empty(read.from)));
         }
         // The tail does not know which transactions were aborted.

@@ -1,6 +1,6 @@
 //! Reading a partition wherever its records are.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Subscription};
 use mainstem_record::{Offset, PartitionId, TimestampMs};
@@ -190,6 +190,12 @@ impl Reader {
     /// The ends of its tail; `None` until the leader has answered.
     pub(crate) fn tail_ends(&self) -> Option<Ends> {
         self.tail.as_ref()?.ends()
+    }
+
+    /// Whether its tail, at a gateway, has had no leader for `limit` or longer.
+    pub(crate) fn is_detached_for(&self, limit: Duration) -> bool {
+        let since = self.tail.as_ref().and_then(|tail| tail.detached_since());
+        since.is_some_and(|since| self.core.env.now().saturating_sub(since) >= limit)
     }
 
     /// About how many bytes its tail has between the offsets; `None` if it lacks `from`.

@@ -68,9 +68,12 @@ pub(super) struct TailSubscription {
 struct State {
     /// `None` until the leader has answered for the first time.
     ends: Option<Ends>,
-    /// Where each begins and ends, and its batches.
+    /// Where each begins and ends, and its batches. These may repeat batches of earlier chunks: a
+    /// request that is sent again after [`IDLE`] can get two responses.
     chunks: VecDeque<(Offset, Offset, Bytes)>,
     bytes: usize,
+    /// See [`Tail::detached_since`].
+    detached_since: Option<Duration>,
 }
 
 /// What a tail wants of a leader.
@@ -91,12 +94,7 @@ impl Tails {
             tail.is_wanted.store(true, Ordering::Relaxed);
             return tail;
         }
-        let tail = Arc::new(Tail {
-            id,
-            state: Mutex::default(),
-            subscribers: Mutex::default(),
-            is_wanted: AtomicBool::new(false),
-        });
+        let tail = Arc::new(Tail::new(id));
         tails.insert(id, Arc::downgrade(&tail));
         let running = run(core.clone(), self.clone(), tail.clone());
         core.spawn("partition tail", running);
@@ -178,7 +176,14 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
         let step = async {
             match (core.leader(id), known) {
                 (Leader::At(leader), None) => core.ask(leader, Question::Ends(id)).await,
-                (Leader::At(leader), Some(from)) => tails.request(&core, leader, (id, from)).await,
+                (Leader::At(leader), Some(from)) => {
+                    // The request may wait for records, so it does not show that the leader is back.
+                    if tail.detached_since().is_some() {
+                        core.ask(leader, Question::Ends(id)).await?;
+                        tail.state.lock().detached_since = None;
+                    }
+                    tails.request(&core, leader, (id, from)).await
+                }
                 // It may come here, and is then read here.
                 (Leader::Here(_) | Leader::Nobody, _) => None,
                 (Leader::Unknown, _) => None,
@@ -197,11 +202,17 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
                     core.note_opened();
                 }
             }
-            Ok(None) => tokio::select! {
-                biased;
-                () = core.stop.cancelled() => return,
-                () = core.env.sleep(PAUSE) => {}
-            },
+            Ok(None) => {
+                if core.is_gateway() && known.is_some() {
+                    let now = core.env.now();
+                    tail.state.lock().detached_since.get_or_insert(now);
+                }
+                tokio::select! {
+                    biased;
+                    () = core.stop.cancelled() => return,
+                    () = core.env.sleep(PAUSE) => {}
+                }
+            }
             Err(_) => {}
         }
         if core.is_gateway() {
@@ -235,8 +246,22 @@ impl Tails {
 // === impl Tail ===
 
 impl Tail {
+    fn new(id: PartitionId) -> Self {
+        Self {
+            id,
+            state: Mutex::default(),
+            subscribers: Mutex::default(),
+            is_wanted: AtomicBool::new(false),
+        }
+    }
+
     pub(super) fn ends(&self) -> Option<Ends> {
         self.state.lock().ends
+    }
+
+    /// At a gateway, since when no leader has responded.
+    pub(super) fn detached_since(&self) -> Option<Duration> {
+        self.state.lock().detached_since
     }
 
     /// What is remembered from `from` on; `None` if it must be read elsewhere.
@@ -295,6 +320,7 @@ impl Tail {
                 ends,
                 chunks,
                 bytes,
+                ..
             } = &mut *state;
             let mut reported = answer.ends;
             if let Some(known) = *ends {
@@ -303,7 +329,7 @@ impl Tail {
                 reported.committed_end = answer.next.max(from);
                 let stable = reported.stable_end.min(reported.committed_end);
                 reported.stable_end = stable.max(known.stable_end);
-                if !answer.batches.is_empty() {
+                if answer.next > from && !answer.batches.is_empty() {
                     *bytes += answer.batches.len();
                     chunks.push_back((from.max(reported.log_start), answer.next, answer.batches));
                 }
@@ -350,7 +376,7 @@ impl State {
                 let bytes = header.size_bytes();
                 let is_owed = found.bytes == 0 && read.at_least_one_batch;
                 let fits = is_owed || found.bytes + bytes <= read.bytes_max;
-                if header.next_offset() <= read.from {
+                if header.next_offset() <= found.next {
                     start += bytes;
                 } else if fits && header.base_offset < read.end && end + bytes <= run.len() {
                     (found.bytes, found.next) = (found.bytes + bytes, header.next_offset());
@@ -389,53 +415,4 @@ impl Drop for TailSubscription {
 }
 
 #[cfg(test)]
-mod tests {
-    use mainstem_record::{BatchBuilder, LeaderEpoch, TimestampMs, stamp};
-
-    use super::*;
-
-    /// A batch of two records.
-    fn batch(base: i64) -> Vec<u8> {
-        let mut builder = BatchBuilder::default();
-        for _ in 0..2 {
-            builder.push_record(0, TimestampMs(1), None, Some(b"v"), []);
-        }
-        let mut batch = builder.finish().unwrap();
-        stamp(&mut batch, Offset(base), LeaderEpoch(0));
-        batch.to_vec()
-    }
-
-    #[test]
-    fn reads_span_chunks_and_stop_at_limits_and_holes() {
-        let run = |base: i64| Bytes::from([batch(base), batch(base + 2)].concat());
-        let chunk = |base: i64| (Offset(base), Offset(base + 4), run(base));
-        let state = State {
-            chunks: [10, 14, 30].map(chunk).into(),
-            ..State::default()
-        };
-        let size = batch(0).len();
-        let read = |from, end, bytes_max, at_least_one_batch| {
-            let read = Read {
-                from: Offset(from),
-                bytes_max,
-                at_least_one_batch,
-                end: Offset(end),
-            };
-            state.read(&read).map(|it| (it.batches.concat(), it.next.0))
-        };
-        let batches = |bases: &[i64]| bases.iter().flat_map(|it| batch(*it)).collect::<Vec<_>>();
-        assert_eq!(
-            read(13, 34, 9 * size, true),
-            Some((batches(&[12, 14, 16]), 18))
-        );
-        assert_eq!(
-            read(10, 34, 3 * size + 1, true),
-            Some((batches(&[10, 12, 14]), 16))
-        );
-        assert_eq!(read(10, 14, 9 * size, true), Some((batches(&[10, 12]), 14)));
-        assert_eq!(read(11, 34, 1, true), Some((batches(&[10]), 12)));
-        assert_eq!(read(11, 34, 1, false), Some((Vec::new(), 11)));
-        assert_eq!(read(9, 34, size, true), None);
-        assert_eq!(read(18, 34, size, true), None);
-    }
-}
+mod tests;

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use crate::memory::{ConnectionMemory, MemoryPool, RequestMemory};
 
 /// Bytes of the length before each frame.
-const LENGTH_BYTES: usize = 4;
+pub(crate) const LENGTH_BYTES: usize = 4;
 /// The smallest frame: API key, version and correlation id.
 const FRAME_BYTES_MIN: usize = 8;
 /// What one read may take before the length of the next frame is known. Requests that are smaller

@@ -34,11 +34,9 @@ pub(crate) use self::upstream::Upstreams;
 use crate::{
     connection::{Answer, End, Outcome, Served},
     context::{Call, Context},
+    frame::LENGTH_BYTES,
     handlers,
 };
-
-/// The bytes of a frame's length.
-const LENGTH_BYTES: usize = 4;
 
 /// How a gateway serves an API.
 #[derive(Debug, Clone, Copy)]

@@ -8,8 +8,8 @@ use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 
-use super::{LENGTH_BYTES, order::ProduceOrder};
-use crate::{chain::Chain, context::Call};
+use super::order::ProduceOrder;
+use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES};
 
 /// The most memory that is reserved for a response before its bytes arrive.
 const RESERVED_BYTES_MAX: usize = 64 << 10;
