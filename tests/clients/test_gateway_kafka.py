@@ -333,6 +333,7 @@ def test_quotas_are_charged_once_at_the_gateway(cluster, gateways, wire, topic):
         assert direct.call("Produce v9", **records(topic, batch()))["throttle_time_ms"] == 0
 
 
+@long
 def test_tiered_history_comes_from_the_store_and_not_from_brokers(cluster, gateways):
     topic, sent = create(gateways, 1, tier.TOPIC), tier.numbered(200)
     tier.produce(gateways, topic, sent)

@@ -129,6 +129,7 @@ def test_records_from_before_a_topic_was_exposed_stay_hidden(gateways, device):
     assert {message.payload for message in client.settled()} == {b"shown"}
 
 
+@pytest.mark.long
 def test_wills_and_sessions_outlive_a_gateway_that_never_returns(gateways, device):
     first, second = gateways.nodes[:2]
     watcher = device(first)
@@ -192,6 +193,7 @@ def test_operators_see_and_change_the_whole_cluster_from_any_node(gateways, devi
     local.wait_closed()
 
 
+@pytest.mark.long
 def test_a_gateway_reads_tiered_history_from_the_store(make_cluster, make_store, device):
     cluster = make_cluster("gateway-tier", 1, make_store("gateway-tier").settings())
     broker = cluster.nodes[1]

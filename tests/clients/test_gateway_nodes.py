@@ -110,6 +110,7 @@ def test_bad_roles_are_configuration_errors(tmp_path, roles, message):
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.long
 def test_a_broker_cannot_become_a_gateway_and_loses_nothing(tmp_path):
     alone = Cluster(tmp_path, 1)
     broker = alone.nodes[1]
@@ -143,6 +144,7 @@ def test_a_broker_cannot_become_a_gateway_and_loses_nothing(tmp_path):
             alone.kill()
 
 
+@pytest.mark.long
 def test_a_killed_gateway_is_replaced_at_any_address_and_leaves_nothing(cluster, gateways):
     term = cluster.nodes[1].cluster_status()["term"]
     gateway = gateways.add()
