@@ -14,7 +14,7 @@ use crate::tier::describe::{describe, origin};
 pub(super) enum Change {
     Keep,
     Append {
-        /// Of one pack, which was read back.
+        /// Of packs that were read back.
         entries: Vec<Entry>,
         epoch: LeaderEpoch,
     },

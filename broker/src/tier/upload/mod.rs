@@ -49,7 +49,7 @@ use super::{retention, sweep};
 use crate::{core::Core, partition::maintenance::spans::Span};
 
 /// Packs that a node uploads at once. Each holds one part of a multipart upload in memory.
-const PACKS_IN_FLIGHT_MAX: usize = 4;
+const PACKS_IN_FLIGHT_MAX: usize = 6;
 /// Partitions of a node that do any other work in the store at once.
 const OTHERS_IN_FLIGHT_MAX: usize = 32;
 /// Objects of a partition that are reported as corrupt and not yet dealt with. A reader reports more again.
@@ -59,7 +59,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// What the workers of a node share.
 pub(crate) struct Uploads {
-    /// First come, first served, and taken anew for each pack: a backlog starves no other partition.
+    /// First come, first served, and taken anew for each commit: a backlog starves no other partition.
     packs: Semaphore,
     others: Semaphore,
     throttle: Throttle,

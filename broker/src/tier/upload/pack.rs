@@ -1,5 +1,6 @@
-//! Uploading the next pack.
+//! Uploading the packs that are due.
 
+use futures_util::{FutureExt, future::join_all};
 use mainstem_config::TierUrl;
 use mainstem_log::SegmentInfo;
 use mainstem_metadata::SegmentRecord;
@@ -11,6 +12,9 @@ use super::{
     plan::{Plan, SEGMENTS_MAX, Waiting, plan},
 };
 
+/// The segments of a pack.
+type Pack<'a> = Vec<&'a SegmentRecord>;
+
 /// The time at which a segment was sealed, at the latest: when the next one that is held here was created.
 fn sealed_ms(later: &[SegmentInfo]) -> Option<i64> {
     let next = later.iter().find(|segment| segment.held);
@@ -18,7 +22,7 @@ fn sealed_ms(later: &[SegmentInfo]) -> Option<i64> {
 }
 
 impl Worker {
-    /// Uploads, verifies and commits one pack, if one is due.
+    /// Uploads and verifies the packs that are due, and commits them together.
     pub(super) async fn upload(&mut self, view: &View) -> Result<Next, Failure> {
         if let Err(next) = self.choose(view) {
             return next;
@@ -29,37 +33,62 @@ impl Worker {
         tier.store()?;
         let view = self.view()?;
         let catalog = self.catalog_of(&view)?;
-        let segments = match self.choose(&view) {
-            Ok(segments) => segments,
+        let mut packs = match self.choose(&view) {
+            Ok(packs) => packs,
             Err(next) => return next,
         };
-        let Some(epoch) = segments.last().map(|last| last.epoch) else {
-            return Ok(Next::Round);
-        };
-        self.check_room(&segments)?;
-        let key = Key::random(&self.core.env, self.id, catalog.seq + 1, Kind::Pack);
-        let entries = match self.put_pack(&view, key, &segments).await {
-            Ok(entries) => entries,
-            Err(failure) => {
-                // No manifest will name it.
-                self.deletions.extend(self.core.env.now(), [key]);
-                self.sweep_soon();
-                return Err(failure);
-            }
-        };
-        let change = Change::Append { entries, epoch };
-        self.commit(&catalog, change).await?;
-        tracing::info!(
-            partition = %self.core.partition_name(self.id),
-            segments = segments.len(),
-            %key,
-            "segments uploaded"
-        );
-        Ok(Next::Now)
+        // A backlog takes only the turns that no other partition waits for.
+        let spare = (1..packs.len()).map_while(|_| tier.uploads.packs.try_acquire().ok());
+        let spare: Vec<_> = spare.collect();
+        packs.truncate(1 + spare.len());
+        self.check_room(&packs.concat())?;
+        let (entries, failure) = self.put_packs(&view, catalog.seq + 1, &packs).await;
+        if let Some(last) = entries.last().copied() {
+            let (segments, epoch) = (entries.len(), last.epoch);
+            self.commit(&catalog, Change::Append { entries, epoch })
+                .await?;
+            tracing::info!(
+                partition = %self.core.partition_name(self.id),
+                segments,
+                tier_end = %last.end,
+                "segments uploaded"
+            );
+        }
+        failure.map_or(Ok(Next::Now), Err)
     }
 
-    /// The segments of the pack that is due, or else the result of this turn.
-    fn choose<'a>(&self, view: &'a View) -> Result<Vec<&'a SegmentRecord>, Result<Next, Failure>> {
+    /// Uploads and verifies packs at once. Returns the entries of those before the first failure.
+    async fn put_packs(
+        &mut self,
+        view: &View,
+        seq: u64,
+        packs: &[Pack<'_>],
+    ) -> (Vec<Entry>, Option<Failure>) {
+        let (mut keys, mut puts) = (Vec::new(), Vec::new());
+        for pack in packs {
+            let key = Key::random(&self.core.env, self.id, seq, Kind::Pack);
+            keys.push(key);
+            puts.push(self.put_pack(view, key, pack).boxed());
+        }
+        let results = join_all(puts).await;
+        let mut entries = Vec::new();
+        for (place, result) in results.into_iter().enumerate() {
+            match result {
+                Ok(verified) => entries.extend(verified),
+                Err(failure) => {
+                    // No manifest will name them.
+                    let unused = keys.split_off(place);
+                    self.deletions.extend(self.core.env.now(), unused);
+                    self.sweep_soon();
+                    return (entries, Some(failure));
+                }
+            }
+        }
+        (entries, None)
+    }
+
+    /// The packs that are due, or else the result of this turn.
+    fn choose<'a>(&self, view: &'a View) -> Result<Vec<Pack<'a>>, Result<Next, Failure>> {
         let mut untiered: Vec<_> = view.record.untiered().take(SEGMENTS_MAX).collect();
         let is_enabled = view.topic.is_tiered() && !view.config.remote_log_copy_disable;
         let Some(first) = untiered.first().copied().filter(|_| is_enabled) else {
@@ -67,9 +96,11 @@ impl Worker {
         };
         let waiting = self.waiting(view, &untiered);
         match plan(&waiting, self.core.config.tier.pack_bytes) {
-            Plan::Pack(count) => {
-                untiered.truncate(count);
-                Ok(untiered)
+            Plan::Packs(counts) => {
+                let packs = counts
+                    .into_iter()
+                    .map(|count| untiered.drain(..count).collect());
+                Ok(packs.collect())
             }
             Plan::Wait => Err(Ok(Next::Round)),
             Plan::Blocked if first.complete.is_empty() => Err(Err(Failure::Local(format!(

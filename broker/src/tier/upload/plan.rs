@@ -1,6 +1,9 @@
-//! Which segments make the next pack, and whether it is due. Pure.
+//! Which segments make the next packs, and whether they are due. Pure.
 
-/// Segments of a pack, and of one `DropLocal`: it bounds the size of the metadata commands.
+/// Packs of one commit. They are uploaded at once, since one stream may be slower than a producer.
+const PACKS_MAX: usize = 4;
+
+/// Segments of one commit, and of one `DropLocal`: it bounds the size of the metadata commands.
 pub(in crate::tier) const SEGMENTS_MAX: usize = 1024;
 
 /// A sealed segment that the store lacks.
@@ -16,21 +19,37 @@ pub(super) struct Waiting {
 }
 
 /// What to upload next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
-    /// So many of the oldest segments.
-    Pack(usize),
+    /// Packs of so many of the oldest segments each.
+    Packs(Vec<usize>),
     /// A pack is due, but some of its segments are not ready.
     Blocked,
     /// Too little has waited too briefly.
     Wait,
 }
 
-/// `waiting` is oldest first. A pack ends with the segment that takes it to `pack_bytes`.
+/// `waiting` is oldest first.
 pub(super) fn plan(waiting: &[Waiting], pack_bytes: u64) -> Plan {
+    let mut rest = waiting.get(..SEGMENTS_MAX).unwrap_or(waiting);
+    let mut counts = Vec::new();
+    while counts.len() < PACKS_MAX {
+        match next_pack(rest, pack_bytes) {
+            Ok(count) => {
+                counts.push(count);
+                rest = rest.split_at(count).1;
+            }
+            Err(none) if counts.is_empty() => return none,
+            Err(_) => break,
+        }
+    }
+    Plan::Packs(counts)
+}
+
+/// The segments of the first pack, which ends with the one that takes it to `pack_bytes`.
+fn next_pack(waiting: &[Waiting], pack_bytes: u64) -> Result<usize, Plan> {
     let mut bytes = 0;
-    let candidates = waiting.iter().take(SEGMENTS_MAX);
-    let fitting = candidates.take_while(|segment| {
+    let fitting = waiting.iter().take_while(|segment| {
         let has_room = bytes < pack_bytes;
         bytes += segment.bytes;
         has_room
@@ -42,10 +61,10 @@ pub(super) fn plan(waiting: &[Waiting], pack_bytes: u64) -> Plan {
     let ready = pack.iter().enumerate().take_while(joins).count();
     let first_urgent = pack.iter().position(|segment| segment.is_urgent);
     match first_urgent {
-        Some(place) if place < ready => Plan::Pack(ready),
-        _ if is_full && ready > 0 && ready == pack.len() => Plan::Pack(ready),
-        None if !is_full => Plan::Wait,
-        _ => Plan::Blocked,
+        Some(place) if place < ready => Ok(ready),
+        _ if is_full && ready > 0 && ready == pack.len() => Ok(ready),
+        None if !is_full => Err(Plan::Wait),
+        _ => Err(Plan::Blocked),
     }
 }
 
@@ -67,23 +86,30 @@ mod tests {
     fn pack_ends_with_the_segment_that_fills_it() {
         assert_eq!(plan(&[], 100), Plan::Wait);
         assert_eq!(plan(&waiting(&[40, 59]), 100), Plan::Wait);
-        assert_eq!(plan(&waiting(&[40, 60, 1]), 100), Plan::Pack(2));
-        assert_eq!(plan(&waiting(&[40, 59, 500, 1]), 100), Plan::Pack(3));
-        assert_eq!(plan(&waiting(&[500, 500]), 100), Plan::Pack(1));
+        assert_eq!(plan(&waiting(&[40, 60, 1]), 100), Plan::Packs(vec![2]));
+        assert_eq!(plan(&waiting(&[40, 59, 500, 1]), 100), Plan::Packs(vec![3]));
+        assert_eq!(
+            plan(&waiting(&[500; 5]), 100),
+            Plan::Packs(vec![1; PACKS_MAX])
+        );
         let tiny = waiting(&[1; SEGMENTS_MAX + 1]);
-        assert_eq!(plan(&tiny, u64::MAX), Plan::Pack(SEGMENTS_MAX));
+        assert_eq!(plan(&tiny, u64::MAX), Plan::Packs(vec![SEGMENTS_MAX]));
     }
 
     #[test]
     fn urgent_segment_takes_along_those_that_are_ready() {
         let mut segments = waiting(&[10, 10, 10]);
         segments[0].is_urgent = true;
-        assert_eq!(plan(&segments, 100), Plan::Pack(3));
+        assert_eq!(plan(&segments, 100), Plan::Packs(vec![3]));
         segments[2].is_ready = false;
-        assert_eq!(plan(&segments, 100), Plan::Pack(2));
+        assert_eq!(plan(&segments, 100), Plan::Packs(vec![2]));
         segments[1].is_damaged = true;
-        assert_eq!(plan(&segments, 100), Plan::Pack(1));
-        assert_eq!(plan(&segments[1..], 10), Plan::Pack(1), "tried alone");
+        assert_eq!(plan(&segments, 100), Plan::Packs(vec![1]));
+        assert_eq!(
+            plan(&segments[1..], 10),
+            Plan::Packs(vec![1]),
+            "tried alone"
+        );
         segments[0].is_ready = false;
         assert_eq!(plan(&segments, 100), Plan::Blocked);
     }
