@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use mainstem_metadata::{ManifestRef, PartitionRecord};
 use mainstem_record::Offset;
-use mainstem_tier::{Entry, Key, Manifest, ObjectError, PageSource, Store};
+use mainstem_tier::{Entry, Key, Manifest, ObjectError, PAGE_ENTRIES, PageSource, Store};
 
-use super::{View, Worker};
+use super::{SEGMENTS_MAX, View, Worker};
 use crate::{partition::maintenance::spans::Span, tier::describe::describe};
 
 /// A partition's manifest as of one commit.
@@ -114,17 +114,22 @@ impl Catalog {
         if manifest.segments() == self.manifest.segments() {
             return Ok((manifest, BTreeSet::new()));
         }
-        // A pack holds neighbours, so of the trimmed ones only that of the first kept entry stays named.
         let paged = manifest.pages().first().map(|page| page.base);
-        let kept = paged.or_else(|| Some(manifest.entries().first()?.base));
-        let until = kept.map_or(Offset(i64::MAX), Offset::next);
-        let entries = match self.entries_in(Offset::ZERO..until, store).await {
+        let first_kept = paged.or_else(|| Some(manifest.entries().first()?.base));
+        // A pack holds neighbours, but after a restore the entries of two packs may alternate.
+        let far = manifest
+            .pages()
+            .get(1 + SEGMENTS_MAX.div_ceil(PAGE_ENTRIES));
+        let near = Offset::ZERO..far.map_or(Offset(i64::MAX), |page| page.base);
+        let entries = match self.entries_in(near, store).await {
             Err(ObjectError::Damaged { .. }) => Vec::new(),
             entries => entries?,
         };
         let mut released: BTreeSet<Key> = entries.iter().map(|entry| entry.pack).collect();
-        if let Some(first_kept) = entries.last().filter(|_| kept.is_some()) {
-            released.remove(&first_kept.pack);
+        for entry in &entries {
+            if first_kept.is_some_and(|first| entry.base >= first) {
+                released.remove(&entry.pack);
+            }
         }
         let gone = self.manifest.pages().len() - manifest.pages().len();
         released.extend(self.manifest.pages().iter().take(gone).map(|page| page.key));

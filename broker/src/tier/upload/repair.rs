@@ -31,9 +31,9 @@ fn rewind_to(record: &PartitionRecord, offset: Offset) -> Option<Change> {
 }
 
 impl Worker {
-    /// Deals with one of the objects that were reported.
+    /// Deals with the newest of the objects that were reported.
     pub(super) async fn repair(&mut self, view: &View, catalog: &Catalog) -> Result<Next, Failure> {
-        let Some(key) = self.handle.state.lock().suspects.first().copied() else {
+        let Some(key) = self.handle.state.lock().suspects.last().copied() else {
             return Ok(Next::Round);
         };
         let tier = self.tier.clone();
@@ -81,7 +81,13 @@ impl Worker {
                 first.map(|entry| entry.base)
             }
         };
-        Ok(from.and_then(|from| rewind_to(record, from)))
+        let change = from.and_then(|from| rewind_to(record, from));
+        if key.kind == Kind::Pack && from.is_some() && change.is_none() {
+            // It stays reported, which keeps its segments on the brokers.
+            let why = format!("{key}: a later segment is only in the store");
+            return Err(Failure::Local(why));
+        }
+        Ok(change)
     }
 
     /// Replaces a committed manifest that cannot be loaded by an empty one, if brokers have all readable
