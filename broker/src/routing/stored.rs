@@ -36,8 +36,8 @@ pub(super) const UNKNOWN_SEGMENT: SegmentId = SegmentId(Uuid::nil());
 /// A node's reads from the store.
 pub(crate) struct StoreReads {
     reader: mainstem_tier::Reader,
-    /// The objects that were found damaged, and when.
-    damaged: Mutex<BTreeMap<Key, Duration>>,
+    /// The objects that were found damaged: how, and when.
+    damaged: Mutex<BTreeMap<Key, (Fault, Duration)>>,
 }
 
 /// Whether `from` is tiered and its segment has left the chain.
@@ -76,18 +76,20 @@ impl StoreReads {
         }
     }
 
-    fn is_damaged(&self, key: Key, now: Duration) -> bool {
-        let found = self.damaged.lock().get(&key).copied();
-        found.is_some_and(|found| now < found + DAMAGE_MEMORY)
+    /// Whether this very fault is confirmed: a corrupt pack may also seem missing in an outage.
+    fn is_confirmed(&self, failure: &Failure, now: Duration) -> bool {
+        let damaged = self.damaged.lock();
+        let found = damaged.get(&failure.key);
+        found.is_some_and(|(fault, at)| *fault == failure.fault && now < *at + DAMAGE_MEMORY)
     }
 
-    fn note_damaged(&self, key: Key, now: Duration) {
+    fn confirm(&self, failure: &Failure, now: Duration) {
         let mut damaged = self.damaged.lock();
-        damaged.retain(|_, found| now < *found + DAMAGE_MEMORY);
+        damaged.retain(|_, (_, at)| now < *at + DAMAGE_MEMORY);
         if damaged.len() >= DAMAGED_MAX {
             damaged.pop_first();
         }
-        damaged.insert(key, now);
+        damaged.insert(failure.key, (failure.fault.clone(), now));
     }
 }
 
@@ -255,7 +257,7 @@ impl Core {
                 if self.tiered(id, from)? != tiered {
                     continue;
                 }
-                if !tier.reads.is_damaged(failure.key, self.env.now()) {
+                if !tier.reads.is_confirmed(&failure, self.env.now()) {
                     if failure.fault == Fault::Missing {
                         tier.check().await.map_err(|_| UNANSWERED)?;
                         if missing.replace(failure.key) != Some(failure.key) {
@@ -273,7 +275,7 @@ impl Core {
     }
 
     fn report_damage(&self, tier: &Tier, id: PartitionId, failure: &Failure) {
-        tier.reads.note_damaged(failure.key, self.env.now());
+        tier.reads.confirm(failure, self.env.now());
         tier.metrics.damaged.inc();
         self.report_tier_damage(failure.key);
         tracing::error!(

@@ -1,5 +1,7 @@
 //! The uploader over a real log, metadata in memory and a scripted store.
 
+mod reads;
+
 use std::{
     collections::BTreeMap,
     ops::Range,
@@ -48,6 +50,8 @@ struct Scripted {
     held: Mutex<Option<Key>>,
     rejects_deletes: AtomicBool,
     rejected: AtomicUsize,
+    /// From the next read of a pack on, so many reads find nothing, as if the store were away.
+    vanishes: Mutex<(usize, bool)>,
 }
 
 struct Rig {
@@ -89,6 +93,14 @@ impl Store for Scripted {
         range: Range<u64>,
     ) -> BoxFuture<'a, Result<Bytes, StoreError>> {
         Box::pin(async move {
+            {
+                let (left, has_begun) = &mut *self.vanishes.lock();
+                *has_begun |= key.ends_with(".pack");
+                if *has_begun && *left > 0 {
+                    *left -= 1;
+                    return Err(StoreError::NotFound);
+                }
+            }
             let mut bytes = self.inner.get(key, range).await?.to_vec();
             let kind = Key::parse(key).map(|key| key.kind);
             if kind == Some(Kind::Manifest) && self.holds.swap(false, SeqCst) {
@@ -138,6 +150,7 @@ impl Rig {
             held: Mutex::default(),
             rejects_deletes: AtomicBool::default(),
             rejected: AtomicUsize::default(),
+            vanishes: Mutex::default(),
         });
         let mut config = Config::default();
         config.tier.enable = true;
