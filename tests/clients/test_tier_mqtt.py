@@ -193,3 +193,18 @@ def test_session_skips_a_pack_that_is_lost_and_counts_it(node, store, connect):
     lost = len(VALUES) - len(received)
     assert 0 < lost <= 40 and received == VALUES[lost:]
     until(lambda: node.metric("mainstem_mqtt_dropped_total") == dropped + lost, "the loss is counted")
+
+
+def test_session_waits_until_the_leader_has_replaced_a_corrupt_manifest(make_broker, make_store, connect):
+    store = make_store("tier-mqtt-manifest")
+    # No sweep finds it before the reader does.
+    node = make_broker("tier-mqtt-manifest", store.settings({"mainstem.tier.sweep.interval.ms": "86400000"}))
+    tier.create_topic(node, "replaced")
+    go_offline(connect(node, "replaced", level=4, clean=False), "replaced/#")
+    publish(connect(node), "replaced/a", [*VALUES, b"end"])
+    tier.wait_only_active(node, "replaced")
+    for key in store.objects():
+        if key.endswith(".manifest"):
+            store.put(key, b"corrupt")
+    assert connect(node, "replaced", level=4, clean=False).payloads_until(b"end") == VALUES
+    node.stop()

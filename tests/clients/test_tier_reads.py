@@ -328,10 +328,11 @@ def test_missing_pack_fails_its_offsets_until_it_is_back(node, store):
     assert tier.consume(node, "missing", 120) == values
 
 
+@pytest.mark.long
 def test_corrupt_manifest_fails_what_only_it_names(node, store):
     before = store.objects()
     fill(node, "unlisted", tier.numbered(60))
-    # The uploader must not have it in memory either.
+    # The leader must have no copy in memory. Readers wait 10 s for one.
     node.stop()
     manifests = objects_of(store, before, ".manifest")
     for manifest in manifests:

@@ -11,7 +11,9 @@ use mainstem_env::Env;
 use mainstem_log::{Chunk, Read, ReadError, Sought, TimeFound};
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord};
 use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionId, SegmentId};
-use mainstem_tier::{CacheOptions, Failure, Fault, Key, Store, TierMetrics, Tiered, TimeSearch};
+use mainstem_tier::{
+    CacheOptions, Failure, Fault, Key, Kind, Store, TierMetrics, Tiered, TimeSearch,
+};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -28,6 +30,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(10);
 const ATTEMPTS_MAX: usize = 4;
 /// A damaged object is logged and counted once in this time.
 const DAMAGE_MEMORY: Duration = Duration::from_secs(60);
+/// How long readers wait for the leader to replace a damaged manifest by the copy in its memory.
+const MANIFEST_GRACE: Duration = Duration::from_secs(10);
 /// Damaged objects that are remembered.
 const DAMAGED_MAX: usize = 1024;
 /// Stands for the segment in an error: only the manifest knows its id.
@@ -81,6 +85,13 @@ impl StoreReads {
         let damaged = self.damaged.lock();
         let found = damaged.get(&failure.key);
         found.is_some_and(|(fault, at)| *fault == failure.fault && now < *at + DAMAGE_MEMORY)
+    }
+
+    /// Whether it is a manifest that may yet be replaced. A session that skipped what it names would
+    /// lose all tiered history.
+    fn awaits_repair(&self, key: Key, now: Duration) -> bool {
+        let confirmed = self.damaged.lock().get(&key).map(|(_, at)| *at);
+        key.kind == Kind::Manifest && confirmed.is_none_or(|at| now < at + MANIFEST_GRACE)
     }
 
     fn confirm(&self, failure: &Failure, now: Duration) {
@@ -265,6 +276,9 @@ impl Core {
                         }
                     }
                     self.report_damage(tier, id, &failure);
+                }
+                if tier.reads.awaits_repair(failure.key, self.env.now()) {
+                    break;
                 }
                 return Err(self.damage_at(id, from, failure.end));
             }
