@@ -102,9 +102,7 @@ impl Key {
     /// The key that `text` is a temporary file of. No manifest names such a file, so it is an orphan
     /// as soon as the key's `seq` is committed.
     pub fn parse_temporary(text: &str) -> Option<Self> {
-        let (key, random) = text.strip_suffix(".tmp")?.rsplit_once('.')?;
-        let random = u64::from_str_radix(random, 16).ok()?;
-        Self::parse(key).filter(|_| temporary_name(key, random) == text)
+        Self::parse(temporary_of(text)?)
     }
 }
 
@@ -119,6 +117,13 @@ impl fmt::Display for Key {
 /// The name under which `key` is written before it is complete.
 pub(crate) fn temporary_name(key: &str, random: u64) -> String {
     format!("{key}.{random:016x}.tmp")
+}
+
+/// The inverse of [`temporary_name`].
+pub(crate) fn temporary_of(text: &str) -> Option<&str> {
+    let (key, random) = text.strip_suffix(".tmp")?.rsplit_once('.')?;
+    let random = u64::from_str_radix(random, 16).ok()?;
+    (temporary_name(key, random) == text).then_some(key)
 }
 
 #[cfg(test)]

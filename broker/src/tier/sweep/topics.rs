@@ -78,6 +78,7 @@ async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut Progress) -
         }
         progress.was_emptied = false;
         delete_all(tier, doomed).await?;
+        tier.store()?.prune(&Key::topic_prefix(id)).await?;
         progress.was_emptied = !has_more;
         Ok::<_, Failure>(())
     };

@@ -12,7 +12,10 @@ use mainstem_env::{BoxFuture, Env, File, Fs, OpenMode};
 use tokio::sync::Semaphore;
 
 use super::{Object, PART_BYTES, Page, Store, StoreError, Upload};
-use crate::key::temporary_name;
+use crate::{
+    key::{temporary_name, temporary_of},
+    marker::Marker,
+};
 
 /// Calls in flight. A hanging mount holds no more threads of the pool that the log uses too.
 const CALLS_MAX: usize = 16;
@@ -98,6 +101,9 @@ impl DirectoryStore {
 impl Store for DirectoryStore {
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
+            if key == Marker::KEY {
+                self.run(|tree| tree.remove_marker_leftovers()).await?;
+            }
             let mut upload = Box::new(self.begin(key).await?);
             upload.write(bytes).await?;
             upload.finish().await
@@ -147,6 +153,20 @@ impl Store for DirectoryStore {
             .await
         })
     }
+
+    fn prune<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async move {
+            let path = self.path(prefix.strip_suffix('/').unwrap_or_default())?;
+            let prefix = prefix.to_owned();
+            self.run(move |tree| {
+                if tree.list(prefix, None)?.objects.is_empty() {
+                    tree.unless_missing(tree.fs.remove_dir_all(&path))?;
+                }
+                Ok(())
+            })
+            .await
+        })
+    }
 }
 
 // === impl Tree ===
@@ -176,6 +196,18 @@ impl Tree<'_> {
             self.fs.create_dir_all(parent)?;
         }
         self.fs.open(path, OpenMode::CreateNew)
+    }
+
+    /// No sweep lists the root. A write of the marker that a crash has interrupted is repeated, so each
+    /// write removes the temporary files of those before it.
+    fn remove_marker_leftovers(&self) -> io::Result<()> {
+        let entries = self.unless_missing(self.fs.read_dir(self.root))?;
+        for entry in entries.unwrap_or_default() {
+            if temporary_of(&entry.name) == Some(Marker::KEY) {
+                self.unless_missing(self.fs.remove_file(&self.root.join(entry.name)))?;
+            }
+        }
+        Ok(())
     }
 
     /// Syncs every directory up to the root: the writer that created one may have failed before its sync.

@@ -45,6 +45,12 @@ pub trait Store: Send + Sync + 'static {
 
     /// Deletes an object. One that does not exist is no error.
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), StoreError>>;
+
+    /// Removes what a prefix without objects leaves behind in the back end: its directories. An object
+    /// that is written under it at the same time may be lost.
+    fn prune<'a>(&'a self, _prefix: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// An object that is being written. It appears whole, at [`Upload::finish`], or not at all.

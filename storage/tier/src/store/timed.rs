@@ -117,6 +117,10 @@ impl Store for TimedStore {
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(self.timer.request(Op::Delete, 0, self.inner.delete(key)))
     }
+
+    fn prune<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
+        Box::pin(self.timer.step(Op::Delete, self.inner.prune(prefix)))
+    }
 }
 
 // === impl TimedUpload ===
@@ -169,7 +173,7 @@ impl Timer {
         self.note(op, began, result)
     }
 
-    /// A step of an upload that sends no part: it counts as a request only if it fails.
+    /// A step that need not send anything: it counts as a request only if it fails.
     async fn step<T>(
         &self,
         op: Op,

@@ -59,3 +59,17 @@ async fn temporary_file_is_listed_for_the_sweep_and_goes_with_its_upload() {
     });
     removed.await.expect("removed");
 }
+
+#[tokio::test]
+async fn only_a_prefix_without_objects_loses_its_directories() {
+    let (env, store) = in_memory();
+    for key in ["a/0/x", "a/1/x"] {
+        store.put(key, "x".into()).await.expect("put");
+    }
+    for (key, is_left) in [("a/0/x", true), ("a/1/x", false), ("a/2/x", false)] {
+        store.delete(key).await.expect("deleted");
+        store.prune("a/").await.expect("pruned");
+        assert_eq!(env.fs.exists(Path::new("/store/a")).ok(), Some(is_left));
+    }
+    assert!(store.prune("").await.is_err(), "never the root");
+}
