@@ -1,6 +1,6 @@
 //! What a manifest records of the metadata, for a restore. Pure but for the clock.
 
-use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_config::{OVERFLOW_TOPIC, TopicConfig};
 use mainstem_env::Env;
 use mainstem_metadata::{Image, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute};
 use mainstem_tier::{Origin, TopicDescription};
@@ -17,10 +17,29 @@ pub(super) struct Details {
     /// Of the overflow topic: the first levels that are stored in it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) overflow_levels: Vec<String>,
+    /// It may come from the brokers' defaults, which a restore does not bring back.
+    #[serde(default)]
+    pub(super) retention: Option<Retention>,
+}
+
+/// The `retention.*` in effect; -1 is no limit.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Retention {
+    pub(super) ms: i64,
+    pub(super) bytes: i64,
+}
+
+impl Retention {
+    pub(super) fn of(config: &TopicConfig) -> Self {
+        Self {
+            ms: config.retention_ms.max(-1),
+            bytes: config.retention_bytes.max(-1),
+        }
+    }
 }
 
 /// The description of a topic. A partition whose manifest has another one commits a new manifest.
-pub(crate) fn describe(image: &Image, topic: &Topic) -> TopicDescription {
+pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> TopicDescription {
     let routes = image.mqtt_routes.all().iter().map(|route| {
         let mut route = MqttRoute::clone(route);
         for boundary in route.removed.iter_mut().chain([&mut route.added]) {
@@ -32,6 +51,7 @@ pub(crate) fn describe(image: &Image, topic: &Topic) -> TopicDescription {
         origin: topic.origin,
         routes: routes.collect(),
         overflow_levels: Vec::new(),
+        retention: Some(Retention::of(config)),
     };
     if topic.name == OVERFLOW_TOPIC {
         let levels = image.routes.iter();

@@ -6,6 +6,7 @@
 pub(crate) mod describe;
 mod health;
 mod open;
+mod peers;
 mod producer_state;
 mod restore;
 mod retention;
@@ -13,7 +14,10 @@ mod status;
 mod sweep;
 pub(crate) mod upload;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use mainstem_env::Env;
 use mainstem_metadata::{Image, Metadata};
@@ -44,6 +48,8 @@ pub(crate) struct Tier {
     pub(crate) metrics: TierMetrics,
     pub(crate) uploads: upload::Uploads,
     health: Health,
+    /// Another node has found an object of this node's store.
+    is_shared: AtomicBool,
     pub(crate) reads: StoreReads,
     restore: restore::LatestRestore,
     /// What is wrong with single partitions, by the part that reports it.
@@ -52,7 +58,7 @@ pub(crate) struct Tier {
 
 /// Starts the background work of tiering, on a node of any role.
 pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
-    restore::answer_peers(core);
+    peers::serve(core);
     core.spawn("tier health", health::watch(core.clone(), tier.clone()));
     let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
     core.replication.set_tiered_indexes(Box::new(indexes));
@@ -98,6 +104,7 @@ impl Tier {
             metrics,
             uploads: upload::Uploads::new(&deps.env, &deps.config),
             health: Health::default(),
+            is_shared: AtomicBool::new(false),
             restore: restore::LatestRestore::default(),
             degraded: Mutex::default(),
         })))

@@ -101,8 +101,8 @@ impl Service {
     pub const MQTT_ROUTES: Self = Self(DATA_FIRST + 12);
     /// Streams that carry the Kafka requests of a gateway's clients to a broker.
     pub const KAFKA_TUNNEL: Self = Self(DATA_FIRST + 14);
-    /// Has a node check the object store once it has applied a restore.
-    pub const TIER_RESTORE: Self = Self(DATA_FIRST + 19);
+    /// Has a node check the object store, and look for an object in it.
+    pub const TIER_CHECK: Self = Self(DATA_FIRST + 19);
     /// Notices to the leader of a tiered partition: a corrupt object, a disk that is low on space.
     pub const TIER_UPLOAD: Self = Self(DATA_FIRST + 20);
 

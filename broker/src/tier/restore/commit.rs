@@ -15,7 +15,12 @@ use super::{
     routes::{self, TopicRoutes},
     store_failed,
 };
-use crate::{cluster::data_brokers, security::AdminError, tier::describe, topics::History};
+use crate::{
+    cluster::data_brokers,
+    security::AdminError,
+    tier::describe::{self, Retention},
+    topics::History,
+};
 
 /// How far a partition's `seq` jumps, so that the old cluster finds the store ahead of it.
 const SEQ_GAP: u64 = 1 << 32;
@@ -36,15 +41,18 @@ fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
 }
 
 impl Restore {
+    /// Writes `store.json`, after which the old cluster drops no more segments.
+    pub(super) async fn take_over(&self) -> Result<(), AdminError> {
+        let marker = Marker::new(&self.core.image().cluster_id);
+        marker.write(self.store()).await.map_err(store_failed)?;
+        self.audit("take-over-store", Marker::KEY);
+        Ok(())
+    }
+
     /// Returns the selected topics, whether they were restored or present.
     pub(super) async fn commit(&self, plan: Plan) -> Result<Vec<TopicId>, AdminError> {
         let total = plan.topics.iter().map(|topic| topic.partitions.len()).sum();
         self.begin_step("restoring partitions", total);
-        if plan.takes_over {
-            let marker = Marker::new(&self.core.image().cluster_id);
-            marker.write(self.store()).await.map_err(store_failed)?;
-            self.audit("take-over-store", Marker::KEY);
-        }
         if !self.core.image().tier.store_marked {
             self.core.metadata.propose(Command::MarkTierStore).await?;
         }
@@ -107,7 +115,8 @@ impl Restore {
         topic: StoredTopic,
         first_producer_id: i64,
     ) -> Result<(), AdminError> {
-        let (image, description) = (self.core.image(), topic.description);
+        let (image, mut description) = (self.core.image(), topic.description);
+        self.keep_retention(&mut description, topic.details.retention);
         let origin = Origin {
             next_producer_id: first_producer_id.max(image.next_producer_id),
             ..describe::origin(&self.core.env, &image)
@@ -142,6 +151,26 @@ impl Restore {
         self.audit("restore-topic", &format!("topic {}", created.name));
         self.update(|status| status.topics.push(outcome(&created, true)));
         Ok(())
+    }
+
+    /// Sets the retention that a topic had from the old cluster's defaults, where this cluster's are
+    /// shorter: they would delete its history at once.
+    fn keep_retention(&self, topic: &mut TopicDescription, old: Option<Retention>) {
+        let Some(old) = old else { return };
+        let new = Retention::of(&self.core.resolve_topic_config(&topic.configs, false));
+        for (name, old, new) in [
+            ("retention.ms", old.ms, new.ms),
+            ("retention.bytes", old.bytes, new.bytes),
+        ] {
+            if new >= 0 && (old < 0 || new < old) {
+                topic.configs.insert(name.to_owned(), old.to_string());
+                self.warn(format!(
+                    "topic {}: set {name}={old} as in the old cluster, because this cluster's \
+                     default of {new} would delete records",
+                    topic.name
+                ));
+            }
+        }
     }
 
     /// Writes the manifest that the partition continues from. It records all three jumps, so that a

@@ -1,7 +1,7 @@
 //! `mainstem tier restore`: creates the topics that the store has and the cluster lacks (decision 0069).
 //!
 //! 1. [`plan`] reads the store and checks everything that can reject the restore. It changes nothing.
-//! 2. [`commit`] takes over `store.json`, and restores the MQTT [`routes`] and then each topic.
+//! 2. [`commit`] takes over `store.json`, plans again, and restores the MQTT [`routes`] and each topic.
 //! 3. [`serve`] waits until the nodes and the partitions' leaders have caught up.
 //!
 //! Every step may be repeated. A restore can outlast an admin connection, so it runs as a task whose
@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub(super) use self::serve::answer_peers;
 use super::Tier;
 use crate::{
     caller::Caller,
@@ -133,11 +132,19 @@ fn store_failed(error: impl std::fmt::Display) -> AdminError {
 
 impl Restore {
     async fn run(&self, names: &BTreeSet<String>) -> Result<(), AdminError> {
-        let plan = self.plan(names).await.map_err(|mut error| {
+        let mut plan = self.plan(names).await.map_err(|mut error| {
             error.message.push_str("; nothing was changed");
             error
         })?;
         let committed = async {
+            if plan.takes_over {
+                self.take_over().await?;
+                // An old cluster that still runs may have tiered and dropped more until this moment.
+                // Packs that the plan lacks would be swept.
+                self.begin_step("listing the store again", 0);
+                self.update(|status| status.warnings.clear());
+                plan = self.plan(names).await?;
+            }
             let topics = self.commit(plan).await?;
             self.wait_until_served(&topics).await
         };

@@ -102,6 +102,12 @@ impl Worker {
             }
             looked => looked?,
         }
+        if let Some((manifest, _)) = catalog.object
+            && view.topic.replication_factor > 1
+        {
+            let confirmed = tier.confirm_shared(&self.core, manifest).await;
+            confirmed.map_err(Failure::Local)?;
+        }
         let command = Command::DropLocal {
             partition: self.id,
             segments: segments.iter().map(|segment| segment.id).collect(),

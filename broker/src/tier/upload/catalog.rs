@@ -29,24 +29,6 @@ fn committed_object(record: &PartitionRecord) -> Result<Option<(Key, u128)>, Obj
     Ok(Some((key, u128::from_be_bytes(*digest))))
 }
 
-/// The entries of `manifest` that overlap `offsets`. Loads only the pages that do.
-async fn entries_in(
-    manifest: &Manifest,
-    offsets: Range<Offset>,
-    store: &dyn Store,
-) -> Result<Vec<Entry>, ObjectError> {
-    let overlaps = |base, end| base < offsets.end && end > offsets.start;
-    let mut entries = Vec::new();
-    for summary in manifest.pages() {
-        if overlaps(summary.base, summary.end) {
-            entries.extend_from_slice(summary.covered(&store.page(summary).await?));
-        }
-    }
-    entries.extend_from_slice(manifest.entries());
-    entries.retain(|entry| overlaps(entry.base, entry.end));
-    Ok(entries)
-}
-
 /// The spans of a manifest: each segment of its `first_page`, if that is loaded, and each later page as one.
 fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
     let of_entry = |entry: &Entry| Span {
@@ -73,7 +55,8 @@ fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
 impl Catalog {
     /// A manifest without entries that ends at `end`, in place of the one that `view` names.
     pub(super) fn empty(worker: &Worker, view: &View, end: Offset) -> Self {
-        let mut manifest = Manifest::new(worker.id, describe(&view.image, &view.topic));
+        let mut manifest =
+            Manifest::new(worker.id, describe(&view.image, &view.topic, &view.config));
         if end > Offset::ZERO {
             // Nothing precedes that it could overlap.
             let _ = manifest.append(&[], end, view.record.epoch());
@@ -86,13 +69,22 @@ impl Catalog {
         }
     }
 
-    /// The entries that overlap `offsets`.
+    /// The entries that overlap `offsets`. Loads only the pages that do.
     pub(in crate::tier) async fn entries_in(
         &self,
         offsets: Range<Offset>,
         store: &dyn Store,
     ) -> Result<Vec<Entry>, ObjectError> {
-        entries_in(&self.manifest, offsets, store).await
+        let overlaps = |base, end| base < offsets.end && end > offsets.start;
+        let mut entries = Vec::new();
+        for summary in self.manifest.pages() {
+            if overlaps(summary.base, summary.end) {
+                entries.extend_from_slice(summary.covered(&store.page(summary).await?));
+            }
+        }
+        entries.extend_from_slice(self.manifest.entries());
+        entries.retain(|entry| overlaps(entry.base, entry.end));
+        Ok(entries)
     }
 
     /// The manifest without what ends at or below `log_start`, and the pages and packs that this releases.

@@ -73,7 +73,7 @@ impl Worker {
             None => !view.config.remote_log_copy_disable,
             Some(_) => {
                 catalog.trimmed_to < view.record.log_start
-                    || catalog.manifest.topic != describe(&view.image, &view.topic)
+                    || catalog.manifest.topic != describe(&view.image, &view.topic, &view.config)
             }
         };
         if !is_due && !self.sweep.has_leftovers(catalog.seq) {
@@ -103,7 +103,7 @@ impl Worker {
         let (seq, log_start) = (base.seq + 1, view.record.log_start);
         let (mut manifest, mut released) = base.trimmed(log_start, store).await?;
         released.extend(base.object.map(|(key, _)| key));
-        manifest.topic = describe(&view.image, &view.topic);
+        manifest.topic = describe(&view.image, &view.topic, &view.config);
         // A log start that has passed new segments meanwhile is left to the next commit.
         let mut trimmed_to = log_start;
         let change = match change {

@@ -1,0 +1,141 @@
+//! Asking another node to check the store. Sent from feature level 2.
+//!
+//! ```text
+//! TIER_CHECK call   version, the metadata version to wait for (u64), a key or empty text   -> version
+//! ```
+//! The answer says that the node has applied that version, finds the store up, and finds the object in it.
+
+use std::{
+    sync::{Arc, Weak, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::{Broker, Image};
+use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_record::BrokerId;
+use mainstem_tier::Key;
+
+use super::Tier;
+use crate::{
+    codec::{Reader, Writer},
+    core::Core,
+};
+
+/// The version of both bodies.
+const VERSION: u8 = 1;
+/// The code of a body that cannot be read.
+const MALFORMED: u16 = 1;
+/// The code of a node that is behind, or cannot use the store.
+const NOT_READY: u16 = 2;
+
+/// How long a node is given to apply the metadata, and then as long again to check the store.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Serves [`Service::TIER_CHECK`].
+struct Checks(Weak<Core>);
+
+/// Lets other nodes ask this one to check the store.
+pub(super) fn serve(core: &Arc<Core>) {
+    if let Some(access) = core.access() {
+        let checks = Arc::new(Checks(Arc::downgrade(core)));
+        access.peers().serve(Service::TIER_CHECK, checks);
+    }
+}
+
+/// The other nodes that are up.
+pub(super) fn live_others<'a>(core: &Core, image: &'a Image) -> Vec<&'a Broker> {
+    let live = image.brokers.values().filter(|it| !it.fenced && !it.lost);
+    live.filter(|node| node.id != core.node_id()).collect()
+}
+
+/// Has `node` apply the metadata up to `version`, check the store, and look for `key` in it.
+pub(super) async fn ask(
+    core: &Core,
+    node: BrokerId,
+    version: u64,
+    key: Option<Key>,
+) -> Result<(), String> {
+    let peers = core.access().ok_or("this node has no peers")?.peers();
+    let mut body = Writer::new(VERSION);
+    body.u64(version);
+    body.text(&key.map(|key| key.to_string()).unwrap_or_default());
+    let call = peers.call(node, Service::TIER_CHECK, body.finish(), 2 * NODE_TIMEOUT);
+    call.await.map(drop).map_err(|error| error.to_string())
+}
+
+// === impl Tier ===
+
+impl Tier {
+    /// Fails until another node has found an object that this one sees, such as `key`. A store on this
+    /// node's own disk must not replace the replicas of a segment.
+    pub(super) async fn confirm_shared(&self, core: &Core, key: Key) -> Result<(), String> {
+        if self.is_shared.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (image, mut why) = (core.image(), "no other node is up".to_owned());
+        let mut others = live_others(core, &image);
+        // A gateway may run beside this node, and share its disk.
+        others.retain(|node| !node.roles.gateway);
+        for node in others {
+            match ask(core, node.id, image.version, Some(key)).await {
+                Ok(()) => {
+                    self.is_shared.store(true, Ordering::Relaxed);
+                    return Ok(());
+                }
+                Err(error) => why = format!("node {}: {error}", node.id),
+            }
+        }
+        Err(format!(
+            "no other node sees this node's store, and mainstem.tier.url must name one store for \
+             all nodes ({why})"
+        ))
+    }
+}
+
+// === impl Checks ===
+
+impl Checks {
+    async fn check(&self, body: Bytes) -> Result<Bytes, Rejection> {
+        let rejection = |code, text: &str| Rejection {
+            code,
+            text: text.to_owned(),
+        };
+        let malformed = || rejection(MALFORMED, "malformed request body");
+        let (version, key) = decode(&body).ok_or_else(malformed)?;
+        let stopping = || rejection(NOT_READY, "the node is stopping");
+        let core = self.0.upgrade().ok_or_else(stopping)?;
+        if !core.has_applied(version, NODE_TIMEOUT).await {
+            return Err(rejection(NOT_READY, "its metadata is behind"));
+        }
+        let tier = core.tier().ok_or_else(stopping)?;
+        let checked = tier.check().await;
+        checked.map_err(|down| rejection(NOT_READY, &down.to_string()))?;
+        if let Some(key) = key {
+            let found = tier.unchecked_store().get(&key.to_string(), 0..1).await;
+            found.map_err(|error| rejection(NOT_READY, &format!("{key}: {error}")))?;
+        }
+        Ok(Writer::new(VERSION).finish())
+    }
+}
+
+impl Handler for Checks {
+    fn call<'a>(
+        &'a self,
+        _from: &'a PeerIdentity,
+        body: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
+        Box::pin(self.check(body))
+    }
+}
+
+fn decode(body: &[u8]) -> Option<(u64, Option<Key>)> {
+    let mut reader = Reader::new(body);
+    reader.u8().filter(|version| *version == VERSION)?;
+    let version = reader.u64()?;
+    match reader.text()? {
+        "" => Some((version, None)),
+        key => Some((version, Some(Key::parse(key)?))),
+    }
+}
