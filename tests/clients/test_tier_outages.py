@@ -154,6 +154,7 @@ def test_s3_that_rejects_the_keys(make_broker, s3_server):
     node.settings["mainstem.tier.s3.secret.access.key"] = "another-dummy-secret"
     node.restart()
     assert_serves_without_store(node, "403 Forbidden (SignatureDoesNotMatch)")
+    assert f'is down store="s3://{tier.BUCKET}/rejected at {s3_server.endpoint}"' in node.log_path.read_text()
     node.settings.update(store.settings())
     assert_resumes(node.restart())
 

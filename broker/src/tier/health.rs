@@ -48,8 +48,8 @@ pub enum TierDown {
     Missing,
     /// The marker names this other cluster.
     #[error(
-        "store.json names another cluster ({0}): change mainstem.tier.url, or take the store over \
-         with `mainstem tier restore`"
+        "store.json names another cluster ({0}): change mainstem.tier.url or, if that cluster is \
+         gone for good, take the store over with `mainstem tier restore`"
     )]
     Foreign(String),
 }
@@ -207,15 +207,17 @@ impl Tier {
             let is_changed = last.1 != result;
             *last = (number, result.clone());
             self.metrics.up.set(i64::from(result.is_ok()));
+            let store = self.location.as_str();
             match &result {
                 _ if !is_changed || self.timed.is_closed() => {}
-                Ok(()) => tracing::info!("the store of tiered storage is up"),
+                Ok(()) => tracing::info!(store, "the store of tiered storage is up"),
                 Err(TierDown::Unclaimed) => {
                     tracing::info!(
+                        store,
                         "waiting for the controller to claim the store of tiered storage"
                     );
                 }
-                Err(error) => tracing::warn!(%error, "the store of tiered storage is down"),
+                Err(error) => tracing::warn!(store, %error, "the store of tiered storage is down"),
             }
             is_changed
         });

@@ -42,6 +42,8 @@ use crate::{
 pub(crate) struct Tier {
     env: Env,
     metadata: Metadata,
+    /// Where the store is, for the log.
+    location: String,
     timed: TimedStore,
     /// `timed`, as callers take it.
     store: Arc<dyn Store>,
@@ -99,6 +101,7 @@ impl Tier {
             reads: StoreReads::start(&deps.env, &deps.config, store.clone(), &metrics),
             env: deps.env.clone(),
             metadata: deps.metadata.clone(),
+            location: open::location(&deps.config),
             store,
             timed,
             metrics,

@@ -38,6 +38,19 @@ pub(super) async fn back_end_of_node(
     back_end(env, config)
 }
 
+/// Where the store is, for the log. It has no secret.
+pub(super) fn location(config: &Config) -> String {
+    let tier = &config.tier;
+    match &tier.url {
+        TierUrl::Default => default_root(config).display().to_string(),
+        TierUrl::Directory(root) => root.display().to_string(),
+        TierUrl::S3 { bucket, prefix } => {
+            let server = tier.s3_endpoint.as_deref().unwrap_or(&tier.s3_region);
+            format!("s3://{bucket}/{prefix} at {server}")
+        }
+    }
+}
+
 fn default_root(config: &Config) -> PathBuf {
     config.data_dir.join("tier")
 }

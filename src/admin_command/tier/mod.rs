@@ -29,9 +29,12 @@ pub(crate) enum TierAction {
     Verify(verify::VerifyArguments),
     /// Take over the object store, and create the topics that it has and this cluster lacks.
     ///
-    /// Stop the old cluster first. Topics get their names, ids, configs, MQTT routes and offsets; no
-    /// record is copied. Records that were not tiered, group offsets, sessions, retained messages and
-    /// users are not restored. It returns when the topics are served, and may be repeated.
+    /// Stop the old cluster first. It loses the store for good, even with --topic, so rehearse only
+    /// on a copy of the store.
+    ///
+    /// Topics get their names, ids, configs, MQTT routes and offsets; no record is copied. Records
+    /// that were not tiered, group offsets, sessions, retained messages and users are not restored.
+    /// It returns when the topics are served, and may be repeated.
     ///
     /// Exit codes: 0 success, 1 failure, 2 usage error. If another topic has the name of one to
     /// restore, it fails and changes nothing.
