@@ -302,7 +302,8 @@ impl<'a> Audit<'a> {
             let paths = disk.files(".log").into_iter();
             paths.map(move |path| format!("{host:?}: {}", path.display()))
         });
-        let topic = id.topic.0.to_string();
+        // What was dropped while a broker was down is in its trash, which it empties after a day.
+        let topic = format!("/partitions/{}/", id.topic.0);
         let chain: Vec<String> = record
             .segments
             .iter()
@@ -326,12 +327,15 @@ impl<'a> Audit<'a> {
     pub(super) async fn finish(&self, env: &Env) -> Counts {
         let mut report = verify_store(env, &*self.store.inspector(), |_| {}).await;
         let report = report.as_mut().expect("the store answers");
-        report.damage.retain(|key, _| !self.is_abandoned(key));
-        report.orphans.retain(|key| !self.is_abandoned(key));
+        let mut abandoned = self.store.keys();
+        abandoned.retain(|key| self.is_abandoned(key));
+        // An abandoned manifest names packs that were deleted with their topic.
+        let topic_of = |key: &str| Key::parse(key).map(|key| key.partition.topic);
+        let counts = |key: &str| abandoned.iter().all(|it| topic_of(it) != topic_of(key));
+        report.damage.retain(|key, _| counts(key));
+        report.orphans.retain(|key| counts(key));
         let is_clean = report.damage.is_empty() && report.orphans.is_empty();
         assert!(is_clean, "{report:?}");
-        let abandoned = self.store.keys().into_iter();
-        let abandoned = abandoned.filter(|key| self.is_abandoned(key)).count();
         let state = self.state.take();
         let is_deleted = |key: Key| state.deleted.contains_key(&key.partition.topic);
         let orphans = state.seen.difference(&state.named);
@@ -349,7 +353,7 @@ impl<'a> Audit<'a> {
             (super::COMMITS, manifests.count() as u64),
             (super::STALE_COMMITS, rejected.len() as u64),
             ("pages", pages.count() as u64),
-            ("objects abandoned with their topic", abandoned as u64),
+            ("objects abandoned with their topic", abandoned.len() as u64),
         ]);
         for (incarnation, registry) in &state.registries {
             let damaged = node::metric(registry, "mainstem_tier_damaged_total");

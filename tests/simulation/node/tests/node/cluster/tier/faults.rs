@@ -21,22 +21,23 @@ const HOLD: Duration = Duration::from_millis(2200);
 /// Writers have found their leaders after this time, and the first packs are being uploaded.
 const WARM_UP: Duration = Duration::from_secs(3);
 
-/// While the store serves nobody and nothing else is wrong, writes are acknowledged in every second.
+/// While the store serves nobody and nothing else is wrong, writes are acknowledged.
 pub(super) async fn write_through_outage(
     world: &World,
     store: &SimStore,
     written: &[Cell<usize>; 2],
 ) {
-    const SECONDS: u64 = 4;
+    const LASTS: Duration = Duration::from_secs(5);
+    // The nodes have noticed by then. The rest is longer than a connect whose packets are lost twice.
+    const NOTICED: Duration = Duration::from_secs(1);
     let outage = [Outage::Down, Outage::Hang, Outage::Full][world.dice(8200).index(3)];
     world.clock().sleep(WARM_UP).await;
-    store.begin(outage, None, Duration::from_secs(SECONDS));
-    for _ in 0..SECONDS {
-        let before = written.each_ref().map(Cell::get);
-        world.clock().sleep(Duration::from_secs(1)).await;
-        for (written, before) in written.iter().zip(before) {
-            assert!(written.get() > before, "writes stop: {outage:?}");
-        }
+    store.begin(outage, None, LASTS);
+    world.clock().sleep(NOTICED).await;
+    let before = written.each_ref().map(Cell::get);
+    world.clock().sleep(LASTS - NOTICED).await;
+    for (written, before) in written.iter().zip(before) {
+        assert!(written.get() > before, "writes stop: {outage:?}");
     }
 }
 

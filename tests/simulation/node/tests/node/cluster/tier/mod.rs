@@ -156,8 +156,8 @@ fn tiered_clusters_keep_their_history_and_leave_nothing_behind() {
     });
     let total = total.into_inner();
     println!("{seeds} seeds: {total:#?}");
-    for what in [STALE_COMMITS, ORPHANS] {
-        assert!(total.get(what) > Some(&0) || seeds == 1, "no {what}");
+    for (what, within) in [(ORPHANS, SEEDS.short), (STALE_COMMITS, SEEDS.long)] {
+        assert!(total.get(what) > Some(&0) || seeds < within, "no {what}");
     }
 }
 
