@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_env::Env;
 use mainstem_record::{Offset, PartitionId};
 
 use crate::{
@@ -9,7 +10,7 @@ use crate::{
     key::{Key, Kind},
     listing::Listing,
     manifest::{Entry, Manifest, TopicDescription},
-    pack::read_pack_entries,
+    pack::{read_entries, verify_pack},
     store::Store,
 };
 
@@ -25,7 +26,7 @@ pub struct Recovered {
     /// Where offsets jump: the offset at which each gap begins, and the entry after it. The first gap
     /// may begin at 0.
     pub gaps: Vec<(Offset, Entry)>,
-    /// The objects that are damaged or missing. No batch was read, so there may be more.
+    /// The objects that are damaged or missing. Batches are rarely read, so there may be more.
     pub flaws: Vec<ObjectError>,
 }
 
@@ -49,6 +50,7 @@ impl From<Manifest> for Recovered {
 /// # Errors
 /// The store does not answer, or an object has a format that this version cannot read.
 pub async fn recover_partition(
+    env: &Env,
     store: &dyn Store,
     partition: PartitionId,
     listing: &Listing,
@@ -66,7 +68,7 @@ pub async fn recover_partition(
         .min_by_key(|(entries, _)| missing_packs(entries, listing).len());
     let (entries, mut manifest) = match best {
         Some(best) => best,
-        None => rebuild(store, partition, listing, &mut flaws).await?,
+        None => rebuild(env, store, partition, listing, &mut flaws).await?,
     };
     flaws.extend(missing_packs(&entries, listing));
     let bounds = [manifest.end(), manifest.log_start(), manifest.restored_base];
@@ -111,6 +113,7 @@ fn missing_packs(entries: &[Entry], listing: &Listing) -> Vec<ObjectError> {
 
 /// A manifest of all packs, with what the newest readable manifest says of the rest.
 async fn rebuild(
+    env: &Env,
     store: &dyn Store,
     partition: PartitionId,
     listing: &Listing,
@@ -126,12 +129,19 @@ async fn rebuild(
         }
     }
     manifest.truncate(Offset::ZERO, store).await?;
-    // A segment that was uploaded again is taken from the later pack.
     let mut by_base = BTreeMap::new();
     let packs: Vec<(Key, u64)> = of_kind(Kind::Pack).map(|(key, it)| (*key, *it)).collect();
     for (pack, bytes) in packs {
-        let entries = unless_damaged(read_pack_entries(store, pack, bytes).await, flaws)?;
-        by_base.extend(entries.into_iter().flatten().map(|it| (it.base, it)));
+        let mut entries = Vec::new();
+        unless_damaged(read_entries(store, pack, bytes, &mut entries).await, flaws)?;
+        for entry in entries {
+            // A segment is uploaded again when a copy is corrupt, and either pack may sort first.
+            if !by_base.contains_key(&entry.base)
+                || unless_damaged(verify_pack(env, store, &[entry]).await, flaws)?.is_some()
+            {
+                by_base.insert(entry.base, entry);
+            }
+        }
     }
     let mut entries: Vec<Entry> = by_base.into_values().collect();
     entries.retain(|entry| {

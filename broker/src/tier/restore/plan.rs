@@ -183,7 +183,7 @@ impl Restore {
         id: PartitionId,
         listing: Listing,
     ) -> Result<Recovered, AdminError> {
-        let recovered = recover_partition(self.store(), id, &listing).await;
+        let recovered = recover_partition(&self.core.env, self.store(), id, &listing).await;
         self.count_done();
         recovered.map_err(store_failed)
     }

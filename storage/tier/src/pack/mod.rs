@@ -38,21 +38,31 @@ impl Entry {
     }
 }
 
-/// The entries of a pack of `bytes`, from its headers. Takes one request for each.
-pub async fn read_pack_entries(
+/// Adds the entries of a pack of `bytes` to `entries`, from its headers, up to the first flaw. Takes one
+/// request for each.
+pub(crate) async fn read_entries(
     store: &dyn Store,
     pack: Key,
     bytes: u64,
-) -> Result<Vec<Entry>, ObjectError> {
-    let (mut entries, mut position) = (Vec::new(), 0);
+    entries: &mut Vec<Entry>,
+) -> Result<(), ObjectError> {
+    let mut position = 0;
     while position < bytes {
-        let header = format::get(store, pack, position..position + HEADER_BYTES).await?;
-        let entry = Entry::from_header(pack, position, &header).map_err(|flaw| flaw.of(pack))?;
+        let entry = match read_header(store, pack, position).await {
+            // One wrong read must not cost the rest of the pack.
+            Err(ObjectError::Damaged { .. }) => read_header(store, pack, position).await?,
+            read => read?,
+        };
         position = entry.pack_range().end;
+        if position > bytes {
+            return Err(Flaw::Truncated.of(pack));
+        }
         entries.push(entry);
     }
-    match position == bytes {
-        true => Ok(entries),
-        false => Err(Flaw::Truncated.of(pack)),
-    }
+    Ok(())
+}
+
+async fn read_header(store: &dyn Store, pack: Key, position: u64) -> Result<Entry, ObjectError> {
+    let header = format::get(store, pack, position..position + HEADER_BYTES).await?;
+    Entry::from_header(pack, position, &header).map_err(|flaw| flaw.of(pack))
 }

@@ -80,9 +80,9 @@ async fn history(env: &Env, store: &dyn Store) -> (Vec<Entry>, Manifest, Key) {
     (all, manifest, last.unwrap())
 }
 
-async fn recover(store: &dyn Store) -> Recovered {
+async fn recover(env: &Env, store: &dyn Store) -> Recovered {
     let listings = list_partitions(store, "").await.unwrap();
-    let recovered = recover_partition(store, PARTITION, &listings[&PARTITION]).await;
+    let recovered = recover_partition(env, store, PARTITION, &listings[&PARTITION]).await;
     recovered.unwrap()
 }
 
@@ -92,7 +92,7 @@ fn restore_reads_the_packs_where_the_manifest_or_a_page_is_damaged() {
         run(async {
             let (env, store) = memory_store();
             let (entries, manifest, newest) = history(&env, &*store).await;
-            let sound = recover(&*store).await;
+            let sound = recover(&env, &*store).await;
             assert_eq!((&sound.manifest, sound.seq), (&manifest, 2));
             assert_eq!(sound.gaps, [(Offset(2560), entries[PAGE_ENTRIES])]);
             assert_eq!(sound.flaws, []);
@@ -106,7 +106,7 @@ fn restore_reads_the_packs_where_the_manifest_or_a_page_is_damaged() {
                 .put(&damaged.to_string(), "rubbish".into())
                 .await
                 .unwrap();
-            let rebuilt = recover(&*store).await;
+            let rebuilt = recover(&env, &*store).await;
             assert_eq!(rebuilt.manifest.entries(), entries);
             assert_eq!(rebuilt.manifest.topic, description());
             assert_eq!((rebuilt.gaps, rebuilt.flaws.len()), (sound.gaps, 1));
@@ -119,6 +119,23 @@ fn restore_reads_the_packs_where_the_manifest_or_a_page_is_damaged() {
             assert!(report.orphans.is_empty());
         });
     }
+}
+
+#[test]
+fn without_a_manifest_restore_keeps_the_sound_copy_and_what_precedes_a_cut() {
+    run(async {
+        let (env, store) = memory_store();
+        let (sound, cut) = pack(1, Offset::ZERO, &[20, 20, 20]);
+        let (again, mut corrupt) = pack(2, Offset::ZERO, &[20]);
+        corrupt[again[0].log_range().start as usize] ^= 1;
+        for (seq, bytes) in [(1, cut[..cut.len() - 1].to_vec()), (2, corrupt)] {
+            let name = key(seq, Kind::Pack).to_string();
+            store.put(&name, bytes.into()).await.unwrap();
+        }
+        let rebuilt = recover(&env, &*store).await;
+        assert_eq!(rebuilt.manifest.entries(), &sound[..2]);
+        assert_eq!(rebuilt.flaws.len(), 2);
+    });
 }
 
 #[test]
@@ -139,7 +156,7 @@ fn of_two_manifests_of_one_commit_restore_takes_the_complete_one() {
                 .await
                 .unwrap();
         }
-        assert_eq!(recover(&*store).await.manifest, manifest);
+        assert_eq!(recover(&env, &*store).await.manifest, manifest);
     });
 }
 
