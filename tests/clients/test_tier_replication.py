@@ -280,6 +280,9 @@ def test_a_node_that_was_down_has_no_strays_and_no_damage(cluster, config):
         cluster.wait_whole(topic)
         until(lambda: segment_bases(down, directory)[-1] >= 100, "it follows again", tier.LIMIT_S)
         assert segment_bases(down, directory)[0] == 0
+        # Only this file tells `log verify` that the gap is no damage.
+        saved = down.data_dir / f"log/partitions/{directory}/0/producer-state"
+        until(saved.exists, "it has fetched the producer state", tier.LIMIT_S)
     down.verify()
     assert not list(down.data_dir.glob(f"log/trash/*{directory}*"))
     problems = [line for line in down.log_path.read_text()[logged:].splitlines() if "WARN" in line or "ERROR" in line]

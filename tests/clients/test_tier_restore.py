@@ -300,6 +300,8 @@ def test_clients_that_outlive_the_cluster_continue_at_the_new_one(make_store, st
     quick = {**node.librdkafka(), "reconnect.backoff.max.ms": 100, "topic.metadata.refresh.interval.ms": 200}
     # Without this a client gives up a topic that the new cluster does not have yet.
     quick |= {"log_level": 0, "topic.metadata.propagation.max.ms": 600_000}
+    # Or it creates the topic, and takes its name before the restore.
+    quick["allow.auto.create.topics"] = False
     producer = Producer({**quick, "enable.idempotence": True, "batch.size": 8000})
     consumer = Consumer({**quick, "group.id": "g", "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50})
     consumer.assign([TopicPartition("lasting", 0, 0)])
