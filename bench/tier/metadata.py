@@ -1,5 +1,6 @@
 """The size of a metadata snapshot with few and with many tiered segments."""
 
+import time
 from contextlib import closing
 from functools import partial
 
@@ -17,6 +18,7 @@ SEGMENT_BYTES = 16_384
 CONFIGS = {"remote.storage.enable": "true", "internal.segment.bytes": str(SEGMENT_BYTES), "local.retention.bytes": "0"}
 # A node stores a snapshot after so many metadata commands.
 SNAPSHOT_COMMANDS = 5000
+GAUGE_REFRESH_S = 6
 
 
 def run(context: Context) -> None:
@@ -37,6 +39,7 @@ def snapshot_bytes(context: Context, segments: int) -> float:
         if (tiered := nodes.wait_dropped(node)) < segments - 1:
             raise ClientError(f"{tiered} of {segments} segments are tiered")
         cause_snapshot(node)
+        time.sleep(GAUGE_REFRESH_S)
         return nodes.metric(node, "mainstem_metadata_snapshot_bytes")
 
 

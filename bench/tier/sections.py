@@ -45,7 +45,7 @@ SECTIONS = (
         "Produce latency while uploading",
         (LOCAL, UPLOADING, SLOWDOWN),
         tuple(latency_row(store, quantile) for store in (S3, DIRECTORY) for quantile in QUANTILES),
-        "500 records of 1 kB a second with acks=all, beside 50 MB/s to another partition of the topic.",
+        "200 records of 1 kB a second with acks=all, beside 50 MB/s to another partition of the topic.",
     ),
     Section(
         "metadata",

@@ -15,7 +15,7 @@ from .sections import DIRECTORY, LOCAL, QUANTILES, S3, SLOWDOWN, UPLOADING, late
 SECTION = "uploads"
 ROUNDS_MAX = 3
 SECONDS, WARM_UP_S = 15, 3
-PROBES_PER_S, LOAD_BYTES_PER_S = 500, 50e6
+PROBES_PER_S, LOAD_BYTES_PER_S = 200, 50e6
 SEGMENT_BYTES = 64 << 20
 # Both topics delete local segments at the same rate.
 CONFIGS = {
