@@ -25,6 +25,11 @@ use super::{
 
 /// Bytes that wait for the writer. A download beyond that is not written.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
+/// The cache shares its disk with the log, and writing it is the largest cost of a download. What
+/// arrives faster than this is not written.
+const WRITE_BYTES_PER_SECOND: u64 = 128 << 20;
+/// Writes may be so far ahead of that rate.
+const WRITE_BURST: Duration = Duration::from_secs(1);
 /// A file counts as a multiple of this, which also bounds the number of files.
 const FILE_UNIT_BYTES: u64 = 16 << 10;
 /// How long nothing is written after the disk has failed or was found full.
@@ -53,7 +58,12 @@ struct State {
     backlog_bytes: usize,
     is_writing: bool,
     paused_until: Option<Duration>,
+    pace: WritePace,
 }
+
+/// When the writes so far would end at [`WRITE_BYTES_PER_SECOND`].
+#[derive(Default)]
+struct WritePace(Duration);
 
 #[derive(Clone)]
 struct CachedFile {
@@ -73,6 +83,27 @@ enum Job {
     },
 }
 
+// === impl State ===
+
+impl State {
+    fn accepts_writes(&self, now: Duration) -> bool {
+        self.paused_until.is_none() && self.pace.has_credit(now)
+    }
+}
+
+// === impl WritePace ===
+
+impl WritePace {
+    fn has_credit(&self, now: Duration) -> bool {
+        self.0 < now + WRITE_BURST
+    }
+
+    fn charge(&mut self, bytes: u64, now: Duration) {
+        let share = Duration::from_secs_f64(bytes as f64 / WRITE_BYTES_PER_SECOND as f64);
+        self.0 = self.0.max(now) + share;
+    }
+}
+
 // === impl Disk ===
 
 impl Disk {
@@ -85,6 +116,7 @@ impl Disk {
             backlog_bytes: 0,
             is_writing: false,
             paused_until: None,
+            pace: WritePace::default(),
         };
         let disk = Arc::new(Self {
             env,
@@ -98,12 +130,12 @@ impl Disk {
         disk
     }
 
-    /// How many bytes it can hold; 0 while the disk is full or failing.
+    /// How many bytes it can hold; 0 while it writes nothing.
     pub(super) fn capacity(&self) -> u64 {
         let state = self.state.lock();
-        match state.paused_until {
-            Some(_) => 0,
-            None => state.files.capacity(),
+        match state.accepts_writes(self.env.now()) {
+            true => state.files.capacity(),
+            false => 0,
         }
     }
 
@@ -121,10 +153,11 @@ impl Disk {
             if state.paused_until.take_if(|until| *until <= now).is_some() {
                 state.jobs.push_back(Job::Clear);
             }
-            let fits = state.paused_until.is_none()
+            let fits = state.accepts_writes(now)
                 && cost <= state.files.capacity()
                 && state.backlog_bytes + content.len() <= BACKLOG_BYTES_MAX;
             if fits {
+                state.pace.charge(bytes, now);
                 state.last_number += 1;
                 let number = state.last_number;
                 let file = CachedFile {
@@ -285,5 +318,27 @@ fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_get_one_burst_and_then_the_rate() {
+        let mut pace = WritePace::default();
+        let mut accepted_mib = |now_ms| {
+            let now = Duration::from_millis(now_ms);
+            let mut count = 0;
+            while pace.has_credit(now) {
+                pace.charge(1 << 20, now);
+                count += 1;
+            }
+            count
+        };
+        assert_eq!(accepted_mib(5_000), 128);
+        assert_eq!(accepted_mib(5_250), 32);
+        assert_eq!(accepted_mib(60_000), 128);
     }
 }
