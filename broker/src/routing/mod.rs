@@ -72,6 +72,8 @@ pub(crate) fn is_undecided(error: &AppendError) -> bool {
         error,
         AppendError::NotLeader
             | AppendError::Closed
+            // The replica may only have moved; a deleted partition has no leader to retry at.
+            | AppendError::Removed
             | AppendError::PartitionFailed
             | AppendError::ShardFailed
     )
