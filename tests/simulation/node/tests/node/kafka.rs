@@ -31,6 +31,8 @@ use crate::node::Door;
 
 /// Kafka's code.
 pub(crate) const OFFSET_OUT_OF_RANGE: i16 = 1;
+/// The request names an older leader epoch than the current one.
+const FENCED_LEADER_EPOCH: i16 = 74;
 /// No partition loses records more often.
 const LOSSES_MAX: i64 = 64;
 
@@ -348,6 +350,10 @@ impl Kafka {
                 );
                 continue;
             }
+            // The segment has rolled since the leader was looked up.
+            if fetched == Err(FENCED_LEADER_EPOCH) {
+                return Err(Gone);
+            }
             let (records, end) = fetched.expect("a readable partition");
             assert!(next <= end, "{topic}: the log ends at {end}, before {next}");
             let before = next;
@@ -460,7 +466,6 @@ pub(crate) fn is_retriable(error: i16) -> bool {
     const NOT_ENOUGH_REPLICAS: i16 = 19;
     const NOT_ENOUGH_REPLICAS_AFTER_APPEND: i16 = 20;
     const NOT_CONTROLLER: i16 = 41;
-    const FENCED_LEADER_EPOCH: i16 = 74;
     const UNKNOWN_LEADER_EPOCH: i16 = 75;
     [
         UNKNOWN_TOPIC_OR_PARTITION,

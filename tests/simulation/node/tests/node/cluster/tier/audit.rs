@@ -329,9 +329,10 @@ impl<'a> Audit<'a> {
         let report = report.as_mut().expect("the store answers");
         let mut abandoned = self.store.keys();
         abandoned.retain(|key| self.is_abandoned(key));
-        // An abandoned manifest names packs that were deleted with their topic.
-        let topic_of = |key: &str| Key::parse(key).map(|key| key.partition.topic);
-        let counts = |key: &str| abandoned.iter().all(|it| topic_of(it) != topic_of(key));
+        // What an abandoned object names, or is named by, was deleted with its topic.
+        let prefix_of = |key: &String| Some(Key::topic_prefix(Key::parse(key)?.partition.topic));
+        let prefixes: Vec<String> = abandoned.iter().filter_map(prefix_of).collect();
+        let counts = |key: &str| !prefixes.iter().any(|prefix| key.starts_with(prefix));
         report.damage.retain(|key, _| counts(key));
         report.orphans.retain(|key| counts(key));
         let is_clean = report.damage.is_empty() && report.orphans.is_empty();

@@ -161,6 +161,12 @@ fn tiered_clusters_keep_their_history_and_leave_nothing_behind() {
     }
 }
 
+/// Seed 40 has shown two publishes that changed places when a former leader lost its replica.
+#[test]
+fn tiered_clusters_keep_what_they_once_lost() {
+    run(40, FAULTS, false);
+}
+
 #[test]
 fn tiered_clusters_repeat_their_history() {
     // By default one with gateways.
