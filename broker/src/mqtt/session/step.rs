@@ -55,8 +55,8 @@ impl Session {
             }
         }
         loop {
-            let pause = self.pause_left();
-            match self.step(window, bytes_max, pause.is_none()) {
+            let may_read = self.pause_left().is_none();
+            match self.step(window, bytes_max, may_read) {
                 Step::Event(event) => return event,
                 Step::CatchUp(partition, from) => {
                     Box::pin(self.catch_up(partition, from)).await;
@@ -88,9 +88,9 @@ impl Session {
                 Step::Again => {}
                 Step::Wait => {
                     let _waiting = Waiting(&self.entry);
-                    match pause {
-                        Some(pause) => Box::pin(self.wait_at_most(pause)).await,
-                        None => self.entry.notify.notified().await,
+                    match may_read {
+                        true => self.entry.notify.notified().await,
+                        false => Box::pin(self.wait_during_pause()).await,
                     }
                 }
             }
@@ -119,7 +119,10 @@ impl Session {
         Some(left)
     }
 
-    async fn wait_at_most(&self, limit: Duration) {
+    async fn wait_during_pause(&self) {
+        let Some(limit) = self.pause_left() else {
+            return;
+        };
         let notified = self.entry.notify.notified();
         // Either way the session looks again.
         let _ = self.hub.core.env.timeout(limit, notified).await;
