@@ -118,7 +118,10 @@ impl Worker {
         damages.retain(|damage| damage.partition == self.id);
         let unwanted = self.last_unwanted(view).map(|span| span.base);
         let wait_ms = self.core.config.tier.pack_wait_ms;
-        let overdue_ms = self.core.env.wall_ms().saturating_sub_unsigned(wait_ms);
+        let now_ms = self.core.env.wall_ms();
+        let overdue_ms = now_ms.saturating_sub_unsigned(wait_ms);
+        // After the clock was set back, the age of a segment is unknown.
+        let is_overdue = |sealed_ms| sealed_ms <= overdue_ms || sealed_ms > now_ms;
         let waiting = untiered.iter().map(|segment| {
             let place = local.partition_point(|it| it.base <= segment.base);
             let (until, later) = local.split_at(place);
@@ -130,7 +133,7 @@ impl Worker {
                 is_damaged: damages.iter().any(|it| it.segment == segment.id),
                 is_urgent: Some(segment.base) <= unwanted
                     || Some(segment.base) < self.sweep.rewound_from()
-                    || sealed_ms(later).is_none_or(|sealed_ms| sealed_ms <= overdue_ms),
+                    || sealed_ms(later).is_none_or(is_overdue),
             }
         });
         waiting.collect()

@@ -184,6 +184,21 @@ impl Reading {
         response.log_start = source.log_start().0;
         response.aborted = aborted_list.then_some(aborted);
         self.response = response;
+        self.cover_records();
+    }
+
+    /// A gateway's ends fall back when its tail moves to another leader, also during a read. They must
+    /// not be below the records of the same response.
+    fn cover_records(&mut self) {
+        let response = &mut self.response;
+        if response.records.is_empty() {
+            return;
+        }
+        response.high_watermark = response.high_watermark.max(self.next.0);
+        // Only `read_committed` responses have that list.
+        if response.aborted.is_some() {
+            response.last_stable_offset = response.last_stable_offset.max(self.next.0);
+        }
     }
 
     pub(super) fn is_wanted(&self) -> bool {
@@ -208,6 +223,7 @@ impl Reading {
                     self.response.high_watermark = source.high_watermark().0;
                     self.response.log_start = source.log_start().0;
                 }
+                self.cover_records();
                 self.remote = RemoteRead::Read;
             }
             // The next fetch asks for it again.

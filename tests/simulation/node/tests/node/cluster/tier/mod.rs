@@ -167,6 +167,18 @@ fn tiered_clusters_keep_what_they_once_lost() {
     run(40, FAULTS, false);
 }
 
+/// Seed 244 has shown records above a gateway's high watermark.
+#[test]
+fn tiered_clusters_serve_records_below_their_ends() {
+    run(244, FAULTS, false);
+}
+
+/// Seed 249 has shown a segment that waited for its upload after a clock was set back.
+#[test]
+fn tiered_clusters_upload_after_a_clock_step() {
+    run(249, FAULTS, false);
+}
+
 #[test]
 fn tiered_clusters_repeat_their_history() {
     // By default one with gateways.

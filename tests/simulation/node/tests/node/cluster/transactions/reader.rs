@@ -84,16 +84,17 @@ impl Reader {
     pub(crate) fn take(&mut self, fetched: &PartitionData) {
         let mut listed = fetched.aborted_transactions.clone().unwrap_or_default();
         let mut aborting = BTreeSet::new();
+        // Only `read_committed` responses have that list.
+        let end = match fetched.aborted_transactions {
+            Some(_) => fetched.last_stable_offset,
+            None => fetched.high_watermark,
+        };
         let batches = Batches::new(fetched.records.clone().unwrap_or_default());
         for (header, batch) in batches.map_while(Result::ok) {
             let (next, producer) = (header.next_offset().0, header.producer_id.0);
             let base = header.base_offset.0.max(self.start);
             assert_eq!(base, self.next, "{}: a gap", self.topic);
-            assert!(
-                next <= fetched.last_stable_offset,
-                "{}: unstable",
-                self.topic
-            );
+            assert!(next <= end, "{}: {next} is above {end}", self.topic);
             self.next = next;
             let begun = listed.extract_if(.., |aborted| aborted.first_offset < next);
             aborting.extend(begun.map(|aborted| aborted.producer_id.0));
