@@ -88,6 +88,9 @@ class Node(Broker):
     def pause(self):
         """SIGSTOP: its connections stay open, and nothing on them is answered."""
         self.process.send_signal(signal.SIGSTOP)
+        # The signal is asynchronous: on a busy machine other threads go on serving until one has taken it.
+        if self.process.returncode is None:
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         self.is_paused = True
 
     def resume(self):
