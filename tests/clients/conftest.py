@@ -29,7 +29,26 @@ def pytest_runtest_makereport(item, call):
             report.sections.append((f"log of the node in {broker.directory}", broker.log_tail(20)))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item, nextitem):
+    """Records which module each directory belongs to, and kills the nodes that a module leaves running."""
+    session = item.session
+    failures = session.testsfailed
+    result = yield
+    for path in session.directory.iterdir():
+        session.owners.setdefault(path, item.path)
+    if session.testsfailed > failures:
+        session.failed_modules.add(item.path)
+    if nextitem is None or nextitem.path != item.path:
+        for one in (*session.brokers, *session.clusters):
+            one.kill()
+        session.clusters.clear()
+    return result
+
+
 def pytest_sessionstart(session):
+    session.owners = {}
+    session.failed_modules = set()
     session.brokers = []
     session.clusters = []
     session.directory = Path(tempfile.mkdtemp(prefix="mainstem-clients-"))
@@ -40,8 +59,12 @@ def pytest_sessionfinish(session, exitstatus):
         one.kill()
     if exitstatus == 0 and not os.environ.get("BROKER_KEEP"):
         shutil.rmtree(session.directory, ignore_errors=True)
-    else:
-        KEPT.append(session.directory)
+        return
+    KEPT.append(session.directory)
+    if exitstatus == pytest.ExitCode.TESTS_FAILED and not os.environ.get("BROKER_KEEP"):
+        for path, module in session.owners.items():
+            if module not in session.failed_modules:
+                shutil.rmtree(path, ignore_errors=True)
 
 
 def pytest_terminal_summary(terminalreporter):

@@ -13,11 +13,12 @@ import signal
 import subprocess
 from contextlib import suppress
 
-from confluent_kafka import ConsumerGroupState, KafkaException
+from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from .broker import Broker, binary, free_ports
 from .disk import Disk
+from .kafka_connection import Closed, KafkaConnection, values
 from .network import Network
 from .relay import Relay
 from .wait import until
@@ -323,14 +324,15 @@ class Cluster:
         """The number of the node that coordinates `group`. One that has not committed anything yet is known to
         nobody after its coordinator died, until its members are back."""
 
+        # Not with librdkafka's admin client: it can abort the process when the coordinator has just died.
+        def coordinates(node):
+            with suppress(OSError, Closed), KafkaConnection(node.ports["kafka"], host=node.host) as connection:
+                named = connection.call("FindCoordinator v1", key=group, key_type=0)["node_id"]
+                return named == node.number and group in values(connection.call("ListGroups v4"), "group_id")
+            return False
+
         def known():
-            # Another client each time: librdkafka's goes on asking who was the coordinator at first.
-            admin = self.admin()
-            # A client that was sent to a dead coordinator keeps calling it until the request expires.
-            with suppress(KafkaException, TimeoutError):
-                futures = admin.describe_consumer_groups([group], request_timeout=ASK_LIMIT_S / 4)
-                described = futures[group].result(ASK_LIMIT_S)
-                return described.state != ConsumerGroupState.DEAD and described.coordinator.id
-            return None
+            found = [node.number for node in self.brokers() if node.is_running and coordinates(node)]
+            return found[0] if len(found) == 1 else None
 
         return until(known, f"somebody coordinates {group}", GROUP_LIMIT_S, every_s=0.1)

@@ -18,8 +18,9 @@ from . import process
 from .wait import until
 
 LIMIT_S = 60.0
+ROOT = Path(__file__).resolve().parents[1]
 PROGRAMS = {
-    "librdkafka": [sys.executable, str(Path(__file__).resolve().parents[1] / "members" / "consumer_member.py")],
+    "librdkafka": ["env", f"PYTHONPATH={ROOT}", sys.executable, str(ROOT / "members" / "consumer_member.py")],
     "java": [*process.JAVA, "ConsumerMember"],
 }
 

@@ -24,8 +24,10 @@ class Closed(Exception):
 class KafkaConnection:
     """Requests are named as `Fetch v12`, with the fields of Kafka's message schemas in snake case."""
 
-    def __init__(self, port: int, tls: ssl.SSLContext | None = None, client_id: str = "test") -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port), LIMIT_S)
+    def __init__(
+        self, port: int, tls: ssl.SSLContext | None = None, client_id: str = "test", host: str = "127.0.0.1"
+    ) -> None:
+        self.socket = socket.create_connection((host, port), LIMIT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_hostname="localhost")

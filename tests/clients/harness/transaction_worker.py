@@ -7,9 +7,10 @@ all partitions of all topics, and raises the offset of the group `name` by one. 
 import json
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
 from itertools import count
 from typing import Any
@@ -24,7 +25,7 @@ LIMIT_S = 120
 # After each topic, so that consumers and faults meet open transactions.
 PAUSE_S = 0.1
 # librdkafka 2.16 keeps a group's coordinator cached after Metadata has stopped listing that broker. It then waits
-# beyond its timeout, without sending TxnOffsetCommit or FindCoordinator. After so long the program starts anew.
+# beyond its timeout, without sending TxnOffsetCommit or FindCoordinator. After so long the producer is given up.
 OFFSETS_LIMIT_S = 10
 
 
@@ -38,6 +39,22 @@ def retried(call: Callable[[], Any]) -> Any:
             if not error.args[0].retriable() and error.args[0].code() not in moved:
                 raise
             time.sleep(PAUSE_S)
+
+
+def send_offsets(producer: rdkafka.Producer, offsets: list[rdkafka.TopicPartition], consumer: rdkafka.Consumer) -> None:
+    """Adds offsets to the transaction. After a TimeoutError the caller must replace the producer."""
+    send = partial(producer.send_offsets_to_transaction, offsets, consumer.consumer_group_metadata(), LIMIT_S)
+    outcome: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(retried(send))
+        except Exception as error:
+            outcome.set_exception(error)
+
+    # A daemon, so that a call that never returns does not block the exit.
+    threading.Thread(target=run, daemon=True).start()
+    outcome.result(OFFSETS_LIMIT_S)
 
 
 def group_member(bootstrap: str, name: str) -> rdkafka.Consumer:
@@ -59,7 +76,6 @@ def main(bootstrap: str, name: str, first: str, *topics: str) -> None:
     config = {"transactional.id": name, "transaction.timeout.ms": 1000 * LIMIT_S, "reconnect.backoff.max.ms": 1000}
     producer = rdkafka.Producer({"bootstrap.servers": bootstrap, "log_level": 3, **config})
     consumer = group_member(bootstrap, name)
-    sender = ThreadPoolExecutor(1)
     retried(partial(producer.init_transactions, LIMIT_S))
     for number in count(int(first)):
         offset = stable_offset(consumer, topics[0])
@@ -72,9 +88,8 @@ def main(bootstrap: str, name: str, first: str, *topics: str) -> None:
             assert producer.flush(LIMIT_S) == 0
             time.sleep(PAUSE_S)
         offsets = [rdkafka.TopicPartition(topics[0], 0, offset + 1)]
-        send = partial(producer.send_offsets_to_transaction, offsets, consumer.consumer_group_metadata(), LIMIT_S)
         try:
-            sender.submit(retried, send).result(OFFSETS_LIMIT_S)
+            send_offsets(producer, offsets, consumer)
         except TimeoutError:
             report(number, "stalled", offset)
             os.execv(sys.executable, [sys.executable, "-P", __file__, bootstrap, name, str(number + 1), *topics])

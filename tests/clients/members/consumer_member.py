@@ -9,6 +9,8 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
+from harness.transaction_worker import retried, send_offsets
+
 LIMIT_S = 60.0
 CLASSIC_ASSIGNORS = {"eager": "range", "cooperative": "cooperative-sticky"}
 
@@ -21,18 +23,35 @@ def changed(event: str, _: Consumer, partitions: list[TopicPartition]) -> None:
     report(event=event, at=time.monotonic_ns(), partitions=[[it.topic, it.partition] for it in partitions])
 
 
-def copy(consumer: Consumer, producer: Producer, sink: str, message: Any) -> None:
-    """Copies one record in a transaction, or goes back to it."""
-    producer.begin_transaction()
-    try:
-        producer.produce(sink, message.value(), partition=0)
-        offsets = [TopicPartition(message.topic(), message.partition(), message.offset() + 1)]
-        producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), LIMIT_S)
-        producer.commit_transaction(LIMIT_S)
-    except KafkaException as error:
-        if not error.args[0].txn_requires_abort():
-            raise
-        producer.abort_transaction(LIMIT_S)
+class Copier:
+    """Copies each record to the sink in a transaction of its own."""
+
+    def __init__(self, config: dict[str, Any], sink: str) -> None:
+        self.config, self.sink = config, sink
+        self.producer = self._start_producer()
+
+    def _start_producer(self) -> Producer:
+        """Fences the previous producer, and aborts the transaction that it left open."""
+        producer = Producer(self.config)
+        retried(partial(producer.init_transactions, LIMIT_S))
+        return producer
+
+    def copy(self, consumer: Consumer, message: Any) -> None:
+        """Copies one record, or seeks back to it."""
+        self.producer.begin_transaction()
+        try:
+            self.producer.produce(self.sink, message.value(), partition=0)
+            offsets = [TopicPartition(message.topic(), message.partition(), message.offset() + 1)]
+            send_offsets(self.producer, offsets, consumer)
+            retried(partial(self.producer.commit_transaction, LIMIT_S))
+            return
+        except TimeoutError:
+            print("send_offsets_to_transaction stalled: replacing the producer", file=sys.stderr, flush=True)
+            self.producer = self._start_producer()
+        except KafkaException as error:
+            if not error.args[0].txn_requires_abort():
+                raise
+            retried(partial(self.producer.abort_transaction, LIMIT_S))
         consumer.seek(TopicPartition(message.topic(), message.partition(), message.offset()))
 
 
@@ -46,9 +65,7 @@ def main(bootstrap: str, group: str, subscription: str, protocol: str, instance:
         config |= {"partition.assignment.strategy": CLASSIC_ASSIGNORS[protocol], "heartbeat.interval.ms": 100}
     else:
         config |= {"group.protocol": "consumer", "group.remote.assignor": protocol}
-    producer = Producer(common | {"transactional.id": f"{group}-{name}"}) if sink else None
-    if producer is not None:
-        producer.init_transactions(LIMIT_S)
+    copier = Copier(common | {"transactional.id": f"{group}-{name}"}, sink) if sink else None
     consumer = Consumer(config)
     assigned, revoked, lost = (partial(changed, event) for event in ("assigned", "revoked", "lost"))
     consumer.subscribe([subscription], on_assign=assigned, on_revoke=revoked, on_lost=lost)
@@ -59,8 +76,8 @@ def main(bootstrap: str, group: str, subscription: str, protocol: str, instance:
         if message.error():
             print(message.error(), file=sys.stderr, flush=True)
             continue
-        if producer is not None:
-            copy(consumer, producer, sink, message)
+        if copier is not None:
+            copier.copy(consumer, message)
         report(event="record", value=(message.value() or b"").decode())
     consumer.close()
 
