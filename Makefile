@@ -17,7 +17,7 @@ NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help run cluster build build-static print-binary tools test test-long test-binary unit clients \
-	clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster lint fmt
+	clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -92,8 +92,11 @@ sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 fuzz: tools ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
 	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
-bench: build clients-install ## docs/benchmarks.md: one node beside Kafka and Mosquitto (long); CASE=security, kafka, mqtt or tier for other tables
+bench: build clients-install ## docs/benchmarks.md: the table beside Kafka and Mosquitto; CASE=one row, or footprint, security, kafka, mqtt or tier for other tables
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench
+
+profile: build clients-install ## a flame graph of the broker under the load of one row of `make bench`: CASE=mqtt-qos1
+	@BROKER_BINARY="$(BINARY)" ./scripts/profile
 
 bench-log: tools ## docs/benchmarks.md: the log beside the disk by itself (12 minutes, 30 GB of disk)
 	@$(CARGO) build --release --locked -p mainstem -p mainstem-log-bench --bin mainstem-log-bench

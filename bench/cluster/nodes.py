@@ -176,8 +176,8 @@ class KafkaCluster(Cluster):
 class MainstemCluster(Cluster):
     """Ours, with default settings. A node more than the seeds can join."""
 
-    def __init__(self, directory, binary):
-        self.directory, self.binary = directory, binary
+    def __init__(self, directory, binary, arguments=()):
+        self.directory, self.binary, self.arguments = directory, binary, arguments
         self.ports = free_ports(NODES)
         super().__init__({number: self.node(number, port) for number, port in enumerate(self.ports, 1)})
 
@@ -191,6 +191,7 @@ class MainstemCluster(Cluster):
             f"127.0.0.1:{port}",
             "--cluster-seeds",
             seeds,
+            *self.arguments,
         ]
         return Mainstem(self.directory / f"node-{number}", self.binary, arguments)
 

@@ -8,7 +8,7 @@ import shutil
 import signal
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Callable
 
@@ -39,6 +39,12 @@ class Suite:
     fleet: Callable = lambda work: None
     # Given the results: lines after the tables.
     verdict: Callable = lambda results: []
+    # The sections that run without --only; all if empty.
+    defaults: tuple = ()
+    # Further names for --only, each for several sections.
+    aliases: dict = field(default_factory=dict)
+    # Given the context and the options: the report's tables.
+    tables: Callable = lambda context, options: context.results.markdown(options.names)
 
 
 def arguments(suite):
@@ -48,7 +54,9 @@ def arguments(suite):
     parser = argparse.ArgumentParser(prog=suite.program, description=suite.description)
     parser.add_argument("--rounds", type=int, help="rounds of every cell (default 5; 1 with --quick)")
     parser.add_argument("--quick", action="store_true", help="a tenth of the work, one round: a rehearsal")
-    parser.add_argument("--only", action="append", choices=names, help="this section only; may be repeated")
+    parser.add_argument(
+        "--only", action="append", choices=[*names, *suite.aliases], help="this section only; may be repeated"
+    )
     parser.add_argument(
         "--minutes", type=float, default=suite.minutes,
         help=f"begin nothing after this (default {suite.minutes:g})",
@@ -58,7 +66,9 @@ def arguments(suite):
     suite.extend(parser)
     options = parser.parse_args()
     options.rounds = options.rounds or (QUICK_ROUNDS if options.quick else 5)
-    options.names = [name for name in names if not options.only or name in options.only]
+    asked = options.only or suite.defaults or names
+    chosen = {name for one in asked for name in suite.aliases.get(one, (one,))}
+    options.names = [name for name in names if name in chosen]
     if not 1 <= options.rounds <= 100 or not 0 < options.minutes <= 240:
         parser.error("--rounds: 1 to 100; --minutes: up to 240")
     return options
@@ -85,14 +95,15 @@ def measure(suite, context, options):
         except Exception as error:  # noqa: BLE001 the other sections are still worth having
             context.problems.append(f"{name}: {error!r}")
             say(f"FAILED {name}: {error!r}")
-        say(f"{name} took {time.monotonic() - began:.0f} s")
+        filled = [other for other in options.names if suite.work[other] == work]
+        say(f"{', '.join(filled)} took {time.monotonic() - began:.0f} s")
 
 
 def report(suite, context, options):
     """Markdown, then the JSON, on stdout."""
     document = context.results.document()
     document["problems"] = context.problems
-    print(context.results.markdown(options.names))
+    print(suite.tables(context, options))
     for line in suite.verdict(context.results):
         print(line)
     if context.problems:

@@ -43,29 +43,6 @@ SECTIONS = (
         "(1 GiB) and grows with use, not with need.",
     ),
     Section(
-        "kafka-cost",
-        "Broker CPU per GB with librdkafka",
-        (MAINSTEM_OS, MAINSTEM_ALWAYS, KAFKA, KAFKA_SYNC),
-        (
-            "produced, CPU-s per GB",
-            "consumed, CPU-s per GB",
-            "produced, MB/s",
-            "consumed, MB/s",
-            "average batch, KiB",
-        ),
-        "1 GB is 10^9 bytes of record values. Records of 1 KiB, batches of 64 KiB, `acks=all`, no "
-        "compression, one partition, one client on the same machine; consumed from the start while the "
-        "data is in the page cache.",
-    ),
-    Section(
-        "mqtt-cost",
-        "Broker CPU per MQTT message",
-        (MAINSTEM_OS, MAINSTEM_ALWAYS, MOSQUITTO),
-        tuple(f"QoS {qos}, {unit}" for qos in range(3) for unit in ("CPU-µs per message", "messages/s")),
-        "One publisher, one subscriber at the same QoS, 128 bytes of payload, at most 32 messages on the "
-        "way. Mainstem writes every message to its log; Mosquitto has no persistence here.",
-    ),
-    Section(
         "latency",
         "Latency at 1,000 messages/s, ms",
         (MAINSTEM_OS, MAINSTEM_ALWAYS, KAFKA, KAFKA_SYNC, MOSQUITTO),

@@ -64,7 +64,7 @@ def resident_bytes(broker: targets.Broker) -> float:
 
 
 class MessageLoad:
-    """The load of `make bench`, over TCP or TLS."""
+    """One publisher and one subscriber, over TCP or TLS."""
 
     def __init__(self, context: Context, with_tls: bool = False) -> None:
         work = context.work / ("tls-load" if with_tls else "tcp-load")

@@ -24,8 +24,11 @@
 #include <time.h>
 #include <unistd.h>
 
+#ifndef RECORD_BYTES
+#define RECORD_BYTES 1024
+#endif
+
 enum {
-    RECORD_BYTES = 1024,
     RECORD_BYTES_MAX = RECORD_BYTES + 32,
     BATCH_BYTES_MAX = 16 << 20,
     BATCH_HEADER_BYTES = 61,

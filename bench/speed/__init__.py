@@ -1,0 +1,1 @@
+"""`make bench`: the table of docs/benchmarks.md. See bench/README.md."""

@@ -1,0 +1,120 @@
+"""The setups that a row compares, and how each is started."""
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from ..cluster.nodes import MainstemCluster
+from ..core import peers, process, targets
+from ..core.context import Context, compiled
+
+
+@dataclass(frozen=True)
+class Setup:
+    """A kind of broker and its settings."""
+
+    title: str
+    kind: str
+    settings: tuple[str, ...] = ()
+
+
+NO_FSYNC = ("--set=mainstem.flush=os",)
+# Mainstem's in-flight limit, and like Mainstem it drops nothing for a subscriber that is briefly behind.
+MOSQUITTO_LIMITS = ("max_inflight_messages 1024", "max_queued_messages 0")
+
+MAINSTEM = Setup("Mainstem", "node", NO_FSYNC)
+MAINSTEM_DEFAULT = Setup("Mainstem", "node")
+ONE_NODE = Setup("One node", "node", NO_FSYNC)
+THREE_NODES = Setup("Mainstem", "cluster", NO_FSYNC)
+THREE_NODES_DEFAULT = Setup("Mainstem", "cluster")
+MOSQUITTO = Setup("Mosquitto", "mosquitto", MOSQUITTO_LIMITS)
+MOSQUITTO_NODELAY = Setup("Mosquitto", "mosquitto", (*MOSQUITTO_LIMITS, "set_tcp_nodelay true"))
+MOSQUITTO_DEFAULT = Setup("Mosquitto", "mosquitto")
+# Otherwise it deletes a topic's files a minute later, during another measurement.
+KAFKA = Setup("Kafka", "kafka", ("log.segment.delete.delay.ms=500",))
+DISK = Setup("The disk", "disk")
+
+DIRECTORY_NUMBERS = count()
+
+
+@dataclass
+class Target:
+    """What a load runs against: the running nodes of a setup, of which the disk has none."""
+
+    context: Context
+    nodes: list[Any] = field(default_factory=list)
+    cluster: Any = None
+    # The length of a round.
+    seconds: float = 0.0
+
+    def cpu_seconds(self) -> float:
+        return float(sum(process.cpu_seconds(node.pid) for node in self.nodes))
+
+
+Values = dict[str, float]
+Load = Callable[[Target], Values]
+
+
+@cache
+def program(source: Path, work: Path, *flags: str) -> Path:
+    """Compiles a load generator once for each set of flags."""
+    directory = work / f"client-{next(DIRECTORY_NUMBERS)}"
+    directory.mkdir()
+    return Path(compiled(source, directory, *flags))
+
+
+def is_available(setup: Setup) -> bool:
+    """Whether `BENCH_PEERS` has the setup's script, if it needs one."""
+    scripts = {"kafka": targets.KAFKA_SCRIPTS, "mosquitto": targets.MOSQUITTO_SCRIPTS}.get(setup.kind)
+    return scripts is None or peers.script(scripts) is not None
+
+
+@contextmanager
+def running(context: Context, setup: Setup, binary: str, seconds: float) -> Iterator[Target]:
+    """Starts a setup without data, and stops and erases it afterwards. `binary` is Mainstem's."""
+    directory = context.work / f"{setup.kind}-{next(DIRECTORY_NUMBERS)}"
+    if setup.kind == "disk":
+        yield Target(context, seconds=seconds)
+    elif setup.kind == "cluster":
+        cluster = MainstemCluster(directory, binary, setup.settings)
+        try:
+            cluster.start()
+            yield Target(context, list(cluster.nodes.values()), cluster, seconds)
+        finally:
+            cluster.stop()
+    else:
+        node = single_node(context, setup, binary, directory)
+        try:
+            node.start()
+            yield Target(context, [node], seconds=seconds)
+        finally:
+            node.stop()
+            node.erase()
+
+
+def single_node(context: Context, setup: Setup, binary: str, directory: Path) -> Any:
+    if setup.kind == "node":
+        return targets.Mainstem(directory, binary, setup.settings)
+    is_kafka = setup.kind == "kafka"
+    script = peers.script(targets.KAFKA_SCRIPTS if is_kafka else targets.MOSQUITTO_SCRIPTS)
+    peer: Any = (targets.Kafka if is_kafka else targets.Mosquitto)(directory, script)
+    peer.settings = setup.settings
+    began = time.monotonic()
+    peer.fetch()
+    # Building a peer is not part of the time allowed for measuring.
+    context.deadline += time.monotonic() - began
+    return peer
+
+
+def binary_of(variable: str) -> str:
+    """The program that an environment variable names."""
+    binary = os.environ.get(variable, "")
+    if not os.path.isfile(binary) or not os.access(binary, os.X_OK):
+        raise targets.TargetError(f"{variable} names no program")
+    return os.path.abspath(binary)

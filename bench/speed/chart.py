@@ -1,0 +1,51 @@
+"""The table's ratios as an SVG bar chart. Its colours are readable on light and on dark pages."""
+
+from collections.abc import Sequence
+from html import escape
+from statistics import median
+
+from .report import Line
+
+WIDTH, LABELS, BARS, STEP = 760, 320, 380, 22
+TEXT, MET, MISSED = "#7b838c", "#2f8fd8", "#d9822b"
+# Longer bars are cut off; their labels give the ratio.
+RATIO_MAX = 2.0
+
+
+def x_of(ratio: float) -> float:
+    return round(LABELS + min(ratio, RATIO_MAX) / RATIO_MAX * BARS, 1)
+
+
+def text(x: float, y: float, content: str, attributes: str = "") -> str:
+    return f'<text x="{x}" y="{y}" {attributes}>{escape(content)}</text>'
+
+
+def bar(line: Line, y: int) -> list[str]:
+    ratio, aim = median(line.ratios(line.reference)), line.aim_ratio()
+    colour = MISSED if line.is_met() is False else MET
+    parts = [
+        text(LABELS - 8, y + 12, line.figure.title, 'text-anchor="end"'),
+        f'<rect x="{LABELS}" y="{y + 1}" width="{x_of(ratio) - LABELS:.1f}" height="14" fill="{colour}"/>',
+        text(WIDTH - 8, y + 12, f"{ratio:.2f}", 'text-anchor="end"'),
+    ]
+    if aim is not None:
+        parts.append(f'<path d="M{x_of(aim)} {y - 2}v20" stroke="{TEXT}" stroke-width="3"/>')
+    return parts
+
+
+def svg(lines: Sequence[Line]) -> str:
+    parts, y = [], 0
+    for is_higher, heading in (
+        (False, "Cost relative to Mosquitto or Kafka: lower is better"),
+        (True, "Rate relative to one node or to the disk: higher is better"),
+    ):
+        group = [line for line in lines if line.figure.higher_is_better == is_higher]
+        parts.append(text(8, y + 18, heading, 'font-weight="bold"'))
+        y += STEP + 8
+        parts.append(f'<path d="M{x_of(1)} {y - 4}v{STEP * len(group) + 2}" stroke="{TEXT}" stroke-dasharray="3"/>')
+        for line in group:
+            parts += bar(line, y)
+            y += STEP
+    parts.append(text(8, y + 18, "The dashed line is a ratio of 1. A tick marks the aim; orange bars miss it."))
+    head = f'viewBox="0 0 {WIDTH} {y + 28}" width="{WIDTH}" font-family="sans-serif" font-size="13" fill="{TEXT}"'
+    return "\n".join((f'<svg xmlns="http://www.w3.org/2000/svg" {head}>', *parts, "</svg>\n"))

@@ -1,0 +1,138 @@
+"""The table, the comparison with a baseline, and the marked part of docs/benchmarks.md."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+from ..core.results import Results, number
+from .rounds import BASELINE, OURS, REFERENCE
+from .rows import ROWS, Figure, Row
+
+BEGIN, END = "<!-- make bench: begin -->", "<!-- make bench: end -->"
+CHART = "benchmarks.svg"
+
+
+@dataclass(frozen=True)
+class Line:
+    """The rounds of one figure on each side."""
+
+    row: Row
+    figure: Figure
+    ours: list[float]
+    reference: list[float]
+    baseline: list[float]
+
+    def ratios(self, other: list[float]) -> list[float]:
+        """Round by round; none if a side lacks a round, since the rest would not pair up."""
+        return [a / b for a, b in zip(self.ours, other, strict=True) if b] if len(other) == len(self.ours) else []
+
+    def aim_ratio(self) -> float | None:
+        aim = self.figure.aim
+        return aim / median(self.reference) if aim and self.figure.aim_is_absolute else aim
+
+    def is_met(self) -> bool | None:
+        values = self.ours if self.figure.aim_is_absolute else self.ratios(self.reference)
+        if self.figure.aim is None or not values:
+            return None
+        return median(values) >= self.figure.aim if self.figure.higher_is_better else median(values) <= self.figure.aim
+
+    def against_baseline(self) -> str:
+        """Better or worse only if the ranges of the two sides' rounds do not overlap."""
+        if min(len(self.ours), len(self.baseline)) < 2:
+            return "too few rounds"
+        is_higher, is_lower = min(self.ours) > max(self.baseline), max(self.ours) < min(self.baseline)
+        if not is_higher and not is_lower:
+            return "within the spread"
+        return "better" if is_higher == self.figure.higher_is_better else "**worse**"
+
+
+def lines_of(results: Results, names: Sequence[str]) -> list[Line]:
+    def rounds(row: Row, key: str, side: str) -> list[float]:
+        return list(results.values.get((row.name, key, side), []))
+
+    return [
+        Line(row, figure, *(rounds(row, figure.key, side) for side in (OURS, REFERENCE, BASELINE)))
+        for row in ROWS
+        if row.name in names
+        for figure in row.figures
+    ]
+
+
+def middle(values: list[float]) -> str:
+    return str(number(median(values))) if values else "–"
+
+
+def spread(values: list[float]) -> str:
+    return f"{middle(values)} ({number(min(values))}–{number(max(values))})" if len(values) > 1 else middle(values)
+
+
+def markdown(head: Sequence[str], body: Sequence[Sequence[str]]) -> str:
+    return "\n".join("| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *body))
+
+
+def aim_text(line: Line) -> str:
+    figure = line.figure
+    if figure.aim is None:
+        return "–"
+    text = f"{'≥' if figure.higher_is_better else '≤'} {figure.aim:,g}"
+    text += f" {figure.unit}" if figure.aim_is_absolute else ""
+    return text + {True: ", met", False: ", **missed**", None: ""}[line.is_met()]
+
+
+def table(lines: Sequence[Line]) -> str:
+    body = [
+        (
+            f"{line.figure.title} (`{line.row.name}`)",
+            line.figure.unit,
+            middle(line.ours),
+            f"{line.row.reference.title}: {middle(line.reference)}",
+            spread(line.ratios(line.reference)),
+            aim_text(line),
+        )
+        for line in lines
+    ]
+    return markdown(("Load", "Unit", "Mainstem", "Against", "Ratio", "Aim"), body)
+
+
+def baseline_table(lines: Sequence[Line]) -> str:
+    body = [
+        (
+            line.row.name,
+            line.figure.unit,
+            spread(line.ours),
+            spread(line.baseline),
+            spread(line.ratios(line.baseline)),
+            line.against_baseline(),
+        )
+        for line in lines
+    ]
+    return markdown(("Row", "Unit", "Mainstem", "Baseline", "Ratio", "Verdict"), body)
+
+
+def details(results: Results, names: Sequence[str]) -> str:
+    """Everything that the loads measured, such as the rates behind the CPU figures."""
+    sides = (OURS, BASELINE, REFERENCE)
+    keys = dict.fromkeys((name, key) for name, key, _ in results.values if name in names)
+    body = [(name, key, *(spread(results.values.get((name, key, side), [])) for side in sides)) for name, key in keys]
+    return markdown(("Row", "Value", *sides), body)
+
+
+def conditions(results: Results) -> str:
+    facts, during = results.facts, results.minutes()
+    return (
+        f"`make bench`, {facts['rounds']} rounds, on {facts['cores']} cores of {facts['cpu']} "
+        f"({facts['memory_gib']} GiB, Linux {facts['kernel']}).\n"
+        f"fdatasync took {during['fdatasync after 64 KiB, p50']}, and "
+        f"{during['CPU time stolen']} of CPU time was stolen."
+    )
+
+
+def write_page(page: Path, results: Results, lines: Sequence[Line]) -> None:
+    """Replaces what is between the markers."""
+    before, begin, rest = page.read_text().partition(BEGIN)
+    _, end, after = rest.partition(END)
+    if not begin or not end:
+        raise ValueError(f"{page} lacks the marker {BEGIN} or {END}")
+    chart = f"![The ratios of the table below, with their aims]({CHART})"
+    page.write_text("\n\n".join((before + BEGIN, chart, table(lines), conditions(results), END + after)))

@@ -1,0 +1,109 @@
+"""Runs the rows: all sides of a row once in each round, and another side first in each."""
+
+import os
+import signal
+import subprocess
+import time
+from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+
+from ..core import machine
+from ..core.context import Context, say
+from . import kafka
+from .brokers import KAFKA, Setup, Target, Values, binary_of, is_available, running
+from .rows import ROWS, Row
+
+OURS, REFERENCE, BASELINE = "Mainstem", "reference", "baseline"
+ROUND_S = 1.2
+QUICK_ROUND_S = 0.3
+# The release build has no frame pointers, so perf copies the top of each stack and unwinds it with `.eh_frame`.
+PERF = ("perf", "record", "--quiet", "-e", "cpu-clock", "-F", "499", "--call-graph", "dwarf,32768")
+
+
+class Runner:
+    """Keeps one Kafka running and warm from the first row that needs it to the last."""
+
+    def __init__(self, context: Context, options: Namespace) -> None:
+        self.context, self.options = context, options
+        self.seconds = options.seconds or (QUICK_ROUND_S if options.quick else ROUND_S)
+        self.binary = binary_of("BROKER_BINARY")
+        self.baseline = binary_of("BENCH_BASELINE") if os.environ.get("BENCH_BASELINE") else None
+        self.kafka_stack = ExitStack()
+        self.kafka: Target | None = None
+
+    def sides(self, row: Row) -> dict[str, tuple[Setup, str]]:
+        sides = {OURS: (row.ours, self.binary)}
+        if self.baseline:
+            sides[BASELINE] = (row.ours, self.baseline)
+        if not self.options.no_peers and is_available(row.reference):
+            sides[REFERENCE] = (row.reference, self.binary)
+        return sides
+
+    def start(self, stack: ExitStack, setup: Setup, binary: str) -> Target:
+        if setup != KAFKA:
+            return stack.enter_context(running(self.context, setup, binary, self.seconds))
+        if self.kafka is None:
+            target = self.kafka_stack.enter_context(running(self.context, setup, binary, self.seconds))
+            kafka.warm_up(target)
+            self.kafka = target
+        return self.kafka
+
+    def stop_kafka(self) -> None:
+        self.kafka = None
+        self.kafka_stack.close()
+
+    def measure(self, row: Row) -> None:
+        context, sides = self.context, self.sides(row)
+        if row.reference != KAFKA:
+            self.stop_kafka()
+        machine.wait_for_disk(context.work)
+        with ExitStack() as stack:
+            targets: dict[str, Target] = {}
+            for round_ in range(min(context.rounds, row.rounds_max)):
+                if row.restarts or not targets:
+                    stack.close()
+                    targets = {side: self.start(stack, *how) for side, how in sides.items()}
+                context.begin_round(row.name, round_)
+                order = list(targets)
+                turn = round_ % len(order)
+                for side in order[turn:] + order[:turn]:
+                    keys = [figure.key for figure in row.figures]
+                    context.cell(row.name, side, keys, partial(self.load, row, side, targets[side]))
+
+    def load(self, row: Row, side: str, target: Target) -> Values:
+        with recorded(target, self.options.perf) if self.options.perf and side == OURS else nullcontext():
+            return row.load(target)
+
+
+@contextmanager
+def recorded(target: Target, path: Path) -> Iterator[None]:
+    """Samples the stacks of the target's processes into `path`."""
+    pids = ",".join(str(node.pid) for node in target.nodes)
+    with subprocess.Popen([*PERF, "-p", pids, "-o", str(path)], stdin=subprocess.DEVNULL) as perf:
+        try:
+            yield
+        finally:
+            perf.send_signal(signal.SIGINT)
+    if perf.returncode not in (0, -signal.SIGINT):
+        raise OSError(f"perf record exited with {perf.returncode}")
+
+
+def run(context: Context, options: Namespace) -> None:
+    """All selected rows. A row that fails does not end the run."""
+    runner = Runner(context, options)
+    try:
+        for row in (row for row in ROWS if row.name in options.names):
+            began = time.monotonic()
+            try:
+                if context.late():
+                    raise TimeoutError("the time was over")
+                runner.measure(row)
+            except Exception as error:
+                context.problems.append(f"{row.name}: {error!r}")
+                say(f"FAILED {context.problems[-1]}")
+            say(f"{row.name} took {time.monotonic() - began:.0f} s")
+    finally:
+        runner.stop_kafka()

@@ -1,0 +1,147 @@
+"""The rows of the table: each one's load, what it is compared with, and its aims."""
+
+from dataclasses import dataclass
+
+from . import kafka, mqtt
+from .brokers import (
+    DISK,
+    KAFKA,
+    MAINSTEM,
+    MAINSTEM_DEFAULT,
+    MOSQUITTO,
+    MOSQUITTO_DEFAULT,
+    MOSQUITTO_NODELAY,
+    ONE_NODE,
+    THREE_NODES,
+    THREE_NODES_DEFAULT,
+    Load,
+    Setup,
+)
+
+
+@dataclass(frozen=True)
+class Figure:
+    """One line of the table. `key` selects a value of the load's result; `aim` is a ratio to the reference."""
+
+    title: str
+    key: str
+    unit: str
+    aim: float | None
+    higher_is_better: bool = False
+    # The aim is a value in `unit`, not a ratio.
+    aim_is_absolute: bool = False
+
+
+@dataclass(frozen=True)
+class Row:
+    """One load, run on Mainstem and on a reference."""
+
+    name: str
+    load: Load
+    ours: Setup
+    reference: Setup
+    figures: tuple[Figure, ...]
+    # Every round gets a new process.
+    restarts: bool = False
+    rounds_max: int = 100
+
+
+def per_message(title: str, aim: float | None) -> tuple[Figure]:
+    return (Figure(title, "cpu_us", "CPU-µs per message", aim),)
+
+
+def per_delivery(title: str, aim: float) -> tuple[Figure]:
+    return (Figure(title, "cpu_us", "CPU-µs per delivery", aim),)
+
+
+def per_gb(title: str, aim: float | None) -> tuple[Figure]:
+    return (Figure(title, "cpu_s_per_gb", "CPU-s per GB", aim),)
+
+
+def rate(title: str, unit: str, aim: float) -> tuple[Figure]:
+    return (Figure(title, "rate", unit, aim, higher_is_better=True),)
+
+
+ROWS = (
+    *(
+        Row(f"mqtt-qos{qos}", mqtt.Messages(qos), MAINSTEM, MOSQUITTO, per_message(f"MQTT 1 to 1, QoS {qos}", 0.6))
+        for qos in range(3)
+    ),
+    Row("mqtt-pairs", mqtt.Messages(1, 50, 50), MAINSTEM, MOSQUITTO, per_message("MQTT 50 pairs, QoS 1", 0.3)),
+    *(
+        Row(
+            f"mqtt-fan-out-qos{qos}",
+            mqtt.Messages(qos, subscribers=100),
+            MAINSTEM,
+            MOSQUITTO,
+            per_delivery(f"MQTT fan-out to 100, QoS {qos}", aim),
+        )
+        for qos, aim in enumerate((0.1, 0.2))
+    ),
+    Row(
+        "mqtt-paced",
+        mqtt.Messages(1, rate=1000),
+        MAINSTEM,
+        MOSQUITTO_NODELAY,
+        (
+            *per_message("MQTT QoS 1 at 1,000/s", 1.3),
+            Figure("MQTT QoS 1 at 1,000/s, latency", "p50_us", "µs, p50", 1.1),
+        ),
+    ),
+    Row(
+        "mqtt-devices",
+        mqtt.Messages(1, publishers=2000, rate=10_000),
+        MAINSTEM_DEFAULT,
+        MOSQUITTO,
+        per_message("MQTT 2,000 devices, 10,000/s, default flush", 1.0),
+    ),
+    Row(
+        "mqtt-connect",
+        mqtt.connects,
+        MAINSTEM,
+        MOSQUITTO,
+        (Figure("MQTT connect and disconnect", "cpu_us", "CPU-µs per connection", 1.0),),
+    ),
+    Row(
+        "mqtt-idle",
+        mqtt.idle,
+        MAINSTEM,
+        MOSQUITTO,
+        (Figure("MQTT idle connection", "bytes", "bytes", 2000, aim_is_absolute=True),),
+        restarts=True,
+        rounds_max=3,
+    ),
+    Row(
+        "mqtt-defaults",
+        mqtt.Messages(1),
+        MAINSTEM_DEFAULT,
+        MOSQUITTO_DEFAULT,
+        per_message("MQTT 1 to 1, QoS 1, default settings", None),
+    ),
+    Row("kafka-produce", kafka.produce, MAINSTEM, KAFKA, per_gb("Kafka produce, 64 KiB batches", 0.4)),
+    Row("kafka-consume", kafka.consume, MAINSTEM, KAFKA, per_gb("Kafka consume", 0.7)),
+    Row(
+        "kafka-small",
+        kafka.small_requests,
+        MAINSTEM,
+        KAFKA,
+        (Figure("Kafka produce, one 100 B record per request", "cpu_us", "CPU-µs per request", 0.15),),
+    ),
+    Row("kafka-defaults", kafka.produce, MAINSTEM_DEFAULT, KAFKA, per_gb("Kafka produce, default settings", None)),
+    Row(
+        "cluster-mqtt",
+        mqtt.across_nodes,
+        THREE_NODES,
+        ONE_NODE,
+        rate("Three nodes, MQTT 1 to 1, QoS 1", "messages/s", 0.4),
+    ),
+    Row("cluster-connect", mqtt.connects, THREE_NODES, ONE_NODE, rate("Three nodes, MQTT connects", "connects/s", 0.5)),
+    Row(
+        "cluster-produce",
+        kafka.replicated,
+        THREE_NODES_DEFAULT,
+        DISK,
+        rate("Three replicas, 1 MB batches, default flush", "MB/s", 0.9),
+        rounds_max=3,
+    ),
+)
