@@ -184,7 +184,8 @@ def test_records_are_copied_exactly_once_through_rebalances_and_a_coordinator_fa
     with closing(ConsumerGroup(cluster.bootstrap, cluster.directory, "source")) as group:
         for client in ("java", "librdkafka"):
             group.join(client, client, "source", sink="sink")
-        group.wait_balanced(topics)
+            # One at a time: partitions that a member has not yet reported as owned move without a revocation.
+            group.wait_balanced(topics)
         coordinator = cluster.nodes[cluster.coordinator(group.name)]
         before = stable(coordinator, group)
         values = produce(group, count=60)
