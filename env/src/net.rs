@@ -100,6 +100,8 @@ impl Net for RealNet {
             };
             // A restarted broker must get its port back while old connections linger.
             socket.set_reuseaddr(true)?;
+            // Answers are small and latency-bound; we batch them ourselves.
+            socket.set_nodelay(true)?;
             socket.bind(address)?;
             let listener = socket.listen(BACKLOG_CONNECTIONS)?;
             Ok(Box::new(TcpListener(listener)) as Box<dyn Listener>)
@@ -125,8 +127,10 @@ impl Listener for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async move {
             let (stream, peer) = self.0.accept().await?;
-            // Answers are small and latency-bound; we batch them ourselves.
-            stream.set_nodelay(true)?;
+            // On Linux it is inherited from the listener, which saves a system call.
+            if !cfg!(target_os = "linux") {
+                stream.set_nodelay(true)?;
+            }
             Ok((Box::new(stream) as Box<dyn Stream>, peer))
         })
     }

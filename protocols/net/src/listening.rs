@@ -410,9 +410,9 @@ impl Acceptor {
             false => (self.handler)(connection.counted(shared)),
         };
         let task = shared.connections.track_future(async move {
-            // Dropped with the task, whatever ends it.
-            let _held = (live, admitted);
-            let _ = abort.run_until_cancelled_owned(served).await;
+            abort.run_until_cancelled(served).await;
+            // Captured, so they are also dropped if the task is.
+            drop((live, admitted));
         });
         self.env.spawn(listener, task);
     }

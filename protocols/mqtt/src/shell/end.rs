@@ -3,16 +3,21 @@
 use std::{
     fmt,
     future::poll_fn,
+    io,
+    mem::MaybeUninit,
     net::SocketAddr,
     pin::{Pin, pin},
+    task::{Context as TaskContext, Poll, ready},
     time::Duration,
 };
 
 use mainstem_broker::{Disconnect as Leave, Session, security::Revocation};
 use mainstem_env::Stream;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncWriteExt, ReadBuf};
 
-use super::{Context, deadlines::before, output::Output, trace::Tap, unacked::Unacked};
+use super::{
+    Context, deadlines::before, input::READ_BYTES_MAX, output::Output, trace::Tap, unacked::Unacked,
+};
 use crate::{
     codec::{
         DecodeError, Disconnect, Peer, PropertyId, PropertyWriter, ReasonCode, Utf8Str,
@@ -282,9 +287,8 @@ pub(crate) async fn close(context: &Context, mut stream: Box<dyn Stream>) {
         if Pin::new(&mut *stream).shutdown().await.is_err() {
             return;
         }
-        let mut scratch = [0; 4096];
         let mut thrown_away = 0;
-        while let Ok(count) = stream.read(&mut scratch).await {
+        while let Ok(count) = poll_fn(|task| poll_discard(&mut *stream, task)).await {
             thrown_away += count;
             if count == 0 || thrown_away > LINGER_BYTES_MAX {
                 return;
@@ -293,6 +297,15 @@ pub(crate) async fn close(context: &Context, mut stream: Box<dyn Stream>) {
     };
     // A peer that does not close has had its time.
     before(&context.env, context.env.now() + FAREWELL, pin!(closing)).await;
+}
+
+/// Reads once and returns how many bytes came. The buffer is on the stack: in a future it would be
+/// allocated and copied for every connection that ends.
+fn poll_discard(stream: &mut dyn Stream, task: &mut TaskContext<'_>) -> Poll<io::Result<usize>> {
+    let mut scratch = [MaybeUninit::uninit(); READ_BYTES_MAX];
+    let mut read = ReadBuf::uninit(&mut scratch);
+    ready!(Pin::new(stream).poll_read(task, &mut read))?;
+    Poll::Ready(Ok(read.filled().len()))
 }
 
 #[cfg(test)]
