@@ -221,6 +221,20 @@ def test_clean_sessions_of_one_node_write_no_record(make_broker):
     node.stop()
 
 
+def test_a_clean_session_of_a_cluster_writes_its_claim_and_one_tombstone(make_cluster, end_cluster):
+    cluster = make_cluster("mqtt-fleets-claims", 3, SETTINGS)
+    nodes = list(cluster.nodes.values())
+    for number, node in enumerate(nodes):
+        with closing(PacketClient((node.host, node.mqtt_port), f"clean-{number}")) as client:
+            assert client.reason == 0
+            client.send(b"\xe0\0")
+            assert client.read() is None
+    until(lambda: sum(node.metric("mainstem_mqtt_sessions") for node in nodes) == 0, "the sessions have ended")
+    until(lambda: session_records(nodes[0]) >= 2 * len(nodes), "the tombstones are committed")
+    assert session_records(nodes[0]) == 2 * len(nodes)
+    end_cluster(cluster)
+
+
 def test_a_cancelled_will_does_not_return_when_its_client_reconnects_at_once(nodes):
     watcher = Device(nodes[-1]).start()
     watcher.subscribe("hasty-wills/#", qos=1)

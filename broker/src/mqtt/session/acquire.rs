@@ -150,12 +150,15 @@ impl Hub {
             .owners
             .claim(client)
             .filter(|it| it.owner == owner);
+        // Under an older claim of this node, records may be in flight that are not applied yet.
+        let mut may_have_records = claim.is_some();
         if claim.is_none() && !self.sessions.owners.needs_no_claim(client) {
             let new = Claim { term, owner };
             let at = Box::pin(self.claim(client, new, user.as_deref())).await?;
             // Nobody else has written after the claim: what is applied then is what its owner left.
             self.sessions.owners.applied_to(part, at.next()).await?;
             claim = Some(new);
+            may_have_records = !self.sessions.owners.has_only_claim(client);
         }
         let session = self.sessions.owners.session(client).unwrap_or_default();
         if session.claim != claim {
@@ -167,7 +170,7 @@ impl Hub {
                 let mut state = State::new(id, caller.clone(), user, self.queue_limits());
                 state.claim = claim;
                 state.undeleted = self.sessions.owners.undeleted(client);
-                state.durable = claim.is_some() || !state.undeleted.is_empty();
+                state.durable = may_have_records || !state.undeleted.is_empty();
                 if claim.is_some() {
                     state.claimed_for = session.claimed_for;
                 }

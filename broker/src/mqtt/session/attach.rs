@@ -141,7 +141,7 @@ impl Hub {
     /// A connect that failed must not leave an empty session behind.
     fn discard_unused(&self, entry: &Arc<SessionEntry>) {
         let mut state = entry.state.lock();
-        if state.online || state.is_persistent() || state.durable {
+        if state.online || state.is_persistent() || state.is_stored() {
             return;
         }
         state.gone = true;
@@ -176,7 +176,7 @@ impl Hub {
             state.caller = caller.clone();
             state.user = user;
             self.grant_stored(&mut state);
-            state.will = request.will.clone();
+            state.will = request.will.clone().map(Box::new);
             state.is_released = false;
             state.handover = match request.hands_over {
                 true => Handover::NotAsked,

@@ -239,7 +239,7 @@ pub(crate) async fn delete(hub: &Arc<Hub>, client_id: &str) -> Result<bool, Publ
         state.epoch
     };
     // The tombstones wait for the will, so a record says first that the session is over.
-    let over = |state: &mut State| match state.durable {
+    let over = |state: &mut State| match state.is_stored() {
         true => vec![store::session(client_id, state)],
         false => Vec::new(),
     };

@@ -213,9 +213,12 @@ impl Hub {
             }
             state.gone = true;
             let claim = state.claim;
-            let keys = state.durable.then(|| {
-                let mut keys = store::all_keys(&entry.client_id, &state);
+            let keys = state.is_stored().then(|| {
                 let client = &entry.client_id;
+                let mut keys = match state.durable {
+                    true => store::all_keys(client, &state),
+                    false => Vec::new(),
+                };
                 keys.extend(claim.map(|_| Key::Claim { client }.encode()));
                 keys
             });

@@ -44,13 +44,19 @@ pub struct Session {
     pub(super) lane: OnceLock<mpsc::Sender<LaneItem>>,
     /// Where the last topic went: a device publishes to few.
     pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
-    /// For reading the log when the session is behind. Only [`Session::next`] uses it.
-    pub(super) filters: tokio::sync::Mutex<OwnFilters>,
-    /// For counting its backlog, further ahead in the log.
-    pub(super) counting: tokio::sync::Mutex<Option<Box<OwnFilters>>>,
+    /// Created when the session first reads the log itself. Only [`Session::next`] uses it.
+    pub(super) readers: OnceLock<Box<Readers>>,
     /// After a failed read of the log: when to try again, in milliseconds of the node's clock; else 0.
     pub(super) retry_at_ms: AtomicU64,
     is_ended: bool,
+}
+
+/// The filters with which a session that is behind reads the log.
+#[derive(Default)]
+pub(super) struct Readers {
+    pub(super) catching_up: tokio::sync::Mutex<OwnFilters>,
+    /// For counting its backlog, further ahead in the log.
+    pub(super) counting: tokio::sync::Mutex<Option<Box<OwnFilters>>>,
 }
 
 // === impl Session ===
@@ -77,8 +83,7 @@ impl Session {
             retaining: OnceLock::new(),
             lane: OnceLock::new(),
             route: Mutex::new(None),
-            filters: tokio::sync::Mutex::default(),
-            counting: tokio::sync::Mutex::default(),
+            readers: OnceLock::new(),
             retry_at_ms: AtomicU64::new(0),
             is_ended: false,
         }

@@ -118,14 +118,14 @@ pub(crate) struct State {
     pub(crate) offline_since_ms: i64,
     /// Seconds that it outlives its connection.
     pub(crate) expiry_s: u32,
-    /// Records of it may be in the log.
+    /// Records of it other than its claim may be in the log.
     pub(crate) durable: bool,
     /// It has been persistent, so its subscriptions may have records.
     was_persistent: bool,
     /// Keys of an earlier session of its client whose tombstones may not be stored.
     undeleted: Vec<bytes::Bytes>,
     /// The will of the present or the last connection, until it is published or dropped.
-    pub(crate) will: Option<Will>,
+    pub(crate) will: Option<Box<Will>>,
     /// Who connected last.
     pub(crate) caller: Caller,
     /// Whose it is; `None` if it is anonymous.
@@ -288,6 +288,11 @@ impl State {
         self.expiry_s > 0
     }
 
+    /// Whether any record of it may be in the log, its claim included.
+    fn is_stored(&self) -> bool {
+        self.durable || self.claim.is_some()
+    }
+
     /// Stops following the partitions that are not open. Those that still exist keep their cursors,
     /// without which they would be delivered again.
     pub(crate) fn close_feeds(&mut self, image: &Image, is_open: impl Fn(PartitionId) -> bool) {
@@ -308,7 +313,7 @@ impl State {
             epoch: self.epoch,
             expiry_s: self.expiry_s,
             offline_since_ms: (!self.online).then_some(self.offline_since_ms),
-            will: self.will.clone(),
+            will: self.will.as_deref().cloned(),
             user: self
                 .user
                 .as_deref()

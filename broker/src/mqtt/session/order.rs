@@ -105,7 +105,7 @@ impl Hub {
     pub(super) fn wind_up(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
-        will: Option<Will>,
+        will: Option<Box<Will>>,
     ) -> Option<Pending> {
         let mut state = entry.state.lock();
         let earlier = state.pending();

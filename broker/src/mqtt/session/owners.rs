@@ -9,7 +9,8 @@
 //!
 //! A session without a claim belongs to that leader. While the leader is the partition's only replica,
 //! no other node can admit a claim, so it writes its own only when another node asks for the session.
-//! That is why a clean session of a single node costs no record.
+//! That is why a clean session of a single node costs no record. In a cluster, one without a will costs
+//! its claim and that claim's tombstone.
 //!
 //! With security a claim also names the session's user, and the leader admits no claim of another node
 //! for another user. So of two users that race for a client id at two nodes, one gets it, and keeps it.
@@ -152,6 +153,12 @@ impl Owners {
     /// Whether any record of a session is applied.
     pub(super) fn has(&self, client: &str) -> bool {
         self.part_of(client).known.lock().session(client).is_some()
+    }
+
+    /// Whether a claim is the only applied record of a session.
+    pub(super) fn has_only_claim(&self, client: &str) -> bool {
+        let known = self.part_of(client).known.lock();
+        known.session(client).is_some_and(Stored::is_only_claim)
     }
 
     /// The present claim on a session, as far as it is applied.

@@ -134,7 +134,7 @@ impl Hub {
             state.epoch = record.epoch;
             state.expiry_s = record.expiry_s;
             state.offline_since_ms = record.offline_since_ms.unwrap_or(state.offline_since_ms);
-            state.will = record.will;
+            state.will = record.will.map(Box::new);
         }
         for (packet_id, intent) in session.intents {
             state.inbound.insert(packet_id, Inbound::of(intent));

@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{RetainedJob, Session, SessionEntry, State};
+use super::{RetainedJob, Session, SessionEntry, State, handle::Readers};
 use crate::mqtt::{
     SessionEvent, delivery::ReplayReader, drops::Dropped, limits::RETRY_PAUSE, share::renew_credit,
 };
@@ -63,7 +63,7 @@ impl Session {
                 }
                 Step::Count(partition, from) => {
                     Box::pin(async {
-                        let mut counting = self.counting.lock().await;
+                        let mut counting = self.readers().counting.lock().await;
                         let filters = counting.get_or_insert_default();
                         filters
                             .count(&self.hub, &self.entry, (partition, from))
@@ -97,9 +97,13 @@ impl Session {
         }
     }
 
+    fn readers(&self) -> &Readers {
+        self.readers.get_or_init(Box::default)
+    }
+
     /// One read for a feed that is behind. If it fails, what is queued is sent during a pause.
     async fn catch_up(&self, partition: PartitionId, from: Offset) {
-        let mut filters = self.filters.lock().await;
+        let mut filters = self.readers().catching_up.lock().await;
         let reading = filters.catch_up(&self.hub, &self.entry, (partition, from));
         if !reading.await {
             let at = self.hub.core.env.now() + RETRY_PAUSE;

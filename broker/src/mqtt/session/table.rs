@@ -208,6 +208,10 @@ impl Stored {
         claim_of(self.value(CLAIM)?)
     }
 
+    pub(super) fn is_only_claim(&self) -> bool {
+        matches!(self, Self::Few(few) if few.len() == 1) && self.value(CLAIM).is_some()
+    }
+
     /// Whose it is. A clean session may have no record but its claim, and any session no claim.
     pub(super) fn user(&self) -> Option<User> {
         let claimed = || decode_claim(self.value(CLAIM)?)?.1;
