@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_log::{AppendTicket, Moved, Partition};
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, PartitionName, SegmentId};
 
 use super::Replicas;
@@ -49,6 +50,10 @@ impl Replicas for Host {
 
     fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset) {
         self.learn_hw(id, segment, hw);
+    }
+
+    fn may_report_readers(&self) -> bool {
+        self.image().feature_level >= FeatureLevel::V2
     }
 
     fn follow(

@@ -50,7 +50,7 @@ use crate::{
 
 /// Bytes of Append frames that a follower has under way from one leader.
 const CREDIT_BYTES: u32 = 8 << 20;
-/// How long a high watermark waits for batches to go with.
+/// How long a high watermark waits for batches to go with, unless the follower has readers.
 const EXPOSED_DELAY: Duration = Duration::from_millis(10);
 /// When a segment is followed again that was refused, or that the log did not take: an image may have
 /// changed nothing here.
@@ -88,6 +88,8 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
     fn written(&self, id: PartitionId, segment: SegmentId) -> Option<Offset>;
     /// The leader has told its high watermark.
     fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset);
+    /// Whether the cluster's feature level allows [`crate::wire::FollowerSays::Readers`].
+    fn may_report_readers(&self) -> bool;
 
     /// Follow, at the leader: the log to read from, and the high watermark.
     fn follow(

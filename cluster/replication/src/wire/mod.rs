@@ -27,7 +27,7 @@ pub use seal::{
 };
 pub use stream::{
     AckOf, AppendFrame, AppendOf, ExposedOf, FollowOf, FollowerHello, FollowerSays, LeaderSays,
-    ProducerStateOf, RejectedOf, WantOf,
+    ProducerStateOf, ReadersOf, RejectedOf, WantOf,
 };
 
 /// The version that this build writes, and the only one that it reads.

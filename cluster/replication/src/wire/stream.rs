@@ -20,6 +20,7 @@ const APPEND: u8 = 6;
 const EXPOSED: u8 = 7;
 const REFUSED: u8 = 8;
 const PRODUCER_STATE: u8 = 9;
+const READERS: u8 = 10;
 
 const SEGMENT_BYTES: usize = 16;
 const FOLLOW_BYTES: usize = 20 + SEGMENT_BYTES + 4 + 8;
@@ -55,6 +56,17 @@ pub enum FollowerSays {
     },
     /// What does the partition remember where these segments begin?
     Want(Vec<WantOf>),
+    /// Which segments have gained or lost their readers at the follower. From feature level 2.
+    Readers(Vec<ReadersOf>),
+}
+
+/// Whether readers at a follower wait for the high watermark of a segment. A Follow resets it to false.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadersOf {
+    /// The followed segment.
+    pub segment: SegmentId,
+    /// If true, the leader sends each high watermark without delay.
+    pub has_readers: bool,
 }
 
 /// Follow one segment.
@@ -224,6 +236,13 @@ impl FollowerSays {
                     body.epoch(want.epoch);
                 });
             }
+            Self::Readers(readers) => {
+                body = Body::new(READERS, 4 + readers.len() * (SEGMENT_BYTES + 1));
+                body.list(readers, |body, readers| {
+                    body.segment(readers.segment);
+                    body.bool(readers.has_readers);
+                });
+            }
         }
         body.done()
     }
@@ -259,6 +278,12 @@ impl FollowerSays {
                     partition: fields.partition()?,
                     segment: fields.segment()?,
                     epoch: fields.epoch()?,
+                })
+            })?),
+            READERS => Self::Readers(fields.list(SEGMENT_BYTES + 1, |fields| {
+                Ok(ReadersOf {
+                    segment: fields.segment()?,
+                    has_readers: fields.bool()?,
                 })
             })?),
             unknown => return Err(WireError::Kind(unknown)),

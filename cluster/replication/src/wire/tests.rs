@@ -159,7 +159,12 @@ fn follower_says() -> impl Strategy<Value = FollowerSays> {
         segment,
         epoch,
     });
+    let readers = (segment(), any::<bool>()).prop_map(|(segment, has_readers)| ReadersOf {
+        segment,
+        has_readers,
+    });
     prop_oneof![
+        vec(readers, 0..LIST_MAX).prop_map(FollowerSays::Readers),
         vec(follow, 0..LIST_MAX).prop_map(FollowerSays::Follow),
         vec(segment(), 0..LIST_MAX).prop_map(FollowerSays::Unfollow),
         (any::<u32>(), vec(ack, 0..LIST_MAX))

@@ -73,6 +73,11 @@ impl Partition {
         }
     }
 
+    /// Whether a subscriber waits for committed records of this replica.
+    pub fn has_readers(&self) -> bool {
+        self.inner.shared.has_readers()
+    }
+
     /// As [`Partition::read`], up to the log end: what may still be cut, for followers and for
     /// nobody else. Returns at least one batch below the log end, and no more than about
     /// `bytes_max` bytes. What lies below the log start is read too, while it is there.

@@ -10,7 +10,9 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use mainstem_env::BoxFuture;
-use mainstem_log::{AppendError, AppendTicket, Appended, Moved, PartitionError, Subscription};
+use mainstem_log::{
+    AppendError, AppendTicket, Appended, Moved, Partition, PartitionError, Subscription,
+};
 use mainstem_peers::{StreamEnd, StreamReceiver, StreamSender};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, SegmentId};
 
@@ -18,7 +20,10 @@ use super::{batches::end_of, session::Session};
 use crate::{
     host::NotAppended,
     stream::{CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, until, when},
-    wire::{AckOf, AppendOf, FollowOf, FollowerSays, LeaderSays, RejectedOf, SEGMENTS_MAX, WantOf},
+    wire::{
+        AckOf, AppendOf, FollowOf, FollowerSays, LeaderSays, ReadersOf, RejectedOf, SEGMENTS_MAX,
+        WantOf,
+    },
 };
 
 /// Credit is given back in parts of this, or with an ack.
@@ -46,6 +51,7 @@ pub(super) struct Link<'a, R> {
     // What is to be said.
     follows: Vec<FollowOf>,
     unfollows: Vec<SegmentId>,
+    readers: Vec<ReadersOf>,
     acks: Vec<AckOf>,
     credit: u32,
     want: Option<WantOf>,
@@ -68,6 +74,9 @@ struct Followed {
     is_broken: bool,
     /// Followed anew: what was sent before is passed over.
     is_resuming: bool,
+    /// Whether the leader was told that this replica has readers.
+    has_readers: bool,
+    log: Partition,
     _subscription: Subscription,
 }
 
@@ -111,6 +120,7 @@ impl<'a, R: Replicas> Link<'a, R> {
             installing: None,
             follows: Vec::new(),
             unfollows: Vec::new(),
+            readers: Vec::new(),
             acks: Vec::new(),
             credit: 0,
             want: None,
@@ -201,6 +211,8 @@ impl<'a, R: Replicas> Link<'a, R> {
             in_flight: 0,
             is_broken: false,
             is_resuming: false,
+            has_readers: false,
+            log,
             _subscription: subscription,
         };
         self.by_segment.insert(now.segment, id);
@@ -260,6 +272,7 @@ impl<'a, R: Replicas> Link<'a, R> {
         };
         followed.is_broken = false;
         followed.is_resuming = true;
+        followed.has_readers = false;
         followed.next = now.log_end;
         followed.acked = now.leo;
         self.follows.retain(|follow| follow.partition != id);
@@ -341,6 +354,8 @@ impl<'a, R: Replicas> Link<'a, R> {
             .received
             .inc_by(append.batches.len() as u64);
         let replicas = &self.session.replicas;
+        // Checked for each batch, so the leader knows before the batch can be committed.
+        self.readers.extend(followed.readers_change(replicas));
         let taken = replicas
             .append(id, segment, append.at, append.batches)
             .await;
@@ -475,6 +490,11 @@ impl<'a, R: Replicas> Link<'a, R> {
             self.sender.send(follow.encode()).await?;
         }
         self.follows.clear();
+        for readers in self.readers.chunks(SEGMENTS_MAX) {
+            let readers = FollowerSays::Readers(readers.to_vec());
+            self.sender.send(readers.encode()).await?;
+        }
+        self.readers.clear();
         if let Some(want) = self.want.take() {
             let want = FollowerSays::Want(vec![want]);
             self.sender.send(want.encode()).await?;
@@ -501,6 +521,19 @@ async fn front(given: &mut VecDeque<Given>) -> Result<Appended, AppendError> {
 // === impl Followed ===
 
 impl Followed {
+    /// What to report, if this replica has gained or lost its readers since the last report.
+    fn readers_change<R: Replicas>(&mut self, replicas: &R) -> Option<ReadersOf> {
+        let has_readers = self.log.has_readers();
+        if has_readers == self.has_readers || !replicas.may_report_readers() {
+            return None;
+        }
+        self.has_readers = has_readers;
+        Some(ReadersOf {
+            segment: self.segment,
+            has_readers,
+        })
+    }
+
     /// R14: readers here go up to what the leader has told, as far as this log holds it.
     fn report_hw<R: Replicas>(&mut self, replicas: &R, id: PartitionId) {
         let high_watermark = self.high_watermark.min(self.acked);

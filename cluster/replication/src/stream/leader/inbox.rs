@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use super::super::Replicas;
 use crate::{
     machine::leader::FollowRejection,
-    wire::{AckOf, FollowOf, FollowerHello, FollowerSays, SEGMENTS_MAX, WantOf},
+    wire::{AckOf, FollowOf, FollowerHello, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
 };
 
 /// What may wait for the sender; a follower says no more than it has segments.
@@ -21,6 +21,7 @@ pub(super) enum Ask {
     Follow(FollowOf),
     Unfollow(SegmentId),
     Want(WantOf),
+    Readers(ReadersOf),
     /// An ack did not count: the segment is sent no more.
     Reject(SegmentId, FollowRejection),
 }
@@ -75,6 +76,7 @@ impl Inbox {
                 FollowerSays::Follow(all) => self.ask(all.into_iter().map(Ask::Follow))?,
                 FollowerSays::Unfollow(all) => self.ask(all.into_iter().map(Ask::Unfollow))?,
                 FollowerSays::Want(all) => self.ask(all.into_iter().map(Ask::Want))?,
+                FollowerSays::Readers(all) => self.ask(all.into_iter().map(Ask::Readers))?,
             }
         }
         Ok(())
@@ -86,7 +88,9 @@ impl Inbox {
         if state.asks.len() > ASKS_MAX {
             return Err("too many pending follower requests".to_owned());
         }
-        self.notify.notify_one();
+        if !state.asks.is_empty() {
+            self.notify.notify_one();
+        }
         Ok(())
     }
 
@@ -96,6 +100,10 @@ impl Inbox {
         let mut sent = Vec::with_capacity(acks.len());
         {
             let mut state = self.state.lock();
+            // The sender waits for credit only when it has none.
+            if state.credit <= 0 {
+                self.notify.notify_one();
+            }
             state.credit += i64::from(credit);
             if state.credit > self.credit_max {
                 return Err("follower returned more flow control credit than was used".to_owned());
@@ -131,6 +139,11 @@ impl Inbox {
     /// Where the partition of a segment is told from then on, and acks of it are counted.
     pub(super) fn begin(&self, segment: SegmentId, id: PartitionId) {
         self.state.lock().sent.insert(segment, id);
+    }
+
+    /// The partition of a segment that is being sent.
+    pub(super) fn partition_of(&self, segment: SegmentId) -> Option<PartitionId> {
+        self.state.lock().sent.get(&segment).copied()
     }
 
     /// The segment is sent no more.

@@ -84,6 +84,8 @@ struct Sent {
     next: Offset,
     /// The high watermark that was told.
     reported_hw: Offset,
+    /// Readers at the follower wait for each high watermark.
+    has_readers: bool,
     place: Place,
     /// Tells reads for an earlier Follow apart.
     turn: u64,
@@ -229,6 +231,14 @@ impl<'a, R: Replicas> Sender<'a, R> {
             }
             Ask::Want(want) if self.wanted.len() < FOLLOWED_MAX => self.wanted.push_back(want),
             Ask::Want(want) => self.reject(want.segment, FollowRejection::NotLeading),
+            Ask::Readers(readers) => {
+                if let Some(id) = self.inbox.partition_of(readers.segment)
+                    && let Some(sent) = self.sent.get_mut(&id)
+                {
+                    sent.has_readers = readers.has_readers;
+                    self.has_moved(id);
+                }
+            }
             Ask::Reject(segment, why) => {
                 if let Some(id) = self.inbox.end(segment) {
                     self.sent.remove(&id);
@@ -270,6 +280,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
             log,
             next: follow.log_end,
             reported_hw: Offset(-1),
+            has_readers: false,
             place: Place::Idle,
             turn: self.next_turn,
             _subscription: subscription,
@@ -333,9 +344,13 @@ impl<'a, R: Replicas> Sender<'a, R> {
             sent.place = Place::Ready;
             self.ready.push_back(id);
         }
-        if ends.committed_end > sent.reported_hw && self.unexposed.insert(id) {
-            let at = self.leaders.env.now() + EXPOSED_DELAY;
-            self.expose_at.get_or_insert(at);
+        if ends.committed_end > sent.reported_hw {
+            self.unexposed.insert(id);
+            if sent.has_readers {
+                self.expose_at = Some(Duration::ZERO);
+            } else if self.expose_at.is_none() {
+                self.expose_at = Some(self.leaders.env.now() + EXPOSED_DELAY);
+            }
         }
     }
 

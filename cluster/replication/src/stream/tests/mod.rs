@@ -248,6 +248,24 @@ fn what_is_exposed_is_told_when_nothing_else_is() {
     });
 }
 
+/// Time is virtual, and the links have no delay.
+#[test]
+fn high_watermark_waits_for_batches_only_while_the_follower_has_no_readers() {
+    run(8, |world| async move {
+        let (leader, follower) = pair(&world, 1, Flush::Os).await;
+        let (log, copy) = (leader.part(0), follower.part(0));
+        let notify = std::sync::Arc::default();
+        for has_readers in [false, true, false, true] {
+            let _reader = has_readers.then(|| copy.subscribe(&notify));
+            produce(&log, 100, Ack::Durable).await.await.unwrap();
+            leader.process.env.sleep(EXPOSED_DELAY / 2).await;
+            let is_readable = copy.ends().committed_end == log.ends().committed_end;
+            assert_eq!(is_readable, has_readers);
+            leader.process.env.sleep(EXPOSED_DELAY).await;
+        }
+    });
+}
+
 #[test]
 fn nothing_is_acked_in_a_fenced_log() {
     run(9, |world| async move {

@@ -561,6 +561,10 @@ impl Replicas for Double {
         }
     }
 
+    fn may_report_readers(&self) -> bool {
+        true
+    }
+
     fn follow(
         &self,
         id: PartitionId,
