@@ -1,13 +1,13 @@
 //! Responses as chains of slices, and their vectored writing.
 
-use std::{
-    collections::VecDeque, future::poll_fn, io, io::IoSlice, pin::Pin, task::Poll, time::Duration,
-};
+use std::{collections::VecDeque, io, io::IoSlice, time::Duration};
 
 use bytes::{Buf, Bytes};
 use mainstem_broker::charge_work;
 use mainstem_env::Env;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
+
+use crate::timer::Timer;
 
 /// The most slices that one write takes (`IOV_MAX` on Linux). Small batches lie in the tail cache
 /// one by one: with 64 of 1 KiB to a write a third of the CPU time went into system calls.
@@ -58,6 +58,7 @@ impl Chain {
     pub(crate) async fn write<W: AsyncWrite + Unpin>(
         &mut self,
         env: &Env,
+        timer: &mut Timer,
         stream: &mut W,
     ) -> io::Result<()> {
         while !self.pieces.is_empty() {
@@ -67,8 +68,8 @@ impl Chain {
                 .take(WRITE_SLICES_MAX)
                 .map(|piece| IoSlice::new(piece))
                 .collect();
-            let written = env
-                .timeout(WRITE_STALL_MAX, stream.write_vectored(&slices))
+            let written = timer
+                .timeout(env, WRITE_STALL_MAX, stream.write_vectored(&slices))
                 .await
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
             if written == 0 {
@@ -78,12 +79,9 @@ impl Chain {
             charge_work(written).await;
         }
         self.pieces.shrink_to(IDLE_PIECES_MAX);
-        // TLS keeps what the socket did not take. Plain sockets are done at once, and need no timer.
-        let flushed = poll_fn(|context| Poll::Ready(Pin::new(&mut *stream).poll_flush(context)));
-        if let Poll::Ready(flushed) = flushed.await {
-            return flushed;
-        }
-        env.timeout(WRITE_STALL_MAX, stream.flush())
+        // TLS keeps what the socket did not take.
+        timer
+            .timeout(env, WRITE_STALL_MAX, stream.flush())
             .await
             .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
@@ -139,7 +137,7 @@ mod tests {
         let env = Env::real();
         let (written, received) = tokio::join!(
             async {
-                let result = chain.write(&env, &mut near).await;
+                let result = chain.write(&env, &mut Timer::default(), &mut near).await;
                 drop(near);
                 result
             },

@@ -10,7 +10,10 @@ use mainstem_broker::charge_work;
 use mainstem_env::Env;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::memory::{ConnectionMemory, MemoryPool, RequestMemory};
+use crate::{
+    memory::{ConnectionMemory, MemoryPool, RequestMemory},
+    timer::Timer,
+};
 
 /// Bytes of the length before each frame.
 pub(crate) const LENGTH_BYTES: usize = 4;
@@ -76,6 +79,7 @@ pub(crate) struct FrameLimits {
 pub(crate) struct FrameReader<R> {
     env: Env,
     stream: R,
+    timer: Timer,
     limits: FrameLimits,
     memory: ConnectionMemory,
     /// Bytes that were read and not yet taken.
@@ -94,6 +98,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self {
             env,
             stream,
+            timer: Timer::default(),
             limits,
             memory: pool.connection(),
             ahead: Box::new([0; AHEAD_BYTES]),
@@ -176,7 +181,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 false => (self.limits.idle, FrameError::Idle),
             };
             let read = self.stream.read(&mut self.ahead[self.end..]);
-            match self.env.timeout(limit, read).await {
+            match self.timer.timeout(&self.env, limit, read).await {
                 Err(_) => return Err(late),
                 Ok(Ok(0)) if begun => return Err(FrameError::Truncated),
                 Ok(Ok(0)) => return Err(FrameError::Closed),
@@ -200,7 +205,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let limit = self.stall();
         let mut window = body.limit(room);
         let read = self.stream.read_buf(&mut window);
-        match self.env.timeout(limit, read).await {
+        match self.timer.timeout(&self.env, limit, read).await {
             Err(_) => Err(FrameError::Stalled),
             Ok(Ok(0)) => Err(FrameError::Truncated),
             Ok(Ok(count)) => {

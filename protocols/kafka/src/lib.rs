@@ -36,6 +36,7 @@ mod metrics;
 mod produce;
 mod rejections;
 mod throttle;
+mod timer;
 mod wire;
 
 use std::sync::Arc;

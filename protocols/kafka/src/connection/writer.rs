@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{Answer, End, Outcome, Shared, Waiting};
-use crate::{chain::Chain, frame::FrameError, memory::RequestMemory};
+use crate::{chain::Chain, frame::FrameError, memory::RequestMemory, timer::Timer};
 
 /// Responses are gathered up to this size before they are written.
 const GATHER_BYTES_MAX: usize = 256 << 10;
@@ -66,6 +66,7 @@ pub(super) async fn write_responses<W: AsyncWrite + Unpin>(
 #[derive(Default)]
 struct Gathered {
     chain: Chain,
+    timer: Timer,
     held: Vec<(RequestMemory, Option<ByteLease>)>,
 }
 
@@ -75,7 +76,10 @@ impl Gathered {
         shared: &Shared,
         output: &mut W,
     ) -> Result<(), End> {
-        let written = self.chain.write(&shared.context.env, output).await;
+        let written = self
+            .chain
+            .write(&shared.context.env, &mut self.timer, output)
+            .await;
         let bytes = self.held.iter().map(|(memory, _)| memory.bytes()).sum();
         shared.in_flight.remove(self.held.len(), bytes);
         self.held.clear();

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 
 use super::order::ProduceOrder;
-use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES};
+use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES, timer::Timer};
 
 /// The most memory that is reserved for a response before its bytes arrive.
 const RESERVED_BYTES_MAX: usize = 64 << 10;
@@ -63,7 +63,8 @@ pub(super) async fn send(call: &Call<'_>, mut channel: &Channel, body: Bytes) {
     header[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
     let mut chain = Chain::from(Bytes::from(header));
     chain.push(body);
-    if chain.write(&call.context.env, &mut channel).await.is_err() {
+    let (env, mut timer) = (&call.context.env, Timer::default());
+    if chain.write(env, &mut timer, &mut channel).await.is_err() {
         channel.close();
     }
 }

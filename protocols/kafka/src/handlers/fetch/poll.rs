@@ -1,7 +1,8 @@
 //! The reads of one fetch, and its wait for more.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use mainstem_broker::{ErrorCode, FetchError, FetchSubscription, Isolation, Progress, charge_work};
 use mainstem_net::ByteLease;
 use mainstem_record::Offset;
@@ -23,6 +24,9 @@ use crate::{
 /// Reading so many partitions counts as so many bytes of work, besides their records.
 const PARTITIONS_PER_CHARGE: usize = 32;
 const CHARGE_BYTES: usize = 32 << 10;
+
+/// The most partitions of one fetch that are read from files at a time.
+const CONCURRENT_READS_MAX: usize = 8;
 
 /// What one read from another broker counts for at least when it is decided how many are begun: it
 /// brings one batch, however little was asked for.
@@ -227,24 +231,39 @@ impl<'a> Poll<'a> {
     }
 
     /// Reads what is here. For what is not, room is kept free in its place if `keeps_room`.
+    ///
+    /// Partitions with a backlog are read concurrently while their limits fit into the response
+    /// together, so each gets the limit that it would get in sequence.
     async fn read_here(&mut self, bytes_max: usize, keeps_room: bool) {
+        let call = self.call;
         let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
         let (mut remaining, mut first) = (bytes_max, true);
+        let (mut concurrent, mut reserved) = (Vec::new(), 0);
         for (done, reading) in self.readings.iter_mut().enumerate() {
             if done > 0 && done.is_multiple_of(PARTITIONS_PER_CHARGE) {
                 charge_work(CHARGE_BYTES).await;
             }
-            let bytes_max = reading.partition_bytes_max().min(remaining);
-            reading
-                .read(self.call, bytes_max, first, aborted_list)
-                .await;
-            let bytes = match reading.remote {
-                RemoteRead::Wanted { bytes_max, .. } if keeps_room => bytes_max,
-                _ => reading.response.bytes(),
-            };
+            let wanted = reading.partition_bytes_max();
+            let fits = wanted.saturating_add(reserved) <= remaining;
+            if concurrent.len() == CONCURRENT_READS_MAX || (!fits && !concurrent.is_empty()) {
+                let taken: usize = join_all(take(&mut concurrent)).await.into_iter().sum();
+                (remaining, reserved) = (remaining.saturating_sub(taken), 0);
+            }
+            let bytes_max = wanted.min(remaining);
+            if !first && bytes_max > 0 && reading.has_backlog() {
+                reserved += bytes_max;
+                concurrent.push(async move {
+                    reading.read(call, bytes_max, false, aborted_list).await;
+                    reading.room(keeps_room)
+                });
+                continue;
+            }
+            reading.read(call, bytes_max, first, aborted_list).await;
+            let bytes = reading.room(keeps_room);
             first &= bytes == 0 && !(keeps_room && reading.is_wanted());
             remaining = remaining.saturating_sub(bytes);
         }
+        join_all(concurrent).await;
     }
 
     /// Reads what is not here, after all that is: together, so that the one is not kept waiting by

@@ -8,6 +8,9 @@ use crate::{
     fetch::{encode::PartitionResponse, session::Wanted},
 };
 
+/// A smaller backlog is usually in the tail cache, whose reads do not wait.
+const BACKLOG_BYTES_MIN: u64 = 64 << 10;
+
 /// Records that this broker lacks, and gets from others or from the object store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RemoteRead {
@@ -128,6 +131,23 @@ impl Reading {
         let from = Offset(self.wanted.offset);
         let source = self.source.as_ref();
         self.response.error == 0 && source.is_ok_and(|source| source.is_before_open_segment(from))
+    }
+
+    /// Whether it is so far behind that its read is likely to come from a file.
+    pub(super) fn has_backlog(&self) -> bool {
+        let from = Offset(self.wanted.offset);
+        let is_far = |source: &FetchPartition| {
+            from < source.readable_end() && source.available_bytes(from) >= BACKLOG_BYTES_MIN
+        };
+        self.remote == RemoteRead::No && self.source.as_ref().is_ok_and(is_far)
+    }
+
+    /// The bytes of the response that it takes, with those for a remote read if `keeps_room`.
+    pub(super) fn room(&self, keeps_room: bool) -> usize {
+        match self.remote {
+            RemoteRead::Wanted { bytes_max, .. } if keeps_room => bytes_max,
+            _ => self.response.bytes(),
+        }
     }
 
     pub(super) fn moved(&self) -> bool {

@@ -1,0 +1,127 @@
+//! A timeout for one operation after another, with one timer for all of them.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use mainstem_env::{BoxFuture, Elapsed, Env};
+
+/// Bounds the reads, or the writes, of a connection. An operation that does not wait reads no clock.
+/// One that waits keeps the running timer unless that would fire too late.
+#[derive(Default)]
+pub(crate) struct Timer {
+    running: Option<Running>,
+}
+
+struct Running {
+    fires_at: Duration,
+    sleep: BoxFuture<'static, ()>,
+}
+
+// === impl Timer ===
+
+impl Timer {
+    /// Runs `future` until it has waited for `limit`.
+    pub(crate) async fn timeout<F: Future>(
+        &mut self,
+        env: &Env,
+        limit: Duration,
+        future: F,
+    ) -> Result<F::Output, Elapsed> {
+        let (mut future, mut deadline) = (pin!(future), None);
+        poll_fn(|context| {
+            if let Poll::Ready(output) = future.as_mut().poll(context) {
+                return Poll::Ready(Ok(output));
+            }
+            let deadline = *deadline.get_or_insert_with(|| env.now().saturating_add(limit));
+            ready!(self.poll_until(env, deadline, context));
+            Poll::Ready(Err(Elapsed))
+        })
+        .await
+    }
+
+    fn poll_until(&mut self, env: &Env, deadline: Duration, context: &mut Context<'_>) -> Poll<()> {
+        self.running.take_if(|running| running.fires_at > deadline);
+        loop {
+            let running = self.running.get_or_insert_with(|| Running {
+                fires_at: deadline,
+                sleep: env.sleep(deadline.saturating_sub(env.now())),
+            });
+            ready!(running.sleep.as_mut().poll(context));
+            let is_due = running.fires_at == deadline;
+            self.running = None;
+            if is_due {
+                return Poll::Ready(());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::pending,
+        sync::{
+            Arc,
+            atomic::{AtomicU64, Ordering::Relaxed},
+        },
+        task::Waker,
+    };
+
+    use super::*;
+
+    /// A clock that the test sets, and that counts its timers.
+    #[derive(Default)]
+    struct Manual {
+        seconds: Arc<AtomicU64>,
+        timers: AtomicU64,
+    }
+
+    impl mainstem_env::Clock for Manual {
+        fn now(&self) -> Duration {
+            Duration::from_secs(self.seconds.load(Relaxed))
+        }
+
+        fn wall_ms(&self) -> i64 {
+            0
+        }
+
+        fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+            self.timers.fetch_add(1, Relaxed);
+            let (seconds, end) = (self.seconds.clone(), (self.now() + duration).as_secs());
+            Box::pin(poll_fn(move |_| match seconds.load(Relaxed) >= end {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }))
+        }
+    }
+
+    #[test]
+    fn waits_share_a_timer_and_each_ends_at_its_own_deadline() {
+        let clock = Arc::new(Manual::default());
+        let env = Env {
+            clock: clock.clone(),
+            ..Env::real()
+        };
+        let mut timer = Timer::default();
+        // Whether a wait with this limit times out within so many seconds.
+        let mut times_out = |limit: u64, within: u64| {
+            let limit = Duration::from_secs(limit);
+            let mut wait = pin!(timer.timeout(&env, limit, pending::<()>()));
+            let mut context = Context::from_waker(Waker::noop());
+            (0..=within).any(|second| {
+                clock.seconds.fetch_add(second.min(1), Relaxed);
+                wait.as_mut().poll(&mut context).is_ready()
+            })
+        };
+        assert!((0..9).all(|_| !times_out(10, 1)));
+        assert_eq!(clock.timers.load(Relaxed), 1);
+        assert!(!times_out(10, 9), "the first wait's deadline has passed");
+        assert!(times_out(10, 10));
+        assert!(!times_out(600, 1));
+        assert!(times_out(3, 3), "a longer timer was running");
+    }
+}
