@@ -1,0 +1,99 @@
+//! The clients of each hot path.
+
+use mainstem_tests::{kafka, mqtt};
+
+use crate::node::CountedNode;
+
+const PAYLOAD: &[u8] = &[b'x'; 64];
+const MQTT_3_1_1: u8 = 4;
+const PUBLISH: u8 = 3;
+const PUBACK: u8 = 4;
+
+/// Sends one request or burst, and waits for everything that it causes.
+pub(crate) type Step = Box<dyn FnMut()>;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Load {
+    /// `burst` publishes in one write, each delivered to every subscriber.
+    Mqtt {
+        qos: u8,
+        burst: u16,
+        subscribers: u8,
+    },
+    /// One record per request.
+    Produce,
+    /// One batch per request.
+    Fetch,
+}
+
+impl Load {
+    pub(crate) const fn mqtt(qos: u8, burst: u16, subscribers: u8) -> Self {
+        Self::Mqtt {
+            qos,
+            burst,
+            subscribers,
+        }
+    }
+
+    pub(crate) fn messages_per_step(self) -> u32 {
+        match self {
+            Self::Mqtt { burst, .. } => burst.into(),
+            Self::Produce | Self::Fetch => 1,
+        }
+    }
+
+    pub(crate) fn connect(self, node: &CountedNode, topic: &str) -> Step {
+        let mut client = kafka::Connection::open(node.kafka);
+        client.create(topic);
+        let batch = kafka::Batch::new(&[(b"key", PAYLOAD)]).encode();
+        let topic = topic.to_owned();
+        match self {
+            Self::Mqtt {
+                qos,
+                burst,
+                subscribers,
+            } => mqtt_step(node, &topic, qos, burst, subscribers),
+            Self::Produce => Box::new(move || assert_eq!(client.produce(&topic, -1, &batch).0, 0)),
+            Self::Fetch => {
+                assert_eq!(client.produce(&topic, -1, &batch), (0, 0));
+                Box::new(move || {
+                    let (error, batches) = client.fetch(&topic, 0, 1 << 20);
+                    assert_eq!((error, batches.len()), (0, batch.len()));
+                })
+            }
+        }
+    }
+}
+
+fn mqtt_step(node: &CountedNode, level: &str, qos: u8, burst: u16, subscribers: u8) -> Step {
+    let session = |id: String| mqtt::Connection::session(node.mqtt, &id, MQTT_3_1_1);
+    let topic = format!("{level}/device");
+    let mut publisher = session(level.to_owned());
+    let mut subscribers: Vec<_> = (0..subscribers)
+        .map(|n| session(format!("{level}-{n}")))
+        .collect();
+    for subscriber in &mut subscribers {
+        assert_eq!(subscriber.subscribe(&topic, qos), qos);
+    }
+    let publishes: Vec<u8> = (1..=burst)
+        .flat_map(|id| mqtt::publish(MQTT_3_1_1, qos << 1, topic.as_bytes(), id, PAYLOAD))
+        .collect();
+    Box::new(move || {
+        publisher.send(&publishes);
+        for subscriber in &mut subscribers {
+            let mut acknowledgements = Vec::new();
+            for _ in 0..burst {
+                let packet = subscriber.receive().expect("a PUBLISH");
+                assert_eq!(packet.kind(), PUBLISH);
+                let head = packet.body.strip_suffix(PAYLOAD).expect("the payload");
+                if qos > 0 {
+                    acknowledgements.extend(mqtt::packet(PUBACK << 4, &head[head.len() - 2..]));
+                }
+            }
+            subscriber.send(&acknowledgements);
+        }
+        for _ in 0..burst * u16::from(qos) {
+            assert_eq!(publisher.receive().expect("a PUBACK").kind(), PUBACK);
+        }
+    })
+}

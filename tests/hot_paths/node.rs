@@ -1,0 +1,158 @@
+//! A node in a child process that reports its allocations, and whose system calls strace lists.
+
+use std::{
+    alloc::System,
+    fs::File,
+    io::{BufRead, BufReader, Read, Write},
+    net::SocketAddr,
+    process::{Child, ChildStdout, Command, Stdio},
+    sync::Arc,
+};
+
+use mainstem::{Listeners, Node, NodeDeps};
+use mainstem_config::Sources;
+use mainstem_env::Env;
+use mainstem_metadata::StoreKind;
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+use tempfile::{NamedTempFile, TempDir};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+/// The variable that gives the child its data directory.
+const DATA_DIR: &str = "HOT_PATHS_DATA_DIR";
+/// Precedes each of the child's reports, among the test harness's own output.
+const REPORT: &str = "report: ";
+/// Fixed, so that the counts do not depend on the machine's cores.
+const THREADS: usize = 2;
+
+/// Totals since the node's start.
+pub(crate) struct Counts {
+    pub(crate) allocations: u64,
+    pub(crate) system_calls: u64,
+}
+
+pub(crate) struct CountedNode {
+    pub(crate) kafka: SocketAddr,
+    pub(crate) mqtt: SocketAddr,
+    child: Child,
+    reports: BufReader<ChildStdout>,
+    trace: File,
+    system_calls: u64,
+    _files: (TempDir, NamedTempFile),
+}
+
+impl CountedNode {
+    pub(crate) fn start() -> Self {
+        let data = TempDir::new().expect("a directory");
+        let trace = NamedTempFile::new().expect("a file");
+        // With a status filter strace prints each call as one line, when it returns.
+        let mut child = Command::new("strace")
+            .args([
+                "-f",
+                "-qq",
+                "-e",
+                "status=successful,failed",
+                "-e",
+                "raw=all",
+                "-o",
+            ])
+            .arg(trace.path())
+            .arg(std::env::current_exe().expect("the test binary"))
+            .args(["--exact", "node::child", "--ignored", "--nocapture"])
+            .env(DATA_DIR, data.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("strace, which scripts/need-tools installs");
+        let mut reports = BufReader::new(child.stdout.take().expect("a pipe"));
+        Self {
+            kafka: report(&mut reports).parse().expect("an address"),
+            mqtt: report(&mut reports).parse().expect("an address"),
+            child,
+            reports,
+            trace: trace.reopen().expect("the trace"),
+            system_calls: 0,
+            _files: (data, trace),
+        }
+    }
+
+    pub(crate) fn counts(&mut self) -> Counts {
+        let stdin = self.child.stdin.as_mut().expect("a pipe");
+        stdin.write_all(b"\n").expect("the node runs");
+        let allocations = report(&mut self.reports).parse().expect("a count");
+        let mut lines = Vec::new();
+        self.trace.read_to_end(&mut lines).expect("the trace");
+        self.system_calls += lines.iter().filter(|&&byte| byte == b'\n').count() as u64;
+        Counts {
+            allocations,
+            system_calls: self.system_calls,
+        }
+    }
+}
+
+impl Drop for CountedNode {
+    fn drop(&mut self) {
+        // `wait` closes the child's standard input, which ends it.
+        let _ = self.child.wait();
+    }
+}
+
+fn report(reports: &mut impl BufRead) -> String {
+    let mut lines = reports.lines().map_while(Result::ok);
+    let found = lines.find_map(|line| Some(line.split_once(REPORT)?.1.to_owned()));
+    found.expect("the node's report")
+}
+
+/// Reports the node's addresses, and then its allocations for each line of standard input.
+#[test]
+#[ignore = "the child process of the budget test"]
+fn child() {
+    let Ok(data_dir) = std::env::var(DATA_DIR) else {
+        return;
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(THREADS)
+        .enable_all()
+        .build()
+        .expect("a runtime");
+    let _node = runtime.block_on(Box::pin(serve(&data_dir)));
+    for _ in std::io::stdin().lines().map_while(Result::ok) {
+        let stats = ALLOCATOR.stats();
+        println!("{REPORT}{}", stats.allocations + stats.reallocations);
+    }
+    // The data is discarded, so there is nothing to drain.
+    std::process::exit(0);
+}
+
+async fn serve(data_dir: &str) -> Node {
+    let shards = THREADS.to_string();
+    let flags = [
+        ("data.dir", data_dir),
+        ("kafka.listen", "127.0.0.1:0"),
+        ("mqtt.listen", "127.0.0.1:0"),
+        ("mqtt.ws.listen", "127.0.0.1:0"),
+        ("mainstem.flush", "os"),
+        ("mainstem.io.shards", shards.as_str()),
+    ];
+    let flags = flags
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+    let config = mainstem_config::load(Sources {
+        flags,
+        ..Sources::default()
+    });
+    let (env, config) = (Env::real(), Arc::new(config.expect("a configuration")));
+    let listeners = Listeners::bind(&env, &config).await.expect("free ports");
+    let mut deps = NodeDeps::load(env, config, StoreKind::Memory)
+        .await
+        .expect("an identity");
+    deps.advertised = listeners.advertised();
+    let (_, kafka_port) = *deps.advertised.values().next().expect("a Kafka listener");
+    let mqtt = listeners.addresses().and_then(|addresses| addresses.mqtt);
+    let mut node = Node::start(deps).await.expect("a node");
+    node.serve(listeners).expect("its protocols");
+    println!("{REPORT}127.0.0.1:{kafka_port}");
+    println!("{REPORT}{}", mqtt.expect("an MQTT listener"));
+    node
+}
