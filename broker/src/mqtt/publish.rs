@@ -110,6 +110,12 @@ impl Session {
                 return Ok(known.destination.clone());
             }
         }
+        Box::pin(self.resolve(mqtt_topic, version)).await
+    }
+
+    /// Finds the destination, and remembers it for the image's `version`.
+    async fn resolve(&self, mqtt_topic: &str, version: u64) -> Result<Destination, PublishError> {
+        let (level, _) = topic::split_first_level(mqtt_topic);
         self.hub.until_granted().await;
         let (caller, rights) = self.caller_and_rights()?;
         let destination = self.hub.destination(&caller, mqtt_topic, rights.as_deref());
@@ -220,22 +226,31 @@ impl Hub {
         })
     }
 
-    /// Appends. A task waits for the entry of a retained publish, so that it keeps its place within the
-    /// limits even if the connection ends meanwhile.
+    /// Appends a publish, which is retained if there is a `candidate`.
     pub(crate) async fn enqueue(
         self: &Arc<Self>,
         access: &PartitionAccess,
         append: Append,
         candidate: Option<Candidate>,
     ) -> Result<Enqueued, PublishError> {
+        match candidate {
+            Some(candidate) => Box::pin(self.enqueue_retained(access, append, candidate)).await,
+            None => match access.append(append).await {
+                Ok(ticket) => Ok(Enqueued::Append(ticket)),
+                Err(error) => Err(append_error(&error)),
+            },
+        }
+    }
+
+    /// A task waits for the entry of a retained publish, so that it keeps its place within the limits
+    /// even if the connection ends meanwhile.
+    async fn enqueue_retained(
+        self: &Arc<Self>,
+        access: &PartitionAccess,
+        append: Append,
+        candidate: Candidate,
+    ) -> Result<Enqueued, PublishError> {
         let failed = |error: AppendError| append_error(&error);
-        let Some(candidate) = candidate else {
-            return access
-                .append(append)
-                .await
-                .map(Enqueued::Append)
-                .map_err(failed);
-        };
         let room = self.retained.room_for(&candidate).await;
         let pending = match access {
             PartitionAccess::Local(partition) => Some(self.retained.begin(partition).await?),

@@ -112,7 +112,10 @@ async fn follow(
             }
         }
         if dispatcher.position.done() > from {
-            tokio::task::yield_now().await;
+            // At the end it waits anyway, and a yield would wake another worker.
+            if dispatcher.position.done() < isolation.end_of(&reader.ends()) {
+                tokio::task::yield_now().await;
+            }
             continue;
         }
         // It went nowhere, which must not become a busy loop: wait for a change.

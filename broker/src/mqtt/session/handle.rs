@@ -121,8 +121,11 @@ impl Session {
     ///
     /// # Errors
     /// Here and from the ticket: see [`PublishError`].
-    pub async fn publish(&self, publish: Publish) -> Result<PublishTicket, PublishError> {
-        self.publish_inner(publish).await
+    pub fn publish(
+        &self,
+        publish: Publish,
+    ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
+        self.publish_inner(publish)
     }
 
     /// PUBREL: the packet id is free, durably, when it returns, and PUBCOMP may be sent. Whether it

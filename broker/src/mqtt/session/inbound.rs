@@ -81,6 +81,7 @@ pub(crate) fn append_error(error: &AppendError) -> PublishError {
 // === impl Session ===
 
 impl Session {
+    /// This future is allocated and copied for every PUBLISH, so all but the common path is boxed.
     pub(super) async fn publish_inner(
         &self,
         mut publish: Publish,
@@ -99,7 +100,7 @@ impl Session {
             routed => routed?,
         };
         if let Some(earlier) = &self.earlier {
-            earlier.wait().await;
+            Box::pin(earlier.wait()).await;
         }
         self.confirm_after_stall().await?;
         let order = self.appends.turn(qos).await;
@@ -142,8 +143,7 @@ impl Session {
                     sequence: turn.sequence,
                 };
                 let what = (partition, append, candidate);
-                self.append_once(stored, turn.needs_intent, what, order)
-                    .await?
+                Box::pin(self.append_once(stored, turn.needs_intent, what, order)).await?
             }
             None => match self.hub.enqueue(&partition, append, candidate).await {
                 Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
@@ -189,6 +189,20 @@ impl Session {
         destination: &Destination,
         begun: Option<Turn>,
     ) -> Result<(Append, Option<Candidate>), PublishError> {
+        let candidate = match publish.retain {
+            true => Box::pin(self.admit_retained(publish, begun)).await?,
+            false => None,
+        };
+        let identity = begun.map(|turn| self.identity(turn.sequence));
+        Ok((self.encode(publish, destination, identity)?, candidate))
+    }
+
+    /// The place of a retained publish within the limits, if it gets one.
+    async fn admit_retained(
+        &self,
+        publish: &mut Publish,
+        begun: Option<Turn>,
+    ) -> Result<Option<Candidate>, PublishError> {
         // A repeat of QoS 2 may be stored already.
         let may_be_rejected =
             self.is_v5 && publish.qos > QoS::AtMostOnce && begun.is_none_or(|turn| turn.is_first);
@@ -201,8 +215,7 @@ impl Session {
             let retaining = self.retaining.get_or_init(Arc::default);
             candidate.turn = Some(retaining.clone().read_owned().await);
         }
-        let identity = begun.map(|turn| self.identity(turn.sequence));
-        Ok((self.encode(publish, destination, identity)?, candidate))
+        Ok(candidate)
     }
 
     /// The record of a publish, if its topic takes it.
@@ -347,11 +360,7 @@ impl Session {
 
     pub(super) async fn release_inner(&self, packet_id: u16) -> Result<bool, PublishError> {
         self.check_owner()?;
-        let key = Key::Intent {
-            client: &self.entry.client_id,
-            packet_id,
-        }
-        .encode();
+        let client = &self.entry.client_id;
         // Written even if it is not known here: an intent that outlived a failed write would make
         // the next message under this packet id look like a repeat.
         self.hub
@@ -359,10 +368,11 @@ impl Session {
                 if let Some(known) = state.inbound.get_mut(&packet_id) {
                     known.mark = Mark::Released;
                 }
-                match state.is_persistent() {
-                    true => vec![KeyValue { key, value: None }],
-                    false => Vec::new(),
+                if !state.is_persistent() {
+                    return Vec::new();
                 }
+                let key = Key::Intent { client, packet_id }.encode();
+                vec![KeyValue { key, value: None }]
             })
             .await?;
         Ok(self.entry.state.lock().inbound.remove(&packet_id).is_some())

@@ -110,14 +110,14 @@ impl<'s> Inbound<'s> {
     pub(crate) fn publish(
         &mut self,
         session: &'s Session,
-        env: &Env,
+        env: &'s Env,
         publish: InboundPublish,
         now: Duration,
     ) {
         debug_assert!(self.step.is_none());
         self.step = Some(Step::Publish {
             began: now,
-            future: Box::pin(enqueue(session, env.clone(), Box::new(publish))),
+            future: Box::pin(enqueue(session, env, Box::new(publish))),
         });
     }
 
@@ -232,7 +232,7 @@ impl<'s> Inbound<'s> {
 
 /// Takes the place of a PUBLISH. For one of QoS 0 what may pass is waited for; others are tried again when it
 /// is known what became of those before them ([`Inbound::hold_back`]).
-async fn enqueue(session: &Session, env: Env, publish: Box<InboundPublish>) -> Enqueued {
+async fn enqueue(session: &Session, env: &Env, publish: Box<InboundPublish>) -> Enqueued {
     let mut attempts = if publish.receipt.is_none() {
         1
     } else {

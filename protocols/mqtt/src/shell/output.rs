@@ -18,7 +18,7 @@ pub(crate) const OUTPUT_BYTES_MAX: usize = 256 << 10;
 const SHARED_BYTES_MIN: usize = 4 << 10;
 
 /// What the first piece of memory for small packets holds.
-const TAIL_BYTES: usize = 256;
+const TAIL_BYTES: usize = 1024;
 
 /// Up to this size, what a blocked stream has left is moved to memory of its own size.
 const COMPACTED_BYTES_MAX: usize = 32 << 10;

@@ -18,10 +18,15 @@ impl Shell<'_> {
     /// Carries out all effects, and those that follow from them.
     pub(super) fn carry_out(&mut self) {
         while !self.effects.is_empty() {
-            for effect in std::mem::take(&mut self.effects) {
+            let mut effects = std::mem::take(&mut self.effects);
+            for effect in effects.drain(..) {
                 if self.end.is_none() {
                     self.effect(effect);
                 }
+            }
+            // The next packet of a burst reuses the memory.
+            if self.effects.is_empty() {
+                self.effects = effects;
             }
         }
     }
