@@ -14,16 +14,17 @@ mod node;
 
 use self::{loads::Load, node::CountedNode};
 
-/// A path, and the most allocations and system calls that one message may take on it.
+/// A path, and the most allocations and system calls that one message may take on it. The margin is
+/// a fifth for allocations, and more for system calls, whose number depends on when threads sleep.
 const BUDGETS: &[(Load, f64, f64)] = &[
-    (Load::mqtt(0, 1, 1), 1000.0, 1000.0),
-    (Load::mqtt(1, 1, 1), 1000.0, 1000.0),
-    (Load::mqtt(0, 32, 1), 1000.0, 1000.0),
-    (Load::mqtt(1, 32, 1), 1000.0, 1000.0),
-    (Load::mqtt(0, 32, 10), 1000.0, 1000.0),
-    (Load::mqtt(1, 32, 10), 1000.0, 1000.0),
-    (Load::Produce, 1000.0, 1000.0),
-    (Load::Fetch, 1000.0, 1000.0),
+    (Load::mqtt(0, 1, 1), 32.0, 15.0),
+    (Load::mqtt(1, 1, 1), 43.0, 20.0),
+    (Load::mqtt(0, 32, 1), 15.0, 1.2),
+    (Load::mqtt(1, 32, 1), 17.0, 1.5),
+    (Load::mqtt(0, 32, 10), 22.0, 2.2),
+    (Load::mqtt(1, 32, 10), 42.0, 2.8),
+    (Load::Produce, 25.0, 12.0),
+    (Load::Fetch, 26.0, 8.0),
 ];
 
 /// Requests or bursts in a pass.
@@ -34,7 +35,6 @@ const PASSES_MIN: u32 = 4;
 const PASSES_MAX: u32 = 40;
 
 #[test]
-#[ignore = "the budgets are not calibrated"]
 fn hot_paths_stay_within_their_budgets() {
     let mut node = CountedNode::start();
     let mut exceeded = Vec::new();
