@@ -88,9 +88,7 @@ impl Inbox {
         if state.asks.len() > ASKS_MAX {
             return Err("too many pending follower requests".to_owned());
         }
-        if !state.asks.is_empty() {
-            self.notify.notify_one();
-        }
+        self.notify.notify_one();
         Ok(())
     }
 
@@ -100,10 +98,6 @@ impl Inbox {
         let mut sent = Vec::with_capacity(acks.len());
         {
             let mut state = self.state.lock();
-            // The sender waits for credit only when it has none.
-            if state.credit <= 0 {
-                self.notify.notify_one();
-            }
             state.credit += i64::from(credit);
             if state.credit > self.credit_max {
                 return Err("follower returned more flow control credit than was used".to_owned());

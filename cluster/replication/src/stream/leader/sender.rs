@@ -387,9 +387,14 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 return Some(frame);
             }
         }
-        let frame = self.tail_frame()?;
-        self.tail_frames = self.tail_frames.saturating_add(1);
-        Some(frame)
+        if let Some(frame) = self.tail_frame() {
+            self.tail_frames = self.tail_frames.saturating_add(1);
+            return Some(frame);
+        }
+        // The partitions that were ready may all have turned out to be behind.
+        let fetched = self.fetched.take()?;
+        self.tail_frames = 0;
+        self.fetched_frame(fetched)
     }
 
     /// A frame of what is in memory, of as many segments as go into it.
