@@ -9,7 +9,7 @@ from .report import Line
 WIDTH, LABELS, BARS, STEP = 760, 320, 380, 22
 TEXT, MET, MISSED = "#7b838c", "#2f8fd8", "#d9822b"
 # Longer bars are cut off; their labels give the ratio.
-RATIO_MAX = 2.0
+RATIO_MAX = 3.0
 
 
 def x_of(ratio: float) -> float:
