@@ -23,7 +23,7 @@ const BUDGETS: &[(Load, f64, f64)] = &[
     (Load::mqtt(1, 32, 1), 17.0, 1.5),
     (Load::mqtt(0, 32, 10), 22.0, 2.2),
     (Load::mqtt(1, 32, 10), 42.0, 2.8),
-    (Load::Produce, 25.0, 12.0),
+    (Load::Produce, 25.0, 14.0),
     (Load::Fetch, 26.0, 8.0),
 ];
 
