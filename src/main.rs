@@ -17,12 +17,13 @@ mod process;
 mod serve;
 mod watchdog;
 
-use std::{io::Write as _, process::ExitCode, time::Duration};
+use std::{io::Write as _, num::NonZeroUsize, process::ExitCode, time::Duration};
 
 use clap::Parser;
 use mainstem_config::Config;
+use mainstem_env::{Scheduler, SchedulerOptions};
 
-use crate::watchdog::{Limits, Watchdog};
+use crate::watchdog::Limits;
 
 /// How long the exit waits for blocking calls, after the log and the metadata are closed. A call to the
 /// object store, on a mount or through a resolver that hangs, may never return.
@@ -71,18 +72,13 @@ fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
 }
 
 fn run_node(config: Config) -> std::io::Result<ExitCode> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()?;
-    let signals = {
-        let _context = runtime.enter();
-        // Before the watchdog takes the signals over, so that none is missed.
-        serve::Signals::listen()?
-    };
+    let scheduler = Scheduler::start(SchedulerOptions::new(cores()))?;
+    // Before the watchdog takes the signals over, so that none is missed.
+    let signals = scheduler.block_on(async { serve::Signals::listen() })?;
     let limits = Limits::new(Duration::from_millis(config.drain_ms));
-    let _watchdog = Watchdog::start(runtime.handle(), limits)?;
-    let served = runtime.block_on(serve::serve(config, signals));
-    runtime.shutdown_timeout(BLOCKED_THREADS_WAIT_MAX);
+    watchdog::start(scheduler.clone(), limits)?;
+    let served = scheduler.block_on(serve::serve(scheduler.env(), config, signals));
+    scheduler.shut_down(BLOCKED_THREADS_WAIT_MAX);
     let Err(error) = served else {
         return Ok(ExitCode::SUCCESS);
     };
@@ -91,6 +87,14 @@ fn run_node(config: Config) -> std::io::Result<ExitCode> {
         eprintln!("mainstem: {}", escape::line(&error.to_string()));
     }
     Ok(ExitCode::FAILURE)
+}
+
+/// How many workers run at once: as many as the process has cores, unless tokio's variable says otherwise.
+fn cores() -> NonZeroUsize {
+    let chosen = std::env::var("TOKIO_WORKER_THREADS").ok();
+    let chosen = chosen.and_then(|count| count.parse().ok());
+    let cores = chosen.or_else(|| std::thread::available_parallelism().ok());
+    cores.unwrap_or(NonZeroUsize::MIN)
 }
 
 /// A broken invariant ends the whole process, never one task: what a half-dead broker would

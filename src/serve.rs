@@ -50,13 +50,12 @@ impl Signals {
 }
 
 /// Runs a node until SIGTERM or SIGINT, then drains it.
-pub(crate) async fn serve(config: Config, signals: Signals) -> Result<(), ServeError> {
+pub(crate) async fn serve(env: Env, config: Config, signals: Signals) -> Result<(), ServeError> {
     let Signals {
         mut terminate,
         mut interrupt,
         hangup,
     } = signals;
-    let env = Env::real();
     let is_new = !env.fs.exists(&config.data_dir).unwrap_or(true);
     let data_dir = data_dir::lock(&env, &config.data_dir)?;
     if config.security.enable {

@@ -14,6 +14,7 @@ mod fs;
 mod memfs;
 mod net;
 mod random;
+mod scheduler;
 mod tasks;
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
@@ -23,6 +24,7 @@ pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space}
 pub use memfs::MemFs;
 pub use net::{FileSender, Listener, Net, RealNet, Stream};
 pub use random::{Random, RealRandom, SeededRandom};
+pub use scheduler::{Scheduler, SchedulerOptions};
 pub use tasks::{RealTasks, Tasks};
 
 /// A boxed future, as object-safe traits return it.

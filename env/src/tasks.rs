@@ -26,6 +26,20 @@ pub trait Tasks: Send + Sync {
         self.spawn(name, future);
         Ok(())
     }
+    /// Starts a long-lived task that is usually quick but may block, such as one that writes to the page cache.
+    /// While it blocks, other tasks go on. A [`Scheduler`](crate::Scheduler) runs it on the thread that wakes it;
+    /// elsewhere it is [dedicated](Tasks::dedicated).
+    ///
+    /// # Errors
+    /// The operating system gives no thread; the task was not started.
+    fn may_block(
+        &self,
+        name: &'static str,
+        number: usize,
+        future: BoxFuture<'static, ()>,
+    ) -> io::Result<()> {
+        self.dedicated(name, number, future)
+    }
 }
 
 /// The current tokio runtime.

@@ -8,12 +8,11 @@ mod tests;
 
 use std::{io, time::Duration};
 
-use mainstem_env::{Clock, RealClock};
+use mainstem_env::{Clock, RealClock, Scheduler};
 use tokio::{
-    runtime::{Builder, Handle, RuntimeMetrics},
+    runtime::Builder,
     signal::unix::{SignalKind, signal},
 };
-use tokio_util::sync::CancellationToken;
 
 use crate::logging;
 
@@ -30,18 +29,8 @@ pub(crate) struct Limits {
     shutdown: Duration,
 }
 
-/// Watches the workers until it is dropped, and the time of a shutdown for good.
-pub(crate) struct Watchdog {
-    unwatched: CancellationToken,
-}
-
-/// What a worker publishes whenever it parks, wakes, or has run some dozens of tasks.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Progress {
-    /// Odd while it is parked.
-    parks_and_wakes: u64,
-    busy: Duration,
-}
+/// When a worker began to poll its current task, if it has one that must not block.
+type Progress = Option<Duration>;
 
 /// The decisions, apart from threads and clocks.
 struct Watch {
@@ -65,51 +54,33 @@ impl Limits {
     }
 }
 
-// === impl Watchdog ===
-
-impl Watchdog {
-    /// From now on SIGTERM and SIGINT no longer have their default effect.
-    pub(crate) fn start(watched: &Handle, limits: Limits) -> io::Result<Self> {
-        // Its own, since signals and timers of the watched one are delivered by that one's workers.
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (mut terminate, mut interrupt) = {
-            let _context = runtime.enter();
-            let terminate = signal(SignalKind::terminate())?;
-            (terminate, signal(SignalKind::interrupt())?)
-        };
-        let (metrics, unwatched) = (watched.metrics(), CancellationToken::new());
-        let watchdog = Self {
-            unwatched: unwatched.clone(),
-        };
-        let watch = async move {
-            let (mut watch, clock) = (Watch::new(limits), RealClock::new());
-            loop {
-                tokio::select! {
-                    _ = terminate.recv() => watch.signalled(),
-                    _ = interrupt.recv() => watch.signalled(),
-                    () = clock.sleep(TICK) => {
-                        // Workers that have ended look like stalled ones.
-                        let workers = match unwatched.is_cancelled() {
-                            true => Vec::new(),
-                            false => progress(&metrics),
-                        };
-                        if let Some(why) = watch.tick(&workers) {
-                            abort(why);
-                        }
+/// Watches the workers, and the time of a shutdown, until the process ends. From now on SIGTERM and SIGINT no
+/// longer have their default effect.
+pub(crate) fn start(watched: Scheduler, limits: Limits) -> io::Result<()> {
+    // Its own, since signals and timers of the watched one are delivered by that one's workers.
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let (mut terminate, mut interrupt) = {
+        let _context = runtime.enter();
+        let terminate = signal(SignalKind::terminate())?;
+        (terminate, signal(SignalKind::interrupt())?)
+    };
+    let watch = async move {
+        let (mut watch, clock) = (Watch::new(limits), RealClock::new());
+        loop {
+            tokio::select! {
+                _ = terminate.recv() => watch.signalled(),
+                _ = interrupt.recv() => watch.signalled(),
+                () = clock.sleep(TICK) => {
+                    if let Some(why) = watch.tick(&watched.busy_since()) {
+                        abort(why);
                     }
                 }
             }
-        };
-        let thread = std::thread::Builder::new().name("watchdog".to_owned());
-        thread.spawn(move || runtime.block_on(watch))?;
-        Ok(watchdog)
-    }
-}
-
-impl Drop for Watchdog {
-    fn drop(&mut self) {
-        self.unwatched.cancel();
-    }
+        }
+    };
+    let thread = std::thread::Builder::new().name("watchdog".to_owned());
+    thread.spawn(move || runtime.block_on(watch))?;
+    Ok(())
 }
 
 /// As safe as a kill, and a core dump shows where each thread stood.
@@ -117,14 +88,6 @@ fn abort(why: &str) -> ! {
     tracing::error!(why, "failed to shut down gracefully; aborting");
     logging::flush();
     std::process::abort()
-}
-
-fn progress(metrics: &RuntimeMetrics) -> Vec<Progress> {
-    let of = |worker| Progress {
-        parks_and_wakes: metrics.worker_park_unpark_count(worker),
-        busy: metrics.worker_total_busy_duration(worker),
-    };
-    (0..metrics.num_workers()).map(of).collect()
 }
 
 // === impl Watch ===
@@ -147,7 +110,7 @@ impl Watch {
     fn tick(&mut self, now: &[Progress]) -> Option<&'static str> {
         self.workers.resize(now.len(), Default::default());
         for ((before, age), now) in self.workers.iter_mut().zip(now) {
-            let is_stuck = before == now && now.parks_and_wakes.is_multiple_of(2);
+            let is_stuck = before == now && now.is_some();
             *age = if is_stuck {
                 *age + TICK
             } else {

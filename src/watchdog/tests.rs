@@ -4,6 +4,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use mainstem_env::SchedulerOptions;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, setrlimit};
 
 use super::*;
@@ -14,27 +15,24 @@ const LIMITS: Limits = Limits {
     stall: Duration::from_secs(1),
     shutdown: Duration::from_secs(3),
 };
-const PARKED: Progress = progress(1, 0);
+const PARKED: Progress = None;
 
-const fn progress(parks_and_wakes: u64, busy_ms: u64) -> Progress {
-    Progress {
-        parks_and_wakes,
-        busy: Duration::from_millis(busy_ms),
-    }
+fn busy_since(ms: u64) -> Progress {
+    Some(Duration::from_millis(ms))
 }
 
 #[test]
 fn idle_and_busy_workers_are_not_stalled_and_a_stall_alone_ends_nothing() {
     let mut watch = Watch::new(LIMITS);
     for tick in 1..100 {
-        assert_eq!(watch.tick(&[PARKED, progress(2, tick)]), None);
+        assert_eq!(watch.tick(&[PARKED, busy_since(tick)]), None);
         assert_eq!(watch.stalled, 0);
     }
     for _ in 0..100 {
-        assert_eq!(watch.tick(&[PARKED, progress(2, 99)]), None);
+        assert_eq!(watch.tick(&[PARKED, busy_since(99)]), None);
     }
     assert_eq!(watch.stalled, 1);
-    assert_eq!(watch.tick(&[PARKED, progress(3, 99)]), None);
+    assert_eq!(watch.tick(&[PARKED, PARKED]), None);
     assert_eq!(watch.stalled, 0);
 }
 
@@ -56,12 +54,12 @@ fn stall() {
     };
     setrlimit(Resource::Core, no_core).expect("limit");
     logging::start(&mainstem_config::Config::default()).expect("log");
-    let mut builder = Builder::new_multi_thread();
-    let runtime = builder.worker_threads(1).enable_all().build();
-    let runtime = runtime.expect("runtime");
-    let _watchdog = Watchdog::start(runtime.handle(), LIMITS).expect("watchdog");
-    let blocked = runtime.spawn(async { std::thread::sleep(Duration::from_secs(60)) });
-    runtime.block_on(blocked).expect("slept");
+    let options = SchedulerOptions::new(std::num::NonZeroUsize::MIN);
+    let scheduler = Scheduler::start(options).expect("scheduler");
+    start(scheduler.clone(), LIMITS).expect("watchdog");
+    let blocked = async { std::thread::sleep(Duration::from_secs(60)) };
+    let blocked = scheduler.env().start("blocked", blocked);
+    scheduler.block_on(blocked).expect("slept");
 }
 
 #[test]

@@ -5,13 +5,15 @@ use std::{
     fs::File,
     io::{BufRead, BufReader, Read, Write},
     net::SocketAddr,
+    num::NonZeroUsize,
     process::{Child, ChildStdout, Command, Stdio},
     sync::Arc,
+    time::Duration,
 };
 
 use mainstem::{Listeners, Node, NodeDeps};
 use mainstem_config::Sources;
-use mainstem_env::Env;
+use mainstem_env::{Env, Scheduler, SchedulerOptions};
 use mainstem_metadata::StoreKind;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tempfile::{NamedTempFile, TempDir};
@@ -25,6 +27,8 @@ const DATA_DIR: &str = "HOT_PATHS_DATA_DIR";
 const REPORT: &str = "report: ";
 /// Fixed, so that the counts do not depend on the machine's cores.
 const THREADS: usize = 2;
+/// So long that the counts do not depend on how much strace or a busy machine slows a task down.
+const SLICE: Duration = Duration::from_secs(1);
 
 /// Totals since the node's start.
 pub(crate) struct Counts {
@@ -111,12 +115,12 @@ fn child() {
     let Ok(data_dir) = std::env::var(DATA_DIR) else {
         return;
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(THREADS)
-        .enable_all()
-        .build()
-        .expect("a runtime");
-    let _node = runtime.block_on(Box::pin(serve(&data_dir)));
+    let scheduler = Scheduler::start(SchedulerOptions {
+        cores: NonZeroUsize::new(THREADS).expect("not zero"),
+        slice: SLICE,
+    });
+    let scheduler = scheduler.expect("a scheduler");
+    let _node = scheduler.block_on(Box::pin(serve(scheduler.env(), &data_dir)));
     for _ in std::io::stdin().lines().map_while(Result::ok) {
         let stats = ALLOCATOR.stats();
         println!("{REPORT}{}", stats.allocations + stats.reallocations);
@@ -125,7 +129,7 @@ fn child() {
     std::process::exit(0);
 }
 
-async fn serve(data_dir: &str) -> Node {
+async fn serve(env: Env, data_dir: &str) -> Node {
     let shards = THREADS.to_string();
     let flags = [
         ("data.dir", data_dir),
@@ -142,7 +146,7 @@ async fn serve(data_dir: &str) -> Node {
         flags,
         ..Sources::default()
     });
-    let (env, config) = (Env::real(), Arc::new(config.expect("a configuration")));
+    let config = Arc::new(config.expect("a configuration"));
     let listeners = Listeners::bind(&env, &config).await.expect("free ports");
     let mut deps = NodeDeps::load(env, config, StoreKind::Memory)
         .await

@@ -162,7 +162,7 @@ impl Log {
             let core = Core::new(&tools, health, (events.clone(), checkpoint.clone()));
             let run = Shard::new(core, (messages, reports), inbox.hw_updates().clone()).run();
             env.tasks
-                .dedicated("log-shard", shard, Box::pin(run))
+                .may_block("log-shard", shard, Box::pin(run))
                 .map_err(LogError::io(&options.dir))?;
             shards.push(inbox);
         }

@@ -1,0 +1,163 @@
+//! What the workers share: the queue of tasks that belong to none of them, the driver, and who sleeps.
+//!
+//! A worker is active, detached or asleep. An active one visits the shared queue at least once in each slice,
+//! or waits in the driver, where a push wakes it. A worker goes to sleep only while another one is active, and
+//! one that detaches wakes a replacement. So a queued task waits only while every thread is in a slow task.
+//!
+//! Locks are taken in this order: the list of workers, a worker's own state, [`State`].
+
+use std::{
+    collections::VecDeque,
+    io,
+    sync::Arc,
+    task::Waker,
+    time::{Duration, Instant},
+};
+
+use async_task::Runnable;
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use slab::Slab;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use super::{SchedulerOptions, monitor::Monitor, worker::Worker};
+use crate::{Clock, RealClock};
+
+pub(super) struct Pool {
+    pub(super) options: SchedulerOptions,
+    pub(super) handle: Handle,
+    pub(super) monitor: Monitor,
+    pub(super) workers: RwLock<Vec<Arc<Worker>>>,
+    /// Every task that has not ended. This keeps one alive that nothing else can wake, as tokio does.
+    pub(super) tasks: Mutex<Slab<Waker>>,
+    pub(super) state: Mutex<State>,
+    /// Notified when a worker's thread ends.
+    pub(super) worker_ended: Condvar,
+    clock: RealClock,
+}
+
+pub(super) struct State {
+    pub(super) queue: VecDeque<Runnable>,
+    /// The runtime that has the sockets and timers, unless a worker has taken it.
+    pub(super) driver: Option<Box<Runtime>>,
+    /// Wakes the worker that waits in the driver.
+    pub(super) poller: Option<Waker>,
+    /// The last one is woken first, since its caches are the warmest.
+    pub(super) sleepers: Vec<Arc<Worker>>,
+    /// Workers that are neither detached nor asleep.
+    pub(super) active: usize,
+    /// Workers whose thread has not ended.
+    pub(super) threads: usize,
+    pub(super) is_closed: bool,
+}
+
+// === impl Pool ===
+
+impl Pool {
+    pub(super) fn new(options: SchedulerOptions) -> io::Result<Self> {
+        let driver = Builder::new_current_thread()
+            .enable_all()
+            .thread_name("blocking")
+            .build()?;
+        Ok(Self {
+            options,
+            handle: driver.handle().clone(),
+            monitor: Monitor::default(),
+            workers: RwLock::default(),
+            tasks: Mutex::default(),
+            state: Mutex::new(State {
+                queue: VecDeque::new(),
+                driver: Some(Box::new(driver)),
+                poller: None,
+                sleepers: Vec::new(),
+                active: 0,
+                threads: 0,
+                is_closed: false,
+            }),
+            worker_ended: Condvar::new(),
+            clock: RealClock::new(),
+        })
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.clock.now()
+    }
+
+    /// Queues a task that was woken outside an active worker.
+    pub(super) fn push(&self, task: Runnable) {
+        let mut state = self.state.lock();
+        state.queue.push_back(task);
+        wake_poller(state);
+    }
+
+    /// Whether [`Pool::wake_one`] would find a worker.
+    pub(super) fn has_idle_worker(&self, state: &State) -> bool {
+        state.poller.is_some()
+            || (state.active < self.options.cores.get() && !state.sleepers.is_empty())
+    }
+
+    /// Has an idle worker, if there is one, take the shared queue or else wait for events.
+    pub(super) fn wake_one(&self, mut state: MutexGuard<'_, State>) {
+        if state.poller.is_some() {
+            if !state.queue.is_empty() {
+                wake_poller(state);
+            }
+        } else if state.active < self.options.cores.get()
+            && let Some(sleeper) = state.sleepers.pop()
+        {
+            state.active += 1;
+            drop(state);
+            sleeper.woken.notify_one();
+        }
+    }
+
+    pub(super) fn shut_down(&self, timeout: Duration) {
+        #[expect(clippy::disallowed_methods, reason = "the deadline of a condvar")]
+        let deadline = Instant::now() + timeout;
+        let began = self.now();
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        for sleeper in std::mem::take(&mut state.sleepers) {
+            state.active += 1;
+            sleeper.woken.notify_one();
+        }
+        wake_poller(state);
+        self.monitor.stop();
+        let mut state = self.state.lock();
+        let is_running = |state: &mut State| state.threads > 0;
+        let waited = (self.worker_ended).wait_while_until(&mut state, is_running, deadline);
+        // A blocked task may yet return and use a timer, which panics once the driver is shut down.
+        if waited.timed_out() {
+            return;
+        }
+        let driver = state.driver.take();
+        drop(state);
+        self.drop_tasks();
+        if let Some(driver) = driver {
+            driver.shutdown_timeout(timeout.saturating_sub(self.now() - began));
+        }
+    }
+
+    /// A task's future is dropped with its `Runnable`, and its destructor may wake or spawn others.
+    fn drop_tasks(&self) {
+        let _context = self.handle.enter();
+        let tasks = self.tasks.lock();
+        let wakers: Vec<_> = tasks.iter().map(|(_, waker)| waker.clone()).collect();
+        drop(tasks);
+        wakers.into_iter().for_each(Waker::wake);
+        loop {
+            let queue = std::mem::take(&mut self.state.lock().queue);
+            if queue.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+/// The system call is made outside the lock.
+fn wake_poller(mut state: MutexGuard<'_, State>) {
+    let poller = state.poller.take();
+    drop(state);
+    if let Some(poller) = poller {
+        poller.wake();
+    }
+}

@@ -1,0 +1,274 @@
+//! A worker thread: it runs its own queue in slices, and polls the driver between them.
+
+use std::{
+    cell::OnceCell,
+    collections::VecDeque,
+    future::poll_fn,
+    io,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use async_task::Runnable;
+use parking_lot::{Condvar, Mutex};
+
+use super::pool::Pool;
+
+/// After a slow poll, this many polls of the task begin detached. A shard on a slow disk has several quick
+/// turns between two writes.
+const SLOW_POLLS: u8 = 8;
+
+thread_local! {
+    static CURRENT: OnceCell<Arc<Worker>> = const { OnceCell::new() };
+}
+
+pub(super) struct Worker {
+    pool: Arc<Pool>,
+    /// Only the monitor and the watchdog contend for it.
+    local: Mutex<Local>,
+    /// Notified when the worker is taken off the list of sleepers.
+    pub(super) woken: Condvar,
+}
+
+#[derive(Default)]
+struct Local {
+    queue: VecDeque<Runnable>,
+    /// Ends this worker's wait in the driver.
+    poller: Option<Waker>,
+    /// When the poll of the current task began.
+    polling_since: Option<Duration>,
+    may_block: bool,
+    /// Until the current task returns, the queue is empty and the worker does not count as active.
+    is_detached: bool,
+}
+
+/// What the scheduler knows of a task.
+#[derive(Default)]
+pub(super) struct Profile {
+    may_block: bool,
+    /// How many more polls begin detached.
+    slow_polls: u8,
+}
+
+/// Adds a worker to `pool`.
+pub(super) fn start(pool: &Arc<Pool>) -> io::Result<()> {
+    let worker = Arc::new(Worker {
+        pool: pool.clone(),
+        local: Mutex::default(),
+        woken: Condvar::new(),
+    });
+    let mut workers = pool.workers.write();
+    // Held so that the thread is counted before it does anything.
+    let mut state = pool.state.lock();
+    let thread = std::thread::Builder::new().name(format!("worker-{}", workers.len()));
+    let own = worker.clone();
+    thread.spawn(move || own.run())?;
+    state.active += 1;
+    state.threads += 1;
+    workers.push(worker);
+    Ok(())
+}
+
+/// Queues a task that was woken: on the calling worker, if that will get to it soon.
+pub(super) fn schedule(pool: &Arc<Pool>, task: Runnable) {
+    let mut task = Some(task);
+    // It fails while the thread ends, which leaves the task to the pool.
+    let _ = CURRENT.try_with(|current| {
+        let Some(worker) = current.get().filter(|it| Arc::ptr_eq(&it.pool, pool)) else {
+            return;
+        };
+        let mut local = worker.local.lock();
+        if !local.is_detached {
+            local.queue.extend(task.take());
+            // From the driver's own thread this makes no system call.
+            if let Some(poller) = local.poller.take() {
+                poller.wake();
+            }
+        }
+    });
+    if let Some(task) = task {
+        pool.push(task);
+    }
+}
+
+/// Polls a task on the calling worker, in view of the monitor.
+pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
+    CURRENT.with(|current| {
+        let worker = current.get().expect("only workers run tasks");
+        let began = worker.begin_poll(profile);
+        let output = poll();
+        worker.end_poll();
+        profile.slow_polls = match worker.pool.now() - began > worker.pool.options.slice {
+            true => SLOW_POLLS,
+            false => profile.slow_polls.saturating_sub(1),
+        };
+        output
+    })
+}
+
+// === impl Profile ===
+
+impl Profile {
+    pub(super) fn may_block() -> Self {
+        Self {
+            may_block: true,
+            slow_polls: 0,
+        }
+    }
+}
+
+// === impl Worker ===
+
+impl Worker {
+    pub(super) fn busy_since(&self) -> Option<Duration> {
+        let local = self.local.lock();
+        local.polling_since.filter(|_| !local.may_block)
+    }
+
+    /// Detaches the worker if it has polled one task since before `limit`.
+    pub(super) fn detach_if_blocked(&self, limit: Duration) {
+        let mut local = self.local.lock();
+        if !local.is_detached && local.polling_since.is_some_and(|since| since < limit) {
+            self.detach(&mut local);
+        }
+    }
+
+    fn run(self: Arc<Self>) {
+        CURRENT.with(|current| current.get_or_init(|| self.clone()).work());
+        let mut local = self.local.lock();
+        local.is_detached = true;
+        let mut state = self.pool.state.lock();
+        state.queue.append(&mut local.queue);
+        state.threads -= 1;
+        self.pool.worker_ended.notify_all();
+    }
+
+    fn work(self: &Arc<Self>) {
+        while self.wait_for_tasks() {
+            while self.run_slice() {
+                if !self.share_backlog() {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Returns `true` once the worker's queue has tasks, and `false` if the pool is closed.
+    fn wait_for_tasks(self: &Arc<Self>) -> bool {
+        loop {
+            let mut local = self.local.lock();
+            let mut state = self.pool.state.lock();
+            if state.is_closed {
+                return false;
+            }
+            // Workers that return from slow tasks can outnumber the cores.
+            let is_surplus = state.active > self.pool.options.cores.get();
+            if !is_surplus {
+                local.queue.append(&mut state.queue);
+            }
+            if !local.queue.is_empty() {
+                return true;
+            }
+            drop(local);
+            if let Some(driver) = state.driver.take_if(|_| !is_surplus) {
+                drop(state);
+                driver.block_on(poll_fn(|context| self.poll_queues(context)));
+                self.pool.state.lock().driver = Some(driver);
+                continue;
+            }
+            state.active -= 1;
+            state.sleepers.push(self.clone());
+            self.woken.wait_while(&mut state, |state| {
+                let mut sleepers = state.sleepers.iter();
+                sleepers.any(|sleeper| Arc::ptr_eq(sleeper, self))
+            });
+        }
+    }
+
+    /// Ready when there is a task to run, or the pool is closed.
+    fn poll_queues(&self, context: &Context<'_>) -> Poll<()> {
+        let mut local = self.local.lock();
+        let mut state = self.pool.state.lock();
+        let is_idle = local.queue.is_empty() && state.queue.is_empty() && !state.is_closed;
+        local.poller = is_idle.then(|| context.waker().clone());
+        state.poller.clone_from(&local.poller);
+        match is_idle {
+            true => Poll::Pending,
+            false => Poll::Ready(()),
+        }
+    }
+
+    /// Runs tasks until the queue is empty or the slice is over. Returns whether the slice is over.
+    fn run_slice(&self) -> bool {
+        let end = self.pool.now() + self.pool.options.slice;
+        // Each poll of this future gives the next task a fresh cooperative budget.
+        self.pool.handle.block_on(poll_fn(|context| {
+            let Some(task) = self.local.lock().queue.pop_front() else {
+                return Poll::Ready(false);
+            };
+            task.run();
+            if self.pool.now() >= end {
+                return Poll::Ready(!self.local.lock().queue.is_empty());
+            }
+            context.waker().wake_by_ref();
+            Poll::Pending
+        }))
+    }
+
+    /// Collects the tasks that became ready during a slice, and gives half of the queue to an idle worker.
+    /// Returns `false` if the pool is closed.
+    fn share_backlog(&self) -> bool {
+        self.poll_driver();
+        let mut local = self.local.lock();
+        let mut state = self.pool.state.lock();
+        if state.is_closed {
+            return false;
+        }
+        local.queue.append(&mut state.queue);
+        if local.queue.len() > 1 && self.pool.has_idle_worker(&state) {
+            let kept = local.queue.len() / 2;
+            state.queue.extend(local.queue.drain(kept..));
+            self.pool.wake_one(state);
+        }
+        true
+    }
+
+    /// Takes the events that are ready, unless another worker has the driver.
+    fn poll_driver(&self) {
+        let Some(driver) = self.pool.state.lock().driver.take() else {
+            return;
+        };
+        driver.block_on(tokio::task::yield_now());
+        self.pool.state.lock().driver = Some(driver);
+    }
+
+    fn begin_poll(&self, profile: &Profile) -> Duration {
+        let now = self.pool.now();
+        let mut local = self.local.lock();
+        local.polling_since = Some(now);
+        local.may_block = profile.may_block;
+        if profile.slow_polls > 0 {
+            self.detach(&mut local);
+        }
+        drop(local);
+        self.pool.monitor.arm();
+        now
+    }
+
+    fn end_poll(&self) {
+        let mut local = self.local.lock();
+        local.polling_since = None;
+        if std::mem::take(&mut local.is_detached) {
+            self.pool.state.lock().active += 1;
+        }
+    }
+
+    fn detach(&self, local: &mut Local) {
+        local.is_detached = true;
+        let mut state = self.pool.state.lock();
+        state.active -= 1;
+        state.queue.append(&mut local.queue);
+        self.pool.wake_one(state);
+    }
+}
