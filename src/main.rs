@@ -25,6 +25,9 @@ use mainstem_env::{Scheduler, SchedulerOptions};
 
 use crate::watchdog::Limits;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// How long the exit waits for blocking calls, after the log and the metadata are closed. A call to the
 /// object store, on a mount or through a resolver that hangs, may never return.
 const BLOCKED_THREADS_WAIT_MAX: Duration = Duration::from_secs(5);

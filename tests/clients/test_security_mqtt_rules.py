@@ -8,7 +8,7 @@ import itertools
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.packet_client import PUBREC, PUBREL, field, packet
+from harness.packet_client import PUBACK, PUBREC, PUBREL, field, packet
 from harness.ruled import NOT_AUTHORIZED, Site
 from harness.secured import ADMIN
 
@@ -91,6 +91,18 @@ def test_creating_a_topic_needs_a_filter_allow_or_create(site):
     site.node.allow(f"User:{writer}", "create", "--topic", t)
     client.store(f"{t}/a")
     other.store(f"{t}/a")
+
+
+def test_each_publish_of_a_burst_is_checked(site):
+    t = site.level
+    user = site.user("device", "write", f"{t}/#")
+    site.deny(user, "write", f"{t}/secret")
+    watcher, client = site.subscriber(ADMIN, f"{t}/#"), site.connect(user)
+    topics = [f"{t}/{name}" for name in ("open", "open", "secret", "secret", "open", "secret", "end")]
+    client.send(b"".join(client.publish_packet(topic, b"x", 1, number) for number, topic in enumerate(topics, 1)))
+    reasons = [(client.expect(PUBACK) + b"\0")[2] for _ in topics]
+    assert reasons == [NOT_AUTHORIZED if topic.endswith("secret") else 0 for topic in topics]
+    assert watcher.topics_until(f"{t}/end") == [f"{t}/open"] * 3
 
 
 def test_a_topic_alias_is_checked_at_every_use(site):

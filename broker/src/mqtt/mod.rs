@@ -68,7 +68,7 @@ pub use session::{PublishTicket, Session, describe::ConnectionInfo};
 pub use topic::has_control_character;
 pub use totals::MqttTotals;
 pub use types::{
-    ConnectError, ConnectRequest, Connected, Delivery, Disconnect, ENCODING_SLOTS, Message,
+    ConnectError, ConnectRequest, Connected, Delivery, Disconnect, Follower, Message,
     MessageProperties, MqttStats, OutboundPhase, Publish, PublishError, QoS, Rejection, Resume,
     SessionEvent, SubscribeFilter, SubscriptionIds, Will,
 };
@@ -160,9 +160,9 @@ impl Mqtt {
         configured.clamp(1, self.hub.unreleased_max())
     }
 
-    /// Counts and logs a QoS 0 publish that could not be stored.
-    pub fn report_shed(&self, client_id: &str, error: &PublishError) {
-        self.hub.report_shed(client_id, error);
+    /// Counts and logs `count` QoS 0 publishes that could not be stored.
+    pub fn report_shed(&self, client_id: &str, count: usize, error: &PublishError) {
+        self.hub.report_shed(client_id, count, error);
     }
 
     /// Present numbers.

@@ -8,7 +8,9 @@ use std::{
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
 use mainstem_metadata::Topic;
-use mainstem_record::{BATCH_HEADER_BYTES, EncodedRecord, PartitionId, TimestampMs};
+use mainstem_record::{
+    BATCH_HEADER_BYTES, EncodedRecord, PartitionId, PartitionIndex, TimestampMs,
+};
 use tokio::sync::oneshot;
 
 use super::{
@@ -40,6 +42,11 @@ pub(crate) struct RouteMemo {
     destination: Destination,
     /// With security: each topic of the level or the route is checked by them.
     rights: Option<Arc<MqttRights>>,
+}
+
+/// A destination has to be resolved, for this version of the image.
+pub(crate) struct Unresolved {
+    version: u64,
 }
 
 /// An append that is enqueued on its partition.
@@ -79,6 +86,21 @@ impl Destination {
     pub(crate) fn is_overflow(&self) -> bool {
         matches!(self.via, Via::Overflow)
     }
+
+    /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it.
+    pub(crate) fn partition_index(&self, mqtt_topic: &str) -> PartitionIndex {
+        self.key(mqtt_topic).partition(self.topic.partitions.len())
+    }
+
+    /// Whether its topic takes a record of this size.
+    pub(crate) fn takes(&self, record_bytes: usize) -> bool {
+        record_bytes + RECORD_FRAME_BYTES_MAX <= self.record_bytes_max
+    }
+
+    /// Whether both are the same topic, and count alike as overflow.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        self.topic.id == other.topic.id && self.is_overflow() == other.is_overflow()
+    }
 }
 
 // === impl Session ===
@@ -86,31 +108,37 @@ impl Destination {
 impl Session {
     /// Where a publish goes, if the session's user may write it there.
     pub(crate) async fn destination(&self, mqtt_topic: &str) -> Result<Destination, PublishError> {
-        let (level, _) = topic::split_first_level(mqtt_topic);
-        let version;
-        {
-            let image = self.hub.core.image();
-            version = image.version;
-            let route = image.mqtt_routes.find(mqtt_topic);
-            let memo = self.route.lock();
-            let known = memo.as_ref().filter(|memo| {
-                let mut rights = self.hub.rules.iter().zip(&memo.rights);
-                let is_same = match (&memo.destination.via, route) {
-                    (Via::Route(known), Some(route)) => Arc::ptr_eq(known, route),
-                    (Via::FirstLevel | Via::Overflow, None) => memo.level == level,
-                    _ => false,
-                };
-                memo.version == version
-                    && is_same
-                    && rights.all(|(rules, rights)| rules.is_current(rights))
-            });
-            if let Some(known) = known {
-                let stored_in = &known.destination.topic.name;
-                Hub::check_write(known.rights.as_deref(), mqtt_topic, stored_in)?;
-                return Ok(known.destination.clone());
-            }
+        match self.known_destination(mqtt_topic) {
+            Ok(known) => known,
+            Err(Unresolved { version }) => Box::pin(self.resolve(mqtt_topic, version)).await,
         }
-        Box::pin(self.resolve(mqtt_topic, version)).await
+    }
+
+    /// As [`Session::destination`], if the last one that was resolved holds for `mqtt_topic`.
+    pub(crate) fn known_destination(
+        &self,
+        mqtt_topic: &str,
+    ) -> Result<Result<Destination, PublishError>, Unresolved> {
+        let (level, _) = topic::split_first_level(mqtt_topic);
+        let image = self.hub.core.image();
+        let version = image.version;
+        let route = image.mqtt_routes.find(mqtt_topic);
+        let memo = self.route.lock();
+        let known = memo.as_ref().filter(|memo| {
+            let mut rights = self.hub.rules.iter().zip(&memo.rights);
+            let is_same = match (&memo.destination.via, route) {
+                (Via::Route(known), Some(route)) => Arc::ptr_eq(known, route),
+                (Via::FirstLevel | Via::Overflow, None) => memo.level == level,
+                _ => false,
+            };
+            memo.version == version
+                && is_same
+                && rights.all(|(rules, rights)| rules.is_current(rights))
+        });
+        let known = known.ok_or(Unresolved { version })?;
+        let stored_in = &known.destination.topic.name;
+        let allowed = Hub::check_write(known.rights.as_deref(), mqtt_topic, stored_in);
+        Ok(allowed.map(|()| known.destination.clone()))
     }
 
     /// Finds the destination, and remembers it for the image's `version`.
@@ -136,22 +164,24 @@ impl Session {
 impl Hub {
     /// What is refused whatever the destination is.
     pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
-        let config = &self.core.config.mqtt;
-        if topic::is_reserved(&publish.topic) {
-            return Err(Rejection::NotAuthorized.into());
-        }
-        if !topic::is_safe_name(&publish.topic)
-            || topic::level_count(&publish.topic) > config.topic_levels_max
-        {
-            return Err(Rejection::TopicNameInvalid.into());
-        }
-        if publish.properties.payload_format == Some(1)
-            && std::str::from_utf8(&publish.payload).is_err()
-        {
+        self.check_topic(&publish.topic)?;
+        if !publish.properties.describe(&publish.payload) {
             return Err(Rejection::PayloadFormat.into());
         }
-        if publish.retain && publish.payload.len() > config.retained_bytes_max {
+        if publish.retain && publish.payload.len() > self.core.config.mqtt.retained_bytes_max {
             return Err(Rejection::TooLarge.into());
+        }
+        Ok(())
+    }
+
+    /// Rejects a topic that no client may publish to.
+    pub(crate) fn check_topic(&self, name: &str) -> Result<(), Rejection> {
+        if topic::is_reserved(name) {
+            return Err(Rejection::NotAuthorized);
+        }
+        let levels_max = self.core.config.mqtt.topic_levels_max;
+        if !topic::is_safe_name(name) || topic::level_count(name) > levels_max {
+            return Err(Rejection::TopicNameInvalid);
         }
         Ok(())
     }
@@ -173,22 +203,21 @@ impl Hub {
         })
     }
 
-    /// A QoS 0 publish could not be stored.
-    pub(crate) fn report_shed(&self, client_id: &str, error: &PublishError) {
-        self.metrics.record_drop(Dropped::Shed, client_id, 1, error);
+    /// `count` QoS 0 publishes could not be stored.
+    pub(crate) fn report_shed(&self, client_id: &str, count: usize, error: &PublishError) {
+        self.metrics
+            .record_drop(Dropped::Shed, client_id, count as u64, error);
     }
 
-    /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it.
+    /// Where the appends of an MQTT topic go.
     pub(crate) fn partition(
         &self,
         destination: &Destination,
         mqtt_topic: &str,
     ) -> Result<PartitionAccess, PublishError> {
-        let count = destination.topic.partitions.len();
-        let index = destination.key(mqtt_topic).partition(count);
         let id = PartitionId {
             topic: destination.topic.id,
-            index,
+            index: destination.partition_index(mqtt_topic),
         };
         self.core
             .queued_writer(id)
@@ -209,7 +238,7 @@ impl Hub {
         qos: QoS,
         qos2: Option<Qos2Id>,
     ) -> Result<Append, PublishError> {
-        if record.size_bytes() + RECORD_FRAME_BYTES_MAX > destination.record_bytes_max {
+        if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());
         }
         let ack = match qos {

@@ -134,6 +134,18 @@ pub struct Publish {
     pub properties: MessageProperties,
 }
 
+/// A PUBLISH that may be stored in one append with the one before it. It has the same QoS, which is not 2,
+/// and neither is retained.
+#[derive(Debug)]
+pub struct Follower<'a> {
+    /// The topic name, aliases resolved.
+    pub topic: &'a str,
+    /// The payload.
+    pub payload: &'a [u8],
+    /// Its properties.
+    pub properties: MessageProperties,
+}
+
 /// A refusal for good: the client is told, and has no duty to send again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[repr(u8)]
@@ -257,11 +269,8 @@ pub struct Message {
     pub deadline_ms: Option<i64>,
     /// Of a retained message: who published it, if security was on.
     pub(crate) author: Option<Box<Author>>,
-    encodings: [OnceLock<Bytes>; ENCODING_SLOTS],
+    encoded_properties: OnceLock<Bytes>,
 }
-
-/// How many encodings a message can share.
-pub const ENCODING_SLOTS: usize = 4;
 
 /// The properties of a message that travel with it.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -344,6 +353,11 @@ impl Rejection {
 // === impl MessageProperties ===
 
 impl MessageProperties {
+    /// Whether `payload` has the format that they indicate.
+    pub(crate) fn describe(&self, payload: &[u8]) -> bool {
+        self.payload_format != Some(1) || std::str::from_utf8(payload).is_ok()
+    }
+
     /// The memory that they take outside the struct, in bytes.
     fn heap_bytes(&self) -> usize {
         let pair = |(name, value): &(String, String)| {
@@ -412,14 +426,14 @@ impl Message {
             timestamp_ms,
             deadline_ms: expiry_ms.map(|expiry| timestamp_ms.saturating_add(expiry)),
             author: None,
-            encodings: Default::default(),
+            encoded_properties: OnceLock::new(),
         }
     }
 
-    /// The encoding in `slot`, made by the first who asks and shared by all. What a slot means is
-    /// the protocol crate's affair; a slot that does not exist is made anew in the last one's place.
-    pub fn encoding(&self, slot: usize, make: impl FnOnce() -> Bytes) -> &Bytes {
-        self.encodings[slot.min(ENCODING_SLOTS - 1)].get_or_init(make)
+    /// Its properties as the protocol crate encodes them. The first receiver calls `encode`, and the
+    /// others share the result.
+    pub fn encoded_properties(&self, encode: impl FnOnce() -> Bytes) -> &Bytes {
+        self.encoded_properties.get_or_init(encode)
     }
 
     /// The Message Expiry Interval to send, rounded up; 0: expired, do not send. `None`: it does

@@ -101,8 +101,9 @@ impl Item {
                 (what, ack)
             }
             Append::Records { records, ack } => (What::Records(records), ack),
-            // Kafka's producers and coordinators find the leader themselves.
-            Append::Batch { .. }
+            // Bursts are for local partitions. Kafka's producers and coordinators find the leader themselves.
+            Append::Burst { .. }
+            | Append::Batch { .. }
             | Append::TransactionalBatch { .. }
             | Append::TransactionalRecords { .. }
             | Append::Marker { .. } => return Err(AppendError::NotLeader),

@@ -62,7 +62,7 @@ pub use integrity::digest::{CHUNK_BYTES, SegmentHasher};
 pub use log::Log;
 pub use options::LogOptions;
 pub use partition::append::{
-    Ack, Append, AppendTicket, Appended, Qos2Id, ReplicaAppend, VerificationGuard,
+    Ack, Append, AppendTicket, Appended, BURST_BYTES_MAX, Qos2Id, ReplicaAppend, VerificationGuard,
 };
 pub use partition::moved::Moved;
 pub use partition::read::{Chunk, Read};

@@ -22,6 +22,8 @@ pub struct LogOptions {
     pub journal_bytes: u64,
     /// Bytes of the journals of all shards together; see [`LogOptions::ring_bytes`].
     pub journal_total_bytes_max: u64,
+    /// While independent clients append, syncs of a journal begin this far apart; zero for no wait.
+    pub journal_linger: Duration,
     /// One index entry is made per this many bytes of a segment.
     pub index_interval_bytes: u32,
     /// Below this much free space appends are refused; internal topics go on to a quarter of it.
@@ -58,6 +60,7 @@ impl LogOptions {
             shard_inflight_count_max: 65_536,
             journal_bytes: 64 << 20,
             journal_total_bytes_max: 256 << 20,
+            journal_linger: Duration::from_millis(1),
             index_interval_bytes: 4096,
             low_space_bytes: 256 << 20,
             producer_expiry: Duration::from_secs(24 * 60 * 60),

@@ -8,21 +8,23 @@ use crate::batch::{
 };
 use crate::compression::{Codec, Compression, compress_into};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs};
-use crate::varint::{
-    VARINT_BYTES_MAX, VARLONG_BYTES_MAX, read_varint, varint_bytes, varlong_bytes, write_varint,
-    write_varlong,
-};
+use crate::varint::{read_varint, varint_bytes, varlong_bytes, write_varint, write_varlong};
 
 /// The largest batch that its length field can express.
 pub(crate) const BATCH_BYTES_MAX: usize = i32::MAX as usize;
-
-/// Length, attributes and both deltas: what stands before an [`EncodedRecord`] in a batch.
-const PREFIX_BYTES_MAX: usize = VARINT_BYTES_MAX + 1 + VARLONG_BYTES_MAX + VARINT_BYTES_MAX;
 
 /// The part of a record that does not depend on its batch, encoded: from the key's length to the
 /// last header. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedRecord(Bytes);
+
+/// Several records in one buffer, each encoded as an [`EncodedRecord`] is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EncodedRecords {
+    buffer: Vec<u8>,
+    /// Where each record ends in `buffer`.
+    ends: Vec<usize>,
+}
 
 /// What a batch says about all its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,23 +67,8 @@ impl EncodedRecord {
     where
         H: IntoIterator<Item = (&'n [u8], Option<&'v [u8]>), IntoIter: Clone>,
     {
-        let headers = headers.into_iter();
-        let mut header_count = 0;
-        let mut size = nullable_bytes(key) + nullable_bytes(value);
-        for (name, value) in headers.clone() {
-            header_count += 1;
-            size += nullable_bytes(Some(name)) + nullable_bytes(value);
-        }
-        let header_count = saturated(header_count);
-        size += varint_bytes(header_count);
-        let mut out = Vec::with_capacity(size);
-        put_nullable(&mut out, key);
-        put_nullable(&mut out, value);
-        write_varint(&mut out, header_count);
-        for (name, value) in headers {
-            put_nullable(&mut out, Some(name));
-            put_nullable(&mut out, value);
-        }
+        let mut out = Vec::new();
+        encode_fields(&mut out, key, value, headers.into_iter());
         Self(Bytes::from(out))
     }
 
@@ -110,6 +97,89 @@ impl EncodedRecord {
             skip_nullable(&mut input)?;
         }
         input.is_empty().then_some(Self(bytes))
+    }
+}
+
+// === impl EncodedRecords ===
+
+impl EncodedRecords {
+    /// Begins with `first`, and has room for `count` records of its size, up to `bytes_max` bytes.
+    #[must_use]
+    pub fn starting_with(first: &EncodedRecord, count: usize, bytes_max: usize) -> Self {
+        let bytes = first.size_bytes().saturating_mul(count).min(bytes_max);
+        let mut records = Self {
+            buffer: Vec::with_capacity(bytes),
+            ends: Vec::with_capacity(count),
+        };
+        records.buffer.extend_from_slice(&first.0);
+        records.ends.push(records.buffer.len());
+        records
+    }
+
+    /// Appends a record, as [`EncodedRecord::new`] encodes it. Returns its size in bytes.
+    pub fn push<'n, 'v, H>(&mut self, key: Option<&[u8]>, value: Option<&[u8]>, headers: H) -> usize
+    where
+        H: IntoIterator<Item = (&'n [u8], Option<&'v [u8]>), IntoIter: Clone>,
+    {
+        let start = self.buffer.len();
+        encode_fields(&mut self.buffer, key, value, headers.into_iter());
+        self.ends.push(self.buffer.len());
+        self.buffer.len() - start
+    }
+
+    /// Removes the last record.
+    pub fn pop(&mut self) {
+        self.ends.pop();
+        self.buffer.truncate(self.ends.last().copied().unwrap_or(0));
+    }
+
+    /// How many records there are.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Whether there is no record.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    /// Bytes of all encodings.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// The encoding of each record, in order.
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        let starts = std::iter::once(&0).chain(&self.ends);
+        let ranges = starts.zip(&self.ends);
+        ranges.filter_map(|(&start, &end)| self.buffer.get(start..end))
+    }
+}
+
+/// Appends the encoding to `out`, which grows at most once.
+fn encode_fields<'n, 'v>(
+    out: &mut Vec<u8>,
+    key: Option<&[u8]>,
+    value: Option<&[u8]>,
+    headers: impl Iterator<Item = (&'n [u8], Option<&'v [u8]>)> + Clone,
+) {
+    let mut header_count = 0;
+    let mut size = nullable_bytes(key) + nullable_bytes(value);
+    for (name, value) in headers.clone() {
+        header_count += 1;
+        size += nullable_bytes(Some(name)) + nullable_bytes(value);
+    }
+    let header_count = saturated(header_count);
+    out.reserve(size + varint_bytes(header_count));
+    put_nullable(out, key);
+    put_nullable(out, value);
+    write_varint(out, header_count);
+    for (name, value) in headers {
+        put_nullable(out, Some(name));
+        put_nullable(out, value);
     }
 }
 
@@ -172,6 +242,17 @@ impl BatchBuilder {
     /// Appends a record. Of `attributes`, only bits 4-6 may be set, and only in a batch with
     /// [`Attributes::is_mqtt`]: some clients trip over the others.
     pub fn push(&mut self, attributes: u8, timestamp: TimestampMs, record: &EncodedRecord) {
+        self.push_encoding(attributes, timestamp, &record.0);
+    }
+
+    /// As [`BatchBuilder::push`], for each of `records`.
+    pub fn push_all(&mut self, attributes: u8, timestamp: TimestampMs, records: &EncodedRecords) {
+        for record in records.iter() {
+            self.push_encoding(attributes, timestamp, record);
+        }
+    }
+
+    fn push_encoding(&mut self, attributes: u8, timestamp: TimestampMs, record: &[u8]) {
         if self.record_count == 0 {
             self.base_timestamp = timestamp;
             self.max_timestamp = timestamp;
@@ -180,14 +261,14 @@ impl BatchBuilder {
         }
         let timestamp_delta = timestamp.0.wrapping_sub(self.base_timestamp.0);
         let offset_delta = saturated(self.record_count);
-        let length =
-            1 + varlong_bytes(timestamp_delta) + varint_bytes(offset_delta) + record.0.len();
-        self.buffer.reserve(PREFIX_BYTES_MAX + record.0.len());
+        let length = 1 + varlong_bytes(timestamp_delta) + varint_bytes(offset_delta) + record.len();
+        self.buffer
+            .reserve(varint_bytes(saturated(length)) + length);
         write_varint(&mut self.buffer, saturated(length));
         self.buffer.put_u8(attributes);
         write_varlong(&mut self.buffer, timestamp_delta);
         write_varint(&mut self.buffer, offset_delta);
-        self.buffer.extend_from_slice(&record.0);
+        self.buffer.extend_from_slice(record);
         self.record_count += 1;
     }
 

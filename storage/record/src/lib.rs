@@ -27,7 +27,7 @@ pub use batch::{
     Attributes, BATCH_HEADER_BYTES, BatchError, BatchHeader, Batches, LOG_OVERHEAD_BYTES,
     TimestampType, check_stored, stamp, stamp_log_append_time, stamp_max_timestamp, validate,
 };
-pub use builder::{BatchBuilder, BatchOptions, EncodedRecord};
+pub use builder::{BatchBuilder, BatchOptions, EncodedRecord, EncodedRecords};
 pub use compression::{Codec, CodecError, Compression, compress, decompress};
 pub use control::{ControlType, Marker, control_type};
 pub use ids::{

@@ -17,7 +17,7 @@ use mainstem_record::{Offset, PartitionId};
 
 pub(crate) use handover::{Handovers, shares_topics};
 pub(crate) use reach::{first_offset, is_routed_to, shares_first_level};
-pub(crate) use record::{Encode, RecordKey, Source, View, encode, is_retained};
+pub(crate) use record::{Encode, RecordKey, Source, View, encode, encode_into, is_retained};
 pub(crate) use topic_of::TopicOf;
 
 use super::topic;

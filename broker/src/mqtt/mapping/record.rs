@@ -5,7 +5,10 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use mainstem_log::{QOS2_HEADER, Qos2Id};
 use mainstem_metadata::mqtt_routes::RoutePattern;
-use mainstem_record::{EncodedRecord, PartitionIndex, RecordView, partition_for_key};
+use mainstem_record::{
+    EncodedRecord, EncodedRecords, PartitionIndex, RecordView, partition_for_key,
+};
+use smallvec::SmallVec;
 
 use super::{
     HEADER_ROUTED, HEADER_TOPIC,
@@ -25,6 +28,12 @@ use crate::{
 const QOS_SHIFT: u8 = 4;
 /// Record attributes, bit 6: RETAIN.
 const RETAIN_BIT: u8 = 1 << 6;
+
+/// A record with at most this many headers needs no allocation for their list.
+const HEADERS_INLINE: usize = 8;
+
+/// A name and a value.
+type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// The key of a publish, and what its record needs besides to give the MQTT topic back.
 pub(crate) struct RecordKey<'a> {
@@ -56,14 +65,25 @@ pub(crate) struct Encode<'a> {
 
 /// The record of a message and its attributes byte.
 pub(crate) fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
-    let scratch = properties::binary(message.properties);
-    let identity = message.qos2.map(|id| {
-        let mut bytes = [0; 28];
-        bytes[..16].copy_from_slice(&id.session);
-        bytes[16..20].copy_from_slice(&id.epoch.to_be_bytes());
-        bytes[20..].copy_from_slice(&id.sequence.to_be_bytes());
-        bytes
+    let key = message.key.text().map(str::as_bytes);
+    let record = with_headers(message, |headers| {
+        EncodedRecord::new(key, Some(message.payload), headers.iter().copied())
     });
+    let retain = if message.retain { RETAIN_BIT } else { 0 };
+    (record, (message.qos as u8) << QOS_SHIFT | retain)
+}
+
+/// Appends the record of a message to `records`. Returns its size in bytes.
+pub(crate) fn encode_into(message: &Encode<'_>, records: &mut EncodedRecords) -> usize {
+    let key = message.key.text().map(str::as_bytes);
+    with_headers(message, |headers| {
+        records.push(key, Some(message.payload), headers.iter().copied())
+    })
+}
+
+fn with_headers<T>(message: &Encode<'_>, write: impl FnOnce(&[Header<'_>]) -> T) -> T {
+    let scratch = properties::binary(message.properties);
+    let identity = message.qos2.map(|id| id.to_header());
     let author = message.user.filter(|_| message.retain);
     let author_id = author.and_then(|author| Some(author.id?.0.to_be_bytes()));
     let user = &message.properties.user;
@@ -71,7 +91,7 @@ pub(crate) fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
         .iter()
         .map(|(name, _)| properties::user_header(name))
         .collect();
-    let mut headers: Vec<(&[u8], Option<&[u8]>)> = Vec::with_capacity(user.len() + 4);
+    let mut headers = SmallVec::<[Header<'_>; HEADERS_INLINE]>::new();
     if let Some((name, value)) = message.key.header {
         headers.push((name.as_bytes(), Some(value.as_bytes())));
     }
@@ -99,10 +119,7 @@ pub(crate) fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
         };
         headers.push((name, Some(value.as_bytes())));
     }
-    let key = message.key.text().map(str::as_bytes);
-    let record = EncodedRecord::new(key, Some(message.payload), headers);
-    let retain = if message.retain { RETAIN_BIT } else { 0 };
-    (record, (message.qos as u8) << QOS_SHIFT | retain)
+    write(&headers)
 }
 
 /// Whether a record that was encoded with these attributes is to be retained.

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     caller::Caller,
     mqtt::{
-        Delivery, Disconnect, Publish, PublishError, QoS, SessionEvent, SubscribeFilter,
+        Delivery, Disconnect, Follower, Publish, PublishError, QoS, SessionEvent, SubscribeFilter,
         delivery::{Origin, OwnFilters},
         hub::Hub,
         limits::APPLY_WAIT,
@@ -125,7 +125,20 @@ impl Session {
         &self,
         publish: Publish,
     ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
-        self.publish_inner(publish)
+        self.publish_inner(publish, std::iter::empty())
+    }
+
+    /// As [`Session::publish`], and takes the leading `followers` that can be stored in the same append.
+    /// [`PublishTicket::count`] tells how many publishes that makes.
+    ///
+    /// # Errors
+    /// Those of `first`. No follower is taken then.
+    pub fn publish_burst<'a>(
+        &self,
+        first: Publish,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
+        self.publish_inner(first, followers)
     }
 
     /// PUBREL: the packet id is free, durably, when it returns, and PUBCOMP may be sent. Whether it

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     coordinator::KeyValue,
     mqtt::{
-        Publish, PublishError, QoS, Rejection,
+        Follower, Publish, PublishError, QoS, Rejection,
         hub::Hub,
         limits::QOS2_UNANSWERED_MAX,
         mapping::{Encode, encode},
@@ -82,9 +82,10 @@ pub(crate) fn append_error(error: &AppendError) -> PublishError {
 
 impl Session {
     /// This future is allocated and copied for every PUBLISH, so all but the common path is boxed.
-    pub(super) async fn publish_inner(
+    pub(super) async fn publish_inner<'a>(
         &self,
         mut publish: Publish,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
     ) -> Result<PublishTicket, PublishError> {
         let qos = publish.qos;
         self.hub.metrics.received[qos as usize].inc();
@@ -126,15 +127,16 @@ impl Session {
             _ => None,
         };
         let prepared = self.prepare(&mut publish, &destination, begun).await;
-        let (append, candidate) = prepared.inspect_err(|_| {
+        let (mut append, candidate) = prepared.inspect_err(|_| {
             // Refused for good: it must not keep its packet id.
             if let Some(turn) = begun.filter(|turn| turn.is_first) {
                 self.forget(publish.packet_id, turn.sequence);
             }
         })?;
-        if destination.is_overflow() {
-            self.hub.metrics.overflow.inc();
-        }
+        let count = match forwarded {
+            None => self.extend(&mut append, (&publish, &destination), followers),
+            Some(_) => 1,
+        };
         let ticket = match begun {
             Some(turn) => {
                 let stored = Stored {
@@ -150,13 +152,14 @@ impl Session {
                 Ok(enqueued) => enqueued.into_ticket(None),
                 // A full queue is waited for, so the partition is down.
                 Err(error) if qos == QoS::AtMostOnce => {
-                    self.hub.report_shed(self.client_id(), &error);
+                    self.hub.report_shed(self.client_id(), count, &error);
                     Ticket::Nothing
                 }
                 Err(error) => return Err(error),
             },
         };
-        Ok(PublishTicket::new(ticket, qos, forwarded, &self.appends))
+        self.count_taken(qos, &destination, count);
+        Ok(PublishTicket::new(ticket, qos, forwarded, &self.appends).of_burst(count))
     }
 
     /// Rejects a publish that is not authorized. A repeat of QoS 2 may be of one that was: if that is

@@ -12,6 +12,7 @@
 mod acquire;
 mod admission;
 mod attach;
+mod burst;
 mod changes;
 mod checkpoint;
 pub(crate) mod describe;

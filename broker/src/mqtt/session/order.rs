@@ -73,7 +73,7 @@ impl Appends {
         for ((_, qos), ticket) in unconfirmed {
             // The client sends QoS 1 and 2 again; they only must not be stored later.
             if let (Err(error), QoS::AtMostOnce) = (ticket.await, qos) {
-                hub.report_shed(client_id, &error);
+                hub.report_shed(client_id, 1, &error);
             }
         }
     }

@@ -22,6 +22,7 @@ use crate::{
 #[must_use = "a publish may fail, and only its ticket reports the failure"]
 pub struct PublishTicket {
     ticket: Ticket,
+    count: usize,
     /// Of a forwarded publish: who waits for it if this is dropped, and its queue.
     forwarded: Option<(Arc<Appends>, (PartitionId, QoS))>,
 }
@@ -69,6 +70,7 @@ impl PublishTicket {
     ) -> Self {
         let mut new = Self {
             ticket,
+            count: 1,
             forwarded: forwarded.map(|id| (appends.clone(), (id, qos))),
         };
         // The last one of a queue is parked, and its place is taken by the one that was: so the loss
@@ -86,6 +88,16 @@ impl PublishTicket {
     /// and none for a repeat of what was stored before.
     pub fn is_appended(&self) -> bool {
         !matches!(self.ticket, Ticket::Nothing)
+    }
+
+    pub(super) fn of_burst(mut self, count: usize) -> Self {
+        self.count = count;
+        self
+    }
+
+    /// How many publishes it stands for: one, and the followers that were taken with it.
+    pub fn count(&self) -> usize {
+        self.count
     }
 
     /// Returns the ticket that it displaces, if it is parked.

@@ -1,6 +1,7 @@
 //! The MQTT side over a real log, without a protocol.
 
 mod broken;
+mod bursts;
 mod cluster;
 mod counts;
 mod dictionary;

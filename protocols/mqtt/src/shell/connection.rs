@@ -72,6 +72,8 @@ pub(crate) struct Shell<'s> {
     guard: Option<Box<Guard>>,
     takeover: Takeover,
     end: Option<End>,
+    /// The end that a packet behind the burst has caused.
+    end_after_burst: Option<Box<End>>,
     /// The error behind `end`, for the log.
     cause: Option<Box<str>>,
 }
@@ -119,6 +121,7 @@ impl<'s> Shell<'s> {
             aliases: Aliases::up_to(start.topic_alias_maximum.min(mqtt.outgoing_aliases_max)),
             // A client that takes no CONNACK takes nothing.
             end: start.output.is_idle().then_some(End::Lost),
+            end_after_burst: None,
             cause: None,
             output: start.output,
             reply_limit: OUTPUT_BYTES_MAX,
@@ -404,6 +407,8 @@ impl<'s> Shell<'s> {
     fn event(&mut self, event: SessionEvent) {
         match event {
             SessionEvent::Deliveries(deliveries) => {
+                self.effects.reserve(deliveries.len());
+                self.outbound.reserve(deliveries.len());
                 for delivery in deliveries {
                     let message = Deliverable {
                         qos: convert::qos_down(delivery.qos),

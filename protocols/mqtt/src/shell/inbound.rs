@@ -1,13 +1,17 @@
 //! From the client to the broker: what was started, in order, and what is waited for.
 //!
-//! One *step* at a time takes its place with the broker: a PUBLISH, a SUBSCRIBE or an UNSUBSCRIBE;
+//! One *step* at a time takes its place with the broker: publishes, a SUBSCRIBE or an UNSUBSCRIBE;
 //! nothing is decoded behind it until it has. A PUBLISH then leaves a ticket, and many tickets are
 //! open at once. Releases (PUBREL) need no order among the rest, and are made durable side by side.
+//!
+//! Publishes that were read together are decoded first and queued as a `burst`. Each step takes as many of
+//! them as the broker stores in one append.
 //!
 //! What the broker cannot take now is held back in its place: nothing behind it is read, and
 //! nothing of this client is stored before it. `retry` does that for a PUBLISH that fails after it
 //! has taken its place, as one does that finds the disk full.
 
+mod burst;
 mod retry;
 
 use std::{
@@ -24,6 +28,7 @@ use crate::{
     codec::{PacketId, Subscribe, Unsubscribe},
     machine::InboundPublish,
 };
+use burst::Burst;
 use retry::RetryState;
 pub(crate) use retry::{Status, Ticket};
 
@@ -41,10 +46,7 @@ const UNANSWERED_BYTES_MAX: usize = 8 << 20;
 
 /// What takes its place now.
 pub(crate) enum Step<'s> {
-    Publish {
-        began: Duration,
-        future: BoxFuture<'s, Enqueued>,
-    },
+    Publish(BoxFuture<'s, (Burst, Result<PublishTicket, PublishError>)>),
     Subscribe(BoxFuture<'s, Stepped>),
     Unsubscribe {
         packet_id: PacketId,
@@ -54,11 +56,8 @@ pub(crate) enum Step<'s> {
 
 /// A step that has taken its place, or could not.
 pub(crate) enum Stepped {
-    Published {
-        publish: Box<InboundPublish>,
-        began: Duration,
-        result: Result<PublishTicket, PublishError>,
-    },
+    /// Of the publishes at the front of the burst, which [`Inbound::pop_publish`] must remove.
+    Published(Result<PublishTicket, PublishError>),
     Subscribed(
         Box<Subscribe>,
         Result<Vec<Result<broker::QoS, u8>>, PublishError>,
@@ -66,16 +65,14 @@ pub(crate) enum Stepped {
     Unsubscribed(PacketId, Result<Vec<bool>, PublishError>),
 }
 
-/// A PUBLISH, and whether it has its place. It is kept until it may be answered: it may have to take
-/// its place again.
-type Enqueued = (Box<InboundPublish>, Result<PublishTicket, PublishError>);
-
 type Release<'s> = (PacketId, BoxFuture<'s, Result<bool, PublishError>>);
 
 /// Everything from the client that the broker has not answered.
 #[derive(Default)]
 pub(crate) struct Inbound<'s> {
     step: Option<Step<'s>>,
+    /// Empty while a step has it.
+    burst: Burst,
     tickets: VecDeque<Ticket<'s>>,
     ticket_bytes: usize,
     retry_state: RetryState,
@@ -88,6 +85,7 @@ impl<'s> Inbound<'s> {
     /// Whether the next packet may be decoded.
     pub(crate) fn is_open(&self) -> bool {
         self.step.is_none()
+            && self.burst.is_empty()
             && self.releases.len() < RELEASES_MAX
             && self.retry_state == RetryState::Flowing
     }
@@ -104,21 +102,36 @@ impl<'s> Inbound<'s> {
 
     /// Whether nothing waits for the broker.
     pub(crate) fn is_idle(&self) -> bool {
-        self.step.is_none() && self.tickets.is_empty() && self.releases.is_empty()
+        self.step.is_none()
+            && self.burst.is_empty()
+            && self.tickets.is_empty()
+            && self.releases.is_empty()
     }
 
-    pub(crate) fn publish(
-        &mut self,
-        session: &'s Session,
-        env: &'s Env,
-        publish: InboundPublish,
-        now: Duration,
-    ) {
+    /// Queues a PUBLISH that was decoded at `now`.
+    pub(crate) fn publish(&mut self, publish: InboundPublish, now: Duration) {
         debug_assert!(self.step.is_none());
-        self.step = Some(Step::Publish {
-            began: now,
-            future: Box::pin(enqueue(session, env, Box::new(publish))),
-        });
+        self.burst.push(publish, now);
+    }
+
+    /// Whether the packet that begins with `first_byte` may be decoded into the burst.
+    pub(crate) fn burst_takes(&self, first_byte: u8) -> bool {
+        self.burst.takes(first_byte)
+    }
+
+    /// Starts the step of the burst, unless an earlier publish has to be retried first.
+    pub(crate) fn start_burst(&mut self, session: &'s Session, env: &'s Env) -> bool {
+        let starts = !self.burst.is_empty() && self.retry_state == RetryState::Flowing;
+        if starts {
+            let burst = std::mem::take(&mut self.burst);
+            self.step = Some(Step::Publish(Box::pin(burst.enqueue(session, env))));
+        }
+        starts
+    }
+
+    /// Removes the first PUBLISH of the burst, and tells when it was decoded.
+    pub(crate) fn pop_publish(&mut self) -> Option<(InboundPublish, Duration)> {
+        self.burst.pop()
     }
 
     pub(crate) fn subscribe(
@@ -159,6 +172,7 @@ impl<'s> Inbound<'s> {
     }
 
     pub(crate) fn wait_for(&mut self, ticket: Ticket<'s>) {
+        self.tickets.reserve(self.burst.len() + 1);
         self.ticket_bytes += ticket.bytes();
         self.tickets.push_back(ticket);
     }
@@ -180,14 +194,10 @@ impl<'s> Inbound<'s> {
     /// The step, if it is done.
     pub(crate) fn poll_step(&mut self, task: &mut TaskContext<'_>) -> Option<Stepped> {
         let done = match self.step.as_mut()? {
-            Step::Publish { began, future } => {
-                let enqueued = future.as_mut().poll(task);
-                enqueued.map(|(publish, result)| Stepped::Published {
-                    publish,
-                    began: *began,
-                    result,
-                })
-            }
+            Step::Publish(future) => future.as_mut().poll(task).map(|(burst, result)| {
+                self.burst = burst;
+                Stepped::Published(result)
+            }),
             Step::Subscribe(future) => future.as_mut().poll(task),
             Step::Unsubscribe { packet_id, future } => future
                 .as_mut()
@@ -224,30 +234,11 @@ impl<'s> Inbound<'s> {
         if self.tickets.is_empty() {
             self.tickets = VecDeque::new();
         }
+        if self.burst.is_empty() {
+            self.burst = Burst::default();
+        }
         if self.releases.is_empty() {
             self.releases = Vec::new();
-        }
-    }
-}
-
-/// Takes the place of a PUBLISH. For one of QoS 0 what may pass is waited for; others are tried again when it
-/// is known what became of those before them ([`Inbound::hold_back`]).
-async fn enqueue(session: &Session, env: &Env, publish: Box<InboundPublish>) -> Enqueued {
-    let mut attempts = if publish.receipt.is_none() {
-        1
-    } else {
-        ATTEMPTS_MAX
-    };
-    loop {
-        match session.publish(upward(&publish)).await {
-            Err(PublishError::Transient(why)) if attempts < ATTEMPTS_MAX => {
-                if attempts == 1 {
-                    tracing::debug!(why, "failed to store PUBLISH; retrying");
-                }
-                attempts += 1;
-                env.sleep(ATTEMPT_PAUSE).await;
-            }
-            result => return (publish, result),
         }
     }
 }

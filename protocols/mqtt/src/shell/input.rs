@@ -66,9 +66,14 @@ impl Input {
         }
     }
 
+    /// The first byte of the next packet.
+    pub(crate) fn first_byte(&self) -> Option<u8> {
+        self.buffer.first().copied()
+    }
+
     /// The type of the next packet, once its first byte is there.
     pub(crate) fn next_type(&self) -> Option<PacketType> {
-        PacketType::from_bits(self.buffer.first()? >> 4)
+        PacketType::from_bits(self.first_byte()? >> 4)
     }
 
     /// Whether [`Self::frame`] has something to say: a whole packet, or an error.

@@ -43,6 +43,11 @@ pub(crate) struct Outbound<'s> {
 // === impl Outbound ===
 
 impl<'s> Outbound<'s> {
+    /// Makes room for `count` more messages.
+    pub(crate) fn reserve(&mut self, count: usize) {
+        self.unannounced.reserve(count);
+    }
+
     pub(crate) fn deliver(&mut self, message: SendPublish<Delivery>) {
         self.unannounced.push_back(message);
     }
@@ -86,7 +91,7 @@ impl<'s> Outbound<'s> {
         let unknown = self.unannounced.iter().any(must_be_announced);
         if !has_news && !unknown {
             let moved = !self.unannounced.is_empty();
-            self.ready.append(&mut self.unannounced);
+            append(&mut self.ready, &mut self.unannounced);
             return moved;
         }
         let completed = std::mem::take(&mut self.completed);
@@ -108,7 +113,7 @@ impl<'s> Outbound<'s> {
         self.round = None;
         self.round_has_messages = false;
         Some(result.map(|mut round| {
-            self.ready.append(&mut round.messages);
+            append(&mut self.ready, &mut round.messages);
             round.received
         }))
     }
@@ -134,6 +139,14 @@ impl<'s> Outbound<'s> {
     }
 }
 
+/// Moves `more` behind `messages`, without a copy if that is empty.
+fn append(messages: &mut Messages, more: &mut Messages) {
+    match messages.is_empty() {
+        true => std::mem::swap(messages, more),
+        false => messages.append(more),
+    }
+}
+
 /// Not QoS 0, and not what the broker itself has named.
 fn must_be_announced(message: &SendPublish<Delivery>) -> bool {
     message.packet_id.is_some() && !message.resumed
@@ -152,11 +165,9 @@ async fn tell(
         let ids = received.iter().map(|id| id.get()).collect();
         session.received(ids).await?;
     }
-    let sent: Vec<_> = messages
-        .iter()
-        .filter(|message| !message.resumed)
-        .filter_map(|message| Some((message.packet_id?.get(), message.delivery.clone())))
-        .collect();
+    let mut sent = Vec::with_capacity(messages.len());
+    let new = messages.iter().filter(|message| !message.resumed);
+    sent.extend(new.filter_map(|it| Some((it.packet_id?.get(), it.delivery.clone()))));
     if !sent.is_empty() {
         session.sent(sent).await?;
     }

@@ -48,12 +48,13 @@ impl Unacked {
         let Some(tickets) = &mut self.0 else { return };
         let mut task = TaskContext::from_waker(Waker::noop());
         let mut is_done = |ticket: &mut PublishTicket| {
+            let count = ticket.count();
             // Outside the task's budget, which is for the socket.
             let mut ticket = tokio::task::unconstrained(ticket);
             let Poll::Ready(result) = Pin::new(&mut ticket).poll(&mut task) else {
                 return false;
             };
-            report(context, client_id, result);
+            report(context, client_id, count, result);
             true
         };
         while tickets.queue.front_mut().is_some_and(&mut is_done) {
@@ -73,7 +74,7 @@ impl Unacked {
         let Some(tickets) = self.0 else { return };
         let all = async {
             for ticket in tickets.queue {
-                report(context, client_id, ticket.await);
+                report(context, client_id, ticket.count(), ticket.await);
             }
         };
         // What takes longer is held up, not lost.
@@ -81,8 +82,8 @@ impl Unacked {
     }
 }
 
-fn report(context: &Context, client_id: &str, result: Result<(), PublishError>) {
+fn report(context: &Context, client_id: &str, count: usize, result: Result<(), PublishError>) {
     if let Err(error) = result {
-        context.broker.mqtt().report_shed(client_id, &error);
+        context.broker.mqtt().report_shed(client_id, count, &error);
     }
 }

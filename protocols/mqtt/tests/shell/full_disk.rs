@@ -98,6 +98,16 @@ fn shed(world: &World) -> f64 {
 
 #[tokio::test]
 async fn what_finds_the_disk_full_is_stored_in_order_when_there_is_space() {
+    stored_in_order_after_a_full_disk([2, 4, 2, 4, 2]).await;
+}
+
+#[tokio::test]
+async fn a_burst_that_finds_the_disk_full_is_stored_in_order_when_there_is_space() {
+    stored_in_order_after_a_full_disk([2; 5]).await;
+}
+
+/// `flags`: those of five publishes that are sent together.
+async fn stored_in_order_after_a_full_disk(flags: [u8; 5]) {
     let disk = Arc::new(Disk::default());
     let world = World::on(disk.clone(), 1, |_| {}).await;
     let mut other = world.dial().enter(4, "other").await;
@@ -108,7 +118,7 @@ async fn what_finds_the_disk_full_is_stored_in_order_when_there_is_space() {
     let mut reader = world.dial().enter(4, "reader").await;
     reader.subscribe(4, "full/#", 0).await;
     let mut bytes = Vec::new();
-    for (id, flags) in [(2, 2), (3, 4), (4, 2), (5, 4), (6, 2)] {
+    for (id, flags) in (2..).zip(flags) {
         bytes.extend_from_slice(&publish(5, flags, "full/a", (id, &[id as u8])));
     }
     sender.send(&bytes).await;
@@ -116,7 +126,8 @@ async fn what_finds_the_disk_full_is_stored_in_order_when_there_is_space() {
         world.env.sleep(Duration::from_millis(20)).await;
     }
     disk.is_full.store(false, Ordering::SeqCst);
-    for (first, id) in [(0x40, 2), (0x50, 3), (0x40, 4), (0x50, 5), (0x40, 6)] {
+    for (id, flags) in (2..).zip(flags) {
+        let first = if flags == 2 { 0x40 } else { 0x50 };
         assert_eq!(sender.packet().await, (first, vec![0, id]));
     }
     for id in 2..=6 {
@@ -138,8 +149,9 @@ async fn qos_0_that_finds_the_disk_full_is_counted() {
     assert_eq!(sender.packet().await, (0x40, vec![0, 1]));
     fill(&world, &disk, &mut sender).await;
     let before = shed(&world);
-    sender.send(&publish(4, 0, "full/a", (0, b"lost"))).await;
-    while shed(&world) <= before {
+    let lost = publish(4, 0, "full/a", (0, b"lost"));
+    sender.send(&lost.repeat(20)).await;
+    while shed(&world) < before + 20.0 {
         sender.ping().await;
         world.env.sleep(Duration::from_millis(20)).await;
     }

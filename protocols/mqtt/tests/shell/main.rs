@@ -7,6 +7,7 @@
 )]
 
 mod buffered;
+mod bursts;
 mod client;
 mod connecting;
 mod ending;

@@ -8,11 +8,15 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_record::{
-    EncodedRecord, Marker, Offset, ProducerEpoch, ProducerId, SegmentId, TimestampMs,
+    EncodedRecord, EncodedRecords, Marker, Offset, ProducerEpoch, ProducerId, SegmentId,
+    TimestampMs,
 };
 use tokio::sync::oneshot;
 
 use crate::error::AppendError;
+
+/// The most bytes of the records of an [`Append::Burst`]: four reads of a connection.
+pub const BURST_BYTES_MAX: usize = 64 << 10;
 
 /// One append.
 #[derive(Debug)]
@@ -37,6 +41,18 @@ pub enum Append {
         timestamp: TimestampMs,
         /// Its QoS 2 identity: a sequence that was seen is not appended again.
         qos2: Option<Qos2Id>,
+        /// When the ticket completes.
+        ack: Ack,
+    },
+    /// As [`Append::Record`] without a QoS 2 identity, for records that a client sent together. They
+    /// get consecutive offsets in one batch, and are stored or fail together.
+    Burst {
+        /// At least one, of at most [`BURST_BYTES_MAX`] bytes in total.
+        records: EncodedRecords,
+        /// The attributes byte of each.
+        attributes: u8,
+        /// The timestamp of each.
+        timestamp: TimestampMs,
         /// When the ticket completes.
         ack: Ack,
     },

@@ -3,7 +3,7 @@
 //!
 //! It takes everything that waits, stages it by partition, makes one vectored write per segment,
 //! publishes, and completes who waits. Syncs run beside it, except that for a waiter who is
-//! alone. There is no linger timer: batches come from load.
+//! alone. Writes never wait for more appends: batches come from load.
 
 pub(crate) mod acks;
 pub(crate) mod inbox;
@@ -43,7 +43,7 @@ use crate::{
     },
 };
 
-use rounds::{Completion, Rounds};
+use rounds::{Completion, Linger, Rounds};
 
 /// How many messages are taken out of the inbox at once.
 const DRAIN_MESSAGES_MAX: usize = 4096;
@@ -69,6 +69,7 @@ pub(crate) struct Core {
     pub(crate) checkpoint: Arc<Checkpoint>,
     /// Once it is made.
     pub(crate) journal: Option<Journal>,
+    pub(crate) linger: Linger,
     /// A partition would use it.
     pub(crate) journal_wanted: bool,
     /// Bytes of batches that partitions keep for it.
@@ -129,6 +130,7 @@ impl Core {
         let space = SpaceGuard::new(alarm);
         let cache = ShardCache::new(options.tail_cache_bytes / options.shards);
         let points = Points::new(&options);
+        let linger = Linger::new(options.journal_linger);
         let (now, wall_ms) = (env.now(), env.wall_ms());
         Self {
             env,
@@ -143,6 +145,7 @@ impl Core {
             points,
             checkpoint,
             journal: None,
+            linger,
             journal_wanted: false,
             kept_bytes: 0,
             held_bytes: 0,
@@ -191,9 +194,18 @@ impl Core {
         self.wall_ms = self.env.wall_ms();
     }
 
+    /// Whether the journal is free for a round.
+    fn awaits_journal_round(&self) -> bool {
+        let is_idle = self.journal.as_ref().is_some_and(|it| !it.is_writing());
+        is_idle && !self.health.has_failed()
+    }
+
     fn next_deadline(&self) -> Option<Duration> {
         let deadlines = [
             self.syncs.next_deadline(),
+            self.linger
+                .deadline()
+                .filter(|_| self.awaits_journal_round()),
             self.checkpoint_due,
             self.space.next_look(),
         ];

@@ -126,7 +126,6 @@ pub(crate) fn start(env: &Env, jobs: Vec<SyncJob>) -> Round {
     while jobs.peek().is_some() {
         let part: Vec<SyncJob> = jobs.by_ref().take(per_thread).collect();
         let (sender, receiver) = oneshot::channel();
-        // The pool of the shard's own thread.
         env.tasks.blocking(
             "log-sync",
             Box::new(move || {

@@ -1,6 +1,6 @@
 //! What the broker has answered to a client's packets. Each rejection is counted and logged here.
 
-use mainstem_broker::{PublishError, Rejection};
+use mainstem_broker::{PublishError, PublishTicket, Rejection};
 
 use super::{Shell, convert};
 use crate::{
@@ -17,47 +17,8 @@ use crate::{
 impl Shell<'_> {
     pub(super) fn stepped(&mut self, stepped: Stepped) {
         match stepped {
-            Stepped::Published {
-                publish,
-                began,
-                result,
-            } => match (publish.receipt, result) {
-                (Some(receipt), Ok(ticket)) => self.inbound.wait_for(Ticket {
-                    receipt,
-                    publish,
-                    began,
-                    is_appended: ticket.is_appended(),
-                    status: Status::Pending(ticket),
-                }),
-                (Some(receipt), Err(error @ PublishError::Transient(_))) => {
-                    self.inbound.hold_back(Ticket {
-                        receipt,
-                        publish,
-                        began,
-                        is_appended: true,
-                        status: Status::Done(Err(error)),
-                    });
-                }
-                (Some(receipt), Err(PublishError::Rejected(rejection))) => {
-                    self.rejected(rejection, Some(&publish));
-                    let rejected = Err(rejection_code(rejection));
-                    self.machine.published(receipt, rejected, &mut self.effects);
-                    self.carry_out();
-                }
-                (None, Ok(ticket)) => {
-                    self.observe(&publish, began, ticket.is_appended());
-                    self.unacked.check(self.context, self.session.client_id());
-                    self.unacked.push(ticket);
-                }
-                (None, Err(PublishError::Rejected(rejection))) => {
-                    self.rejected(rejection, Some(&publish));
-                }
-                (None, Err(error @ PublishError::Transient(_))) => {
-                    let mqtt = self.context.broker.mqtt();
-                    mqtt.report_shed(self.session.client_id(), &error);
-                }
-                (_, Err(error)) => self.failed(&error),
-            },
+            Stepped::Published(Ok(ticket)) => self.enqueued(ticket),
+            Stepped::Published(Err(error)) => self.not_enqueued(error),
             Stepped::Subscribed(subscribe, Ok(granted)) => {
                 self.rejected_filters(&subscribe, &granted);
                 self.suback(subscribe.packet_id, &granted);
@@ -69,10 +30,68 @@ impl Shell<'_> {
         }
     }
 
+    /// The publishes of `ticket` have their place.
+    fn enqueued(&mut self, ticket: PublishTicket) {
+        let (count, is_appended) = (ticket.count(), ticket.is_appended());
+        let mut ticket = Some(ticket);
+        let mut now = None;
+        for _ in 0..count {
+            let Some((publish, began)) = self.inbound.pop_publish() else {
+                break;
+            };
+            let Some(receipt) = publish.receipt else {
+                let now = *now.get_or_insert_with(|| self.context.env.now());
+                self.observe(&publish, now.saturating_sub(began), is_appended);
+                continue;
+            };
+            self.inbound.wait_for(Ticket {
+                receipt,
+                publish,
+                began,
+                is_appended,
+                status: ticket.take().map_or(Status::Following, Status::Pending),
+            });
+        }
+        if let Some(ticket) = ticket {
+            self.unacked.check(self.context, self.session.client_id());
+            self.unacked.push(ticket);
+        }
+    }
+
+    /// The first publish of the burst got no place.
+    fn not_enqueued(&mut self, error: PublishError) {
+        let Some((publish, began)) = self.inbound.pop_publish() else {
+            return;
+        };
+        match (publish.receipt, error) {
+            (Some(receipt), error @ PublishError::Transient(_)) => self.inbound.hold_back(Ticket {
+                receipt,
+                publish,
+                began,
+                is_appended: true,
+                status: Status::Done(Err(error)),
+            }),
+            (None, error @ PublishError::Transient(_)) => {
+                let mqtt = self.context.broker.mqtt();
+                mqtt.report_shed(self.session.client_id(), 1, &error);
+            }
+            (receipt, PublishError::Rejected(rejection)) => {
+                self.rejected(rejection, Some(&publish));
+                if let Some(receipt) = receipt {
+                    let rejected = Err(rejection_code(rejection));
+                    self.machine.published(receipt, rejected, &mut self.effects);
+                    self.carry_out();
+                }
+            }
+            (_, error) => self.failed(&error),
+        }
+    }
+
     pub(super) fn ticket(&mut self, ticket: &Ticket<'_>, result: Result<(), PublishError>) {
         let outcome = match result {
             Ok(()) => {
-                self.observe(&ticket.publish, ticket.began, ticket.is_appended);
+                let elapsed = self.deadlines.now.saturating_sub(ticket.began);
+                self.observe(&ticket.publish, elapsed, ticket.is_appended);
                 Ok(())
             }
             Err(PublishError::Rejected(rejection)) => {
@@ -86,8 +105,7 @@ impl Shell<'_> {
         self.carry_out();
     }
 
-    fn observe(&self, publish: &InboundPublish, began: std::time::Duration, is_appended: bool) {
-        let elapsed = self.context.env.now().saturating_sub(began);
+    fn observe(&self, publish: &InboundPublish, elapsed: std::time::Duration, is_appended: bool) {
         let metrics = &self.context.metrics;
         metrics.published(convert::qos_up(publish.qos), elapsed);
         if is_appended {

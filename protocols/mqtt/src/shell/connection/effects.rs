@@ -33,11 +33,7 @@ impl Shell<'_> {
 
     fn effect(&mut self, effect: Effect<Delivery>) {
         match effect {
-            Effect::Publish(publish) => {
-                let now = self.deadlines.now;
-                self.inbound
-                    .publish(self.session, &self.context.env, publish, now);
-            }
+            Effect::Publish(publish) => self.inbound.publish(publish, self.deadlines.now),
             Effect::Release(id) => self.inbound.release(self.session, id),
             Effect::Subscribe(subscribe) => {
                 self.inbound
@@ -124,9 +120,9 @@ impl Shell<'_> {
     }
 
     pub(super) fn write(&mut self, message: &SendPublish<Delivery>) {
-        let now_ms = self.context.env.wall_ms();
+        let env = &self.context.env;
         let aliases = self.aliases.as_deref_mut();
-        match deliver::write(message, &self.peer, aliases, now_ms, &mut self.output) {
+        match deliver::write(message, &self.peer, aliases, env, &mut self.output) {
             Ok(()) => {
                 self.reply_limit = self.output.len() + OUTPUT_BYTES_MAX;
                 let metrics = &self.context.metrics;

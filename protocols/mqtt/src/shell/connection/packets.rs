@@ -23,9 +23,12 @@ impl Shell<'_> {
     /// that would exceed it, so a client within its limits is heard; and a client that writes before
     /// it reads is heard while messages wait for it.
     pub(super) fn takes_input(&self) -> bool {
+        self.inbound.is_open() && self.may_decode()
+    }
+
+    fn may_decode(&self) -> bool {
         let has_window = self.machine.wants_publish() && self.inbound.has_room();
         self.may_answer()
-            && self.inbound.is_open()
             && (has_window || !self.input.starts_with_acknowledged_publish())
             && !self.is_throttled()
     }
@@ -45,33 +48,62 @@ impl Shell<'_> {
     /// Decodes what was read until something must be waited for.
     pub(super) fn poll_input(&mut self, task: &mut TaskContext<'_>) -> bool {
         let mut progress = false;
-        let now = self.deadlines.now;
-        let mut messages = Tally::new(Rate::MqttMessages);
-        let mut bytes = Tally::new(Rate::ProducedBytes);
+        let mut tallies = [Rate::MqttMessages, Rate::ProducedBytes].map(Tally::new);
         loop {
             if let Some(stepped) = self.inbound.poll_step(task) {
                 progress = true;
                 self.stepped(stepped);
             }
-            if !self.takes_input() {
+            let env = &self.context.env;
+            if self.end.is_none() && self.inbound.start_burst(self.session, env) {
+                continue;
+            }
+            if self.inbound.is_open()
+                && let Some(end) = self.end_after_burst.take()
+            {
+                self.end(*end);
+            }
+            if !self.takes_input() || !self.decode(&mut tallies) {
                 break;
             }
-            match self.input.frame(self.context.packet_bytes_max) {
-                Ok(Some(frame)) => {
-                    if frame.packet_type() == Some(PacketType::Publish) {
-                        self.throttle.count(&mut messages, 1, now);
-                        self.throttle.count(&mut bytes, frame.body.len(), now);
-                    }
-                    self.packet(frame);
-                    progress = true;
+            progress = true;
+            self.decode_followers(&mut tallies);
+        }
+        for tally in &mut tallies {
+            self.throttle.settle(tally, self.deadlines.now);
+        }
+        progress
+    }
+
+    /// Decodes the next packet, and counts a PUBLISH and its bytes. Returns `false` if none is complete.
+    fn decode(&mut self, [messages, bytes]: &mut [Tally; 2]) -> bool {
+        match self.input.frame(self.context.packet_bytes_max) {
+            Ok(Some(frame)) => {
+                if frame.packet_type() == Some(PacketType::Publish) {
+                    let now = self.deadlines.now;
+                    self.throttle.count(messages, 1, now);
+                    self.throttle.count(bytes, frame.body.len(), now);
                 }
-                Ok(None) => break,
-                Err(error) => self.end(End::Protocol(error)),
+                self.packet(frame);
+            }
+            Ok(None) => return false,
+            Err(error) => self.end(End::Protocol(error)),
+        }
+        true
+    }
+
+    /// Decodes the publishes that can join the burst. A bad one ends the connection only when those before it
+    /// have their place.
+    fn decode_followers(&mut self, tallies: &mut [Tally; 2]) {
+        while (self.input.first_byte()).is_some_and(|first| self.inbound.burst_takes(first))
+            && self.may_decode()
+            && self.decode(tallies)
+        {
+            if let Some(end) = self.end.take() {
+                self.end_after_burst = Some(Box::new(end));
+                return;
             }
         }
-        self.throttle.settle(&mut messages, now);
-        self.throttle.settle(&mut bytes, now);
-        progress
     }
 
     fn packet(&mut self, frame: Frame) {

@@ -30,7 +30,7 @@ use crate::machine::{InboundPublish, Receipt};
 /// A PUBLISH that waits for the broker's result.
 pub(crate) struct Ticket<'s> {
     pub(crate) receipt: Receipt,
-    pub(crate) publish: Box<InboundPublish>,
+    pub(crate) publish: InboundPublish,
     pub(crate) began: Duration,
     /// Whether a record of it is appended; not for what was stored before.
     pub(crate) is_appended: bool,
@@ -41,6 +41,8 @@ pub(crate) struct Ticket<'s> {
 pub(crate) enum Status<'s> {
     /// Nothing yet.
     Pending(PublishTicket),
+    /// That of the ticket before it, with which it was appended.
+    Following,
     /// This, while older ones were not answered.
     Done(Result<(), PublishError>),
     /// It is stored again, or held back.
@@ -83,13 +85,12 @@ impl<'s> Inbound<'s> {
             };
             match self.retry_state {
                 RetryState::Flowing => {
-                    let result = oldest.status.poll(task)?;
+                    let result = self.poll_status(0, task)?;
                     if let Err(PublishError::Transient(why)) = &result {
                         tracing::debug!(
                             why,
                             "failed to store PUBLISH; pausing reads from the client"
                         );
-                        oldest.status = Status::Done(result);
                         self.retry_state = RetryState::Failing;
                         continue;
                     }
@@ -121,17 +122,29 @@ impl<'s> Inbound<'s> {
         }
     }
 
+    /// The result of a ticket, which is kept as its status and as that of its followers.
+    fn poll_status(
+        &mut self,
+        index: usize,
+        task: &mut TaskContext<'_>,
+    ) -> Option<Result<(), PublishError>> {
+        let status = &mut self.tickets.get_mut(index)?.status;
+        let result = status.poll(task)?;
+        if !matches!(status, Status::Done(_)) {
+            *status = Status::Done(result.clone());
+            let behind = self.tickets.range_mut(index + 1..);
+            for follower in behind.take_while(|it| matches!(it.status, Status::Following)) {
+                follower.status = Status::Done(result.clone());
+            }
+        }
+        Some(result)
+    }
+
     /// Waits for all that is under way, so that nothing can come between what is stored again.
     fn settle(&mut self, task: &mut TaskContext<'_>) -> Option<()> {
         let mut is_settled = self.step.is_none();
-        for ticket in &mut self.tickets {
-            if matches!(ticket.status, Status::Done(_)) {
-                continue;
-            }
-            match ticket.status.poll(task) {
-                Some(result) => ticket.status = Status::Done(result),
-                None => is_settled = false,
-            }
+        for index in 0..self.tickets.len() {
+            is_settled &= self.poll_status(index, task).is_some();
         }
         if !is_settled {
             return None;
@@ -174,6 +187,7 @@ impl Status<'_> {
     fn poll(&mut self, task: &mut TaskContext<'_>) -> Option<Result<(), PublishError>> {
         let poll = match self {
             Self::Pending(ticket) => Pin::new(ticket).poll(task),
+            Self::Following => Poll::Pending,
             Self::Done(result) => Poll::Ready(result.clone()),
             Self::Retrying(future) => future.as_mut().poll(task),
         };
@@ -212,7 +226,7 @@ fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Outcome)>) -> bool {
 async fn retry_publish(
     session: &Session,
     env: Env,
-    publish: Box<InboundPublish>,
+    publish: InboundPublish,
     is_first: bool,
 ) -> Result<(), PublishError> {
     let mut attempts = 1;

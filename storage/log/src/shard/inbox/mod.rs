@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use mainstem_env::Env;
-use mainstem_record::{BatchHeader, EncodedRecord, Offset, SegmentId, TimestampMs};
+use mainstem_record::{BatchHeader, EncodedRecord, EncodedRecords, Offset, SegmentId, TimestampMs};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -35,6 +35,9 @@ use prepare::{prepare, prepare_replica};
 
 /// What a waiting append costs besides its bytes, so that empty ones are bounded too.
 const MESSAGE_BYTES: usize = 256;
+
+/// A record's length, attributes and deltas, in all but the largest batches.
+const RECORD_PREFIX_BYTES: usize = 8;
 
 /// The sending side of a shard. Cheap to clone.
 #[derive(Clone)]
@@ -97,13 +100,20 @@ pub(crate) enum Work {
         internal: bool,
         fencing: Fencing,
     },
-    Record {
-        record: EncodedRecord,
-        attributes: u8,
-        timestamp: TimestampMs,
-        qos2: Option<Qos2Id>,
-    },
+    Mqtt(MqttWork),
     Replica(Box<ReplicaWork>),
+}
+
+/// Records of an MQTT client, which join the partition's open batch.
+pub(crate) struct MqttWork {
+    pub(crate) records: MqttRecords,
+    pub(crate) attributes: u8,
+    pub(crate) timestamp: TimestampMs,
+}
+
+pub(crate) enum MqttRecords {
+    One(EncodedRecord, Option<Qos2Id>),
+    Burst(EncodedRecords),
 }
 
 /// Batches of the leader that were checked, except against the log.
@@ -245,7 +255,7 @@ impl AppendMessage {
     pub(crate) fn bytes(&self) -> usize {
         match &self.work {
             Work::Batch { batch, .. } => batch.len(),
-            Work::Record { record, .. } => record.size_bytes() + MESSAGE_BYTES,
+            Work::Mqtt(work) => work.records.framed_bytes() + MESSAGE_BYTES,
             Work::Replica(replica) => replica.bytes,
         }
     }
@@ -253,7 +263,7 @@ impl AppendMessage {
     pub(crate) fn records(&self) -> i64 {
         match &self.work {
             Work::Batch { header, .. } => i64::from(header.record_count),
-            Work::Record { .. } => 1,
+            Work::Mqtt(work) => work.records.count() as i64,
             Work::Replica(replica) => replica.offsets(),
         }
     }
@@ -275,10 +285,30 @@ impl Work {
     pub(crate) fn cost_bytes(&self) -> usize {
         let bytes = match self {
             Self::Batch { batch, .. } => batch.len(),
-            Self::Record { record, .. } => record.size_bytes(),
+            Self::Mqtt(work) => work.records.framed_bytes(),
             Self::Replica(replica) => replica.bytes,
         };
         bytes.saturating_add(MESSAGE_BYTES)
+    }
+}
+
+// === impl MqttRecords ===
+
+impl MqttRecords {
+    pub(crate) fn count(&self) -> usize {
+        match self {
+            Self::One(..) => 1,
+            Self::Burst(records) => records.len(),
+        }
+    }
+
+    /// Bytes that they take in a batch, about.
+    pub(crate) fn framed_bytes(&self) -> usize {
+        let encoded = match self {
+            Self::One(record, _) => record.size_bytes(),
+            Self::Burst(records) => records.size_bytes(),
+        };
+        encoded + self.count() * RECORD_PREFIX_BYTES
     }
 }
 

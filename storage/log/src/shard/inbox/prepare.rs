@@ -6,10 +6,10 @@ use mainstem_record::{
     TimestampMs, check_stored,
 };
 
-use super::{ReplicaWork, Work};
+use super::{MqttRecords, MqttWork, ReplicaWork, Work};
 use crate::{
     error::AppendError,
-    partition::append::{Ack, Append, ReplicaAppend, VerificationGuard},
+    partition::append::{Ack, Append, BURST_BYTES_MAX, ReplicaAppend, VerificationGuard},
     planted::{Bug, planted},
     producer_state::{Fencing, qos2_of},
 };
@@ -34,13 +34,29 @@ pub(super) fn prepare(append: Append) -> Result<(Work, Ack), AppendError> {
             if record.size_bytes() > RECORD_BYTES_MAX {
                 return Err(AppendError::BatchTooLarge);
             }
-            let work = Work::Record {
-                record,
+            let work = MqttWork {
+                records: MqttRecords::One(record, qos2),
                 attributes,
                 timestamp,
-                qos2,
             };
-            Ok((work, ack))
+            Ok((Work::Mqtt(work), ack))
+        }
+        Append::Burst { records, .. } if records.is_empty() => Err(AppendError::InvalidBatch),
+        Append::Burst { records, .. } if records.size_bytes() > BURST_BYTES_MAX => {
+            Err(AppendError::BatchTooLarge)
+        }
+        Append::Burst {
+            records,
+            attributes,
+            timestamp,
+            ack,
+        } => {
+            let work = MqttWork {
+                records: MqttRecords::Burst(records),
+                attributes,
+                timestamp,
+            };
+            Ok((Work::Mqtt(work), ack))
         }
         Append::Records { records, ack } => Ok((
             of_broker(BatchOptions::default(), &records, Fencing::None)?,

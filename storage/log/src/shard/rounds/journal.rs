@@ -65,15 +65,15 @@ impl Shard {
 
     pub(super) fn start_journal_round(&mut self) {
         let core = &mut self.core;
-        let idle = core.journal.as_ref().is_some_and(|j| !j.is_writing());
-        if !idle {
+        if !core.awaits_journal_round() {
             return;
         }
+        let may_start = core.linger.may_start(core.now);
         if let Some(round) = self.cut_round() {
             return self.write_journal(round);
         }
         let core = &mut self.core;
-        if core.syncs.journal.is_empty() && core.syncs.notes.is_empty() {
+        if !may_start || (core.syncs.journal.is_empty() && core.syncs.notes.is_empty()) {
             return;
         }
         let (picked, payload) = self.pick();
@@ -224,6 +224,7 @@ impl Shard {
         let core = &mut self.core;
         let took = core.now.saturating_sub(done.started);
         self.rounds.quick = took <= QUICK;
+        core.linger.round_over(done.started, core.now);
         core.metrics.journal_seconds.observe(took.as_secs_f64());
         core.metrics.journal_records.inc();
         core.metrics.journal_bytes.inc_by(done.bytes);

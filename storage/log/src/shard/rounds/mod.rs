@@ -2,11 +2,13 @@
 //! The three run beside each other and beside the writes; each is one at a time.
 
 mod journal;
+mod linger;
 
 use std::{future::pending, io, sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
+pub(super) use self::linger::Linger;
 use super::Shard;
 use crate::{
     event::ShardFailure,
@@ -239,6 +241,7 @@ impl Shard {
 
     /// Syncs everything in its own file. Says whether that has succeeded.
     pub(super) async fn sync_all(&mut self) -> bool {
+        self.core.linger = Linger::new(Duration::ZERO);
         loop {
             if let Ok(failure) = self.rounds.reports.try_recv() {
                 self.fail(failure);

@@ -238,6 +238,10 @@ impl Writer {
                 core.acks.push(ticket, appended, permit);
                 continue;
             }
+            if self.settings.flush == Flush::Always {
+                let records = appended.last_offset.0.abs_diff(appended.base_offset.0) + 1;
+                core.linger.arrived(records, core.now);
+            }
             let waiter = Waiter {
                 end,
                 since: core.now,

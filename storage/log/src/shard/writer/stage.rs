@@ -2,8 +2,8 @@
 
 use bytes::BytesMut;
 use mainstem_record::{
-    Attributes, BatchBuilder, BatchHeader, BatchOptions, Codec, EncodedRecord, Marker, Offset,
-    Sequence, TimestampMs, TimestampType, recompress, stamp, stamp_log_append_time,
+    Attributes, BatchBuilder, BatchHeader, BatchOptions, Codec, Marker, Offset, Sequence,
+    TimestampMs, TimestampType, recompress, stamp, stamp_log_append_time,
 };
 
 use super::{MQTT_BATCH_BYTES_MAX, OpenBatch, SPARE_PART, StagedTicket, Writer};
@@ -11,7 +11,7 @@ use crate::{
     error::{AppendError, PartitionError},
     event::RollReason,
     partition::{
-        append::{Ack, Appended, Qos2Id, TicketSender},
+        append::{Ack, Appended, TicketSender},
         spec::Role,
     },
     planted::{Bug, planted},
@@ -19,7 +19,7 @@ use crate::{
     segment::index::{SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
     shard::{
         Core,
-        inbox::{AppendMessage, Work, finish},
+        inbox::{AppendMessage, MqttRecords, MqttWork, Work, finish},
     },
 };
 use tokio::sync::OwnedSemaphorePermit;
@@ -33,14 +33,6 @@ pub(super) struct Caller {
     pub(super) ticket: TicketSender,
     ack: Ack,
     permit: OwnedSemaphorePermit,
-}
-
-/// A record of an MQTT client.
-struct MqttRecord {
-    record: EncodedRecord,
-    attributes: u8,
-    timestamp: TimestampMs,
-    qos2: Option<Qos2Id>,
 }
 
 // === impl Writer ===
@@ -92,20 +84,7 @@ impl Writer {
                 fencing,
                 ..
             } => self.stage_batch(core, batch, header, fencing, caller),
-            Work::Record {
-                record,
-                attributes,
-                timestamp,
-                qos2,
-            } => {
-                let record = MqttRecord {
-                    record,
-                    attributes,
-                    timestamp,
-                    qos2,
-                };
-                self.stage_record(core, record, caller);
-            }
+            Work::Mqtt(work) => self.stage_mqtt(core, work, caller),
         }
     }
 
@@ -240,8 +219,8 @@ impl Writer {
         self.push_ticket(caller, appended, end);
     }
 
-    fn stage_record(&mut self, core: &Core, record: MqttRecord, caller: Caller) {
-        if let Some(id) = &record.qos2 {
+    fn stage_mqtt(&mut self, core: &Core, work: MqttWork, caller: Caller) {
+        if let MqttRecords::One(_, Some(id)) = &work.records {
             let mut dedupe = self.shared.dedupe.lock();
             match dedupe.qos2.check(id, core.wall_ms) {
                 Ok(false) => {
@@ -258,31 +237,35 @@ impl Writer {
                 }
             }
         }
-        let full = self.staged.open.as_ref().is_some_and(|open| {
-            open.builder.size_bytes() + record.record.size_bytes() > MQTT_BATCH_BYTES_MAX
-        });
-        if full {
+        let bytes = work.records.framed_bytes();
+        let open = self.staged.open.as_ref();
+        if open.is_some_and(|open| open.builder.size_bytes() + bytes > MQTT_BATCH_BYTES_MAX) {
             self.close_batch(core);
         }
         let offset = self.staged_end();
-        let open = self.staged.open.get_or_insert_with(|| OpenBatch {
-            builder: BatchBuilder::new(BatchOptions {
-                attributes: Attributes(0).with_mqtt(true),
-                ..BatchOptions::default()
-            }),
+        let options = BatchOptions {
+            attributes: Attributes(0).with_mqtt(true),
+            ..BatchOptions::default()
+        };
+        let OpenBatch { builder, .. } = self.staged.open.get_or_insert_with(|| OpenBatch {
+            builder: BatchBuilder::with_capacity(options, bytes),
             base: offset,
         });
-        open.builder
-            .push(record.attributes, record.timestamp, &record.record);
+        let (attributes, timestamp) = (work.attributes, work.timestamp);
+        match &work.records {
+            MqttRecords::One(record, _) => builder.push(attributes, timestamp, record),
+            MqttRecords::Burst(records) => builder.push_all(attributes, timestamp, records),
+        }
+        let end = self.staged_end();
         let stamps = self.settings.timestamp_type == TimestampType::LogAppendTime;
         let appended = Appended {
             base_offset: offset,
-            last_offset: offset,
+            last_offset: Offset(end.0 - 1),
             log_append_time: stamps.then_some(TimestampMs(core.wall_ms)),
             log_start: Offset::ZERO,
             duplicate: false,
         };
-        self.push_ticket(caller, appended, offset.next());
+        self.push_ticket(caller, appended, end);
     }
 
     /// Turns the records of MQTT clients that wait into a batch.
