@@ -112,7 +112,7 @@ async fn follow(
             }
         }
         if dispatcher.position.done() > from {
-            // At the end it waits anyway, and a yield would wake another worker.
+            // At the end it waits anyway.
             if dispatcher.position.done() < isolation.end_of(&reader.ends()) {
                 tokio::task::yield_now().await;
             }

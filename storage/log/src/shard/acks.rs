@@ -1,9 +1,8 @@
 //! Acknowledgements of one turn of a shard, delivered together.
 //!
-//! Whoever waits runs on another runtime, and to complete a ticket wakes a thread of it. One after
-//! the other, between the writes, each would find that thread asleep again: a wake, two switches and
-//! a drain of a single message for every append. Delivered at the end of the turn they find it
-//! asleep once. Failures are not held back: they are rare.
+//! Completing a ticket can wake a thread. One after the other, between the writes, each would find
+//! that thread asleep again: a wake, two switches and a drain of a single message for every append.
+//! Delivered at the end of the turn they find it asleep once. Failures are not held back: they are rare.
 
 use std::sync::Arc;
 
