@@ -39,9 +39,10 @@ section! {
         /// less than `mainstem.journal.bytes` gets a journal of that share, and none below 131072.
         "mainstem.journal.total.bytes" => journal_total_bytes_max: u64 = 268_435_456, Long,
             long_from(0);
-        /// Milliseconds between the starts of a journal's syncs while many clients append a few
-        /// records each. This saves CPU on a fast disk and delays an acknowledgement by about that
-        /// long at most; 0 never waits. Light load and large batches do not wait.
+        /// Milliseconds between the starts of a journal's syncs while only publishes of MQTT clients
+        /// wait that send at most ten a second. On a fast disk this saves syncs and CPU under a fleet
+        /// of devices, and delays their acknowledgements by up to that time and 1 ms; 0 never waits.
+        /// It applies to a single node.
         "mainstem.journal.linger.ms" => journal_linger_ms: u64 = 1, Long, ints(0, 1000);
         /// Bytes of log between entries of a segment's index, for all topics.
         "log.index.interval.bytes" => index_interval_bytes: u32 = 4096, Int, int_from(1024);

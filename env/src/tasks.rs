@@ -40,6 +40,9 @@ pub trait Tasks: Send + Sync {
     ) -> io::Result<()> {
         self.dedicated(name, number, future)
     }
+
+    /// Says that the calling task is about to block, so that the tasks that it has woken need not wait for it.
+    fn will_block(&self) {}
 }
 
 /// The current tokio runtime.

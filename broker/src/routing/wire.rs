@@ -146,7 +146,7 @@ impl Item {
         writer.u8(match self.ack {
             Ack::None => 0,
             Ack::Written => 1,
-            Ack::Durable => 2,
+            Ack::Durable | Ack::Unhurried => 2,
         });
         writer.optional(self.guard.as_ref(), |w, guard| {
             w.text(&guard.client).u8(guard.kind as u8);

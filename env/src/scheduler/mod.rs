@@ -4,7 +4,7 @@
 //! an I/O shard to its subscribers without waking a thread. A second worker is woken only
 //!
 //! - for a backlog: tasks still wait after a whole [slice](SchedulerOptions::slice);
-//! - before a slow task: one that recently took longer than a slice;
+//! - before a slow task: one that recently took longer than a slice, or may block while another such is blocked;
 //! - by the monitor, which finds a worker that is blocked in a task.
 //!
 //! In the last two cases the worker is **detached**: its queue goes to the others, and so does whatever its task
@@ -154,6 +154,10 @@ impl Tasks for Scheduler {
         worker::start(&self.pool)?;
         self.spawn_task(future, Profile::may_block());
         Ok(())
+    }
+
+    fn will_block(&self) {
+        worker::hand_over();
     }
 }
 

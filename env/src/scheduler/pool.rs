@@ -9,7 +9,7 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicUsize},
     task::Waker,
     time::{Duration, Instant},
 };
@@ -30,6 +30,8 @@ pub(super) struct Pool {
     /// Every task that has not ended. This keeps one alive that nothing else can wake, as tokio does.
     pub(super) tasks: Mutex<Slab<Waker>>,
     pub(super) state: Mutex<State>,
+    /// Tasks that may block and that the monitor has found blocked. They share a disk, so the others would be next.
+    pub(super) stalled: AtomicUsize,
     /// Notified when a worker's thread ends.
     pub(super) worker_ended: Condvar,
     clock: RealClock,
@@ -73,6 +75,7 @@ impl Pool {
                 threads: 0,
                 is_closed: false,
             }),
+            stalled: AtomicUsize::new(0),
             worker_ended: Condvar::new(),
             clock: RealClock::new(),
         })

@@ -120,13 +120,75 @@ fn a_task_that_was_slow_hands_its_queue_over_without_the_monitor() {
     let shard = async move {
         thread::sleep(2 * SLICE);
         tokio::task::yield_now().await;
-        let (sender, receiver) = blocking::channel();
-        let client = echo(inner.clone());
-        inner.spawn("client", async move { sender.send(client.await).unwrap() });
-        done.send(receiver.recv_timeout(PATIENCE)).unwrap();
+        done.send(block_for_client(&inner, || ())).unwrap();
     };
     env.tasks.may_block("shard", 0, Box::pin(shard)).unwrap();
-    assert_eq!(scheduler.block_on(result), Ok(Ok(7)));
+    assert_eq!(scheduler.block_on(result), Ok(Some(7)));
+}
+
+/// Spawns a client and blocks until it is done. Run by a shard, this needs the client to get another worker.
+fn block_for_client(env: &Env, before_blocking: impl FnOnce()) -> Option<u8> {
+    let (client, (sender, receiver)) = (echo(env.clone()), blocking::channel());
+    env.spawn("client", async move { sender.send(client.await).unwrap() });
+    before_blocking();
+    receiver.recv_timeout(PATIENCE).ok()
+}
+
+#[test]
+fn a_task_that_says_it_will_block_hands_its_queue_over() {
+    let (scheduler, env) = scheduler(1, ENDLESS);
+    let (inner, (done, result)) = (env.clone(), oneshot::channel());
+    let shard = async move {
+        done.send(block_for_client(&inner, || inner.tasks.will_block()))
+            .unwrap()
+    };
+    env.tasks.may_block("shard", 0, Box::pin(shard)).unwrap();
+    assert_eq!(scheduler.block_on(result), Ok(Some(7)));
+}
+
+#[test]
+fn while_one_shard_is_stalled_the_next_does_not_wait_for_the_monitor() {
+    let (scheduler, env) = scheduler(1, SLICE);
+    let (release, released) = blocking::channel::<()>();
+    let stalled = async move { _ = released.recv() };
+    env.tasks.may_block("shard", 0, Box::pin(stalled)).unwrap();
+    while scheduler.pool.stalled.load(SeqCst) == 0 {
+        thread::sleep(SLICE);
+    }
+    scheduler.pool.monitor.stop();
+    let (inner, (done, result)) = (env.clone(), oneshot::channel());
+    let shard = async move { done.send(block_for_client(&inner, || ())).unwrap() };
+    env.tasks.may_block("shard", 1, Box::pin(shard)).unwrap();
+    assert_eq!(scheduler.block_on(result), Ok(Some(7)));
+    drop(release);
+}
+
+#[test]
+fn tasks_that_other_threads_keep_waking_starve_no_socket() {
+    let (scheduler, env) = scheduler(1, SLICE);
+    scheduler.pool.monitor.stop();
+    // Each wakes the other from another thread, so the shared queue is never empty and the worker's own often is.
+    let wakers = Arc::new(parking_lot::Mutex::new([None::<std::task::Waker>, None]));
+    for own in 0..2 {
+        let wakers = wakers.clone();
+        env.spawn(
+            "busy",
+            poll_fn(move |context| {
+                let other = {
+                    let mut wakers = wakers.lock();
+                    wakers[own] = Some(context.waker().clone());
+                    wakers[1 - own].take()
+                };
+                thread::spawn(|| other.map(std::task::Waker::wake))
+                    .join()
+                    .unwrap();
+                Poll::Pending
+            }),
+        );
+    }
+    let client = env.start("client", echo(env.clone()));
+    assert_eq!(scheduler.block_on(client), Ok(7));
+    scheduler.shut_down(PATIENCE);
 }
 
 #[test]

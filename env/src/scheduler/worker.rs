@@ -5,7 +5,7 @@ use std::{
     collections::VecDeque,
     future::poll_fn,
     io,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -41,6 +41,8 @@ struct Local {
     may_block: bool,
     /// Until the current task returns, the queue is empty and the worker does not count as active.
     is_detached: bool,
+    /// The current task counts in [`Pool::stalled`].
+    is_stalled: bool,
 }
 
 /// What the scheduler knows of a task.
@@ -92,6 +94,17 @@ pub(super) fn schedule(pool: &Arc<Pool>, task: Runnable) {
     }
 }
 
+/// Detaches the calling worker if tasks wait behind its current one.
+pub(super) fn hand_over() {
+    CURRENT.with(|current| {
+        let Some(worker) = current.get() else { return };
+        let mut local = worker.local.lock();
+        if local.polling_since.is_some() && !local.queue.is_empty() {
+            worker.detach(&mut local);
+        }
+    });
+}
+
 /// Polls a task on the calling worker, in view of the monitor.
 pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
     CURRENT.with(|current| {
@@ -130,6 +143,10 @@ impl Worker {
     pub(super) fn detach_if_blocked(&self, limit: Duration) {
         let mut local = self.local.lock();
         if !local.is_detached && local.polling_since.is_some_and(|since| since < limit) {
+            if local.may_block {
+                local.is_stalled = true;
+                self.pool.stalled.fetch_add(1, Relaxed);
+            }
             self.detach(&mut local);
         }
     }
@@ -145,17 +162,24 @@ impl Worker {
     }
 
     fn work(self: &Arc<Self>) {
-        while self.wait_for_tasks() {
-            while self.run_slice() {
-                if !self.share_backlog() {
-                    return;
-                }
+        // A slice begins only with a poll of the driver, however often the queue runs empty.
+        let mut slice_end = Duration::ZERO;
+        while self.wait_for_tasks(&mut slice_end) {
+            if self.pool.now() >= slice_end {
+                self.share_backlog();
+                slice_end = self.new_slice();
             }
+            self.run_until(slice_end);
         }
     }
 
+    /// The end of a slice that begins now.
+    fn new_slice(&self) -> Duration {
+        self.pool.now() + self.pool.options.slice
+    }
+
     /// Returns `true` once the worker's queue has tasks, and `false` if the pool is closed.
-    fn wait_for_tasks(self: &Arc<Self>) -> bool {
+    fn wait_for_tasks(self: &Arc<Self>, slice_end: &mut Duration) -> bool {
         loop {
             let mut local = self.local.lock();
             let mut state = self.pool.state.lock();
@@ -175,6 +199,7 @@ impl Worker {
                 drop(state);
                 driver.block_on(poll_fn(|context| self.poll_queues(context)));
                 self.pool.state.lock().driver = Some(driver);
+                *slice_end = self.new_slice();
                 continue;
             }
             state.active -= 1;
@@ -199,39 +224,33 @@ impl Worker {
         }
     }
 
-    /// Runs tasks until the queue is empty or the slice is over. Returns whether the slice is over.
-    fn run_slice(&self) -> bool {
-        let end = self.pool.now() + self.pool.options.slice;
+    /// Runs tasks until the queue is empty or it is past `end`.
+    fn run_until(&self, end: Duration) {
         // Each poll of this future gives the next task a fresh cooperative budget.
         self.pool.handle.block_on(poll_fn(|context| {
             let Some(task) = self.local.lock().queue.pop_front() else {
-                return Poll::Ready(false);
+                return Poll::Ready(());
             };
             task.run();
             if self.pool.now() >= end {
-                return Poll::Ready(!self.local.lock().queue.is_empty());
+                return Poll::Ready(());
             }
             context.waker().wake_by_ref();
             Poll::Pending
-        }))
+        }));
     }
 
     /// Collects the tasks that became ready during a slice, and gives half of the queue to an idle worker.
-    /// Returns `false` if the pool is closed.
-    fn share_backlog(&self) -> bool {
+    fn share_backlog(&self) {
         self.poll_driver();
         let mut local = self.local.lock();
         let mut state = self.pool.state.lock();
-        if state.is_closed {
-            return false;
-        }
         local.queue.append(&mut state.queue);
         if local.queue.len() > 1 && self.pool.has_idle_worker(&state) {
             let kept = local.queue.len() / 2;
             state.queue.extend(local.queue.drain(kept..));
             self.pool.wake_one(state);
         }
-        true
     }
 
     /// Takes the events that are ready, unless another worker has the driver.
@@ -248,7 +267,7 @@ impl Worker {
         let mut local = self.local.lock();
         local.polling_since = Some(now);
         local.may_block = profile.may_block;
-        if profile.slow_polls > 0 {
+        if profile.slow_polls > 0 || (profile.may_block && self.pool.stalled.load(Relaxed) > 0) {
             self.detach(&mut local);
         }
         drop(local);
@@ -259,6 +278,9 @@ impl Worker {
     fn end_poll(&self) {
         let mut local = self.local.lock();
         local.polling_since = None;
+        if std::mem::take(&mut local.is_stalled) {
+            self.pool.stalled.fetch_sub(1, Relaxed);
+        }
         if std::mem::take(&mut local.is_detached) {
             self.pool.state.lock().active += 1;
         }

@@ -22,7 +22,7 @@ pub struct LogOptions {
     pub journal_bytes: u64,
     /// Bytes of the journals of all shards together; see [`LogOptions::ring_bytes`].
     pub journal_total_bytes_max: u64,
-    /// While independent clients append, syncs of a journal begin this far apart; zero for no wait.
+    /// While only [`crate::Ack::Unhurried`] appends wait, syncs of a journal begin this far apart.
     pub journal_linger: Duration,
     /// One index entry is made per this many bytes of a segment.
     pub index_interval_bytes: u32,

@@ -133,6 +133,14 @@ impl EncodedRecords {
         self.buffer.truncate(self.ends.last().copied().unwrap_or(0));
     }
 
+    /// Frees the spare room if that is more than the records take.
+    pub fn trim(&mut self) {
+        if self.buffer.capacity() > 2 * self.buffer.len() {
+            // A new allocation, since an allocator may keep the whole of one that shrinks.
+            *self = self.clone();
+        }
+    }
+
     /// How many records there are.
     #[must_use]
     pub fn len(&self) -> usize {

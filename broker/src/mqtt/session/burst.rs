@@ -4,7 +4,9 @@
 //! checks and go to the same partition. One that does not is left to the connection, which then publishes it
 //! as the first of the next burst: only the general path rejects, waits or retries.
 
-use mainstem_log::{Append, BURST_BYTES_MAX};
+use std::sync::atomic::Ordering;
+
+use mainstem_log::{Ack, Append, BURST_BYTES_MAX};
 use mainstem_record::{EncodedRecords, PartitionIndex};
 
 use super::Session;
@@ -13,6 +15,9 @@ use crate::mqtt::{
     mapping::{Encode, encode_into},
     publish::Destination,
 };
+
+/// A client that pauses this long between publishes loses little of its rate to a millisecond's wait.
+const UNHURRIED_GAP_MS: i64 = 100;
 
 // === impl Session ===
 
@@ -72,7 +77,8 @@ impl Session {
                 break;
             }
         }
-        let Some(records) = records else { return 1 };
+        let Some(mut records) = records else { return 1 };
+        records.trim();
         let count = records.len();
         *append = Append::Burst {
             records,
@@ -81,6 +87,16 @@ impl Session {
             ack,
         };
         count
+    }
+
+    /// Lets the sync of `append` wait for those of other clients, if this one has not published for a while.
+    pub(super) fn mark_unhurried(&self, append: &mut Append) {
+        if let Append::Record { timestamp, ack, .. } = append {
+            let last_ms = self.published_at_ms.swap(timestamp.0, Ordering::Relaxed);
+            if *ack == Ack::Durable && timestamp.0.saturating_sub(last_ms) >= UNHURRIED_GAP_MS {
+                *ack = Ack::Unhurried;
+            }
+        }
     }
 
     /// Counts a burst that has its place. Its first publish was counted as received when it came.

@@ -1,6 +1,9 @@
 //! One connection's handle on its session.
 
-use std::sync::{Arc, OnceLock, atomic::AtomicU64};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicI64, AtomicU64},
+};
 
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc};
@@ -41,6 +44,8 @@ pub struct Session {
     pub(super) retaining: OnceLock<Arc<RwLock<()>>>,
     /// The last stall of the node after which this connection is known to have its session.
     pub(super) confirmed_stall: AtomicU64,
+    /// The timestamp of its last publish; before the first one, the largest there is.
+    pub(super) published_at_ms: AtomicI64,
     pub(super) lane: OnceLock<mpsc::Sender<LaneItem>>,
     /// Where the last topic went: a device publishes to few.
     pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
@@ -81,6 +86,7 @@ impl Session {
             entry,
             epoch,
             retaining: OnceLock::new(),
+            published_at_ms: AtomicI64::new(i64::MAX),
             lane: OnceLock::new(),
             route: Mutex::new(None),
             readers: OnceLock::new(),

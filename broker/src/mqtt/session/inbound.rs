@@ -134,7 +134,10 @@ impl Session {
             }
         })?;
         let count = match forwarded {
-            None => self.extend(&mut append, (&publish, &destination), followers),
+            None => {
+                self.mark_unhurried(&mut append);
+                self.extend(&mut append, (&publish, &destination), followers)
+            }
             Some(_) => 1,
         };
         let ticket = match begun {

@@ -1,7 +1,10 @@
 //! Which followers of a publish are stored with it.
 
 use super::*;
-use crate::mqtt::Follower;
+use crate::{
+    mqtt::Follower,
+    topics::{NewTopic, Replicas},
+};
 
 /// How many of `messages`, each a topic and a payload, become one append.
 async fn taken(session: &Session, messages: &[(&str, &str)]) -> usize {
@@ -21,9 +24,20 @@ async fn taken(session: &Session, messages: &[(&str, &str)]) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_ends_at_another_partition_and_at_its_size_limit() {
-    let mut config = Config::default();
-    config.kafka.num_partitions = 2;
-    let node = Node::start_with(config).await;
+    let node = Node::start().await;
+    let topic = NewTopic {
+        name: "t".to_owned(),
+        partitions: 2,
+        replicas: Replicas::Default,
+        origin: mainstem_metadata::TopicOrigin::Mqtt,
+        configs: std::collections::BTreeMap::new(),
+    };
+    node.mqtt()
+        .hub
+        .core
+        .ensure_topic(topic)
+        .await
+        .expect("created");
     let session = node.connect("p", 0).await.session;
     let partition = |key: &str| mainstem_record::partition_for_key(key.as_bytes(), 2);
     let topic = |is_same: bool| {

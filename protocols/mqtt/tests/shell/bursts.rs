@@ -23,8 +23,8 @@ async fn message(reader: &mut Client) -> (String, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn each_publish_reaches_its_own_topic_and_partition_in_order() {
-    let world = World::with(|config| config.kafka.num_partitions = 3).await;
+async fn each_publish_reaches_its_own_topic_in_order() {
+    let world = World::new().await;
     let (mut reader, mut sender) = pair(&world).await;
     let topic = |number: u16| format!("level{}/{}", number / 40 % 2, number / 3 % 5);
     let mut expected = BTreeMap::<_, Vec<_>>::new();

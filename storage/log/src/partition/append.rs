@@ -132,6 +132,9 @@ pub enum Ack {
     /// When durable, as the partition's [`crate::Flush`] says; with [`crate::Commit::External`] when
     /// the committed end has passed it.
     Durable,
+    /// As [`Ack::Durable`], for a client that appends so seldom that its sync may wait for
+    /// [`crate::LogOptions::journal_linger`].
+    Unhurried,
 }
 
 /// Which QoS 2 publish a record is.

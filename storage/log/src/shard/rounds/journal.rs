@@ -159,6 +159,7 @@ impl Shard {
         if by == By::Shard {
             // Whoever does not wait for this one must not wait for it.
             self.core.acks.deliver();
+            self.core.env.tasks.will_block();
         }
         if let Some(journal) = &mut self.core.journal {
             journal.write(round, by, self.core.now);
@@ -224,7 +225,7 @@ impl Shard {
         let core = &mut self.core;
         let took = core.now.saturating_sub(done.started);
         self.rounds.quick = took <= QUICK;
-        core.linger.round_over(done.started, core.now);
+        core.linger.round_over(done.started);
         core.metrics.journal_seconds.observe(took.as_secs_f64());
         core.metrics.journal_records.inc();
         core.metrics.journal_bytes.inc_by(done.bytes);

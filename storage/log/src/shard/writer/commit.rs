@@ -233,14 +233,13 @@ impl Writer {
                 permit,
             } = staged;
             appended.log_start = log_start;
-            if ack != Ack::Durable || end <= durable {
+            if matches!(ack, Ack::None | Ack::Written) || end <= durable {
                 core.hasty_at = Some(core.now);
                 core.acks.push(ticket, appended, permit);
                 continue;
             }
             if self.settings.flush == Flush::Always {
-                let records = appended.last_offset.0.abs_diff(appended.base_offset.0) + 1;
-                core.linger.arrived(records, core.now);
+                core.linger.arrived(ack);
             }
             let waiter = Waiter {
                 end,
