@@ -163,8 +163,9 @@ impl Writer {
             return;
         }
         let moved = self.move_committed(&mut self.shared.state.write().ends);
+        // Also if it has not moved: a write in the same turn may have moved it already.
+        self.release_committed(core);
         if moved {
-            self.release_committed(core);
             self.tell_points(core);
             self.shared.wake_for_records();
         }
