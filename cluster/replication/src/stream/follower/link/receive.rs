@@ -1,0 +1,156 @@
+//! What a leader sends: batches, high watermarks and rejections.
+
+use bytes::Bytes;
+use mainstem_log::AppendError;
+use mainstem_record::{Offset, PartitionId, SegmentId};
+
+use super::{Given, Link};
+use crate::{
+    host::NotAppended,
+    stream::{CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, follower::batches::end_of},
+    wire::{AppendOf, LeaderSays, RejectedOf},
+};
+
+impl<R: Replicas> Link<'_, R> {
+    pub(super) async fn take(&mut self, message: Bytes) -> Result<(), String> {
+        let bytes = message.len();
+        let says = LeaderSays::decode(message).map_err(|error| error.to_string())?;
+        match says {
+            LeaderSays::Append(appends) => self.appends(bytes, appends).await,
+            LeaderSays::Exposed(exposed) => {
+                for exposed in exposed {
+                    self.exposed(exposed.segment, exposed.high_watermark);
+                }
+                Ok(())
+            }
+            LeaderSays::Rejected(rejected) => {
+                for rejected in rejected {
+                    self.rejected(rejected);
+                }
+                Ok(())
+            }
+            LeaderSays::ProducerState(producer_state) => {
+                self.receive_producer_state(&producer_state)
+            }
+        }
+    }
+
+    async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), String> {
+        if self.outstanding >= u64::from(CREDIT_BYTES) {
+            return Err("leader exceeded its flow control credit".to_owned());
+        }
+        self.outstanding += bytes as u64;
+        for append in appends {
+            self.append(append).await?;
+        }
+        // Bounded by the length of a message.
+        self.given
+            .push_back(Given::Frame(u32::try_from(bytes).unwrap_or(u32::MAX)));
+        Ok(())
+    }
+
+    async fn append(&mut self, append: AppendOf) -> Result<(), String> {
+        let segment = append.segment;
+        let Some(id) = self.by_segment.get(&segment).copied() else {
+            // It crosses with our Unfollow.
+            return Ok(());
+        };
+        let Some(end) = end_of(&append.batches) else {
+            let name = self.session.replicas.partition_name(id);
+            return Err(format!(
+                "append for partition {name}, segment {segment} has no valid record batches"
+            ));
+        };
+        self.exposed(segment, append.high_watermark);
+        let Some(followed) = self.followed.get_mut(&id) else {
+            return Ok(());
+        };
+        if followed.is_broken {
+            return Ok(());
+        }
+        if append.at != followed.next {
+            if !followed.is_resuming {
+                self.resume(id);
+            }
+            return Ok(());
+        }
+        self.session
+            .metrics
+            .received
+            .inc_by(append.batches.len() as u64);
+        let replicas = &self.session.replicas;
+        // Checked for each batch, so the leader knows before the batch can be committed.
+        self.readers.extend(followed.readers_change(replicas));
+        let taken = replicas
+            .append(id, segment, append.at, append.batches)
+            .await;
+        match taken {
+            Ok(ticket) => {
+                followed.is_resuming = false;
+                followed.next = end;
+                followed.in_flight += 1;
+                self.given.push_back(Given::Append {
+                    ticket,
+                    id,
+                    segment,
+                });
+            }
+            Err(error) => self.not_appended(id, &error),
+        }
+        Ok(())
+    }
+
+    pub(super) fn not_appended(&mut self, id: PartitionId, error: &NotAppended) {
+        match error {
+            NotAppended::Log(AppendError::NotAtEnd { .. }) => self.resume(id),
+            // Fenced, sealed, or leading: an image tells.
+            NotAppended::NotFollowing
+            | NotAppended::Log(
+                AppendError::NotFollower
+                | AppendError::WrongSegment
+                | AppendError::NoProducerState
+                | AppendError::Closed
+                | AppendError::Removed,
+            ) => self.stall(id, ROLE_RETRY),
+            NotAppended::Log(error) => {
+                tracing::warn!(
+                    partition = %self.session.replicas.partition_name(id),
+                    leader = %self.session.leader,
+                    %error,
+                    "failed to append records from the leader"
+                );
+                self.stall(id, REJECTED_RETRY);
+            }
+        }
+    }
+
+    fn exposed(&mut self, segment: SegmentId, high_watermark: Offset) {
+        let Some(id) = self.by_segment.get(&segment).copied() else {
+            return;
+        };
+        if let Some(followed) = self.followed.get_mut(&id) {
+            followed.high_watermark = followed.high_watermark.max(high_watermark);
+            followed.report_hw(&self.session.replicas, id);
+        }
+    }
+
+    fn rejected(&mut self, rejected: RejectedOf) {
+        let Some(id) = self.by_segment.get(&rejected.segment).copied() else {
+            return;
+        };
+        tracing::debug!(
+            partition = %self.session.replicas.partition_name(id),
+            leader = %self.session.leader,
+            why = %rejected.why,
+            "leader rejected replication request"
+        );
+        // Who is asked for its producer state does not wait until it leads.
+        let incoming = self.incoming.as_ref();
+        let pause = match incoming.is_some_and(|incoming| incoming.id == id) {
+            true => ROLE_RETRY,
+            false => REJECTED_RETRY,
+        };
+        self.forget(id);
+        self.stall(id, pause);
+    }
+}

@@ -1,0 +1,209 @@
+//! The Append frames for a follower: from memory, and from what was read from disk.
+
+use bytes::Bytes;
+use mainstem_env::{FilePosition, FileSender};
+use mainstem_log::Chunk;
+use mainstem_peers::Message;
+use mainstem_record::{Offset, PartitionId, SegmentId};
+
+use super::{AROUND_BYTES, Fetched, Place, Sender, Sent};
+use crate::{
+    machine::leader::FollowRejection,
+    stream::Replicas,
+    wire::{AppendFrame, BATCHES_BYTES_MAX, FRAME_BYTES, SEGMENTS_MAX},
+};
+
+/// What one segment takes of a frame while others wait.
+const SHARE_BYTES: usize = 256 << 10;
+/// Frames from memory that go before one from disk, where there is always more of both: who is
+/// behind costs the others little, and gets there.
+const TAIL_FRAMES: u32 = 8;
+
+/// The batches of one segment in a frame.
+struct Part {
+    /// The segment, where they begin, and the high watermark that goes with them.
+    to: (SegmentId, Offset, Offset),
+    batches: Vec<Bytes>,
+    stored: Option<FilePosition>,
+}
+
+/// What a segment gives to a frame.
+enum Tail {
+    Some(Chunk),
+    /// The next batch is longer than the room that is left.
+    NoRoom,
+    /// All is sent.
+    Nothing,
+    /// It is not in memory.
+    Behind,
+}
+
+// === impl Sender ===
+
+impl<R: Replicas> Sender<'_, R> {
+    pub(super) fn next_frame(&mut self) -> Option<Message> {
+        let turn_of_disk = self.ready.is_empty() || self.tail_frames >= TAIL_FRAMES;
+        if turn_of_disk && let Some(fetched) = self.fetched.take() {
+            self.tail_frames = 0;
+            if let Some(frame) = self.fetched_frame(fetched) {
+                return Some(frame);
+            }
+        }
+        if let Some(frame) = self.tail_frame() {
+            self.tail_frames = self.tail_frames.saturating_add(1);
+            return Some(frame);
+        }
+        // The partitions that were ready may all have turned out to be behind.
+        let fetched = self.fetched.take()?;
+        self.tail_frames = 0;
+        self.fetched_frame(fetched)
+    }
+
+    /// A frame of what is in memory, of as many segments as go into it.
+    fn tail_frame(&mut self) -> Option<Message> {
+        let mut parts = Vec::new();
+        let mut bytes = 0;
+        while bytes + AROUND_BYTES < FRAME_BYTES
+            && parts.len() < SEGMENTS_MAX
+            && let Some(id) = self.ready.pop_front()
+        {
+            // One that was followed anew may be waiting twice.
+            let sent = self.sent.get_mut(&id);
+            let Some(sent) = sent.filter(|sent| sent.place == Place::Ready) else {
+                continue;
+            };
+            let room = FRAME_BYTES - bytes - AROUND_BYTES;
+            let room = match self.ready.is_empty() {
+                true => room,
+                false => room.min(SHARE_BYTES),
+            };
+            match sent.tail(room, parts.is_empty()) {
+                Tail::Some(chunk) => {
+                    bytes += AROUND_BYTES + chunk.bytes;
+                    self.leaders.metrics.sent_tail.inc_by(chunk.bytes as u64);
+                    parts.extend(self.advance(id, chunk));
+                }
+                Tail::NoRoom => {
+                    self.ready.push_front(id);
+                    break;
+                }
+                Tail::Nothing => sent.place = Place::Idle,
+                Tail::Behind => {
+                    sent.place = Place::Behind;
+                    self.behind.push_back(id);
+                }
+            }
+        }
+        frame(parts)
+    }
+
+    /// A frame of what was read from disk.
+    fn fetched_frame(&mut self, fetched: Fetched) -> Option<Message> {
+        let Fetched { id, turn, chunk } = fetched;
+        let sent = self.sent.get_mut(&id);
+        let sent = sent.filter(|sent| sent.turn == turn && sent.place == Place::Behind)?;
+        match chunk {
+            Ok(chunk) if chunk.batches.is_empty() => {
+                sent.place = Place::Idle;
+                self.has_moved(id);
+                None
+            }
+            Ok(chunk) => {
+                self.leaders
+                    .metrics
+                    .sent_catch_up
+                    .inc_by(chunk.bytes as u64);
+                frame(vec![self.advance(id, chunk)?])
+            }
+            Err(error) => {
+                tracing::warn!(
+                    partition = %self.leaders.replicas.partition_name(id),
+                    follower = %self.follower,
+                    %error,
+                    "failed to read log for follower"
+                );
+                self.end(id, FollowRejection::NotLeading);
+                None
+            }
+        }
+    }
+
+    /// Takes a chunk as sent. `None` if it is not what was to be sent.
+    fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<Part> {
+        let sent = self.sent.get_mut(&id)?;
+        let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
+        let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
+        let ends = sent.log.ends();
+        // Looked at after the read: what was read before the next segment began is of this one.
+        if !sent.is_open() {
+            self.end(id, FollowRejection::NotLeading);
+            return None;
+        }
+        if chunk.bytes > BATCHES_BYTES_MAX || first_offset(&chunk) != Some(sent.next) {
+            tracing::error!(
+                partition = %self.leaders.replicas.partition_name(id),
+                at = %sent.next,
+                bytes = chunk.bytes,
+                "cannot replicate to follower: offset is not at a batch boundary, or the batch is \
+                 too large"
+            );
+            self.end(id, FollowRejection::NotLeading);
+            return None;
+        }
+        let part = Part {
+            to: (sent.segment, sent.next, ends.committed_end),
+            batches: chunk.batches,
+            stored,
+        };
+        sent.next = chunk.next;
+        sent.reported_hw = ends.committed_end;
+        if ends.log_end > sent.next {
+            sent.place = Place::Ready;
+            self.ready.push_back(id);
+        } else {
+            sent.place = Place::Idle;
+        }
+        self.unexposed.remove(&id);
+        if self.unexposed.is_empty() {
+            self.expose_at = None;
+        }
+        Some(part)
+    }
+}
+
+/// The batches of segments, in one frame.
+fn frame(parts: Vec<Part>) -> Option<Message> {
+    if parts.is_empty() {
+        return None;
+    }
+    let mut frame = AppendFrame::new(parts.len());
+    for part in parts {
+        frame.push(part.to, &part.batches, part.stored);
+    }
+    Some(frame.done())
+}
+
+/// The offset of the first record: the first field of a batch, in the byte order of the format.
+fn first_offset(chunk: &Chunk) -> Option<Offset> {
+    let bytes = chunk.batches.first()?.first_chunk::<8>()?;
+    Some(Offset(i64::from_be_bytes(*bytes)))
+}
+
+// === impl Sent ===
+
+impl Sent {
+    fn tail(&self, bytes_max: usize, at_least_one_batch: bool) -> Tail {
+        let log_end = self.log.ends().log_end;
+        if self.next >= log_end {
+            return Tail::Nothing;
+        }
+        match self
+            .log
+            .cached_tail(self.next, bytes_max, at_least_one_batch)
+        {
+            Some(chunk) if chunk.batches.is_empty() => Tail::NoRoom,
+            Some(chunk) => Tail::Some(chunk),
+            None => Tail::Behind,
+        }
+    }
+}
