@@ -54,16 +54,26 @@ fn hello(follower: Member, leader: Member, credit: u32) -> FollowerHello {
 /// A leader whose segment 0 has node 3 as a replica that is not in sync.
 async fn leader(world: &World) -> (Node, Segment) {
     let node = Node::start(world, 1, 1, Start::default()).await;
-    let mut open = segment(0, 0, 0, &[member(1, 1), member(3, 1)]);
-    open.isr.remove(&member(3, 1));
-    open.min_insync = 1;
-    node.open(0, std::slice::from_ref(&open), Flush::Os).await;
+    let open = lead(&node, 0).await;
     (node, open)
 }
 
+async fn lead(node: &Node, index: i32) -> Segment {
+    let mut open = segment(index, 0, 0, &[member(1, 1), member(3, 1)]);
+    open.isr.remove(&member(3, 1));
+    open.min_insync = 1;
+    node.open(index, std::slice::from_ref(&open), Flush::Os)
+        .await;
+    open
+}
+
 fn follow(segment: &Segment, log_end: i64) -> FollowerSays {
+    follow_in(0, segment, log_end)
+}
+
+fn follow_in(index: i32, segment: &Segment, log_end: i64) -> FollowerSays {
     FollowerSays::Follow(vec![FollowOf {
-        partition: partition(0),
+        partition: partition(index),
         segment: segment.id,
         epoch: segment.epoch,
         leo: Offset(log_end),
@@ -103,6 +113,48 @@ fn a_hello_must_name_both_lives() {
         let opening = raw.peers.open(BrokerId(1), Service::REPLICATION, garbage);
         let mut stream = opening.await.expect("it opens");
         assert_eq!(rejection(&mut stream).await.code, 3);
+    });
+}
+
+/// Credit comes when one partition's read is finished, and the other is ready but not in memory. No further
+/// message wakes the sender.
+#[test]
+fn finished_read_is_sent_when_all_ready_partitions_are_behind() {
+    run(19, |world| async move {
+        let start = Start {
+            tail_cache_bytes: 0,
+            ..Start::default()
+        };
+        let node = Node::start(&world, 1, 1, start).await;
+        let segments = [lead(&node, 0).await, lead(&node, 1).await];
+        let raw = Raw::start(&world).await;
+        let (env, idle) = (&raw.process.env, std::time::Duration::from_secs(1));
+        let mut stream = raw.open(&hello(member(3, 1), member(1, 1), 1)).await;
+        let mut credit = 0;
+        for (index, open) in (0..).zip(&segments) {
+            let log = node.part(index);
+            produce(&log, 100, Ack::Durable).await.await.unwrap();
+            let follow = follow_in(index, open, 0);
+            stream.send(follow.encode()).await.unwrap();
+            while let Ok(message) = env.timeout(idle, stream.recv()).await {
+                let message = message.unwrap();
+                if let LeaderSays::Append(_) = LeaderSays::decode(message.clone()).unwrap() {
+                    credit += u32::try_from(message.len()).unwrap();
+                }
+            }
+        }
+        let first = node.part(0);
+        produce(&first, 100, Ack::Durable).await.await.unwrap();
+        while env.timeout(idle, stream.recv()).await.is_ok() {}
+
+        let acks = Vec::new();
+        let ack = FollowerSays::Ack { credit, acks };
+        stream.send(ack.encode()).await.unwrap();
+        let said = env.timeout(idle, says(&mut stream)).await;
+        let Ok(LeaderSays::Append(appends)) = said else {
+            panic!("the finished read is not sent");
+        };
+        assert_eq!(appends[0].segment, segments[1].id);
     });
 }
 
