@@ -282,7 +282,7 @@ impl Hub {
         let failed = |error: AppendError| append_error(&error);
         let room = self.retained.room_for(&candidate).await;
         let pending = match access {
-            PartitionAccess::Local(partition) => Some(self.retained.begin(partition).await?),
+            PartitionAccess::Local(partition, _) => Some(self.retained.begin(partition).await?),
             // The leader answers when the entry is durable. The first retained publish to a partition
             // takes long, and others in the forwarding queue must not wait for it.
             PartitionAccess::Remote(forwarder) => {

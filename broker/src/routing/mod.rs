@@ -16,6 +16,7 @@ mod matching;
 mod read_wire;
 mod reader;
 mod remote_read;
+mod sequence;
 mod serve_appends;
 mod serve_reads;
 mod stored;
@@ -35,8 +36,8 @@ use std::{
 
 use dashmap::DashMap;
 use mainstem_env::BoxFuture;
-use mainstem_log::{Append, AppendError, AppendTicket, Appended, Partition};
-use mainstem_metadata::Image;
+use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Appended, Partition};
+use mainstem_metadata::{FeatureLevel, Image};
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use mainstem_replication::NotLed;
@@ -66,19 +67,6 @@ const FORWARDED_CALLS_MAX: usize = CALLS_PER_CONNECTION_MAX / 2;
 /// What became of an append.
 pub(crate) type Outcome = Result<Appended, AppendError>;
 
-/// Whether it may not be stored, nor anything behind it, and whoever comes to lead may store it.
-pub(crate) fn is_undecided(error: &AppendError) -> bool {
-    matches!(
-        error,
-        AppendError::NotLeader
-            | AppendError::Closed
-            // The replica may only have moved; a deleted partition has no leader to retry at.
-            | AppendError::Removed
-            | AppendError::PartitionFailed
-            | AppendError::ShardFailed
-    )
-}
-
 /// What has to be done with a record that is stored before its append is answered.
 pub(crate) type Then = Box<dyn FnOnce(Appended) -> BoxFuture<'static, Outcome> + Send>;
 
@@ -93,12 +81,13 @@ pub(crate) trait Appender: Send + Sync {
     /// Whether it is stopping, and takes no more appends from other nodes.
     fn is_closing(&self) -> bool;
 
-    /// Enqueues `items` in order. After the first [`AppendError::NotLeader`] none is enqueued.
-    fn enqueue(
-        self: Arc<Self>,
+    /// Enqueues `items` in order, in `chain`. After the first transient failure none is enqueued.
+    fn enqueue<'a>(
+        &'a self,
         partition: PartitionId,
-        items: Vec<Item>,
-    ) -> BoxFuture<'static, Vec<Enqueued>>;
+        items: &'a [&'a Item],
+        chain: &'a AppendChain,
+    ) -> BoxFuture<'a, Vec<Enqueued>>;
 }
 
 /// What a node needs to reach partitions of other nodes.
@@ -115,8 +104,8 @@ pub(crate) struct Access {
 /// Where appends to a partition go.
 #[derive(Clone)]
 pub(crate) enum PartitionAccess {
-    /// This node leads it.
-    Local(Partition),
+    /// This node leads it. Appends join the chain, if there is one.
+    Local(Partition, Option<AppendChain>),
     /// Another one does, or nobody at the moment, or all wait in one queue whoever does.
     Remote(Arc<Forwarder>),
 }
@@ -135,6 +124,15 @@ pub(crate) enum Leader {
     At(BrokerId),
     Nobody,
     Unknown,
+}
+
+// === impl Enqueued ===
+
+impl Enqueued {
+    /// Whether it was not enqueued, for a reason that may pass.
+    pub(crate) fn is_to_be_retried(&self) -> bool {
+        self.ticket.as_ref().is_err_and(AppendError::is_transient)
+    }
 }
 
 // === impl Access ===
@@ -193,7 +191,7 @@ impl Core {
     /// Where appends to a partition go.
     pub(crate) fn writer(self: &Arc<Self>, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
         let Some(access) = self.access() else {
-            return self.writable_partition(id).map(PartitionAccess::Local);
+            return Ok(PartitionAccess::Local(self.writable_partition(id)?, None));
         };
         // What waits in a forwarder was asked for earlier, and must not be overtaken.
         let busy = access.forwarders.get(&id).map(|found| found.clone());
@@ -201,7 +199,7 @@ impl Core {
             return Ok(PartitionAccess::Remote(forwarder));
         }
         match self.leader(id) {
-            Leader::Here(partition) => Ok(PartitionAccess::Local(partition)),
+            Leader::Here(partition) => Ok(PartitionAccess::Local(partition, None)),
             Leader::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
             Leader::At(_) | Leader::Nobody => {
                 if self.is_broken(id) {
@@ -220,7 +218,7 @@ impl Core {
         id: PartitionId,
     ) -> Result<PartitionAccess, ErrorCode> {
         Ok(match (self.writer(id)?, self.access()) {
-            (PartitionAccess::Local(_), Some(access)) if self.is_cluster() => {
+            (PartitionAccess::Local(..), Some(access)) if self.is_cluster() => {
                 PartitionAccess::Remote(access.forwarder(self, id))
             }
             (writer, _) => writer,
@@ -243,6 +241,11 @@ impl Core {
                 let _ = reply.send(outcome);
             }
         }
+    }
+
+    /// Whether every node reads a forwarded [`Append::Burst`].
+    pub(crate) fn forwards_bursts(&self) -> bool {
+        self.image().feature_level >= FeatureLevel::V2
     }
 
     /// Whether other nodes may own sessions and lead partitions.
@@ -268,7 +271,10 @@ impl PartitionAccess {
     /// [`AppendError::NotLeader`] also where the outcome is unknown.
     pub(crate) async fn append(&self, append: Append) -> Result<AccessTicket, AppendError> {
         match self {
-            Self::Local(partition) => partition.append(append).await.map(AccessTicket::Local),
+            Self::Local(partition, chain) => {
+                let ticket = partition.append_in(chain.as_ref(), append).await;
+                ticket.map(AccessTicket::Local)
+            }
             Self::Remote(forwarder) => {
                 let item = Item::new(append, None)?;
                 forwarder.append(item).await.map(AccessTicket::Remote)

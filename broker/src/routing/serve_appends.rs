@@ -1,16 +1,20 @@
 //! Appends that other nodes forward to the partitions that this node leads.
 
-use std::sync::{Arc, Weak};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use dashmap::DashMap;
 use mainstem_env::BoxFuture;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, Notify, oneshot};
 
 use super::{
-    AccessTicket, Appender,
+    AccessTicket, Appender, Enqueued, Outcome,
+    sequence::{OutOfTurn, Sequence},
     wire::{ForwardedBatch, encode_outcomes},
 };
 use crate::core::Core;
@@ -23,14 +27,25 @@ const STOPPING: u16 = 2;
 const LATE: u16 = 3;
 /// The code of a node that does not lead the partition, or has not opened it yet.
 const NOT_LEADER: u16 = 4;
+/// The code of a batch whose predecessor has failed or has not arrived.
+const OUT_OF_SEQUENCE: u16 = 5;
 
-/// The newest request of a sender: the sender's incarnation, and the request's number in it.
-type Newest = Arc<tokio::sync::Mutex<(u64, u64)>>;
+/// How long a batch waits for its predecessor, which was sent before it on the same connection.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The batches of one sender for one partition.
+#[derive(Default)]
+struct Pipeline {
+    /// Locked while a batch is enqueued.
+    sequence: Mutex<Sequence>,
+    /// Wakes the batches that wait for their predecessors.
+    advanced: Notify,
+}
 
 /// Serves [`Service::PRODUCE`].
 struct Appends {
     core: Weak<Core>,
-    newest: DashMap<(PartitionId, BrokerId), Newest>,
+    pipelines: DashMap<(PartitionId, BrokerId), Arc<Pipeline>>,
 }
 
 // === impl Core ===
@@ -42,7 +57,7 @@ impl Core {
         if let Some(access) = self.access() {
             let appends = Appends {
                 core: Arc::downgrade(self),
-                newest: DashMap::new(),
+                pipelines: DashMap::new(),
             };
             access.peers().serve(Service::PRODUCE, Arc::new(appends));
         }
@@ -69,35 +84,70 @@ impl Appends {
                 "this node does not lead the partition",
             ));
         }
-        let newest = self.newest.entry((id, from.node)).or_default().clone();
-        let appends = {
-            let mut newest = newest.lock().await;
-            let this = (batch.incarnation.0, batch.number);
-            // Its sender has given it up, and has sent others since, or again what was in it.
-            if this <= *newest {
-                return Err(rejected(
-                    LATE,
-                    "stale forwarded batch: a later one was already appended",
-                ));
-            }
-            *newest = this;
-            appender.enqueue(id, batch.items).await
+        let pipeline = self.pipelines.entry((id, from.node)).or_default().clone();
+        let appends = pipeline.enqueue(&core, &*appender, batch).await?;
+        Ok(encode_outcomes(&outcomes(&core, appends).await))
+    }
+}
+
+/// Waits for `appends`, and for what follows each of them, which runs concurrently.
+async fn outcomes(core: &Core, appends: Vec<Enqueued>) -> Vec<Outcome> {
+    let mut outcomes = Vec::with_capacity(appends.len());
+    let mut unfinished = Vec::new();
+    for Enqueued { ticket, then } in appends {
+        let outcome = match ticket {
+            Ok(ticket) => ticket.await,
+            Err(error) => Err(error),
         };
-        let mut finished = Vec::with_capacity(appends.len());
-        for enqueued in appends {
-            let outcome = match enqueued.ticket {
-                Ok(ticket) => ticket.await,
-                Err(error) => Err(error),
-            };
+        if then.is_some() {
             let (reply, receiver) = oneshot::channel();
-            core.finish(outcome, enqueued.then, reply);
-            finished.push(AccessTicket::Remote(receiver));
+            core.finish(outcome, then, reply);
+            unfinished.push((outcomes.len(), AccessTicket::Remote(receiver)));
         }
-        let mut outcomes = Vec::with_capacity(finished.len());
-        for ticket in finished {
-            outcomes.push(ticket.await);
+        outcomes.push(outcome);
+    }
+    for (index, ticket) in unfinished {
+        outcomes[index] = ticket.await;
+    }
+    outcomes
+}
+
+// === impl Pipeline ===
+
+impl Pipeline {
+    /// Enqueues `batch` in its turn. If it is rejected, nothing of it is appended.
+    async fn enqueue(
+        &self,
+        core: &Core,
+        appender: &dyn Appender,
+        batch: ForwardedBatch,
+    ) -> Result<Vec<Enqueued>, Rejection> {
+        let gap = || rejected(OUT_OF_SEQUENCE, "the preceding batch is not stored");
+        loop {
+            let mut sequence = self.sequence.lock().await;
+            match sequence.admit(batch.position) {
+                Ok(chain) => {
+                    self.advanced.notify_waiters();
+                    let items: Vec<_> = batch.items.iter().collect();
+                    let appends = appender.enqueue(batch.partition, &items, &chain).await;
+                    if !appends.iter().any(Enqueued::is_to_be_retried) {
+                        sequence.enqueued(chain);
+                    }
+                    return Ok(appends);
+                }
+                Err(OutOfTurn::Early) => {
+                    let advanced = self.advanced.notified();
+                    drop(sequence);
+                    let waited = core.env.timeout(PREDECESSOR_TIMEOUT, advanced).await;
+                    waited.map_err(|_| gap())?;
+                }
+                Err(OutOfTurn::Gap) => return Err(gap()),
+                Err(OutOfTurn::Stale) => {
+                    let text = "stale forwarded batch: a later one was already appended";
+                    return Err(rejected(LATE, text));
+                }
+            }
         }
-        Ok(encode_outcomes(&outcomes))
     }
 }
 

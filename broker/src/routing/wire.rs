@@ -1,15 +1,16 @@
 //! What nodes say to each other about appends. Big-endian, versioned, read without trust.
 //!
 //! ```text
-//! PRODUCE call   version, partition, incarnation, number, items        -> version, outcomes
+//! PRODUCE call   version, partition, incarnation, number, items, [predecessor] -> version, outcomes
 //! ```
 
 use bytes::Bytes;
-use mainstem_log::{Ack, Append, AppendError, Appended, Qos2Id};
+use mainstem_log::{Ack, Append, AppendError, Appended, BURST_BYTES_MAX, Qos2Id};
 use mainstem_record::{
-    BrokerId, EncodedRecord, Incarnation, Member, Offset, PartitionId, TimestampMs,
+    BrokerId, EncodedRecord, EncodedRecords, Incarnation, Member, Offset, PartitionId, TimestampMs,
 };
 
+use super::sequence::Position;
 use crate::codec::{Reader, Writer};
 
 /// The version of all bodies.
@@ -65,6 +66,12 @@ pub(crate) enum What {
         timestamp: TimestampMs,
         qos2: Option<Qos2Id>,
     },
+    /// Publishes that a client sent together. From feature level 2.
+    Burst {
+        records: EncodedRecords,
+        attributes: u8,
+        timestamp: TimestampMs,
+    },
     /// Records of the broker's own, in one batch.
     Records(Vec<(EncodedRecord, TimestampMs)>),
 }
@@ -73,10 +80,7 @@ pub(crate) enum What {
 #[derive(Debug)]
 pub(crate) struct ForwardedBatch {
     pub(crate) partition: PartitionId,
-    /// The incarnation of the node that asks, and the number of the batch in it: one that comes
-    /// late is told by it.
-    pub(crate) incarnation: Incarnation,
-    pub(crate) number: u64,
+    pub(crate) position: Position,
     pub(crate) items: Vec<Item>,
 }
 
@@ -101,9 +105,21 @@ impl Item {
                 (what, ack)
             }
             Append::Records { records, ack } => (What::Records(records), ack),
-            // Bursts are for local partitions. Kafka's producers and coordinators find the leader themselves.
-            Append::Burst { .. }
-            | Append::Batch { .. }
+            Append::Burst {
+                records,
+                attributes,
+                timestamp,
+                ack,
+            } => {
+                let what = What::Burst {
+                    records,
+                    attributes,
+                    timestamp,
+                };
+                (what, ack)
+            }
+            // Kafka's producers and coordinators find the leader themselves.
+            Append::Batch { .. }
             | Append::TransactionalBatch { .. }
             | Append::TransactionalRecords { .. }
             | Append::Marker { .. } => return Err(AppendError::NotLeader),
@@ -127,6 +143,16 @@ impl Item {
                 qos2,
                 ack,
             },
+            What::Burst {
+                records,
+                attributes,
+                timestamp,
+            } => Append::Burst {
+                records,
+                attributes,
+                timestamp,
+                ack,
+            },
             What::Records(records) => Append::Records { records, ack },
         }
     }
@@ -137,6 +163,9 @@ impl Item {
         const FRAME_BYTES: usize = 128;
         let records = match &self.what {
             What::Record { record, .. } => record.size_bytes(),
+            What::Burst { records, .. } => {
+                records.size_bytes() + records.len() * size_of::<usize>()
+            }
             What::Records(records) => records.iter().map(|(record, _)| record.size_bytes()).sum(),
         };
         FRAME_BYTES + records
@@ -167,6 +196,17 @@ impl Item {
                 });
                 writer.bytes(record.bytes());
             }
+            What::Burst {
+                records,
+                attributes,
+                timestamp,
+            } => {
+                writer.u8(2).u8(*attributes).i64(timestamp.0);
+                writer.varint(records.len() as u64);
+                for record in records.iter() {
+                    writer.bytes(record);
+                }
+            }
             What::Records(records) => {
                 writer.u8(1).varint(records.len() as u64);
                 for (record, timestamp) in records {
@@ -176,7 +216,7 @@ impl Item {
         }
     }
 
-    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+    fn read(reader: &mut Reader<'_>, body: &Bytes) -> Option<Self> {
         let ack = match reader.u8()? {
             0 => Ack::None,
             1 => Ack::Written,
@@ -206,20 +246,43 @@ impl Item {
                         sequence: r.u64()?,
                     })
                 })?,
-                record: read_record(reader)?,
+                record: read_record(reader, body)?,
             },
             1 => What::Records(reader.list(|r| {
                 let timestamp = TimestampMs(r.i64()?);
-                Some((read_record(r)?, timestamp))
+                Some((read_record(r, body)?, timestamp))
             })?),
+            2 => What::Burst {
+                attributes: reader.u8()?,
+                timestamp: TimestampMs(reader.i64()?),
+                records: read_burst(reader)?,
+            },
             _ => return None,
         };
         Some(Self { what, ack, guard })
     }
 }
 
-fn read_record(reader: &mut Reader<'_>) -> Option<EncodedRecord> {
-    EncodedRecord::from_bytes(Bytes::copy_from_slice(reader.bytes()?))
+/// A slice of `body`, which `reader` reads.
+fn read_record(reader: &mut Reader<'_>, body: &Bytes) -> Option<EncodedRecord> {
+    EncodedRecord::from_bytes(body.slice_ref(reader.bytes()?))
+}
+
+fn read_burst(reader: &mut Reader<'_>) -> Option<EncodedRecords> {
+    let count = reader
+        .count()
+        .filter(|it| (1..=BURST_BYTES_MAX).contains(it))?;
+    let mut measured = Reader::new(reader.rest());
+    let bytes = (0..count).map(|_| measured.bytes().map(<[u8]>::len));
+    let bytes = bytes
+        .sum::<Option<usize>>()
+        .filter(|it| *it <= BURST_BYTES_MAX)?;
+    let mut records = EncodedRecords::default();
+    records.reserve(count, bytes);
+    for _ in 0..count {
+        records.push_bytes(reader.bytes()?)?;
+    }
+    Some(records)
 }
 
 pub(crate) fn write_claim(writer: &mut Writer, claim: Claim) {
@@ -234,35 +297,57 @@ pub(crate) fn read_claim(reader: &mut Reader<'_>) -> Option<Claim> {
     Some(Claim { term, owner })
 }
 
+/// The body of a [`ForwardedBatch`].
+pub(super) fn encode_batch<'a>(
+    partition: PartitionId,
+    position: Position,
+    items: impl ExactSizeIterator<Item = &'a Item> + Clone,
+) -> Bytes {
+    let mut writer = Writer::new(VERSION);
+    writer.reserve(items.clone().map(Item::size_bytes).sum());
+    writer.partition(partition).u64(position.incarnation.0);
+    writer.u64(position.number).varint(items.len() as u64);
+    for item in items {
+        item.write(&mut writer);
+    }
+    if let Some(predecessor) = position.predecessor {
+        writer.u64(predecessor);
+    }
+    writer.finish()
+}
+
 // === impl ForwardedBatch ===
 
 impl ForwardedBatch {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(VERSION);
-        writer.partition(self.partition).u64(self.incarnation.0);
-        writer.u64(self.number).varint(self.items.len() as u64);
-        for item in &self.items {
-            item.write(&mut writer);
-        }
-        writer.finish()
-    }
-
-    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &Bytes) -> Option<Self> {
         let mut reader = open(body)?;
-        let batch = Self {
-            partition: reader.partition()?,
-            incarnation: Incarnation(reader.u64()?),
-            number: reader.u64()?,
-            items: reader.list(Item::read)?,
+        let partition = reader.partition()?;
+        let (incarnation, number) = (Incarnation(reader.u64()?), reader.u64()?);
+        let items = reader.list(|reader| Item::read(reader, body))?;
+        let predecessor = match reader.rest() {
+            [] => None,
+            _ => Some(reader.u64()?),
         };
-        let is_whole = reader.rest().is_empty() && batch.items.len() <= ITEMS_MAX;
-        is_whole.then_some(batch)
+        let position = Position {
+            incarnation,
+            number,
+            predecessor,
+        };
+        let is_whole = reader.rest().is_empty() && items.len() <= ITEMS_MAX;
+        is_whole.then_some(Self {
+            partition,
+            position,
+            items,
+        })
     }
 }
 
 /// What became of the appends of a batch, in their order.
 pub(crate) fn encode_outcomes(outcomes: &[Result<Appended, AppendError>]) -> Bytes {
+    /// The most that one outcome takes.
+    const OUTCOME_BYTES: usize = 35;
     let mut writer = Writer::new(VERSION);
+    writer.reserve((outcomes.len() + 1) * OUTCOME_BYTES);
     writer.varint(outcomes.len() as u64);
     for outcome in outcomes {
         match outcome {
@@ -333,4 +418,55 @@ fn error_of(code: u8) -> AppendError {
 pub(super) fn open(body: &[u8]) -> Option<Reader<'_>> {
     let mut reader = Reader::new(body);
     (reader.u8()? == VERSION).then_some(reader)
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{PartitionIndex, TopicId};
+
+    use super::*;
+
+    fn burst_body(values: &[&[u8]]) -> Bytes {
+        let mut records = EncodedRecords::default();
+        for value in values {
+            records.push(None, Some(value), []);
+        }
+        let burst = Append::Burst {
+            records,
+            attributes: 1,
+            timestamp: TimestampMs(2),
+            ack: Ack::Durable,
+        };
+        let partition = PartitionId {
+            topic: TopicId(uuid::Uuid::from_u128(3)),
+            index: PartitionIndex(4),
+        };
+        let position = Position {
+            incarnation: Incarnation(5),
+            number: 7,
+            predecessor: Some(6),
+        };
+        let item = Item::new(burst, None).unwrap();
+        encode_batch(partition, position, [item].iter())
+    }
+
+    #[test]
+    fn burst_and_predecessor_survive_the_wire() {
+        let body = burst_body(&[b"one", b"two"]);
+        let batch = ForwardedBatch::decode(&body).unwrap();
+        assert_eq!(batch.position.predecessor, Some(6));
+        let again = encode_batch(batch.partition, batch.position, batch.items.iter());
+        assert_eq!(again, body);
+    }
+
+    #[test]
+    fn empty_oversized_and_truncated_bursts_are_malformed() {
+        assert!(ForwardedBatch::decode(&burst_body(&[])).is_none());
+        let long = vec![0; BURST_BYTES_MAX];
+        assert!(ForwardedBatch::decode(&burst_body(&[&long])).is_none());
+        let body = burst_body(&[b"one", b"two"]);
+        let is_read = |length: &usize| ForwardedBatch::decode(&body.slice(..*length)).is_some();
+        let read: Vec<_> = (0..body.len()).filter(is_read).collect();
+        assert_eq!(read, [body.len() - 8], "only without its predecessor");
+    }
 }

@@ -3,6 +3,7 @@
 
 mod compaction;
 mod consumers;
+mod forwarding;
 mod min_insync;
 mod node;
 mod publishes;
@@ -33,7 +34,8 @@ async fn create_topic(broker: &Broker, min_insync_replicas: &str) {
     };
     let created = broker.create_topics(&caller(), vec![new], false).await;
     let created = created.into_iter().next().expect("one").expect("created");
-    assert_eq!(created.replication_factor, 3);
+    let is_single = broker.image().brokers.len() == 1;
+    assert_eq!(created.replication_factor, if is_single { 1 } else { 3 });
 }
 
 /// Kills the leader of the topic, or the coordinator of the group; often they are one.

@@ -13,7 +13,8 @@ use mainstem_record::{
     BatchBuilder, BatchOptions, LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId,
     Sequence, TimestampMs,
 };
-use mainstem_simulation::{HostId, Process, World};
+use mainstem_simulation::{HostId, Process, SimFs, World};
+use tokio::sync::oneshot;
 
 const SECRET: &str = "a secret of sixteen bytes or more";
 const PORT: u16 = 9301;
@@ -27,6 +28,7 @@ pub(crate) struct Node {
     pub(crate) broker: Broker,
     pub(crate) metadata: Metadata,
     pub(crate) process: Process,
+    pub(crate) fs: SimFs,
 }
 
 pub(crate) struct Cluster {
@@ -53,8 +55,8 @@ pub(crate) fn caller() -> Caller {
 /// Keys of the configuration of all nodes.
 pub(crate) type Flags = &'static [(&'static str, &'static str)];
 
-fn config(id: i32, more: Flags) -> Config {
-    let seeds: Vec<_> = (1..=NODES).map(address).collect();
+fn config(id: i32, nodes: i32, more: Flags) -> Config {
+    let seeds: Vec<_> = (1..=nodes).map(address).collect();
     let flags = [
         ("node.id", id.to_string()),
         ("cluster.listen", address(id)),
@@ -80,8 +82,15 @@ fn config(id: i32, more: Flags) -> Config {
     load(sources).expect("a legal configuration")
 }
 
-async fn start(process: Process, id: i32, flags: Flags) -> Node {
-    let config = Arc::new(config(id, flags));
+/// Starts a node on an empty disk. `number` tells its process from the world's others.
+fn start(world: &World, id: i32, number: u64, config: Config) -> oneshot::Receiver<Node> {
+    let fs = world.disk();
+    let process = world.process_on(host(id), &fs, number);
+    let env = process.env.clone();
+    env.start("node", run_node(process, fs, Arc::new(config)))
+}
+
+async fn run_node(process: Process, fs: SimFs, config: Arc<Config>) -> Node {
     let deps = NodeDeps::load(process.env.clone(), config, StoreKind::Memory).await;
     let node = mainstem::Node::start(deps.expect("an identity")).await;
     let node = node.expect("the node starts");
@@ -89,6 +98,7 @@ async fn start(process: Process, id: i32, flags: Flags) -> Node {
         broker: node.broker.expect("a broker"),
         metadata: node.metadata,
         process,
+        fs,
     }
 }
 
@@ -113,13 +123,19 @@ impl Cluster {
     }
 
     pub(crate) async fn start_with(world: World, flags: Flags) -> Self {
+        Self::start_nodes(world, NODES, flags).await
+    }
+
+    pub(crate) async fn start_single(world: World) -> Self {
+        Self::start_nodes(world, 1, &[]).await
+    }
+
+    async fn start_nodes(world: World, count: i32, flags: Flags) -> Self {
         let env = world.process_on(HostId(99), &world.disk(), 999).env;
-        let starting: Vec<_> = (1..=NODES)
+        let starting: Vec<_> = (1..=count)
             .map(|id| {
                 let number = u64::try_from(id).expect("positive");
-                let process = world.process_on(host(id), &world.disk(), number * 100);
-                let inside = process.clone();
-                process.env.start("node", start(inside, id, flags))
+                start(&world, id, number * 100, config(id, count, flags))
             })
             .collect();
         let mut nodes = BTreeMap::new();
@@ -132,10 +148,8 @@ impl Cluster {
     /// A node with that id which has nothing of the former one.
     pub(crate) async fn replace(&mut self, world: &World, id: i32) {
         let number = u64::try_from(id).expect("positive") * 100 + 1;
-        let process = world.process_on(host(id), &world.disk(), number);
-        let node = start(process.clone(), id, &[]);
-        let node = process.env.start("node", node).await.expect("it runs");
-        self.nodes.insert(id, node);
+        let node = start(world, id, number, config(id, NODES, &[]));
+        self.nodes.insert(id, node.await.expect("it runs"));
     }
 
     /// Asks all nodes until one answers as it should, as clients do that look for the right one.

@@ -64,6 +64,7 @@ pub use options::LogOptions;
 pub use partition::append::{
     Ack, Append, AppendTicket, Appended, BURST_BYTES_MAX, Qos2Id, ReplicaAppend, VerificationGuard,
 };
+pub use partition::append_chain::AppendChain;
 pub use partition::moved::Moved;
 pub use partition::read::{Chunk, Read};
 pub use partition::spec::{

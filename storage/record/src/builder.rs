@@ -88,15 +88,8 @@ impl EncodedRecord {
     /// end.
     #[must_use]
     pub fn from_bytes(bytes: Bytes) -> Option<Self> {
-        let mut input: &[u8] = &bytes;
-        skip_nullable(&mut input)?;
-        skip_nullable(&mut input)?;
-        let headers = read_varint(&mut input).ok().filter(|count| *count >= 0)?;
-        for _ in 0..headers {
-            skip_nullable(&mut input)?.then_some(())?;
-            skip_nullable(&mut input)?;
-        }
-        input.is_empty().then_some(Self(bytes))
+        check_encoding(&bytes)?;
+        Some(Self(bytes))
     }
 }
 
@@ -125,6 +118,21 @@ impl EncodedRecords {
         encode_fields(&mut self.buffer, key, value, headers.into_iter());
         self.ends.push(self.buffer.len());
         self.buffer.len() - start
+    }
+
+    /// Appends an encoding from another node; `None` where [`EncodedRecord::from_bytes`] rejects it.
+    #[must_use]
+    pub fn push_bytes(&mut self, bytes: &[u8]) -> Option<()> {
+        check_encoding(bytes)?;
+        self.buffer.extend_from_slice(bytes);
+        self.ends.push(self.buffer.len());
+        Some(())
+    }
+
+    /// Allocates for `count` more records of `bytes` in total.
+    pub fn reserve(&mut self, count: usize, bytes: usize) {
+        self.ends.reserve(count);
+        self.buffer.reserve(bytes);
     }
 
     /// Removes the last record.
@@ -189,6 +197,18 @@ fn encode_fields<'n, 'v>(
         put_nullable(out, Some(name));
         put_nullable(out, value);
     }
+}
+
+/// `Some` if `input` is the encoding of exactly one record.
+fn check_encoding(mut input: &[u8]) -> Option<()> {
+    skip_nullable(&mut input)?;
+    skip_nullable(&mut input)?;
+    let headers = read_varint(&mut input).ok().filter(|count| *count >= 0)?;
+    for _ in 0..headers {
+        skip_nullable(&mut input)?.then_some(())?;
+        skip_nullable(&mut input)?;
+    }
+    input.is_empty().then_some(())
 }
 
 /// Whether it is there; `None` if it does not fit.

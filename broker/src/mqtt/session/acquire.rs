@@ -46,12 +46,11 @@ impl Hub {
         let append = self.sessions.store.append_of(records, Ack::Durable);
         let access = self.sessions.store.writer(index);
         match access.map_err(|_| AppendError::NotLeader)? {
-            PartitionAccess::Local(_) => {
+            PartitionAccess::Local(..) => {
                 let item = Item::new(append, Some(guard))?;
-                let appends =
-                    self.enqueue_items(self.sessions.store.partition_id(index), vec![item]);
-                let append = appends.await.pop().ok_or(AppendError::NotLeader)?;
-                append.ticket
+                let id = self.sessions.store.partition_id(index);
+                let append = self.enqueue_items(id, &[&item], None).await.pop();
+                append.ok_or(AppendError::NotLeader)?.ticket
             }
             PartitionAccess::Remote(forwarder) => forwarder.append_guarded(append, guard).await,
         }

@@ -236,7 +236,7 @@ fn key_values(records: &What) -> impl Iterator<Item = (&[u8], &[u8])> {
     }
     let records = match records {
         What::Records(records) => records.as_slice(),
-        What::Record { .. } => &[],
+        What::Record { .. } | What::Burst { .. } => &[],
     };
     records.iter().filter_map(|(record, _)| key_value(record))
 }

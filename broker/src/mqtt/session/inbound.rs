@@ -90,6 +90,8 @@ impl Session {
         let qos = publish.qos;
         self.hub.metrics.received[qos as usize].inc();
         self.check_owner()?;
+        // Taken before the first wait, during which an earlier publish may fail.
+        let chain = self.appends.chain(qos);
         let routed = async {
             self.hub.check_publish(&publish)?;
             self.destination(&publish.topic).await
@@ -107,21 +109,17 @@ impl Session {
         let order = self.appends.turn(qos).await;
         // A takeover from here on waits for this publish.
         self.check_owner()?;
-        let partition = self.hub.partition(&destination, &publish.topic)?;
-        let forwarded = match &partition {
+        let mut partition = self.hub.partition(&destination, &publish.topic)?;
+        let forwarded = match &mut partition {
             PartitionAccess::Remote(forwarder) => Some(forwarder.id()),
-            PartitionAccess::Local(_) => None,
+            PartitionAccess::Local(_, local) => {
+                local.clone_from(&chain);
+                None
+            }
         };
         let begun = match qos {
             QoS::ExactlyOnce => match self.begin(publish.packet_id)? {
-                Begun::Stored => {
-                    return Ok(PublishTicket::new(
-                        Ticket::Nothing,
-                        qos,
-                        None,
-                        &self.appends,
-                    ));
-                }
+                Begun::Stored => return Ok(self.nothing_appended(qos)),
                 Begun::Append(turn) => Some(turn),
             },
             _ => None,
@@ -133,12 +131,12 @@ impl Session {
                 self.forget(publish.packet_id, turn.sequence);
             }
         })?;
+        if forwarded.is_none() {
+            self.mark_unhurried(&mut append);
+        }
         let count = match forwarded {
-            None => {
-                self.mark_unhurried(&mut append);
-                self.extend(&mut append, (&publish, &destination), followers)
-            }
-            Some(_) => 1,
+            Some(_) if followers.len() == 0 || !self.hub.core.forwards_bursts() => 1,
+            _ => self.extend(&mut append, (&publish, &destination), followers),
         };
         let ticket = match begun {
             Some(turn) => {
@@ -162,7 +160,11 @@ impl Session {
             },
         };
         self.count_taken(qos, &destination, count);
-        Ok(PublishTicket::new(ticket, qos, forwarded, &self.appends).of_burst(count))
+        Ok(PublishTicket::new(ticket, count, qos, forwarded, &self.appends).holding(chain))
+    }
+
+    fn nothing_appended(&self, qos: QoS) -> PublishTicket {
+        PublishTicket::new(Ticket::Nothing, 1, qos, None, &self.appends)
     }
 
     /// Rejects a publish that is not authorized. A repeat of QoS 2 may be of one that was: if that is
@@ -177,10 +179,7 @@ impl Session {
             (state.caller.clone(), known)
         };
         match known.filter(|_| publish.qos == QoS::ExactlyOnce) {
-            Some(known) if known.is_stored => {
-                let nothing = PublishTicket::new(Ticket::Nothing, publish.qos, None, &self.appends);
-                return Ok(nothing);
-            }
+            Some(known) if known.is_stored => return Ok(self.nothing_appended(publish.qos)),
             Some(_) => _ = self.release_inner(publish.packet_id).await?,
             None => {}
         }

@@ -12,6 +12,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mainstem_log::AppendChain;
 use mainstem_record::PartitionId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
@@ -24,10 +25,15 @@ use crate::mqtt::{QoS, Will, hub::Hub, limits::WILL_RETRY_FOR};
 #[derive(Debug, Default)]
 pub(crate) struct Appends {
     turns: Arc<RwLock<()>>,
+    /// Of those that go straight to the log. Created by the first that is acknowledged.
+    chain: Mutex<Option<AppendChain>>,
     /// The last forwarded one that nobody waits for, by partition and QoS. Another node could
     /// overtake it.
-    unconfirmed: Mutex<BTreeMap<(PartitionId, QoS), Ticket>>,
+    unconfirmed: Mutex<BTreeMap<(PartitionId, QoS), Parked>>,
 }
+
+/// A ticket, and how many publishes it stands for.
+pub(super) type Parked = (Ticket, usize);
 
 /// Held until a publish is enqueued.
 #[derive(Debug)]
@@ -57,8 +63,19 @@ impl Appends {
         }
     }
 
+    /// The chain of a publish that is retried if it fails. After a failure all publishes fail, until the
+    /// connection has seen the outcome of each and so retries them in order.
+    pub(super) fn chain(&self, qos: QoS) -> Option<AppendChain> {
+        (qos != QoS::AtMostOnce).then(|| {
+            let mut chain = self.chain.lock();
+            let chain = chain.get_or_insert_default();
+            chain.reset_if_unshared();
+            chain.clone()
+        })
+    }
+
     /// Keeps the ticket of a forwarded publish that nobody waits for; returns the one before it.
-    pub(super) fn park(&self, queue: (PartitionId, QoS), ticket: Ticket) -> Option<Ticket> {
+    pub(super) fn park(&self, queue: (PartitionId, QoS), ticket: Parked) -> Option<Parked> {
         self.unconfirmed.lock().insert(queue, ticket)
     }
 
@@ -70,10 +87,10 @@ impl Appends {
     async fn settle(&self, hub: &Hub, client_id: &str) {
         drop(self.turns.write().await);
         let unconfirmed = std::mem::take(&mut *self.unconfirmed.lock());
-        for ((_, qos), ticket) in unconfirmed {
+        for ((_, qos), (ticket, count)) in unconfirmed {
             // The client sends QoS 1 and 2 again; they only must not be stored later.
             if let (Err(error), QoS::AtMostOnce) = (ticket.await, qos) {
-                hub.report_shed(client_id, 1, &error);
+                hub.report_shed(client_id, count, &error);
             }
         }
     }

@@ -7,11 +7,15 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use mainstem_log::AppendError;
+use mainstem_log::{AppendChain, AppendError};
 use mainstem_record::PartitionId;
 use tokio::sync::oneshot;
 
-use super::{append_error, inbound::Stored, order::Appends};
+use super::{
+    append_error,
+    inbound::Stored,
+    order::{Appends, Parked},
+};
 use crate::{
     mqtt::{PublishError, QoS, publish::Enqueued},
     routing::AccessTicket,
@@ -23,8 +27,12 @@ use crate::{
 pub struct PublishTicket {
     ticket: Ticket,
     count: usize,
+    /// The publishes that `ticket` reports on.
+    reported_count: usize,
     /// Of a forwarded publish: who waits for it if this is dropped, and its queue.
     forwarded: Option<(Arc<Appends>, (PartitionId, QoS))>,
+    /// Held until the outcome is seen: see [`Appends::chain`].
+    chain: Option<AppendChain>,
 }
 
 /// What a [`PublishTicket`] waits for.
@@ -64,14 +72,17 @@ impl PublishTicket {
     /// `forwarded`: the partition, if the publish waits in its forwarding queue.
     pub(super) fn new(
         ticket: Ticket,
+        count: usize,
         qos: QoS,
         forwarded: Option<PartitionId>,
         appends: &Arc<Appends>,
     ) -> Self {
         let mut new = Self {
             ticket,
-            count: 1,
+            count,
+            reported_count: count,
             forwarded: forwarded.map(|id| (appends.clone(), (id, qos))),
+            chain: None,
         };
         // The last one of a queue is parked, and its place is taken by the one that was: so the loss
         // of each is reported, by the connection or when it is wound up.
@@ -79,9 +90,14 @@ impl PublishTicket {
             && new.forwarded.is_some()
             && let Some(displaced) = new.abandon()
         {
-            new.ticket = displaced;
+            (new.ticket, new.reported_count) = displaced;
         }
         new
+    }
+
+    pub(super) fn holding(mut self, chain: Option<AppendChain>) -> Self {
+        self.chain = chain;
+        self
     }
 
     /// Whether there is a record for it, if it does not fail: there is none for QoS 0 that was shed,
@@ -90,24 +106,25 @@ impl PublishTicket {
         !matches!(self.ticket, Ticket::Nothing)
     }
 
-    pub(super) fn of_burst(mut self, count: usize) -> Self {
-        self.count = count;
-        self
-    }
-
     /// How many publishes it stands for: one, and the followers that were taken with it.
     pub fn count(&self) -> usize {
         self.count
     }
 
+    /// How many QoS 0 publishes are lost if it fails. If they are forwarded, it reports on the append before
+    /// its own.
+    pub fn reported_count(&self) -> usize {
+        self.reported_count
+    }
+
     /// Returns the ticket that it displaces, if it is parked.
-    fn abandon(&mut self) -> Option<Ticket> {
+    fn abandon(&mut self) -> Option<Parked> {
         if matches!(self.ticket, Ticket::Done | Ticket::Nothing) {
             return None;
         }
         let ticket = std::mem::replace(&mut self.ticket, Ticket::Done);
         let (appends, queue) = self.forwarded.take()?;
-        appends.park(queue, ticket)
+        appends.park(queue, (ticket, self.count))
     }
 }
 
@@ -121,7 +138,9 @@ impl Future for PublishTicket {
     type Output = Result<(), PublishError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.ticket).poll(context)
+        let result = ready!(Pin::new(&mut self.ticket).poll(context));
+        self.chain = None;
+        Poll::Ready(result)
     }
 }
 

@@ -48,7 +48,7 @@ impl Unacked {
         let Some(tickets) = &mut self.0 else { return };
         let mut task = TaskContext::from_waker(Waker::noop());
         let mut is_done = |ticket: &mut PublishTicket| {
-            let count = ticket.count();
+            let count = ticket.reported_count();
             // Outside the task's budget, which is for the socket.
             let mut ticket = tokio::task::unconstrained(ticket);
             let Poll::Ready(result) = Pin::new(&mut ticket).poll(&mut task) else {
@@ -74,7 +74,7 @@ impl Unacked {
         let Some(tickets) = self.0 else { return };
         let all = async {
             for ticket in tickets.queue {
-                report(context, client_id, ticket.count(), ticket.await);
+                report(context, client_id, ticket.reported_count(), ticket.await);
             }
         };
         // What takes longer is held up, not lost.

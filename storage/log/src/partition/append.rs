@@ -13,7 +13,7 @@ use mainstem_record::{
 };
 use tokio::sync::oneshot;
 
-use crate::error::AppendError;
+use crate::{error::AppendError, partition::append_chain::AppendChain};
 
 /// The most bytes of the records of an [`Append::Burst`]: four reads of a connection.
 pub const BURST_BYTES_MAX: usize = 64 << 10;
@@ -174,7 +174,10 @@ pub struct AppendTicket {
 }
 
 /// The other end of an [`AppendTicket`].
-pub(crate) type TicketSender = oneshot::Sender<Result<Appended, AppendError>>;
+pub(crate) struct TicketSender {
+    sender: oneshot::Sender<Result<Appended, AppendError>>,
+    chain: Option<AppendChain>,
+}
 
 /// The length of a [`crate::QOS2_HEADER`]'s value.
 const QOS2_HEADER_BYTES: usize = 28;
@@ -235,12 +238,30 @@ impl Qos2Id {
     }
 }
 
+// === impl TicketSender ===
+
+impl TicketSender {
+    /// The error of an earlier append of its chain, which this one must not overtake.
+    pub(crate) fn chain_failure(&self) -> Option<AppendError> {
+        self.chain.as_ref()?.failure()
+    }
+
+    /// Completes the ticket; nobody may be waiting for it.
+    pub(crate) fn send(self, result: Result<Appended, AppendError>) {
+        // The chain is broken and released before the caller can see the failure.
+        if let (Some(chain), Err(error)) = (self.chain, result) {
+            chain.fail(error);
+        }
+        let _ = self.sender.send(result);
+    }
+}
+
 // === impl AppendTicket ===
 
 impl AppendTicket {
-    pub(crate) fn new() -> (TicketSender, Self) {
+    pub(crate) fn new(chain: Option<AppendChain>) -> (TicketSender, Self) {
         let (sender, receiver) = oneshot::channel();
-        (sender, Self { receiver })
+        (TicketSender { sender, chain }, Self { receiver })
     }
 }
 

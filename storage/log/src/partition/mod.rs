@@ -1,6 +1,7 @@
 //! The handle of a partition.
 
 pub(crate) mod append;
+pub(crate) mod append_chain;
 mod chain;
 mod copies;
 mod copy;
@@ -40,6 +41,7 @@ use crate::{
     options::LogOptions,
     partition::{
         append::{Append, AppendTicket},
+        append_chain::AppendChain,
         read::{Chunk, Read},
         shared::Shared,
         spec::{Ends, PartitionSettings, ProducerSnapshot, SealInfo, SegmentInfo, SegmentSpec},
@@ -158,7 +160,21 @@ impl Partition {
     /// # Errors
     /// What can be told at once; nothing was appended then.
     pub async fn append(&self, append: Append) -> Result<AppendTicket, AppendError> {
-        self.inner.inbox.append(&self.inner.shared, append).await
+        let Inner { inbox, shared, .. } = &*self.inner;
+        inbox.append(shared, append, None).await
+    }
+
+    /// As [`Partition::append`], but its ticket fails if an earlier ticket of `chain` has.
+    ///
+    /// # Errors
+    /// As [`Partition::append`]. They do not break the chain: the caller sees them before its next append.
+    pub async fn append_in(
+        &self,
+        chain: Option<&AppendChain>,
+        append: Append,
+    ) -> Result<AppendTicket, AppendError> {
+        let Inner { inbox, shared, .. } = &*self.inner;
+        inbox.append(shared, append, chain).await
     }
 
     /// Reads whole batches of one segment, from memory without leaving the task if they are there,

@@ -17,6 +17,7 @@ use crate::{
     options::LogOptions,
     partition::{
         append::{Ack, Append, AppendTicket, Appended, Qos2Id, ReplicaAppend, TicketSender},
+        append_chain::AppendChain,
         shared::{Shared, Status},
         spec::{Ends, PartitionSettings, Role},
     },
@@ -275,7 +276,7 @@ impl AppendMessage {
 
 /// Completes a ticket; nobody may be waiting for it.
 pub(crate) fn finish(ticket: TicketSender, result: Result<Appended, AppendError>) {
-    let _ = ticket.send(result);
+    ticket.send(result);
 }
 
 // === impl Work ===
@@ -381,13 +382,14 @@ impl Inbox {
         &self,
         shared: &Arc<Shared>,
         append: Append,
+        chain: Option<&AppendChain>,
     ) -> Result<AppendTicket, AppendError> {
         self.usable(shared)?;
         let (work, ack) = prepare(append)?;
         loop {
             let permit = self.room(&self.bytes, &work).await?;
             if !shared.pause.is_on() {
-                return self.send(shared, work, ack, permit).await;
+                return self.send(shared, work, ack, permit, chain).await;
             }
             drop(permit);
             Box::pin(shared.pause.wait(&self.env)).await?;
@@ -410,7 +412,7 @@ impl Inbox {
         };
         let work = Work::Replica(Box::new(replica));
         let permit = self.room(&self.replica_bytes, &work).await?;
-        self.send(shared, work, append.ack, permit).await
+        self.send(shared, work, append.ack, permit, None).await
     }
 
     /// What is larger than all the room waits until it has it for itself.
@@ -430,8 +432,9 @@ impl Inbox {
         work: Work,
         ack: Ack,
         permit: OwnedSemaphorePermit,
+        chain: Option<&AppendChain>,
     ) -> Result<AppendTicket, AppendError> {
-        let (sender, ticket) = AppendTicket::new();
+        let (sender, ticket) = AppendTicket::new(chain.cloned());
         let message = AppendMessage {
             shared: shared.clone(),
             work,

@@ -44,7 +44,8 @@ impl Writer {
             message.fail(error.into());
             return;
         }
-        if let Some(error) = self.role_rejection(&message.work) {
+        let rejection = self.role_rejection(&message.work);
+        if let Some(error) = rejection.or_else(|| message.ticket.chain_failure()) {
             message.fail(error);
             return;
         }
