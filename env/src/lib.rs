@@ -16,6 +16,7 @@ mod net;
 mod random;
 mod scheduler;
 mod tasks;
+mod timer;
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -26,6 +27,7 @@ pub use net::{FileSender, Listener, Net, RealNet, Stream};
 pub use random::{Random, RealRandom, SeededRandom};
 pub use scheduler::{Scheduler, SchedulerOptions};
 pub use tasks::{RealTasks, Tasks};
+pub use timer::Timer;
 
 /// A boxed future, as object-safe traits return it.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -4,10 +4,8 @@ use std::{collections::VecDeque, io, io::IoSlice, time::Duration};
 
 use bytes::{Buf, Bytes};
 use mainstem_broker::charge_work;
-use mainstem_env::Env;
+use mainstem_env::{Env, Timer};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-
-use crate::timer::Timer;
 
 /// The most slices that one write takes (`IOV_MAX` on Linux). Small batches lie in the tail cache
 /// one by one: with 64 of 1 KiB to a write a third of the CPU time went into system calls.

@@ -7,13 +7,10 @@ use std::{io, time::Duration};
 
 use bytes::{BufMut, Bytes};
 use mainstem_broker::charge_work;
-use mainstem_env::Env;
+use mainstem_env::{Env, Timer};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::{
-    memory::{ConnectionMemory, MemoryPool, RequestMemory},
-    timer::Timer,
-};
+use crate::memory::{ConnectionMemory, MemoryPool, RequestMemory};
 
 /// Bytes of the length before each frame.
 pub(crate) const LENGTH_BYTES: usize = 4;

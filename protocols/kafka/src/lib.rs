@@ -36,7 +36,6 @@ mod metrics;
 mod produce;
 mod rejections;
 mod throttle;
-mod timer;
 mod wire;
 
 use std::sync::Arc;

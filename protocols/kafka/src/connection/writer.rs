@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, Timer};
 use mainstem_net::ByteLease;
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{Answer, End, Outcome, Shared, Waiting};
-use crate::{chain::Chain, frame::FrameError, memory::RequestMemory, timer::Timer};
+use crate::{chain::Chain, frame::FrameError, memory::RequestMemory};
 
 /// Responses are gathered up to this size before they are written.
 const GATHER_BYTES_MAX: usize = 256 << 10;

@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::{BufMut, Bytes};
 use mainstem_broker::{Channel, Traffic};
+use mainstem_env::Timer;
 use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 
 use super::order::ProduceOrder;
-use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES, timer::Timer};
+use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES};
 
 /// The most memory that is reserved for a response before its bytes arrive.
 const RESERVED_BYTES_MAX: usize = 64 << 10;

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_env::{BoxFuture, Env};
+use mainstem_env::{Env, Timer};
 
 /// How long an ending node waits for the broker's answers, so that what was published can still be
 /// acknowledged.
@@ -35,7 +35,7 @@ pub(crate) struct Deadlines {
     /// Since when the stream has taken nothing, if something waits for it.
     stalled_since: Option<Duration>,
     drain_until: Option<Duration>,
-    timer: Option<(Duration, BoxFuture<'static, ()>)>,
+    timer: Timer,
 }
 
 /// Runs `future` until the monotonic clock reaches `deadline`. Unlike [`Env::timeout`] it reads the
@@ -73,7 +73,7 @@ impl Deadlines {
             stall,
             stalled_since: None,
             drain_until: None,
-            timer: None,
+            timer: Timer::default(),
         }
     }
 
@@ -133,23 +133,16 @@ impl Deadlines {
     pub(crate) fn poll(&mut self, env: &Env, task: &mut TaskContext<'_>) -> Option<Passed> {
         loop {
             let Some((at, passed)) = self.earliest() else {
-                self.timer = None;
+                self.timer.cancel();
                 return None;
             };
             if self.now >= at {
                 return Some(passed);
             }
-            if self.timer.as_ref().is_none_or(|(set, _)| *set > at) {
-                self.timer = Some((at, env.sleep(at - self.now)));
+            if self.timer.poll_until(env, at, task).is_pending() {
+                return None;
             }
-            let (_, timer) = self.timer.as_mut()?;
-            match timer.as_mut().poll(task) {
-                Poll::Pending => return None,
-                Poll::Ready(()) => {
-                    self.timer = None;
-                    self.now = env.now();
-                }
-            }
+            self.now = env.now();
         }
     }
 }
@@ -158,7 +151,7 @@ impl Deadlines {
 mod tests {
     use std::{sync::Arc, task::Waker};
 
-    use mainstem_env::Clock;
+    use mainstem_env::{BoxFuture, Clock};
     use parking_lot::Mutex;
 
     use super::*;
@@ -259,7 +252,10 @@ mod tests {
         );
         deadlines.wrote(true, false);
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 9000), None);
-        assert!(deadlines.timer.is_none(), "an idle connection has no timer");
+        assert!(
+            !deadlines.timer.is_running(),
+            "an idle connection has no timer"
+        );
     }
 
     #[test]

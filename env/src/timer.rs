@@ -1,4 +1,4 @@
-//! A timeout for one operation after another, with one timer for all of them.
+//! One timer for a deadline that keeps moving.
 
 use std::{
     future::poll_fn,
@@ -7,12 +7,12 @@ use std::{
     time::Duration,
 };
 
-use mainstem_env::{BoxFuture, Elapsed, Env};
+use crate::{BoxFuture, Elapsed, Env};
 
-/// Bounds the reads, or the writes, of a connection. An operation that does not wait reads no clock.
-/// One that waits keeps the running timer unless that would fire too late.
+/// Waits for one deadline after another, such as those of a connection's reads. It keeps its running
+/// sleep unless that would fire too late, so moving a deadline further away costs nothing.
 #[derive(Default)]
-pub(crate) struct Timer {
+pub struct Timer {
     running: Option<Running>,
 }
 
@@ -24,8 +24,8 @@ struct Running {
 // === impl Timer ===
 
 impl Timer {
-    /// Runs `future` until it has waited for `limit`.
-    pub(crate) async fn timeout<F: Future>(
+    /// Runs `future` until it has waited for `limit`. One that does not wait reads no clock.
+    pub async fn timeout<F: Future>(
         &mut self,
         env: &Env,
         limit: Duration,
@@ -43,7 +43,23 @@ impl Timer {
         .await
     }
 
-    fn poll_until(&mut self, env: &Env, deadline: Duration, context: &mut Context<'_>) -> Poll<()> {
+    /// Drops the running sleep, and with it the timer's memory.
+    pub fn cancel(&mut self) {
+        self.running = None;
+    }
+
+    /// Whether it holds a sleep.
+    pub fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Ready when the monotonic clock has reached `deadline`.
+    pub fn poll_until(
+        &mut self,
+        env: &Env,
+        deadline: Duration,
+        context: &mut Context<'_>,
+    ) -> Poll<()> {
         self.running.take_if(|running| running.fires_at > deadline);
         loop {
             let running = self.running.get_or_insert_with(|| Running {
@@ -80,7 +96,7 @@ mod tests {
         timers: AtomicU64,
     }
 
-    impl mainstem_env::Clock for Manual {
+    impl crate::Clock for Manual {
         fn now(&self) -> Duration {
             Duration::from_secs(self.seconds.load(Relaxed))
         }
