@@ -6,20 +6,9 @@
 use std::{num::NonZero, sync::Arc};
 
 use mainstem_env::Env;
+pub(crate) use mainstem_env::TURN_BYTES;
+pub use mainstem_env::charge_work;
 use tokio::sync::Semaphore;
-
-/// After about this much work without a wait, a task lets the others run.
-pub(crate) const TURN_BYTES: usize = 1 << 20;
-/// What one of the 128 units of tokio's cooperative budget stands for.
-const UNIT_BYTES: usize = TURN_BYTES / 128;
-
-/// Charges the current task for having copied, checked or decompressed `bytes`, and yields if that
-/// ends its turn. A task that waits now and then starts a new turn each time, and never yields here.
-pub async fn charge_work(bytes: usize) {
-    for _ in 0..bytes.min(TURN_BYTES) / UNIT_BYTES {
-        tokio::task::coop::consume_budget().await;
-    }
-}
 
 /// Runs CPU-bound jobs in the order of their arrival, at most one per core. That bounds their
 /// memory too, and leaves the blocking pool to reads of the log.
@@ -58,24 +47,11 @@ impl Lane {
 #[cfg(test)]
 mod tests {
     use std::{
-        pin::pin,
         sync::mpsc,
         task::{Context, Waker},
     };
 
     use super::*;
-
-    #[tokio::test]
-    async fn task_yields_after_a_turn_of_work_and_not_before() {
-        let yields = |bytes: usize| {
-            let mut context = Context::from_waker(Waker::noop());
-            pin!(charge_work(bytes)).poll(&mut context).is_pending()
-        };
-        assert!(!yields(TURN_BYTES / 2));
-        assert!(yields(TURN_BYTES));
-        tokio::task::yield_now().await;
-        assert!(!yields(TURN_BYTES / 2));
-    }
 
     #[tokio::test]
     async fn job_keeps_its_place_after_its_caller_is_gone() {

@@ -9,6 +9,7 @@
 //! All instants are a [`Duration`] since an arbitrary origin ([`Clock::now`]); wall-clock time is
 //! used only for what people see: record timestamps and expiry ([`Clock::wall_ms`]).
 
+mod budget;
 mod clock;
 mod fs;
 mod memfs;
@@ -20,6 +21,7 @@ mod timer;
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
+pub use budget::{TURN_BYTES, charge_work};
 pub use clock::{Clock, RealClock};
 pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space};
 pub use memfs::MemFs;

@@ -151,6 +151,10 @@ impl File for Lossy {
         read
     }
 
+    fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> bool {
+        self.file.read_cached_at(buffer, offset)
+    }
+
     fn read_ahead(&self, offset: u64, len: u64) {
         self.file.read_ahead(offset, len);
     }

@@ -11,6 +11,7 @@ mod estimate;
 mod export;
 mod matching;
 pub(crate) mod moved;
+mod page_cache;
 mod producer_snapshot;
 pub(crate) mod read;
 pub(crate) mod reader;

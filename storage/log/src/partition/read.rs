@@ -51,6 +51,17 @@ impl Chunk {
         }
     }
 
+    /// One run of batches that was read from a file.
+    pub(crate) fn of_file(batches: Bytes, next: Offset) -> Self {
+        Self {
+            bytes: batches.len(),
+            batches: vec![batches],
+            next,
+            from_cache: false,
+            aborted: Vec::new(),
+        }
+    }
+
     /// Whether it has a transactional batch or a marker.
     pub fn is_transactional(&self) -> bool {
         transactional_batches(&self.batches).next().is_some()

@@ -6,10 +6,12 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+use bytes::Bytes;
+use mainstem_env::charge_work;
 use mainstem_record::{BatchHeader, Offset, SegmentId, check_stored};
 use uuid::Uuid;
 
-use super::Tools;
+use super::{Tools, page_cache};
 use crate::{
     error::ReadError,
     integrity::{checked, damage::DamageKind, upkeep::repair_segment},
@@ -132,6 +134,11 @@ async fn read_file(
         }
         if !segment.held {
             return Err(not_held(&segment));
+        }
+        if let Some(chunk) = page_cache::read_inline(tools, &segment, &read, bound) {
+            tools.metrics.read_bytes_file.inc_by(chunk.bytes as u64);
+            charge_work(chunk.bytes).await;
+            return Ok(chunk);
         }
         let (files, of) = (tools.files.clone(), segment.clone());
         let result = blocking(tools, move || read_segment(&files, &of, &read, bound)).await;
@@ -309,6 +316,9 @@ fn read_segment(
     let end = sealed_end.unwrap_or(bound);
     let io = |error: io::Error| io_error(&error, segment, from, end);
     let located = segment.locate_offset(files, from).map_err(io)?;
+    if let Some(chunk) = page_cache::try_read(files, segment, &located, read, bound) {
+        return Ok((chunk, None));
+    }
     let damaged = |position: u64, end_hint: Option<Offset>| {
         let after = segment.offset_after(files, position, end);
         let hint = end_hint.filter(|hint| *hint > from && *hint <= after);
@@ -350,29 +360,24 @@ fn read_segment(
     // What is being written is in the page cache.
     let reaches_end = sealed_end.is_some() && ask_ahead(segment, &located, position);
     let stop = located.limit.min(position.saturating_add(wanted as u64));
-    let bytes = match read_range(&*located.file, position, stop) {
-        Err(error) => match checked::corrupt_range(&error).map(|corrupt| corrupt.0.start) {
-            // What comes before it is good.
-            Some(corrupt) if corrupt > position => {
-                read_range(&*located.file, position, corrupt).map_err(io)?
-            }
-            _ => return Err(io(error)),
-        },
-        Ok(bytes) => bytes,
-    };
+    let bytes = read_intact(&located, position..stop).map_err(io)?;
     let (length, next) = whole_batches(&bytes, segment.rule, (first.base_offset, bound));
     if length == 0 {
         return Err(damaged(position, Some(first.next_offset())));
     }
     segment.read_ahead.ended(position, position + length as u64);
-    let chunk = Chunk {
-        batches: vec![bytes.slice(..length)],
-        bytes: length,
-        next,
-        from_cache: false,
-        aborted: Vec::new(),
-    };
+    let chunk = Chunk::of_file(bytes.slice(..length), next);
     Ok((chunk, sealed_end.filter(|_| reaches_end)))
+}
+
+/// Reads `range`, or the part of it before a chunk whose digest is wrong.
+fn read_intact(located: &Located, Range { start, end }: Range<u64>) -> io::Result<Bytes> {
+    read_range(&*located.file, start, end).or_else(|error| {
+        match checked::corrupt_range(&error).map(|corrupt| corrupt.0.start) {
+            Some(corrupt) if corrupt > start => read_range(&*located.file, start, corrupt),
+            _ => Err(error),
+        }
+    })
 }
 
 /// A batch that is damaged, and what its header says to come after it, if that can be told.
@@ -423,7 +428,7 @@ fn seek(
 }
 
 /// How many bytes of good batches there are that begin below `bound`, and what comes after them.
-fn whole_batches(
+pub(super) fn whole_batches(
     bytes: &[u8],
     rule: BatchRule,
     (first, bound): (Offset, Offset),

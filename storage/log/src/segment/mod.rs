@@ -1,6 +1,7 @@
 //! A segment of a partition, as readers and the shard share it.
 
 pub(crate) mod active;
+pub(crate) mod buffers;
 pub(crate) mod exported;
 pub(crate) mod file_pool;
 pub(crate) mod index;
@@ -36,7 +37,7 @@ use crate::{
     segment::{
         index::Index,
         index_file::{INDEX_FILE_BYTES_MAX, IndexFileError, Labelled},
-        open_files::Files,
+        open_files::{Files, OpenSegment},
         read_ahead::ReadAhead,
         scan::BatchRule,
     },
@@ -72,6 +73,8 @@ pub(crate) struct Segment {
     pub(crate) corruption_logged: AtomicBool,
     pub(crate) state: RwLock<SegmentState>,
     pub(crate) read_ahead: ReadAhead,
+    /// Whether the last read that tried the page cache was served from it.
+    pub(crate) is_in_page_cache: AtomicBool,
 }
 
 /// Whether corruption of a sealed segment can be repaired.
@@ -136,6 +139,7 @@ impl Segment {
             corruption_logged: AtomicBool::new(false),
             state: RwLock::new(state),
             read_ahead: ReadAhead::default(),
+            is_in_page_cache: AtomicBool::new(false),
         }
     }
 
@@ -270,6 +274,12 @@ impl Segment {
         self.locate(files, |index| index.by_offset(offset))
     }
 
+    /// The same without blocking; `None` if files would have to be opened.
+    pub(crate) fn locate_open(&self, files: &Files, offset: Offset) -> Option<Located> {
+        let open = |_| files.cached(self.id).ok_or(());
+        self.locate_with(open, |index| index.by_offset(offset)).ok()
+    }
+
     /// Where to begin so as to reach the batch at `position`. May open files: blocks.
     pub(crate) fn locate_position(&self, files: &Files, position: u64) -> io::Result<Located> {
         self.locate(files, |index| index.by_position(position))
@@ -342,6 +352,15 @@ impl Segment {
     }
 
     fn locate(&self, files: &Files, find: impl Fn(&Index) -> (u64, Offset)) -> io::Result<Located> {
+        self.locate_with(|limit| files.get(self, limit), find)
+    }
+
+    /// `open` gives the sealed segment, and is told its length.
+    fn locate_with<E>(
+        &self,
+        open: impl FnOnce(u64) -> Result<Arc<OpenSegment>, E>,
+        find: impl Fn(&Index) -> (u64, Offset),
+    ) -> Result<Located, E> {
         let limit;
         {
             let state = self.state.read();
@@ -356,7 +375,7 @@ impl Segment {
                 });
             }
         }
-        let open = files.get(self, limit)?;
+        let open = open(limit)?;
         let (start, next) = find(&open.index);
         Ok(Located {
             file: open.file(),

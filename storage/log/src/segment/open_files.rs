@@ -16,6 +16,7 @@ use crate::{
     integrity::{bad_sectors, checked::Checks, digest::Digest},
     segment::{
         Segment,
+        buffers::Buffers,
         index::Index,
         index_file::{self, INDEX_FILE_BYTES_MAX},
         scan::index_headers,
@@ -36,6 +37,7 @@ pub(crate) struct OpenSegment {
 /// The open sealed segments of a node.
 pub(crate) struct Files {
     pub(crate) fs: Arc<dyn Fs>,
+    pub(crate) buffers: Buffers,
     clock: Arc<dyn Clock>,
     files_max: usize,
     index_interval: u32,
@@ -83,6 +85,7 @@ impl Files {
     ) -> Self {
         Self {
             fs,
+            buffers: Buffers::default(),
             clock,
             files_max: files_max.max(1),
             index_interval,

@@ -62,6 +62,13 @@ impl ReadAhead {
         })
     }
 
+    /// Whether a reader near `position` has bytes ahead of it that were asked for.
+    pub(crate) fn serves(&self, position: u64) -> bool {
+        let is_near = |stream: &Stream| stream.next.abs_diff(position) < WINDOW_BYTES;
+        let streams = self.streams.lock();
+        streams.iter().any(|it| it.next < it.asked && is_near(it))
+    }
+
     /// Takes note of a read from `start` to `end`.
     pub(crate) fn ended(&self, start: u64, end: u64) {
         let mut streams = self.streams.lock();
@@ -107,6 +114,17 @@ mod tests {
             assert!(pair[1].end - pair[1].start <= WINDOW_BYTES);
         }
         assert_eq!(asked.last().map(|last| last.end), Some(256 * MIB));
+    }
+
+    #[test]
+    fn only_a_reader_with_bytes_asked_for_is_served() {
+        let ahead = ReadAhead::default();
+        ahead.ended(0, MIB);
+        assert!(!ahead.serves(MIB));
+        read(&ahead, MIB, MIB, 1);
+        assert!(ahead.serves(2 * MIB) && !ahead.serves(100 * MIB));
+        read(&ahead, 2 * MIB, MIB, 254);
+        assert!(!ahead.serves(255 * MIB));
     }
 
     #[test]

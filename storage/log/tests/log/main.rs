@@ -23,6 +23,7 @@ mod labels;
 mod lifecycle;
 mod lost;
 mod model;
+mod page_cache;
 mod producer_state;
 mod reading;
 mod recovery;

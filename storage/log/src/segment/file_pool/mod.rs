@@ -327,6 +327,13 @@ impl File for Pooled {
         self.file()?.read_append_at(buffer, len, offset)
     }
 
+    fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> bool {
+        self.used.store(true, Ordering::Relaxed);
+        // Opening it again could block.
+        let file = self.state.lock().file.clone();
+        file.is_some_and(|file| file.read_cached_at(buffer, offset))
+    }
+
     fn read_ahead(&self, offset: u64, len: u64) {
         // A hint; whoever reads will be told what is wrong.
         if let Ok(file) = self.file() {

@@ -1,0 +1,126 @@
+//! Reusable buffers for reads from the page cache.
+//!
+//! A read that must not wait takes only initialised memory. Reuse saves clearing it for each read.
+
+use std::{collections::VecDeque, mem::take, sync::Arc};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+/// The most bytes in the idle buffers of a node.
+const IDLE_BYTES_MAX: usize = 16 << 20;
+
+/// Shorter buffers are cheap to clear, and are not kept.
+const KEPT_BYTES_MIN: usize = 64 << 10;
+
+/// A reused buffer is longer than its read by at most this fraction. Memory budgets count only what was read.
+const EXCESS_PART: usize = 8;
+
+/// The idle buffers of a node. A clone is another handle to the same ones.
+#[derive(Clone, Default)]
+pub(crate) struct Buffers(Arc<Mutex<Idle>>);
+
+#[derive(Default)]
+struct Idle {
+    /// The most recently used one is last.
+    buffers: VecDeque<Vec<u8>>,
+    bytes: usize,
+}
+
+/// Returns its buffer when it is dropped.
+struct Lent {
+    buffer: Vec<u8>,
+    owner: Buffers,
+}
+
+// === impl Buffers ===
+
+impl Buffers {
+    /// `len` bytes that `fill` has overwritten, or `None` if it returns `false`.
+    /// It must overwrite all of them: they hold the records of another read.
+    pub(crate) fn filled(&self, len: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
+        let idle = self.0.lock().take(len);
+        let mut lent = Lent {
+            buffer: idle.unwrap_or_else(|| vec![0; len]),
+            owner: self.clone(),
+        };
+        fill(lent.buffer.get_mut(..len)?).then(|| Bytes::from_owner(lent).slice(..len))
+    }
+}
+
+// === impl Idle ===
+
+impl Idle {
+    fn take(&mut self, len: usize) -> Option<Vec<u8>> {
+        let fits = |buffer: &Vec<u8>| (len..=len + len / EXCESS_PART).contains(&buffer.len());
+        let buffer = self.buffers.remove(self.buffers.iter().rposition(fits)?)?;
+        self.bytes -= buffer.len();
+        Some(buffer)
+    }
+
+    fn put(&mut self, buffer: Vec<u8>) {
+        self.bytes += buffer.len();
+        self.buffers.push_back(buffer);
+        while self.bytes > IDLE_BYTES_MAX
+            && let Some(oldest) = self.buffers.pop_front()
+        {
+            self.bytes -= oldest.len();
+        }
+    }
+}
+
+// === impl Lent ===
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        if self.buffer.len() >= KEPT_BYTES_MIN {
+            self.owner.0.lock().put(take(&mut self.buffer));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// A buffer filled with `byte`, and what it held before.
+    fn fill(buffers: &Buffers, len: usize, byte: u8) -> (Bytes, u8) {
+        let mut before = 0;
+        let bytes = buffers.filled(len, |buffer| {
+            before = buffer[0];
+            buffer.fill(byte);
+            true
+        });
+        (bytes.expect("filled"), before)
+    }
+
+    #[test]
+    fn buffer_is_reused_after_its_last_slice_and_only_for_a_similar_length() {
+        let buffers = Buffers::default();
+        let slice = fill(&buffers, MIB, 1).0.slice(..10);
+        let (_other, before) = fill(&buffers, MIB, 2);
+        assert_eq!((before, &slice[..]), (0, &[1; 10][..]));
+        drop(slice);
+        assert_eq!(fill(&buffers, MIB / 2, 3).1, 0);
+        let (shorter, before) = fill(&buffers, MIB - 1, 4);
+        assert_eq!((before, shorter.len()), (1, MIB - 1));
+    }
+
+    #[test]
+    fn idle_buffers_are_bounded() {
+        let buffers = Buffers::default();
+        let lent: Vec<_> = (0..20).map(|_| fill(&buffers, MIB, 1)).collect();
+        drop(lent);
+        let idle = buffers.0.lock();
+        let bytes: usize = idle.buffers.iter().map(Vec::len).sum();
+        assert_eq!((bytes, idle.bytes), (IDLE_BYTES_MAX, IDLE_BYTES_MAX));
+    }
+}
