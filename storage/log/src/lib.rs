@@ -8,10 +8,10 @@
 //!   concatenated record batches of version 2 and nothing else; the index file of a sealed segment is
 //!   in `segment/`, the checkpoint of synced points in `recovery/`, file names and the markers of the
 //!   format and of a clean stop in `directory/`.
-//! - An **I/O shard** is a thread that owns the active segments of its partitions ([`Log`] spreads
+//! - An **I/O shard** is a task that owns the active segments of its partitions ([`Log`] spreads
 //!   them by hash). It takes everything that waits, stamps offsets, makes one vectored write per
-//!   segment, and completes tickets. Syncs run on other threads of the shard's own, directory
-//!   operations and reads of the disk on the blocking pool, reads of the page cache on the reader's task.
+//!   segment, and completes tickets. Syncs, directory
+//!   operations and reads of the disk run on other threads, reads of the page cache on the reader's task.
 //! - A **journal** (`journal/`) per shard makes small appends under [`Flush::Always`] durable
 //!   with one sync, whatever the number of partitions.
 //! - **Ends** ([`Ends`]): what is written, what is synced, what is committed, which is what
