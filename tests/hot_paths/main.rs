@@ -17,14 +17,14 @@ use self::{loads::Load, node::CountedNode};
 /// A path, and the most allocations and system calls that one message may take on it. The margin is
 /// a fifth for allocations, and more for system calls, whose number depends on when threads sleep.
 const BUDGETS: &[(Load, f64, f64)] = &[
-    (Load::mqtt(0, 1, 1), 32.0, 15.0),
-    (Load::mqtt(1, 1, 1), 43.0, 20.0),
-    (Load::mqtt(0, 32, 1), 15.0, 1.2),
-    (Load::mqtt(1, 32, 1), 17.0, 1.5),
-    (Load::mqtt(0, 32, 10), 22.0, 2.2),
-    (Load::mqtt(1, 32, 10), 42.0, 2.8),
-    (Load::Produce, 25.0, 14.0),
-    (Load::Fetch, 26.0, 8.0),
+    (Load::mqtt(0, 1, 1), 25.0, 6.0),
+    (Load::mqtt(1, 1, 1), 37.0, 8.5),
+    (Load::mqtt(0, 32, 1), 3.5, 0.3),
+    (Load::mqtt(1, 32, 1), 5.6, 0.4),
+    (Load::mqtt(0, 32, 10), 6.6, 0.7),
+    (Load::mqtt(1, 32, 10), 27.0, 1.3),
+    (Load::Produce, 25.0, 6.0),
+    (Load::Fetch, 26.0, 5.0),
 ];
 
 /// Requests or bursts in a pass.
