@@ -285,7 +285,7 @@ impl Hub {
             PartitionAccess::Local(partition, _) => Some(self.retained.begin(partition).await?),
             // The leader answers when the entry is durable. The first retained publish to a partition
             // takes long, and others in the forwarding queue must not wait for it.
-            PartitionAccess::Remote(forwarder) => {
+            PartitionAccess::Remote(forwarder, _) => {
                 if let Leader::Here(partition) = self.core.leader(forwarder.id()) {
                     self.retained.begin(&partition).await?.cancel();
                 }

@@ -101,13 +101,13 @@ pub(crate) struct Access {
     numbers: AtomicU64,
 }
 
-/// Where appends to a partition go.
+/// Where appends to a partition go. They join the chain, if there is one.
 #[derive(Clone)]
 pub(crate) enum PartitionAccess {
-    /// This node leads it. Appends join the chain, if there is one.
+    /// This node leads it.
     Local(Partition, Option<AppendChain>),
     /// Another one does, or nobody at the moment, or all wait in one queue whoever does.
-    Remote(Arc<Forwarder>),
+    Remote(Arc<Forwarder>, Option<AppendChain>),
 }
 
 /// Completes as an [`AppendTicket`] does, whoever leads the partition.
@@ -196,7 +196,7 @@ impl Core {
         // What waits in a forwarder was asked for earlier, and must not be overtaken.
         let busy = access.forwarders.get(&id).map(|found| found.clone());
         if let Some(forwarder) = busy.filter(|forwarder| forwarder.is_busy()) {
-            return Ok(PartitionAccess::Remote(forwarder));
+            return Ok(PartitionAccess::Remote(forwarder, None));
         }
         match self.leader(id) {
             Leader::Here(partition) => Ok(PartitionAccess::Local(partition, None)),
@@ -205,7 +205,7 @@ impl Core {
                 if self.is_broken(id) {
                     return Err(ErrorCode::KafkaStorageError);
                 }
-                Ok(PartitionAccess::Remote(access.forwarder(self, id)))
+                Ok(PartitionAccess::Remote(access.forwarder(self, id), None))
             }
         }
     }
@@ -219,7 +219,7 @@ impl Core {
     ) -> Result<PartitionAccess, ErrorCode> {
         Ok(match (self.writer(id)?, self.access()) {
             (PartitionAccess::Local(..), Some(access)) if self.is_cluster() => {
-                PartitionAccess::Remote(access.forwarder(self, id))
+                PartitionAccess::Remote(access.forwarder(self, id), None)
             }
             (writer, _) => writer,
         })
@@ -265,6 +265,13 @@ fn is_reachable(image: &Image, broker: BrokerId) -> bool {
 // === impl PartitionAccess ===
 
 impl PartitionAccess {
+    pub(crate) fn in_chain(self, chain: Option<AppendChain>) -> Self {
+        match self {
+            Self::Local(partition, _) => Self::Local(partition, chain),
+            Self::Remote(forwarder, _) => Self::Remote(forwarder, chain),
+        }
+    }
+
     /// Enqueues the append; waits for room.
     ///
     /// # Errors
@@ -275,9 +282,9 @@ impl PartitionAccess {
                 let ticket = partition.append_in(chain.as_ref(), append).await;
                 ticket.map(AccessTicket::Local)
             }
-            Self::Remote(forwarder) => {
-                let item = Item::new(append, None)?;
-                forwarder.append(item).await.map(AccessTicket::Remote)
+            Self::Remote(forwarder, chain) => {
+                let reply = forwarder.append(Item::new(append, None)?, chain.clone());
+                reply.await.map(AccessTicket::Remote)
             }
         }
     }
@@ -291,7 +298,7 @@ impl Forwarder {
         guard: Guard,
     ) -> Result<AccessTicket, AppendError> {
         let item = Item::new(append, Some(guard))?;
-        self.append(item).await.map(AccessTicket::Remote)
+        self.append(item, None).await.map(AccessTicket::Remote)
     }
 }
 

@@ -234,6 +234,26 @@ fn publishes_behind_one_that_found_the_disk_full_fail_with_it() {
     }
 }
 
+/// A connection that waits for an older publish to another partition sees a failure late.
+#[test]
+fn publish_behind_a_failure_that_its_connection_has_not_seen_is_not_stored() {
+    for (seed, place) in (1..).zip([Place::SingleNode, Place::Leader, Place::Follower]) {
+        run(seed, |world| async move {
+            let scene = Scene::new(world, place).await;
+            scene.fail_next_write(io::ErrorKind::StorageFull);
+            let unseen = scene.publish(FAULT_AT).await.expect("taken");
+            scene.sleep(Duration::from_secs(2)).await;
+            if let Some(later) = scene.publish(FAULT_AT + 1).await {
+                assert!(later.await.is_err(), "{place:?}");
+            }
+            assert!(unseen.await.is_err(), "{place:?}");
+            for number in [FAULT_AT, FAULT_AT + 1] {
+                assert_eq!(scene.publish(number).await.expect("taken").await, Ok(()));
+            }
+        });
+    }
+}
+
 /// The time from each of `count` publishes to its acknowledgement, in virtual time.
 async fn latencies(scene: &Scene, count: u16, interval: Duration) -> Vec<Duration> {
     let mut waiting = Vec::new();

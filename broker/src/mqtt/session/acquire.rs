@@ -52,7 +52,7 @@ impl Hub {
                 let append = self.enqueue_items(id, &[&item], None).await.pop();
                 append.ok_or(AppendError::NotLeader)?.ticket
             }
-            PartitionAccess::Remote(forwarder) => forwarder.append_guarded(append, guard).await,
+            PartitionAccess::Remote(forwarder, _) => forwarder.append_guarded(append, guard).await,
         }
     }
 

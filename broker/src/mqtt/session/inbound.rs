@@ -109,13 +109,11 @@ impl Session {
         let order = self.appends.turn(qos).await;
         // A takeover from here on waits for this publish.
         self.check_owner()?;
-        let mut partition = self.hub.partition(&destination, &publish.topic)?;
-        let forwarded = match &mut partition {
-            PartitionAccess::Remote(forwarder) => Some(forwarder.id()),
-            PartitionAccess::Local(_, local) => {
-                local.clone_from(&chain);
-                None
-            }
+        let partition = self.hub.partition(&destination, &publish.topic)?;
+        let partition = partition.in_chain(chain.clone());
+        let forwarded = match &partition {
+            PartitionAccess::Remote(forwarder, _) => Some(forwarder.id()),
+            PartitionAccess::Local(..) => None,
         };
         let begun = match qos {
             QoS::ExactlyOnce => match self.begin(publish.packet_id)? {

@@ -25,7 +25,7 @@ use crate::mqtt::{QoS, Will, hub::Hub, limits::WILL_RETRY_FOR};
 #[derive(Debug, Default)]
 pub(crate) struct Appends {
     turns: Arc<RwLock<()>>,
-    /// Of those that go straight to the log. Created by the first that is acknowledged.
+    /// Created by the first that is acknowledged.
     chain: Mutex<Option<AppendChain>>,
     /// The last forwarded one that nobody waits for, by partition and QoS. Another node could
     /// overtake it.

@@ -3,7 +3,7 @@
 //! All of this node's appends to one partition wait in one forwarding queue. Its [`worker`] enqueues
 //! them on the log while this node leads, and otherwise sends them to the leader in batches
 //! ([`remote`]). In both cases it does not wait for one outcome before the next append: those in
-//! flight form an [`AppendChain`](mainstem_log::AppendChain), so none is stored behind one that failed.
+//! flight form an [`AppendChain`], so none is stored behind one that failed.
 //!
 //! What may not have been appended is retried, at the current leader, before anything behind it. So
 //! the order holds across a failover. A batch may be appended twice if its response was lost: a publish
@@ -17,7 +17,7 @@ mod worker;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use mainstem_env::Env;
-use mainstem_log::AppendError;
+use mainstem_log::{AppendChain, AppendError};
 use mainstem_record::PartitionId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -61,6 +61,8 @@ struct Inbox {
 /// One append in the queue.
 struct Waiting {
     item: Item,
+    /// That of its writer, which breaks if the queue gives this append up.
+    chain: Option<AppendChain>,
     reply: oneshot::Sender<Outcome>,
     /// Held until it is answered.
     _room: OwnedSemaphorePermit,
@@ -94,6 +96,7 @@ impl Forwarder {
     pub(crate) async fn append(
         &self,
         item: Item,
+        chain: Option<AppendChain>,
     ) -> Result<oneshot::Receiver<Outcome>, AppendError> {
         let began = self.env.now();
         let room = self.room.clone().acquire_many_owned(cost(&item)).await;
@@ -112,9 +115,14 @@ impl Forwarder {
         if let Some((_, error)) = inbox.given_up.filter(|(at, _)| began < *at + calm) {
             return Err(error);
         }
+        // Its writer has not seen that failure yet, however long ago it was.
+        if let Some(error) = chain.as_ref().and_then(AppendChain::failure) {
+            return Err(error);
+        }
         let is_first = inbox.waiting.is_empty();
         inbox.waiting.push_back(Waiting {
             item,
+            chain,
             reply,
             _room: room,
         });
@@ -144,6 +152,10 @@ impl std::fmt::Debug for Forwarder {
 
 impl Waiting {
     fn answer(self, outcome: Outcome) {
+        // The chain is broken and released before the caller can see the failure.
+        if let (Some(chain), Err(error)) = (self.chain, outcome) {
+            chain.fail(error);
+        }
         // The caller may have gone, and the append stands.
         let _ = self.reply.send(outcome);
     }

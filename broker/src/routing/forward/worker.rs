@@ -261,11 +261,10 @@ impl Worker {
     /// Fails all appends. Those behind the first may be of the same client, and must not be stored before
     /// what that client sends again.
     fn give_up(&mut self, error: AppendError) {
-        let untaken = {
-            let mut inbox = self.forwarder.inbox.lock();
-            inbox.given_up = Some((self.core.env.now(), error));
-            std::mem::take(&mut inbox.waiting)
-        };
+        // Held until their chains are broken.
+        let mut inbox = self.forwarder.inbox.lock();
+        inbox.given_up = Some((self.core.env.now(), error));
+        let untaken = std::mem::take(&mut inbox.waiting);
         let in_flight = self.in_flight.drain(..).map(|it| it.waiting);
         let all = in_flight.chain(self.pipeline.abandon());
         for waiting in all.chain(self.queue.drain(..)).chain(untaken) {
