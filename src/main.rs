@@ -25,8 +25,10 @@ use mainstem_env::{Scheduler, SchedulerOptions};
 
 use crate::watchdog::Limits;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+/// Tokio's variable for the number of workers that run at once.
+const WORKERS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
+/// As many as there can be I/O shards.
+const WORKERS_MAX: usize = 1024;
 
 /// How long the exit waits for blocking calls, after the log and the metadata are closed. A call to the
 /// object store, on a mount or through a resolver that hangs, may never return.
@@ -58,6 +60,10 @@ fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
         config_command::report(&loaded);
         return ExitCode::from(config_command::INVALID);
     };
+    let Some(workers) = workers() else {
+        eprintln!("mainstem: {WORKERS_VARIABLE} must be a number from 1 to {WORKERS_MAX}");
+        return ExitCode::from(config_command::INVALID);
+    };
     if let Err(error) = logging::start(config) {
         eprintln!("mainstem: {}", escape::line(&error));
         return ExitCode::from(config_command::INVALID);
@@ -66,7 +72,7 @@ fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
         tracing::warn!(%warning, "check the configuration");
     }
     stop_the_process_on_panic();
-    let code = run_node(config.clone()).unwrap_or_else(|error| {
+    let code = run_node(config.clone(), workers).unwrap_or_else(|error| {
         eprintln!("mainstem: failed to start the async runtime: {error}");
         ExitCode::FAILURE
     });
@@ -74,8 +80,8 @@ fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
     code
 }
 
-fn run_node(config: Config) -> std::io::Result<ExitCode> {
-    let scheduler = Scheduler::start(SchedulerOptions::new(cores()))?;
+fn run_node(config: Config, workers: NonZeroUsize) -> std::io::Result<ExitCode> {
+    let scheduler = Scheduler::start(SchedulerOptions::new(workers))?;
     // Before the watchdog takes the signals over, so that none is missed.
     let signals = scheduler.block_on(async { serve::Signals::listen() })?;
     let limits = Limits::new(Duration::from_millis(config.drain_ms));
@@ -92,12 +98,13 @@ fn run_node(config: Config) -> std::io::Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// How many workers run at once: as many as the process has cores, unless tokio's variable says otherwise.
-fn cores() -> NonZeroUsize {
-    let chosen = std::env::var("TOKIO_WORKER_THREADS").ok();
-    let chosen = chosen.and_then(|count| count.parse().ok());
-    let cores = chosen.or_else(|| std::thread::available_parallelism().ok());
-    cores.unwrap_or(NonZeroUsize::MIN)
+/// How many workers run at once: one per core, unless the variable is set. `None` if its value is invalid.
+fn workers() -> Option<NonZeroUsize> {
+    let Some(text) = std::env::var_os(WORKERS_VARIABLE) else {
+        return Some(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN));
+    };
+    let count: NonZeroUsize = text.to_str()?.parse().ok()?;
+    (count.get() <= WORKERS_MAX).then_some(count)
 }
 
 /// A broken invariant ends the whole process, never one task: what a half-dead broker would

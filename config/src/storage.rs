@@ -20,11 +20,11 @@ fn is_journal_size(text: &str) -> bool {
 section! {
     /// What concerns the segment log of this node.
     pub struct StorageConfig, at storage, titled "Log storage" {
-        /// The number of I/O shards (threads) that write partitions; 0: one per CPU core.
+        /// The number of I/O shards that write partitions; 0: one per CPU core.
         "mainstem.io.shards" => shards: usize = 0, Int, ints(0, 1024);
         /// Bytes of recent record batches cached in memory across all partitions, so that consumers
         /// at the log end do not read files.
-        /// Beyond a quarter of it, only the batches of the last 5 seconds are kept.
+        /// Beyond a quarter of it, a write evicts the batches that are older than 5 seconds.
         "mainstem.tail.cache.bytes" => tail_cache_bytes: usize = 134_217_728, Long, long_from(0);
         /// The maximum bytes of appends queued in one I/O shard before producers get backpressure.
         "mainstem.shard.inflight.bytes" => shard_inflight_bytes_max: usize = 67_108_864, Long,

@@ -90,6 +90,12 @@ def test_a_set_without_a_value_switches_no_listener_off():
     assert run("config", "show", "--set", "mqtt.listen").returncode == 2
 
 
+@pytest.mark.parametrize("count", ["0", "many", "1025"])
+def test_an_invalid_number_of_workers_is_rejected(tmp_path, count):
+    done = run("serve", "--data-dir", tmp_path / "data", variables={"TOKIO_WORKER_THREADS": count})
+    assert done.returncode == 2 and "TOKIO_WORKER_THREADS must be a number from 1 to 1024" in done.stderr
+
+
 def test_the_data_of_kafka_is_left_alone(node):
     node.data_dir.mkdir()
     (node.data_dir / "meta.properties").write_text("version=1\n")
