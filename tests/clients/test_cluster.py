@@ -71,7 +71,7 @@ def test_kafka_clients_are_told_of_every_node(three):
 
 def test_a_node_of_another_cluster_is_refused(three, make_broker):
     """It has a cluster of its own already, and now the others as its seeds."""
-    other = make_broker("cluster-stranger")
+    other = make_broker("cluster-stranger", restartable=True)
     before = other.status()["cluster_id"]
     other.stop()
     node = three.nodes[1]
