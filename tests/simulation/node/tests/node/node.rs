@@ -82,6 +82,11 @@ pub(crate) fn configs(count: u16, flags: &[(&str, &str)]) -> Vec<Arc<Config>> {
     members(count, 1..=count, flags)
 }
 
+/// That of a node that joins such a cluster later.
+pub(crate) fn joining(count: u16, flags: &[(&str, &str)]) -> Arc<Config> {
+    members(count, count + 1..=count + 1, flags).remove(0)
+}
+
 /// Those of the gateways of such a cluster, which are numbered after its nodes.
 pub(crate) fn gateways(count: u16, gateways: u16, flags: &[(&str, &str)]) -> Vec<Arc<Config>> {
     let flags = [flags, &[("process.roles", "gateway")]].concat();

@@ -36,12 +36,23 @@ pub(crate) struct Nodes {
     pub(crate) failed_starts: u64,
     /// How often a node lost its power, and with it what it had not synced.
     pub(crate) power_cuts: usize,
+    /// How many nodes were destroyed with their data.
+    pub(crate) destroyed: usize,
     /// The object store that they share, if any.
     pub(crate) store: Option<SimStore>,
 }
 
+/// Whether a node belongs to the cluster. Only one in service is ever started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Service {
+    NotYet,
+    In,
+    Retired,
+}
+
 struct Member {
     number: u16,
+    service: Service,
     config: Arc<Config>,
     lives: u64,
     /// What the last life has left.
@@ -74,6 +85,7 @@ impl Nodes {
     pub(crate) fn new(world: &World, configs: Vec<Arc<Config>>) -> Self {
         let member = |(number, config)| Member {
             number,
+            service: Service::In,
             config,
             lives: 0,
             fs: world.disk(),
@@ -87,13 +99,51 @@ impl Nodes {
             dice: world.dice(2000),
             failed_starts: 0,
             power_cuts: 0,
+            destroyed: 0,
             store: None,
         }
     }
 
-    /// Their hosts.
+    /// The hosts of those that are in service.
     pub(crate) fn hosts(&self) -> Vec<HostId> {
-        self.nodes.iter().map(|node| HostId(node.number)).collect()
+        let nodes = self.nodes.iter().filter(|it| it.service == Service::In);
+        nodes.map(|node| HostId(node.number)).collect()
+    }
+
+    /// Keeps the last node out of service until it [joins](Self::join).
+    pub(crate) fn hold_back_last(&mut self) {
+        let host = HostId(self.nodes.last().expect("a node").number);
+        self.take_out(host, Service::NotYet);
+    }
+
+    /// The host of a node that is out of service stays on, so that connections to it fail at once.
+    fn take_out(&mut self, host: HostId, service: Service) {
+        self.member(host).service = service;
+        self.world.process_on(host, &SimFs::new(), 0).end();
+    }
+
+    /// The node that has yet to join, if any.
+    pub(crate) fn spare(&self) -> Option<HostId> {
+        let spare = self.nodes.iter().find(|it| it.service == Service::NotYet);
+        spare.map(|node| HostId(node.number))
+    }
+
+    /// Puts a node into service, and starts it.
+    pub(crate) fn join(&mut self, host: HostId) {
+        self.member(host).service = Service::In;
+        self.start(host);
+    }
+
+    /// Ends a node for good.
+    pub(crate) fn retire(&mut self, host: HostId) {
+        self.kill(host);
+        self.take_out(host, Service::Retired);
+    }
+
+    /// The same for a node that still holds data.
+    pub(crate) fn destroy(&mut self, host: HostId) {
+        self.destroyed += 1;
+        self.retire(host);
     }
 
     /// Puts a synced file on every disk, before the nodes are started.
@@ -104,11 +154,11 @@ impl Nodes {
         }
     }
 
-    /// Begins a life of a node; nothing happens if it has one.
+    /// Begins a life of a node; nothing happens if it has one, or is not in service.
     pub(crate) fn start(&mut self, host: HostId) {
         let (world, store) = (self.world.clone(), self.store.clone());
         let node = self.member(host);
-        if node.running.is_some() {
+        if node.running.is_some() || node.service != Service::In {
             return;
         }
         let config = node.config.clone();
@@ -122,7 +172,13 @@ impl Nodes {
         let metadata = node.metadata.clone();
         place.env.spawn("start", async move {
             let node = Node::start(&inner, &config, &metadata).await;
-            *there.lock() = Some(node.map(Arc::new));
+            let node = node.map(Arc::new);
+            *there.lock() = Some(node.clone());
+            // As the binary does.
+            if let Ok(node) = node {
+                node.broker.core().removed().await;
+                node.drain().await;
+            }
         });
         node.running = Some(Running {
             place,
@@ -183,7 +239,10 @@ impl Nodes {
     /// Where clients that live in `clients` find all of them together; only the gateways, if there are any.
     pub(crate) fn cluster_door(&self, clients: Env) -> Door {
         let has_gateways = self.nodes.iter().any(Member::is_gateway);
-        let nodes = self.nodes.iter();
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(|it| it.service != Service::Retired);
         let nodes = nodes.filter(|node| node.is_gateway() == has_gateways);
         let nodes = nodes.map(|node| (HostId(node.number), &*node.config));
         Door::of_cluster(clients, &nodes.collect::<Vec<_>>())
@@ -241,6 +300,7 @@ impl Nodes {
             return;
         }
         match (step.fault, step.begins) {
+            (Fault::PowerCut(host), _) if !self.hosts().contains(&host) => {}
             (Fault::Stall(host), stalls) => {
                 if let Some(running) = &self.member(host).running {
                     running.place.stall.set(stalls);

@@ -1,9 +1,11 @@
 //! Clusters of three and five whole nodes, and clients of both protocols, while everything goes wrong:
 //! what was acknowledged is there, once and in order, whoever leads; and when nothing goes wrong any
-//! more, all is well again within a limit.
+//! more, all is well again within a limit. An operator changes the cluster meanwhile.
 
 mod clients;
 mod hints;
+mod operator;
+mod placement;
 mod security;
 mod tier;
 mod transactions;
@@ -25,6 +27,7 @@ use parking_lot::Mutex;
 
 use self::{
     clients::Clients,
+    operator::Operator,
     watch::{Watch, ails, compare_copies},
 };
 use crate::{node, nodes::Nodes, seeds, world::CLIENTS};
@@ -70,11 +73,33 @@ const FLAGS: &[(&str, &str)] = &[
     ("replica.away.max.ms", "5000"),
 ];
 
+/// The racks of the nodes in turn, in every third seed.
+const RACKS: [&str; 3] = ["a", "b", "c"];
+
+/// What happens in a run besides the work of the clients.
+#[derive(Clone, Copy)]
+struct Scenario {
+    /// How long faults happen.
+    faults: Duration,
+    /// Whether an operator changes the cluster meanwhile.
+    is_operated: bool,
+    /// Whether the history is kept.
+    is_traced: bool,
+}
+
+const OPERATED: Scenario = Scenario {
+    faults: FAULTS,
+    is_operated: true,
+    is_traced: false,
+};
+
 /// What happened in one run, or in many.
 #[derive(Debug, Default)]
 struct Report {
     acknowledged: usize,
     faults: BTreeMap<&'static str, u64>,
+    /// What the operator has done.
+    operations: BTreeMap<&'static str, u64>,
     /// Copies of sealed segments that were compared.
     copies: usize,
     failed_starts: u64,
@@ -97,6 +122,9 @@ impl Report {
         self.acknowledged += other.acknowledged;
         for (kind, count) in other.faults {
             *self.faults.entry(kind).or_default() += count;
+        }
+        for (kind, count) in other.operations {
+            *self.operations.entry(kind).or_default() += count;
         }
         self.copies += other.copies;
         self.failed_starts += other.failed_starts;
@@ -147,12 +175,39 @@ fn steps(world: &World, hosts: &[HostId], ends: Duration, always: bool) -> Vec<S
     steps
 }
 
+/// The only node that may lose data: the one that loses its power in `steps`, or else the first.
+fn victim(steps: &[Step]) -> HostId {
+    let victim = steps.iter().find_map(|step| match step.fault {
+        Fault::PowerCut(host) => Some(host),
+        _ => None,
+    });
+    victim.unwrap_or(HostId(1))
+}
+
 // === impl Run ===
 
 impl Run {
     /// Three nodes or five, depending on the seed; none is started.
     fn new(world: &World, seed: u64) -> Self {
         Self::with_configs(world, seed, node::configs)
+    }
+
+    /// The same with frequent balancing, a spare node, and two or three racks in every third seed.
+    fn operated(world: &World, seed: u64) -> Self {
+        let run = Self::with_configs(world, seed, |count, flags| {
+            let flags = [flags, &[("leader.imbalance.check.interval.seconds", "2")]].concat();
+            let mut configs = node::configs(count, &flags);
+            configs.push(node::joining(count, &flags));
+            if seed % 3 == 1 {
+                let racks = RACKS.iter().take(2 + world.dice(8001).index(2));
+                for (config, rack) in configs.iter_mut().zip(racks.cycle()) {
+                    Arc::make_mut(config).cluster.rack = Some((*rack).to_owned());
+                }
+            }
+            configs
+        });
+        run.nodes.borrow_mut().hold_back_last();
+        run
     }
 
     /// The same, with configurations that the caller derives from the count and the keys.
@@ -227,6 +282,20 @@ impl Run {
         self.stops.set(true);
     }
 
+    /// The same while an operator changes the cluster; all that was asked for must then finish.
+    async fn operate(&self, steps: Vec<Step>, mut operator: Operator<'_>, faults: Duration) {
+        tokio::join!(
+            Box::pin(self.inject(steps)),
+            Box::pin(operator.operate(faults))
+        );
+        let clock = self.nodes.borrow().world.clock().clone();
+        let began = clock.now();
+        Box::pin(operator.settle()).await;
+        until_well(&self.nodes, HEALS.saturating_sub(clock.now() - began)).await;
+        self.report.borrow_mut().heals_ms_max = (clock.now() - began).as_millis();
+        self.stops.set(true);
+    }
+
     /// Looks at all nodes until the end, and lets those start again that did not start. With `always` no
     /// power cut loses anything that counts.
     async fn watch(&self, always: bool) {
@@ -234,12 +303,12 @@ impl Run {
         let mut watch = Watch::default();
         while !self.stops.get() {
             self.nodes.borrow_mut().start_again();
-            let (living, cuts) = {
+            {
                 let nodes = self.nodes.borrow();
-                (nodes.living(), nodes.power_cuts)
-            };
-            let losses = if always { 0 } else { cuts };
-            watch.look(&living, losses);
+                let cuts = if always { 0 } else { nodes.power_cuts };
+                watch.look(&nodes.living(), cuts + nodes.destroyed);
+                placement::check_complete_replicas(&nodes);
+            }
             clock.sleep(LOOK).await;
         }
     }
@@ -263,23 +332,37 @@ pub(crate) async fn until_well(nodes: &RefCell<Nodes>, limit: Duration) -> Durat
 }
 
 /// One seed.
-fn run(seed: u64, faults: Duration, keep: bool) -> (Report, String, (u64, u64)) {
+fn run(seed: u64, scenario: Scenario) -> (Report, String, (u64, u64)) {
     mainstem_simulation::run(seed, |world| async move {
-        if keep {
+        if scenario.is_traced {
             world.trace().keep();
         }
-        let (run, always) = (Run::new(&world, seed), is_always(seed));
+        let (always, faults) = (is_always(seed), scenario.faults);
+        let run = match scenario.is_operated {
+            true => Run::operated(&world, seed),
+            false => Run::new(&world, seed),
+        };
         run.begin().await;
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
-        let door = run.nodes.borrow().cluster_door(env);
-        let hosts = run.nodes.borrow().hosts();
+        let door = run.nodes.borrow().cluster_door(env.clone());
+        let mut hosts = run.nodes.borrow().hosts();
+        hosts.extend(run.nodes.borrow().spare());
         let steps = steps(&world, &hosts, faults, always);
         let mut clients = Clients::new(&world);
+        let happen = async {
+            if !scenario.is_operated {
+                return run.happen(steps).await;
+            }
+            let operator = Operator::new(&run, env.clone(), (!always).then(|| victim(&steps)));
+            run.operate(steps, operator, faults).await;
+        };
         tokio::join!(
-            run.happen(steps),
+            Box::pin(happen),
             run.watch(always),
             clients.live(&door, &run.stops),
         );
+        // Without the nodes that were removed.
+        let door = run.nodes.borrow().cluster_door(env);
         clients.check(&door).await;
         let mut report = run.report.take();
         report.copies = compare_copies(&run.nodes.borrow());
@@ -296,7 +379,7 @@ fn clusters_keep_what_they_acknowledged_and_become_well() {
     let real = Env::real();
     let began = real.now();
     let seeds = seeds::all("clusters", SEEDS.count(), |seed| {
-        let (report, ..) = run(seed, FAULTS, false);
+        let (report, ..) = run(seed, OPERATED);
         let faults: u64 = report.faults.values().sum();
         assert!(faults >= FAULTS_MIN, "{report:?}");
         assert!(report.acknowledged >= ACKNOWLEDGED_MIN, "{report:?}");
@@ -311,18 +394,24 @@ fn clusters_keep_what_they_acknowledged_and_become_well() {
 /// forgot a group, and records that were acknowledged by one of two replicas.
 #[test]
 fn clusters_keep_what_they_once_lost() {
+    let scenario = Scenario {
+        is_operated: false,
+        ..OPERATED
+    };
     for seed in [290, 873, 1749, 7521, 8086] {
-        run(seed, FAULTS, false);
+        run(seed, scenario);
     }
 }
 
 #[test]
 fn clusters_repeat_their_history() {
+    let scenario = Scenario {
+        faults: FAULTS_COMPARED,
+        is_traced: true,
+        ..OPERATED
+    };
     for seed in mainstem_simulation::seeds(1) {
-        let ((_, one, digest), (_, other, again)) = (
-            run(seed, FAULTS_COMPARED, true),
-            run(seed, FAULTS_COMPARED, true),
-        );
+        let ((_, one, digest), (_, other, again)) = (run(seed, scenario), run(seed, scenario));
         compare_histories(seed, &one, &other);
         assert_eq!(digest, again);
     }

@@ -1,11 +1,14 @@
 //! What the nodes of a cluster say of themselves, held against the invariants of the replication
 //! (I-SEAL), and what is missing until all is well.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use mainstem_broker::{Caller, Isolation, TopicRef};
 use mainstem_metadata::{
-    Image, PartitionRecord, SegmentRecord, SegmentState,
+    Image, PartitionRecord, SegmentRecord, SegmentState, Topic,
     invariants::{check_chain, check_change},
 };
 use mainstem_record::{
@@ -15,8 +18,8 @@ use mainstem_simulation::HostId;
 
 use crate::{node::Node, nodes::Nodes};
 
-/// Replicas that a partition is to have.
-const REPLICAS: usize = 3;
+/// Replicas that a partition is to have, unless an operator has assigned others.
+pub(super) const REPLICAS: usize = 3;
 
 /// So many looks after a node has lost data all know that it has: a session lasts 3 s, a restart longer.
 const KNOWN_AFTER: usize = 30;
@@ -30,7 +33,7 @@ struct Leader {
 }
 
 /// A node that runs, and in which of its lives.
-type Living = (HostId, u64, std::sync::Arc<Node>);
+type Living = (HostId, u64, Arc<Node>);
 
 /// What was seen so far.
 #[derive(Debug, Default)]
@@ -57,6 +60,12 @@ pub(super) fn partitions(image: &Image) -> impl Iterator<Item = (PartitionId, &P
     })
 }
 
+/// The newest image that any of these nodes has.
+pub(super) fn newest_image(nodes: &[Living]) -> Option<Arc<Image>> {
+    let images = nodes.iter().map(|(_, _, node)| node.broker.image());
+    images.max_by_key(|image| image.version)
+}
+
 /// How many brokers are known to have all of a segment that was acknowledged.
 fn holders(image: &Image, segment: &SegmentRecord) -> usize {
     if segment.state == SegmentState::Sealed {
@@ -81,8 +90,7 @@ impl Watch {
                 self.look_at((*host, *life), node, id);
             }
         }
-        let images = nodes.iter().map(|(_, _, node)| node.broker.image());
-        if let Some(image) = images.max_by_key(|image| image.version) {
+        if let Some(image) = newest_image(nodes) {
             self.look_at_metadata(&image, losses);
             // Who has seen a newer one may be dead.
             let is_newest = image.version == self.image;
@@ -198,25 +206,38 @@ pub(super) fn ails(nodes: &Nodes) -> Option<String> {
             return Some(format!("{host:?}: {reason}"));
         }
     }
-    let images = living.iter().map(|(_, _, node)| node.broker.image());
-    let image = images.max_by_key(|image| image.version)?;
-    if let Some(broker) = image.brokers.values().find(|broker| broker.fenced) {
+    let image = newest_image(&living)?;
+    if let Some(broker) = image.brokers.values().find(|it| it.fenced && !it.removed) {
         return Some(format!("{:?} is fenced", broker.id));
     }
     partitions(&image).find_map(|(id, record)| {
-        let name = &image.topic_by_id(id.topic)?.name;
+        let topic = image.topic_by_id(id.topic)?;
+        let name = &topic.name;
+        let wanted = match record.assigned().len() {
+            0 => REPLICAS,
+            assigned => assigned.min(count),
+        };
         let open = record.segments.last()?;
         let in_sync = image.current(&open.isr).count();
-        if open.state != SegmentState::Active || in_sync < REPLICAS {
+        if open.state != SegmentState::Active || in_sync < wanted {
             return Some(format!("{name}-{}: {open:?}", id.index.0));
         }
         let sealed = record.segments.iter().take(record.segments.len() - 1);
         let sealed = sealed.filter(|segment| !record.is_tiered(segment));
-        let mut sealed = sealed.filter(|segment| !holds_all(&image, segment, &open.replicas));
+        let mut sealed = sealed.filter(|segment| {
+            holders(&image, segment) < wanted
+                || (needs_history(topic) && !holds_all(&image, segment, &open.replicas))
+        });
         sealed
             .next()
             .map(|segment| format!("{name}-{}: {segment:?}", id.index.0))
     })
+}
+
+/// Whether the replicas of the open segment need the sealed ones, to compact or to upload them.
+fn needs_history(topic: &Topic) -> bool {
+    let policy = topic.configs.get("cleanup.policy");
+    topic.is_tiered() || policy.is_some_and(|it| it.contains("compact"))
 }
 
 /// Whether the replicas of the open segment have all of this one, too.
@@ -233,8 +254,7 @@ fn holds_all(image: &Image, sealed: &SegmentRecord, replicas: &[BrokerId]) -> bo
 /// were compared.
 pub(super) fn compare_copies(nodes: &Nodes) -> usize {
     let living = nodes.living();
-    let images = living.iter().map(|(_, _, node)| node.broker.image());
-    let image = images.max_by_key(|image| image.version).expect("a node");
+    let image = newest_image(&living).expect("a node");
     let mut files = BTreeMap::new();
     for (host, _, _) in &living {
         let disk = nodes.disk(*host).expect("it lives");
