@@ -54,8 +54,17 @@ pub(crate) enum Command {
     /// Inspect and manage the MQTT side of a running cluster.
     #[command(after_help = EXIT_CODES)]
     Mqtt(Invocation<MqttAction>),
-    /// Show the cluster state as a running node sees it.
+    /// Show the cluster state, drain and remove nodes, or recover from a lost majority.
     Cluster(Invocation<ClusterAction>),
+    /// Write a running cluster's topics, configs, routes, users, ACLs, group offsets, MQTT sessions
+    /// and retained messages to a file.
+    ///
+    /// The records of topics are not included: tiered storage holds those.
+    #[command(after_help = EXIT_CODES)]
+    Backup(crate::admin_command::backup::BackupArguments),
+    /// Restore a backup into a running, empty cluster.
+    #[command(after_help = EXIT_CODES)]
+    Restore(crate::admin_command::backup::RestoreArguments),
     /// Inspect and manage tiered storage.
     Tier(Invocation<TierAction>),
     /// Inspect a node's log files, read-only. The node may be running or stopped.

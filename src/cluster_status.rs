@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 pub(crate) fn status(node: BrokerId, image: &Arc<Image>, quorum: &QuorumStatus) -> Value {
     let voters = quorum.members.iter().filter(|member| member.voter);
     let of = |is: fn(&Broker) -> bool| -> Vec<i32> {
-        let brokers = image.brokers.values().filter(|broker| is(broker));
+        let brokers = image.brokers.values().filter(|it| is(it) && !it.removed);
         brokers.map(|broker| broker.id.0).collect()
     };
     let counts = Counts::of(image);
@@ -27,6 +27,8 @@ pub(crate) fn status(node: BrokerId, image: &Arc<Image>, quorum: &QuorumStatus) 
         "brokers": of(|broker| broker.roles.broker),
         "fenced": of(|broker| broker.fenced && !broker.roles.gateway),
         "draining": of(|broker| broker.draining && !broker.roles.gateway),
+        "decommissioning": of(|broker| broker.decommissioning),
+        "reassigning": image.partitions().filter(|(.., it)| it.reassigned_from().is_some()).count(),
         "gateways": of(|broker| broker.roles.gateway),
         "live_gateways": image.live_gateways().map(|it| it.id.0).collect::<Vec<_>>(),
         "partitions": counts.partitions,
@@ -42,10 +44,13 @@ pub(crate) fn nodes(image: &Image, quorum: &QuorumStatus) -> Value {
     for member in &quorum.members {
         nodes.entry(member.node).or_default().0 = Some(member);
     }
-    for broker in image.brokers.values() {
+    for broker in image.brokers.values().filter(|it| !it.removed) {
         nodes.entry(broker.id).or_default().1 = Some(broker);
     }
     let shown = nodes.into_iter().map(|(id, (member, broker))| {
+        let holdings = broker
+            .filter(|it| it.roles.broker)
+            .map(|_| image.holdings(id));
         json!({
             "node": id.0,
             "address": member.map(|member| member.address.as_str()).filter(|text| !text.is_empty()),
@@ -58,6 +63,12 @@ pub(crate) fn nodes(image: &Image, quorum: &QuorumStatus) -> Value {
             "incarnation": broker.map(|broker| broker.incarnation.0),
             "fenced": broker.map(|broker| broker.fenced),
             "draining": broker.map(|broker| broker.draining),
+            "decommissioning": broker.map(|broker| broker.decommissioning),
+            "rack": image.rack(id),
+            "leaders": holdings.map(|it| it.leaders),
+            "open_segments": holdings.map(|it| it.open_segments),
+            "sealed_segments": holdings.map(|it| it.sealed_segments),
+            "sealed_bytes": holdings.map(|it| it.sealed_bytes),
         })
     });
     shown.collect()

@@ -46,6 +46,8 @@ fn main() -> ExitCode {
         cli::Command::Ban(command) => command.run(),
         cli::Command::Mqtt(command) => command.run(),
         cli::Command::Cluster(command) => command.run(),
+        cli::Command::Backup(command) => admin_command::exit_code(command.run()),
+        cli::Command::Restore(command) => admin_command::exit_code(command.run()),
         cli::Command::Tier(command) => command.run(),
         cli::Command::Log(command) => log_command::run(&command),
     }

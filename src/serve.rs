@@ -71,6 +71,7 @@ pub(crate) async fn serve(env: Env, config: Config, signals: Signals) -> Result<
     tokio::select! {
         _ = terminate.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
+        () = node.core.removed() => tracing::info!("removed from the cluster: stopping"),
         // No drain: it would go on acknowledging, and hand over in the name of another process.
         why = node.core.expelled() => {
             // Shards may write until the process ends: so long the directory stays locked.
@@ -104,6 +105,7 @@ async fn start(
     let reported = admin.clone();
     deps.on_step = Box::new(move |step| reported.starts(step));
     deps.advertised = listeners.advertised();
+    deps.mqtt_addresses = listeners.mqtt_addresses(&config);
     deps.open_files_max = process::open_files_max(config.storage.open_files_max);
     let mut node = Node::start(deps).await?;
     let addresses = Addresses {

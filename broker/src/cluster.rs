@@ -19,6 +19,8 @@ pub struct BrokerEndpoint {
     pub host: String,
     /// Port to connect to.
     pub port: u16,
+    /// Its `broker.rack`.
+    pub rack: Option<String>,
     /// It has no session: it leads nothing and clients are not sent to it.
     pub fenced: bool,
 }
@@ -69,7 +71,7 @@ pub(crate) fn live_brokers(image: &Image) -> impl Iterator<Item = BrokerId> {
     image
         .brokers
         .iter()
-        .filter(|(_, broker)| holds_data(broker) && !broker.fenced && !broker.draining)
+        .filter(|(_, broker)| broker.is_available())
         .map(|(id, _)| *id)
 }
 
@@ -86,6 +88,7 @@ fn advertised(broker: &mainstem_metadata::Broker, listener: &str) -> Option<Brok
         id: broker.id,
         host: endpoint.host.clone(),
         port: endpoint.port,
+        rack: broker.attributes.rack.clone(),
         fenced: broker.fenced,
     })
 }

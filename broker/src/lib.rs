@@ -12,6 +12,7 @@
 //! the log second (`partition::maintenance`).
 
 mod admin;
+pub mod backup;
 mod caller;
 mod cluster;
 pub(crate) mod codec;
@@ -36,9 +37,11 @@ use std::sync::Arc;
 use crate::security::{LoginSecrets, Quotas, Security};
 pub use crate::{
     admin::{
+        decommission::{DrainState, DrainStatus},
         election::{Election, replicas_of},
         log_dir::LogDir,
         quorum::{Quorum, QuorumReplica},
+        reassign::{Reassignment, replication_factor_of},
     },
     caller::{Caller, Principal, Protocol},
     cluster::{BrokerEndpoint, ClusterInfo, KAFKA_LISTENER, LeaderHint, leader_of},

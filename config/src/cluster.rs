@@ -6,7 +6,7 @@ use crate::{
     listeners::is_advertisable,
     secret::Secret,
     table::section,
-    value::{Allowed, Setting, ints, loopback, words},
+    value::{Allowed, BOOLEAN, Setting, ints, loopback, words},
 };
 
 /// The port of connections between nodes, where no address is given.
@@ -16,6 +16,12 @@ const SECRET_BYTES_MIN: usize = 16;
 const SECRET_BYTES_MAX: usize = 1024;
 /// Seeds, and so first voters, of a cluster.
 const SEEDS_MAX: usize = 15;
+
+/// The values of `replica.selector.class`, which are the names of Kafka's classes.
+const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
+const LEADER_SELECTOR: &str = "org.apache.kafka.common.replica.LeaderSelector";
+/// Bytes of the longest rack name.
+const RACK_BYTES_MAX: usize = 255;
 
 /// What a node does in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,10 +93,22 @@ section! {
         "seal.copy.wait.ms" => seal_copy_wait_ms: u64 = 2000, Long, ints(0, 600_000);
         /// Maximum milliseconds that appends wait for the next segment during a planned seal.
         "seal.freeze.max.ms" => seal_freeze_ms_max: u64 = 1000, Long, ints(1, 600_000);
-        /// Seconds that a broker may lead over 10% more than its share of partitions before it
-        /// transfers leadership as their segments roll. Clients must then discover the new leader.
-        "leader.imbalance.check.interval.seconds" => leader_imbalance_s_max: u64 = 300, Long,
+        /// Seconds from a change of the live brokers, or from the last check, until the controller
+        /// checks whether replicas and leaders are balanced. Kafka's default is 300.
+        "leader.imbalance.check.interval.seconds" => leader_imbalance_s_max: u64 = 30, Long,
             ints(0, 86_400);
+        /// Whether the controller spreads preferred leaders evenly, and returns leadership to them.
+        "auto.leader.rebalance.enable" => rebalances_leaders: bool = true, Boolean, BOOLEAN;
+        /// Whether the controller places new segments so that brokers hold equal numbers of them, which
+        /// fills a new broker. Sealed segments are not copied for that.
+        "auto.replica.rebalance.enable" => rebalances_replicas: bool = true, Boolean, BOOLEAN;
+        /// The rack or availability zone of this broker. Replicas are spread over racks, and a consumer
+        /// with the same `client.rack` fetches from a replica in it.
+        "broker.rack" => rack: Option<String> = None, String,
+            Allowed::Matching(is_rack, "up to 255 bytes without control characters, or empty");
+        /// Which replica a consumer with `client.rack` fetches from: one in its rack, or the leader.
+        "replica.selector.class" => replica_selector: String = RACK_AWARE_SELECTOR.to_owned(),
+            String, Allowed::OneOf(&[RACK_AWARE_SELECTOR, LEADER_SELECTOR]);
         /// Milliseconds from the removal of a stalled replica from the ISR until another broker
         /// replaces it in a new segment.
         "segment.seal.backoff.ms" => segment_seal_backoff_ms: u64 = 1000, Long, ints(0, 60_000);
@@ -151,6 +169,12 @@ impl ProcessRoles {
 // === impl ClusterConfig ===
 
 impl ClusterConfig {
+    /// Whether consumers may fetch from followers in their rack.
+    pub fn fetches_from_followers(&self) -> bool {
+        self.replica_selector
+            .eq_ignore_ascii_case(RACK_AWARE_SELECTOR)
+    }
+
     /// Where other nodes connect; `None` if this node is to have no connections to others.
     pub fn listen_address(&self) -> Option<SocketAddr> {
         self.listen
@@ -160,6 +184,10 @@ impl ClusterConfig {
 
 fn is_secret(text: &str) -> bool {
     text.is_empty() || (SECRET_BYTES_MIN..=SECRET_BYTES_MAX).contains(&text.len())
+}
+
+fn is_rack(text: &str) -> bool {
+    text.len() <= RACK_BYTES_MAX && !text.contains(char::is_control)
 }
 
 fn are_seeds(text: &str) -> bool {

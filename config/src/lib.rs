@@ -79,3 +79,10 @@ pub use topic::{
 };
 pub use transaction::TransactionConfig;
 pub use value::{Allowed, ConfigKind};
+
+/// The broker keys that can be set at run time though they are no defaults of topic configs: the rates
+/// that `kafka-reassign-partitions --throttle` sets.
+pub const THROTTLE_KEYS: [&str; 2] = [
+    "follower.replication.throttled.rate",
+    "leader.replication.throttled.rate",
+];

@@ -85,7 +85,8 @@ macro_rules! section {
                     doc: concat!($($doc),*).trim_ascii(),
                     default: get(defaults),
                     allowed: $allowed,
-                    read_only: $crate::topic::topic_key_of_synonym($key).is_none(),
+                    read_only: $crate::topic::topic_key_of_synonym($key).is_none()
+                        && !$crate::THROTTLE_KEYS.contains(&$key),
                     section: $title,
                     set: |config, text| {
                         $crate::value::assign(

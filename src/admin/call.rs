@@ -62,8 +62,19 @@ impl Call {
     }
 
     pub(super) fn mqtt(&self) -> Result<Mqtt, Rejection> {
-        let mqtt = self.admin().node()?.mqtt.clone();
-        mqtt.ok_or(Rejection::NotBroker)
+        Ok(self.broker()?.mqtt().clone())
+    }
+
+    pub(super) fn broker(&self) -> Result<mainstem_broker::Broker, Rejection> {
+        let broker = self.admin().node()?.broker.clone();
+        broker.ok_or(Rejection::NotBroker)
+    }
+
+    /// Records a change in the audit log, if there is one.
+    pub(super) fn audit(&self, operation: &'static str, resource: &str) {
+        if let Ok(security) = self.security() {
+            security.audit().changed(&self.caller, operation, &resource);
+        }
     }
 
     /// The parameters of the query string.

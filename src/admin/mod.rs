@@ -11,8 +11,10 @@
 
 mod acls;
 pub(crate) mod api;
+pub(crate) mod backup;
 mod bans;
 mod call;
+pub(crate) mod cluster;
 mod connection;
 mod login;
 pub(crate) mod mqtt;
@@ -61,7 +63,7 @@ pub(crate) struct Started {
     /// `None` on a node that is not a broker.
     quotas: Option<Quotas>,
     /// `None` on a node that is not a broker.
-    mqtt: Option<Mqtt>,
+    broker: Option<mainstem_broker::Broker>,
 }
 
 // === impl Admin ===
@@ -105,7 +107,7 @@ impl Started {
             process,
             security: node.security.clone(),
             quotas: node.broker.as_ref().map(|broker| broker.quotas().clone()),
-            mqtt: node.broker.as_ref().map(|broker| broker.mqtt().clone()),
+            broker: node.broker.clone(),
         }
     }
 }

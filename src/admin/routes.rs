@@ -12,8 +12,9 @@ use mainstem_env::BoxFuture;
 use serde_json::json;
 
 use super::{
-    acls, bans,
+    acls, backup, bans,
     call::Call,
+    cluster,
     connection::Session,
     login,
     mqtt::{self, act, inspect},
@@ -34,6 +35,15 @@ const ROUTES: &[Route] = &[
         now(status::cluster_of(call.admin()))
     }),
     read("/cluster/nodes", |call| now(status::nodes_of(call.admin()))),
+    change("/cluster/drain", |call| Box::pin(cluster::drain(call))),
+    read("/cluster/drain/status", |call| {
+        Box::pin(cluster::status(call))
+    }),
+    change("/cluster/remove", |call| Box::pin(cluster::remove(call))),
+    change("/backup/records", |call| Box::pin(backup::records(call))),
+    change("/backup/catalog", |call| Box::pin(backup::catalog(call))),
+    change("/restore/catalog", |call| Box::pin(backup::begin(call))),
+    change("/restore/records", |call| Box::pin(backup::write(call))),
     read("/tier/status", |call| now(tier::status(&call))),
     change("/tier/restore", |call| Box::pin(tier::restore(call))),
     read("/tier/restore/status", |call| now(tier::restoring(&call))),

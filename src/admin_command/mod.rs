@@ -2,6 +2,7 @@
 //! `mqtt`, `cluster` and `tier`. Each module has the arguments of one command and what it prints.
 
 pub(crate) mod acl;
+pub(crate) mod backup;
 pub(crate) mod ban;
 mod client;
 pub(crate) mod cluster;
@@ -9,6 +10,7 @@ mod input;
 pub(crate) mod mqtt;
 mod options;
 mod output;
+mod progress;
 pub(crate) mod quota;
 mod spelling;
 pub(crate) mod tier;
@@ -86,27 +88,36 @@ pub(crate) enum CommandError {
 // === impl Invocation ===
 
 impl<A: Action> Invocation<A> {
-    /// Exit codes: 0 done, 1 failed, 2 wrong command line, or the action's own.
     pub(crate) fn run(&self) -> ExitCode {
-        self.action.run(&self.options).unwrap_or_else(|error| {
-            let report = |text: &str| eprintln!("mainstem: {}", escape::line(text));
-            if let CommandError::Import { path, lines } = &error {
-                for line in &lines.0 {
-                    report(&format!("{}: {line}", path.display()));
-                }
-            }
-            report(&error.to_string());
-            match error {
-                CommandError::Usage(_) => ExitCode::from(USAGE),
-                _ => ExitCode::FAILURE,
-            }
-        })
+        exit_code(self.action.run(&self.options))
     }
+}
+
+/// Reports a failure. Exit codes: 0 done, 1 failed, 2 wrong command line, or the command's own.
+pub(crate) fn exit_code(result: Result<ExitCode, CommandError>) -> ExitCode {
+    result.unwrap_or_else(|error| {
+        let report = |text: &str| eprintln!("mainstem: {}", escape::line(text));
+        if let CommandError::Import { path, lines } = &error {
+            for line in &lines.0 {
+                report(&format!("{}: {line}", path.display()));
+            }
+        }
+        report(&error.to_string());
+        match error {
+            CommandError::Usage(_) => ExitCode::from(USAGE),
+            _ => ExitCode::FAILURE,
+        }
+    })
 }
 
 // === impl CommandError ===
 
 impl CommandError {
+    fn rejected(reason: impl ToString) -> Self {
+        let (reason, index) = (reason.to_string(), None);
+        Self::Rejected { reason, index }
+    }
+
     fn file(path: &Path, reason: impl ToString) -> Self {
         Self::File {
             path: path.to_owned(),

@@ -14,7 +14,9 @@ use super::{CommandError, input};
 use crate::{cli::path, config_command};
 
 /// The commands that take these options.
-const COMMANDS: [&str; 7] = ["user", "acl", "quota", "ban", "mqtt", "cluster", "tier"];
+const COMMANDS: [&str; 9] = [
+    "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier",
+];
 /// Those of the options that take a value.
 const VALUED_OPTIONS: [&str; 5] = [
     "--config",

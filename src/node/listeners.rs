@@ -11,7 +11,7 @@ use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::{Bound, Handler, Listening, NetMetrics, Tls};
 use prometheus::Registry;
 
-use super::{ClientAddresses, KafkaAddress, Node, StartError, guards::Guards};
+use super::{ClientAddresses, KafkaAddress, Node, StartError, evacuation::Serving, guards::Guards};
 
 /// Every client address, bound; nothing is accepted yet.
 pub struct Listeners {
@@ -91,6 +91,34 @@ impl Listeners {
             .collect()
     }
 
+    /// For [`NodeDeps::mqtt_addresses`](super::NodeDeps::mqtt_addresses). The host is the one that is
+    /// advertised to Kafka clients, unless none is configured and the listener has an address of its own.
+    pub fn mqtt_addresses(&self, config: &Config) -> BTreeMap<String, String> {
+        let Some(clients) = &self.clients else {
+            return BTreeMap::new();
+        };
+        let transports = [
+            (&clients.mqtt, Transport::Tcp),
+            (&clients.mqtt_ws, Transport::WebSocket),
+            (&clients.mqtt_tls, Transport::Tls),
+            (&clients.mqtt_wss, Transport::SecureWebSocket),
+        ];
+        let addresses = transports.into_iter().filter_map(|(bound, transport)| {
+            let bound = bound.as_ref()?.local_addr;
+            let host = match &config.kafka_advertise {
+                Some(advertised) => advertised.host.clone(),
+                None if !bound.ip().is_unspecified() => bound.ip().to_string(),
+                None => clients.kafka.values().next()?.1.host.clone(),
+            };
+            let port = bound.port();
+            Some((
+                transport.name().to_owned(),
+                HostPort { host, port }.to_string(),
+            ))
+        });
+        addresses.collect()
+    }
+
     /// Where they listen; `None` if the node serves no clients.
     pub fn addresses(&self) -> Option<ClientAddresses> {
         self.clients.as_ref().map(|clients| ClientAddresses {
@@ -110,13 +138,13 @@ impl Listeners {
         })
     }
 
-    pub(super) fn serve(self, node: &Node) -> Result<Vec<Listening>, StartError> {
+    pub(super) fn serve(self, node: &Node) -> Result<Serving, StartError> {
         if let Some(tls) = self.tls() {
             tls.register(&node.registry)?;
         }
         match (self.clients, &node.broker) {
             (Some(clients), Some(broker)) => clients.serve(node, broker),
-            _ => Ok(Vec::new()),
+            _ => Ok(Serving::default()),
         }
     }
 }
@@ -160,7 +188,7 @@ impl ClientListeners {
         })
     }
 
-    fn serve(self, node: &Node, broker: &Broker) -> Result<Vec<Listening>, StartError> {
+    fn serve(self, node: &Node, broker: &Broker) -> Result<Serving, StartError> {
         let (env, config, registry) = (&node.env, &node.config, &node.registry);
         let net = NetMetrics::register(registry)?;
         let kafka = KafkaProtocol::new(KafkaDeps {
@@ -176,7 +204,7 @@ impl ClientListeners {
             broker: broker.clone(),
             registry: registry.clone(),
         })?;
-        let mut listening = Vec::new();
+        let mut serving = Serving::default();
         let transports = [
             (self.mqtt, Transport::Tcp),
             (self.mqtt_ws, Transport::WebSocket),
@@ -185,12 +213,16 @@ impl ClientListeners {
         ];
         for (bound, transport) in transports {
             let bound = bound.map(|bound| audited(bound, broker, Protocol::Mqtt));
-            listening.extend(bound.map(|bound| bound.serve(env, &net, mqtt.handler(transport))));
+            serving
+                .mqtt
+                .extend(bound.map(|bound| bound.serve(env, &net, mqtt.handler(transport))));
         }
         for (name, (bound, _)) in self.kafka {
             let bound = audited(bound, broker, Protocol::Kafka);
-            listening.push(bound.serve(env, &net, kafka.handler(&name)));
+            serving
+                .kafka
+                .push(bound.serve(env, &net, kafka.handler(&name)));
         }
-        Ok(listening)
+        Ok(serving)
     }
 }

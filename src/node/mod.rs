@@ -1,10 +1,11 @@
 //! The start of a node, and its drain.
 //!
-//! Start: connections to other nodes, metadata, log, broker, clients. Drain: listeners stop accepting,
-//! protocols finish what they have, then broker, log, metadata and connections to other nodes close.
+//! Start: connections to other nodes, metadata, log, broker, clients. Drain: partitions are handed
+//! over, listeners stop accepting, protocols finish what they have, then broker, log, metadata and connections to other nodes close.
 
 mod addresses;
 mod cluster;
+mod evacuation;
 mod guards;
 mod listeners;
 mod log;
@@ -20,7 +21,7 @@ use mainstem_env::Env;
 use mainstem_kafka::KafkaError;
 use mainstem_log::{Log, LogError};
 use mainstem_metadata::{Identity, Metadata, MetadataError, StoreKind};
-use mainstem_net::{Listening, NetError, RuleError, TlsError};
+use mainstem_net::{NetError, RuleError, TlsError};
 use mainstem_peers::{Peers, PeersError};
 use mainstem_tier::Store;
 use prometheus::Registry;
@@ -87,6 +88,8 @@ pub struct NodeDeps {
     pub registry: Registry,
     /// The host and port that it advertises to Kafka clients, by listener name.
     pub advertised: BTreeMap<String, (String, u16)>,
+    /// Where MQTT clients reach it, as `host:port` by transport.
+    pub mqtt_addresses: BTreeMap<String, String>,
     /// How many segment files it may keep open.
     pub open_files_max: usize,
     /// Takes the place of the object store that `mainstem.tier.url` names, in the simulation.
@@ -114,7 +117,9 @@ pub struct Node {
     /// `None` without `mainstem.security.enable`.
     pub security: Option<Security>,
     cluster: Option<Cluster>,
-    listening: Vec<Listening>,
+    serving: evacuation::Serving,
+    /// Ends the evacuation.
+    stop: tokio_util::sync::CancellationToken,
 }
 
 fn https_get(env: &Env) -> HttpsGet {
@@ -147,6 +152,7 @@ impl NodeDeps {
             store,
             registry: Registry::new(),
             advertised: BTreeMap::new(),
+            mqtt_addresses: BTreeMap::new(),
             open_files_max: config.storage.open_files_max,
             tier_store: None,
             on_step: Box::new(|_| {}),
@@ -183,6 +189,7 @@ impl Node {
             peer_address: cluster.as_ref().map(|cluster| cluster.advertise.clone()),
             registry: deps.registry.clone(),
             listeners: deps.advertised,
+            mqtt_addresses: deps.mqtt_addresses,
             directory_id: deps.identity.directory_id,
             tier_store: deps.tier_store,
         };
@@ -205,7 +212,8 @@ impl Node {
             broker,
             security,
             cluster,
-            listening: Vec::new(),
+            serving: Default::default(),
+            stop: Default::default(),
         })
     }
 
@@ -214,7 +222,16 @@ impl Node {
     /// # Errors
     /// The protocols cannot register their metrics.
     pub fn serve(&mut self, listeners: Listeners) -> Result<(), StartError> {
-        self.listening = listeners.serve(self)?;
+        self.serving = listeners.serve(self)?;
+        if self.cluster.is_some() {
+            let (env, core) = (self.env.clone(), self.core.clone());
+            let rate = self.config.mqtt.drain_clients_per_s;
+            let evacuate = self.serving.clone().evacuate(env, core, rate);
+            let evacuate = self.stop.clone().run_until_cancelled_owned(evacuate);
+            self.env.spawn("evacuation", async move {
+                evacuate.await;
+            });
+        }
         Ok(())
     }
 
@@ -231,15 +248,16 @@ impl Node {
     /// Stops it cleanly. Nothing is acknowledged that the next start would not find.
     pub async fn drain(&self) {
         self.core.announce_stop().await;
-        for listening in &self.listening {
+        self.stop.cancel();
+        for listening in self.serving.all() {
             listening.stop_accepting();
         }
-        for listening in &self.listening {
+        for listening in self.serving.all() {
             listening.begin_drain();
         }
         let mut aborted = 0;
         let deadline = self.env.now() + Duration::from_millis(self.config.drain_ms);
-        for listening in &self.listening {
+        for listening in self.serving.all() {
             let left = deadline.saturating_sub(self.env.now());
             aborted += listening.drained(&self.env, left).await;
         }

@@ -7,9 +7,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mainstem_metadata::{Image, SegmentRecord, Topic};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
-use mainstem_replication::machine::placement::{spread, spread_leader};
+use mainstem_replication::machine::placement;
 
-use super::{check_upgraded, rpc, unclean};
+use super::{check_upgraded, reassign::Reassignment, rpc, unclean};
 use crate::{Broker, ErrorCode, TopicError, cluster::data_brokers, core::Core, leader_of};
 
 /// The pause before the partitions whose leader has not changed are tried again.
@@ -35,17 +35,26 @@ pub(super) type Outcomes = BTreeMap<PartitionId, Result<(), TopicError>>;
 /// A segment that was opened while brokers were offline has too few. Those brokers fill the list, so
 /// that tools see the partition as under-replicated, as in Kafka.
 ///
-/// The preferred leader is the one that led first. If another broker has replaced it as a replica,
-/// or it was not recorded, the replicas take turns by partition.
+/// If another broker has replaced the preferred leader as a replica, or none was recorded, the replicas
+/// take turns by partition. Assigned replicas keep their order, and during a reassignment the list has
+/// the old ones too.
 pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> {
     let Some(record) = topic.partitions.get(index) else {
         return Vec::new();
     };
     let open = record.active().map(|open| open.replicas.clone());
     let mut replicas = open.unwrap_or_default();
-    let wanted = usize::try_from(topic.replication_factor).unwrap_or(0);
+    let wanted = record.replication_factor(topic);
+    if let Some(reassignment) = Reassignment::of(record) {
+        replicas.retain(|id| !reassignment.replicas.contains(id));
+        return [reassignment.replicas, replicas].concat();
+    }
+    let assigned = record.assigned();
+    if !assigned.is_empty() && replicas.iter().all(|id| assigned.contains(id)) {
+        return assigned.to_vec();
+    }
     if replicas.len() < wanted {
-        let others = data_brokers(image).map(|broker| broker.id);
+        let others = data_brokers(image).filter(|it| it.stays()).map(|it| it.id);
         let mut others: Vec<BrokerId> = others.filter(|id| !replicas.contains(id)).collect();
         others.sort_by_key(|id| Some(*id) != record.preferred_leader);
         others.truncate(wanted - replicas.len());
@@ -56,8 +65,7 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
             topic: topic.id,
             index: PartitionIndex(i32::try_from(index).unwrap_or(i32::MAX)),
         };
-        let recorded = record.preferred_leader.filter(|it| replicas.contains(it));
-        let preferred = recorded.or_else(|| spread_leader(&replicas, spread(id)));
+        let preferred = placement::preferred_leader(id, record, &replicas);
         replicas.sort_by_key(|replica| Some(*replica) != preferred);
     }
     replicas
@@ -92,7 +100,7 @@ fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), Topi
         return Err(ErrorCode::ElectionNotNeeded.into());
     }
     let broker = image.brokers.get(&preferred);
-    let is_healthy = broker.is_some_and(|broker| !broker.fenced && !broker.draining);
+    let is_healthy = broker.is_some_and(|broker| broker.is_available());
     if !is_healthy || !image.current(&open.isr).any(|it| it.broker == preferred) {
         let why = format!("the preferred leader, broker {preferred}, is offline or not in sync");
         return Err(unavailable(why));

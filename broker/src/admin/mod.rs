@@ -1,8 +1,10 @@
-//! Operating the cluster: leader elections, the state of the metadata quorum, and disk usage.
+//! Operating the cluster: drains, reassignments, leader elections, the state of the metadata quorum, and disk usage.
 
+pub(crate) mod decommission;
 pub(crate) mod election;
 pub(crate) mod log_dir;
 pub(crate) mod quorum;
+pub(crate) mod reassign;
 pub(crate) mod rpc;
 mod unclean;
 

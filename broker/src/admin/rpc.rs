@@ -3,6 +3,7 @@
 //! ```text
 //! ADMIN call  version, 1                          -> version, the quorum if the node leads it
 //!             version, 2, (partition, broker)s    -> version, once the transfers were tried
+//!             version, 3                          -> version, the number of MQTT connections
 //! ```
 
 use std::{
@@ -25,13 +26,14 @@ use crate::{
 const VERSION: u8 = 1;
 const KIND_QUORUM: u8 = 1;
 const KIND_TRANSFER: u8 = 2;
+const KIND_CLIENTS: u8 = 3;
 
 /// The code of a body that cannot be read.
 const MALFORMED: u16 = 1;
 /// The code of a node that is stopping.
 const STOPPING: u16 = 2;
 
-/// How long the leader may take to describe the quorum.
+/// How long a node may take to describe the quorum, or to count its clients.
 const QUORUM_LIMIT: Duration = Duration::from_secs(1);
 /// How long a leader may take for the transfers of one call.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(5);
@@ -59,6 +61,13 @@ pub(super) async fn transfer(core: &Core, leader: BrokerId, moves: &[(PartitionI
         out.partition(*id).u32(to.0.cast_unsigned());
     }
     call(core, leader, out.finish(), TRANSFER_LIMIT).await;
+}
+
+/// How many MQTT connections a node has; `None` if it does not answer.
+pub(super) async fn mqtt_clients(core: &Core, node: BrokerId) -> Option<u64> {
+    let mut out = Writer::new(VERSION);
+    out.u8(KIND_CLIENTS);
+    open(&call(core, node, out.finish(), QUORUM_LIMIT).await?)?.u64()
 }
 
 async fn call(core: &Core, to: BrokerId, body: Bytes, limit: Duration) -> Option<Bytes> {
@@ -126,6 +135,9 @@ async fn answer(core: &Core, body: &[u8]) -> Option<Bytes> {
         KIND_TRANSFER => {
             let moves = reader.list(|reader| Some((reader.partition()?, read_broker(reader)?)))?;
             core.replication.transfer_leadership(moves).await;
+        }
+        KIND_CLIENTS => {
+            out.u64(core.mqtt_clients.load(std::sync::atomic::Ordering::Relaxed));
         }
         _ => return None,
     }

@@ -9,7 +9,7 @@ use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionIndex};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{InternalTopic, KeyValue, NotReplayed, ReplayRecord, code_of};
+use super::{InternalTopic, KeyValue, NotReplayed, Position, ReplayRecord, code_of};
 use crate::{
     ErrorCode, Producer, cluster::leader_of, core::leads_since, transactions::TransactionMarker,
 };
@@ -41,6 +41,12 @@ pub(crate) trait StateLog: Send + Sync + 'static {
     fn partition_of(&self, key: &str) -> PartitionIndex;
     /// The partitions that this node leads, with their leader epochs.
     fn led(&self) -> Vec<(PartitionIndex, LeaderEpoch)>;
+    /// The restore of a backup, which writes to the log behind the coordinator's back. No term outlasts a
+    /// change of it, and none begins while it is unfinished.
+    fn restore(&self) -> Option<mainstem_metadata::RestoreState> {
+        None
+    }
+
     /// Whether a partition that has a replica here is between two leaders.
     fn awaits_leader(&self) -> bool;
     /// Whether this node leads the partition without a break since then.
@@ -49,10 +55,25 @@ pub(crate) trait StateLog: Send + Sync + 'static {
     fn led_changes(&self) -> watch::Receiver<u64>;
     /// The broker that leads the partition, if one does.
     fn coordinator(&self, index: PartitionIndex) -> Option<BrokerId>;
-    /// Reads a partition that this node leads, to its end.
+    /// The partitions of which this node is a replica and not the leader.
+    fn followed(&self) -> Vec<PartitionIndex>;
+
+    /// Whether what was replayed up to `position` can be continued. To be asked before each read.
+    fn resumes(&self, index: PartitionIndex, position: &mut Position) -> bool;
+
+    /// Reads what is committed of a followed partition from `position` on, as far as it can.
+    fn read_followed<'a>(
+        &'a self,
+        index: PartitionIndex,
+        position: &'a mut Position,
+        each: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> BoxFuture<'a, ()>;
+
+    /// Reads a partition that this node leads, from `position` to its end.
     fn read<'a>(
         &'a self,
         index: PartitionIndex,
+        position: &'a mut Position,
         each: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> BoxFuture<'a, Result<(), NotReplayed>>;
     /// Enqueues the batch in the partition; the returned future waits until it is
@@ -87,6 +108,10 @@ impl StateLog for InternalTopic {
         Self::led(self)
     }
 
+    fn restore(&self) -> Option<mainstem_metadata::RestoreState> {
+        self.core.image().restore
+    }
+
     fn awaits_leader(&self) -> bool {
         let (image, me) = (self.core.image(), self.core.me().broker);
         let indexes = (0..self.partition_count()).map(PartitionIndex);
@@ -113,12 +138,38 @@ impl StateLog for InternalTopic {
         leader_of(&image, record)
     }
 
+    fn followed(&self) -> Vec<PartitionIndex> {
+        let (image, me) = (self.core.image(), self.core.me());
+        let indexes = (0..self.partition_count()).map(PartitionIndex);
+        let followed = indexes.filter(|index| {
+            let record = image.partition(self.partition_id(*index));
+            record.is_some_and(|it| it.is_open_on(me.broker) && !leads_since(it, me, it.epoch()))
+        });
+        followed.collect()
+    }
+
+    fn resumes(&self, index: PartitionIndex, position: &mut Position) -> bool {
+        let image = self.core.image();
+        let record = image.partition(self.partition_id(index));
+        record.is_some_and(|record| position.holds_in(record))
+    }
+
+    fn read_followed<'a>(
+        &'a self,
+        index: PartitionIndex,
+        position: &'a mut Position,
+        each: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(self.replay_followed(index, position, each))
+    }
+
     fn read<'a>(
         &'a self,
         index: PartitionIndex,
+        position: &'a mut Position,
         each: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> BoxFuture<'a, Result<(), NotReplayed>> {
-        Box::pin(self.replay_led(index, each))
+        Box::pin(self.replay_led(index, position, each))
     }
 
     fn enqueue(

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!   runtime.rs   loads and unloads state with the leadership; the durable append
+//!   standby.rs   keeps followers close to the log end, for a quick takeover
 //!   terms.rs     which partitions are coordinated here, and since when
 //!   timers.rs    a heap of deadlines, served by one task
 //!   log.rs       the seam to log, metadata and clock
@@ -19,6 +20,7 @@
 mod log;
 mod replay;
 mod runtime;
+mod standby;
 mod terms;
 mod timers;
 mod topic;
@@ -28,7 +30,7 @@ pub(crate) mod wire;
 pub(crate) use self::log::Enqueued;
 pub(crate) use self::{
     log::{Batch, StateLog},
-    replay::{BatchKind, NotReplayed, ReplayRecord},
+    replay::{BatchKind, NotReplayed, Position, ReplayRecord},
     runtime::{Coordinated, Runtime, follow_leadership, load_all},
     terms::Term,
     timers::Timers,

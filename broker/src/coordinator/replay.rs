@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_log::{Partition, Read, ReadError};
+use mainstem_metadata::PartitionRecord;
 use mainstem_record::{
-    BatchError, BatchHeader, Batches, ControlType, Offset, PartitionIndex, ProducerId,
+    BatchError, BatchHeader, Batches, ControlType, LeaderEpoch, Offset, PartitionIndex, ProducerId,
     control_type, records,
 };
 use mainstem_replication::NotLed;
@@ -33,6 +34,15 @@ pub(crate) enum NotReplayed {
     Broken(BrokerError),
 }
 
+/// How far a partition has been replayed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Position {
+    /// The offset after the last record that was given out.
+    pub(crate) next: i64,
+    /// The partition's leader epoch, and the end of its compacted segments, when it was last checked.
+    seen: Option<(LeaderEpoch, Offset)>,
+}
+
 /// A record during replay.
 pub(crate) struct ReplayRecord<'a> {
     pub(crate) offset: Offset,
@@ -50,6 +60,27 @@ pub(crate) enum BatchKind {
     Transactional(ProducerId),
     /// It is a control batch, whose key and value are not a coordinator's.
     Marker(ProducerId, ControlType),
+}
+
+// === impl Position ===
+
+impl Position {
+    /// Whether what was replayed is still a prefix of the partition. An unclean recovery may have taken
+    /// records back, and a compaction that has passed the position may have dropped their tombstones.
+    pub(super) fn holds_in(&mut self, record: &PartitionRecord) -> bool {
+        let mut newest_first = record.segments.iter().rev();
+        let compacted = newest_first.find(|it| it.compaction.is_some());
+        let compacted = compacted.and_then(|it| it.end).unwrap_or(Offset::ZERO);
+        let next = Offset(self.next);
+        let holds = self.seen.is_none_or(|(epoch, compacted_before)| {
+            record
+                .end_of_epoch(epoch)
+                .is_none_or(|(_, end)| end >= next)
+                && (compacted == compacted_before || compacted <= next)
+        });
+        self.seen = Some((record.epoch(), compacted));
+        holds
+    }
 }
 
 // === impl BatchKind ===
@@ -106,12 +137,13 @@ impl InternalTopic {
         None
     }
 
-    /// Gives every record of a partition that this node leads to `each`, in order: all that was there
+    /// Gives the records of a led partition to `each`, from `position` on: all that was there
     /// when it began to lead, so it waits until that is committed. One that cannot be read to its end
     /// is marked as failed.
     pub(crate) async fn replay_led(
         &self,
         index: PartitionIndex,
+        position: &mut Position,
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> Result<(), NotReplayed> {
         let partition = self.partition(index).map_err(NotReplayed::NotYet)?;
@@ -119,7 +151,8 @@ impl InternalTopic {
         if !self.is_committed(&partition, end).await {
             return Err(NotReplayed::NotYet(ErrorCode::NotEnoughReplicas));
         }
-        let Err(error) = self.replay_to(index, (&partition, end), each).await else {
+        let replayed = self.replay_to((&partition, end), position, each);
+        let Err(error) = replayed.await else {
             return Ok(());
         };
         if self.core.leads(partition.id()) && !error.is_transient() {
@@ -127,6 +160,24 @@ impl InternalTopic {
             return Err(NotReplayed::Broken(error));
         }
         Err(NotReplayed::NotYet(ErrorCode::NotLeaderOrFollower))
+    }
+
+    /// Gives the committed records of this node's replica to `each`, from `position` on. What cannot be
+    /// read is left to a later call, or to the load, which reports it.
+    pub(super) async fn replay_followed(
+        &self,
+        index: PartitionIndex,
+        position: &mut Position,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) {
+        let Some(partition) = self.core.replication.held(self.partition_id(index)) else {
+            return;
+        };
+        let end = partition.ends().committed_end;
+        if let Err(error) = self.replay_to((&partition, end), position, each).await {
+            let partition = self.partition_name(index);
+            tracing::debug!(%partition, %error, "failed to replay a followed partition; retrying");
+        }
     }
 
     /// Waits a while for everything below `end` to be committed.
@@ -150,17 +201,19 @@ impl InternalTopic {
             .partition(index)
             .map_err(|code| self.broken(index, &code))?;
         let end = partition.ends().committed_end;
-        self.replay_to(index, (&partition, end), each).await?;
+        let position = &mut Position::default();
+        self.replay_to((&partition, end), position, each).await?;
         Ok(end)
     }
 
     async fn replay_to(
         &self,
-        index: PartitionIndex,
         (partition, end): (&Partition, Offset),
+        position: &mut Position,
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> Result<(), BrokerError> {
-        let mut from = partition.ends().log_start;
+        let index = partition.id().index;
+        let mut from = partition.ends().log_start.max(Offset(position.next));
         while from < end {
             let read = Read {
                 from,
@@ -186,10 +239,14 @@ impl InternalTopic {
             for run in chunk.batches {
                 for batch in Batches::new(run) {
                     let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
-                    self.replay_batch(index, &bytes, from, each)?;
+                    self.replay_batch(index, &bytes, from, &mut |record| {
+                        position.next = record.offset.0 + 1;
+                        each(record);
+                    })?;
                 }
             }
             from = chunk.next;
+            position.next = from.0;
         }
         Ok(())
     }
@@ -234,6 +291,42 @@ impl InternalTopic {
     }
 
     /// Until the partition is to be read elsewhere.
+    /// Gives the committed records of one read to `each`, from any leader. Returns where the next read
+    /// begins, or `None` if this one has reached the leader's end.
+    pub(crate) async fn read_page(
+        &self,
+        (index, from): (PartitionIndex, Offset),
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Result<Option<Offset>, BrokerError> {
+        let (id, failed) = (self.partition_id(index), |code| self.broken(index, &code));
+        let ends = self.core.leader_ends(id).await.map_err(failed)?;
+        let (from, end) = (from.max(ends.log_start), ends.committed_end);
+        if from >= end {
+            return Ok(None);
+        }
+        let reader = self.core.reader_when_open(id).await.map_err(failed)?;
+        let notify = Arc::new(Notify::new());
+        let _subscription = reader.subscribe(&notify);
+        while reader.ends().committed_end < end {
+            if !reader.more(&notify).await {
+                return Ok(Some(from));
+            }
+        }
+        let read = Read {
+            from,
+            bytes_max: REPLAY_READ_BYTES,
+            at_least_one_batch: true,
+            end,
+        };
+        let chunk = reader.read(read).await;
+        let chunk = chunk.map_err(|error| self.broken(index, &error))?;
+        for batch in chunk.batches.into_iter().flat_map(Batches::new) {
+            let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
+            self.replay_batch(index, &bytes, from, each)?;
+        }
+        Ok((chunk.next < end).then_some(chunk.next))
+    }
+
     async fn follow_by(
         &self,
         reader: &Reader,

@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use super::{
     Batch, NotReplayed, ReplayRecord, StateLog,
     log::Enqueued,
+    standby::{self, Standby, Standbys},
     terms::{Term, Terms},
 };
 use crate::ErrorCode;
@@ -30,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The state that a coordinator keeps for its terms.
 pub(crate) trait Coordinated: Send + Sync + 'static {
     /// What replay builds from one partition.
-    type Replayed: Default + Send;
+    type Replayed: Default + Send + 'static;
 
     fn runtime(&self) -> &Runtime;
     /// Applies the next record of a partition.
@@ -55,7 +56,7 @@ pub(crate) async fn load_all<C: Coordinated>(coordinator: &Arc<C>) {
     let runtime = coordinator.runtime();
     for (index, epoch) in runtime.log.led() {
         if let Some(term) = runtime.terms.begin(index, epoch) {
-            load(coordinator.clone(), term).await;
+            load(coordinator.clone(), term, Standbys::new()).await;
         }
     }
 }
@@ -65,11 +66,28 @@ pub(crate) fn follow_leadership<C: Coordinated>(coordinator: &Arc<C>) {
     let task = coordinator.clone();
     let log = &coordinator.runtime().log;
     let mut changes = log.led_changes();
+    let standbys = Standbys::new();
+    let follow = standby::follow(coordinator.clone(), standbys.clone());
+    let follow = log.stop().clone().run_until_cancelled_owned(follow);
+    let follow = async move {
+        follow.await;
+    };
+    log.spawn("coordinator standby", Box::pin(follow));
     let run = async move {
         let runtime = task.runtime();
+        let mut restore = runtime.log.restore();
         loop {
             changes.borrow_and_update();
-            reconcile(&task);
+            let before = std::mem::replace(&mut restore, runtime.log.restore());
+            let is_restoring = restore.is_some_and(|it| !it.is_finished);
+            if before != restore || is_restoring {
+                for term in &runtime.terms.end(|_| false) {
+                    task.unload(term);
+                }
+            }
+            if !is_restoring {
+                reconcile(&task, &standbys);
+            }
             tokio::select! {
                 biased;
                 () = runtime.log.stop().cancelled() => return,
@@ -82,7 +100,7 @@ pub(crate) fn follow_leadership<C: Coordinated>(coordinator: &Arc<C>) {
 }
 
 /// Ends the terms that are over, and begins those that are to begin.
-fn reconcile<C: Coordinated>(coordinator: &Arc<C>) {
+fn reconcile<C: Coordinated>(coordinator: &Arc<C>, standbys: &Arc<Standbys<C::Replayed>>) {
     let Runtime { log, terms, .. } = coordinator.runtime();
     let ended = terms.end(|term| log.leads_since(term.index, term.since));
     for term in &ended {
@@ -90,27 +108,41 @@ fn reconcile<C: Coordinated>(coordinator: &Arc<C>) {
     }
     for (index, epoch) in log.led() {
         if let Some(term) = terms.begin(index, epoch) {
-            let load = load(coordinator.clone(), term);
+            let load = load(coordinator.clone(), term, standbys.clone());
             log.spawn("coordinator load", Box::pin(load));
         }
     }
 }
 
-/// Reads a partition back, including what earlier terms are still appending.
-async fn load<C: Coordinated>(coordinator: Arc<C>, term: Arc<Term>) {
+/// Reads what this node has not replayed as a follower, including what earlier terms are still appending.
+async fn load<C: Coordinated>(
+    coordinator: Arc<C>,
+    term: Arc<Term>,
+    standbys: Arc<Standbys<C::Replayed>>,
+) {
     let runtime = coordinator.runtime();
     let Ok(_turn) = runtime.loads.acquire().await else {
         return;
     };
     drop(term.enqueuing.write().await);
     let partition = runtime.partition_name(&term);
+    let mut standby = standbys.take(term.index).await;
+    let mut records = 0_u64;
     while !term.is_over() && !runtime.log.stop().is_cancelled() {
-        let mut replayed = C::Replayed::default();
-        let mut each = |record: ReplayRecord<'_>| C::replay(&mut replayed, &record);
-        let read = runtime.log.read(term.index, &mut each).await;
+        while !runtime.log.resumes(term.index, &mut standby.position) && standby.position.next > 0 {
+            standby = Standby::default();
+        }
+        let Standby { replayed, position } = &mut standby;
+        let mut each = |record: ReplayRecord<'_>| {
+            records += 1;
+            C::replay(replayed, &record);
+        };
+        let read = runtime.log.read(term.index, position, &mut each).await;
         match read {
             Ok(()) => {
-                coordinator.load(&term, replayed);
+                let end = standby.position.next;
+                tracing::debug!(%partition, records, end, "loaded coordinator state");
+                coordinator.load(&term, standby.replayed);
                 runtime.terms.loaded(&term);
                 if term.is_over() {
                     // The term may have been unloaded before its state was there.
@@ -148,6 +180,10 @@ impl Runtime {
             loads: Semaphore::new(LOADS_AT_ONCE),
             closed: AtomicBool::new(false),
         }
+    }
+
+    pub(super) fn log(&self) -> &dyn StateLog {
+        &*self.log
     }
 
     /// The name of a term's partition, for messages.

@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// How long others may take to lead what a stopping node has led.
-const HAND_OVER_LIMIT: Duration = Duration::from_secs(5);
+const HAND_OVER_LIMIT: Duration = Duration::from_secs(10);
 
 /// How many failed partitions and damaged segments are named where people look.
 const DEGRADED_MAX: usize = 100;
@@ -73,6 +73,8 @@ pub struct BrokerDeps {
     /// Host and port that Kafka clients are told to connect to, for each of their listeners by name;
     /// none if this node serves no clients.
     pub listeners: BTreeMap<String, (String, u16)>,
+    /// Where MQTT clients reach this node, as `host:port` by listener name.
+    pub mqtt_addresses: BTreeMap<String, String>,
     /// The identity of the data directory.
     pub directory_id: Uuid,
     /// Takes the place of the object store that `mainstem.tier.url` names, in tests.
@@ -169,6 +171,10 @@ pub struct Core {
     opened: watch::Sender<u64>,
     /// Whether the stored users are still being read.
     is_loading_users: AtomicBool,
+    /// Whether the stop was announced.
+    is_stopping: AtomicBool,
+    /// This node's MQTT connections, as its listeners last counted them.
+    pub(crate) mqtt_clients: std::sync::atomic::AtomicU64,
 }
 
 /// What replication opens can be read.
@@ -207,6 +213,10 @@ impl Core {
             policies: topic_configs.clone(),
             directory_id: deps.directory_id,
             listeners: listeners.collect(),
+            attributes: mainstem_metadata::BrokerAttributes {
+                rack: deps.config.cluster.rack.clone(),
+                mqtt: deps.mqtt_addresses,
+            },
         })
         .await?;
         let core = Arc::new(Self {
@@ -230,6 +240,8 @@ impl Core {
             appender: OnceLock::new(),
             opened: watch::channel(0).0,
             is_loading_users: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+            mqtt_clients: 0.into(),
         });
         if let Some(peers) = deps.peers {
             crate::admin::rpc::serve(&core, &peers);
@@ -298,15 +310,26 @@ impl Core {
         self.config.cluster.roles.is_gateway()
     }
 
-    /// The first step of a stop, while clients are still served: a gateway stops being advertised.
+    /// The first step of a stop, while clients are still served: a broker hands its partitions over to
+    /// others, and a gateway stops being advertised. Only the first call does anything.
     pub async fn announce_stop(&self) {
-        if self.is_gateway() {
+        if !self.is_stopping.swap(true, Ordering::SeqCst) {
             self.replication.drain(HAND_OVER_LIMIT).await;
         }
     }
 
+    /// Whether no controller has answered this node for `broker.session.timeout.ms`.
+    pub fn has_lost_controller(&self) -> bool {
+        self.replication.has_lost_controller()
+    }
+
+    /// Whether it also reaches no other node, and leads nothing that can commit without one.
+    pub fn is_isolated(&self) -> bool {
+        self.replication.is_isolated()
+    }
+
     /// This node.
-    pub(crate) fn node_id(&self) -> BrokerId {
+    pub fn node_id(&self) -> BrokerId {
         BrokerId(self.config.node_id)
     }
 
@@ -422,6 +445,10 @@ impl Core {
             .collect();
         all.sort();
         all.splice(..0, crate::tier::degraded(self, &image));
+        if self.has_lost_controller() {
+            let text = "metadata: no leader; fail-overs and metadata changes have stopped";
+            all.insert(0, text.to_owned());
+        }
         let damages = self.log.damages().into_iter();
         all.extend(damages.map(|damage| {
             let name = image.partition_name(damage.partition);
@@ -446,7 +473,7 @@ impl Core {
                 "timed out waiting for background tasks to stop"
             );
         }
-        self.replication.drain(HAND_OVER_LIMIT).await;
+        self.announce_stop().await;
         self.replication.close(CLOSE_LIMIT).await;
     }
 }

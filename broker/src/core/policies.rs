@@ -122,7 +122,7 @@ impl Policies for TopicConfigs {
 
     /// A compacted topic is a table: what is lost of it is not old news but how things are, and in a topic
     /// of a coordinator the state of all keys beside it.
-    fn keeps_parity(&self, topic: &Topic) -> bool {
+    fn is_compacted(&self, topic: &Topic) -> bool {
         self.of(topic).cleanup.compact
     }
 

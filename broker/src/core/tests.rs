@@ -55,6 +55,7 @@ pub(crate) async fn start_with(
         .await
         .expect("the log");
     let deps = BrokerDeps {
+        mqtt_addresses: Default::default(),
         env,
         config: Arc::new(config),
         metadata,

@@ -77,6 +77,7 @@ impl Broker {
                 id,
                 host: endpoint.host.clone(),
                 port: endpoint.port,
+                rack: None,
                 fenced: false,
             }));
         }
@@ -121,6 +122,7 @@ mod tests {
             id: BrokerId(*id),
             host: String::new(),
             port: 0,
+            rack: None,
             fenced: false,
         };
         let gateways = gateways.iter().map(endpoint).collect();

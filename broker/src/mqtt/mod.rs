@@ -31,6 +31,7 @@
 
 mod admin;
 mod append;
+pub(crate) mod backup;
 mod delivery;
 mod drops;
 mod hub;

@@ -154,11 +154,29 @@ impl Broker {
             (Source::Followed(Arc::new(followed)), record)
         } else {
             let (led, record) = core.led_partition(topic, index, epoch)?;
-            (Source::Led(led), record)
+            (Source::Local(led), record)
         };
         Ok(FetchPartition {
             core: self.core.clone(),
             partition,
+            record,
+            isolation,
+        })
+    }
+
+    /// This node's replica of a partition that it follows, if a consumer in `rack` may read it from the
+    /// offset `from`.
+    pub fn fetch_follower(
+        &self,
+        partition: (&TopicRef<'_>, PartitionIndex),
+        (current_leader_epoch, isolation): (LeaderEpoch, Isolation),
+        (rack, from): (&str, Offset),
+    ) -> Option<FetchPartition> {
+        let (local, record) =
+            (self.core).follower_partition(partition, current_leader_epoch, (rack, from))?;
+        Some(FetchPartition {
+            core: self.core.clone(),
+            partition: Source::Local(local),
             record,
             isolation,
         })
@@ -191,6 +209,14 @@ impl FetchPartition {
     /// The epoch of the active segment.
     pub fn leader_epoch(&self) -> LeaderEpoch {
         self.record.epoch()
+    }
+
+    /// The follower that a consumer in `rack` should read from instead, at the offset `from`.
+    pub fn preferred_replica(&self, rack: &str, from: Offset) -> Option<mainstem_record::BrokerId> {
+        let is_local = matches!(self.partition, Source::Local(_));
+        let partition = (self.id(), &*self.record);
+        (is_local && from <= self.high_watermark())
+            .then(|| self.core.preferred_replica(partition, (rack, from)))?
     }
 
     /// Wakes `notify` whenever there may be more to read. Subscribe first, then look.
@@ -249,7 +275,7 @@ impl FetchPartition {
             self.check_divergence(from, last_fetched_epoch)?;
         }
         let partition = match &self.partition {
-            Source::Led(partition) => partition,
+            Source::Local(partition) => partition,
             Source::Followed(followed) => {
                 return Box::pin(self.read_tail(followed, from, bytes_max, at_least_one)).await;
             }

@@ -2,6 +2,7 @@
 //! leader.
 
 pub(crate) mod fetch;
+mod follower;
 mod gap;
 pub(crate) mod maintenance;
 pub(crate) mod offsets;

@@ -1,4 +1,4 @@
-//! Where a Fetch finds a partition: in the log at its leader, in a tail at a gateway.
+//! Where a Fetch finds a partition: in the log at a replica, in a tail at a gateway.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::{Isolation, core::Core, gateway::fetch::Followed, routing::ReaderSubs
 
 #[derive(Clone)]
 pub(super) enum Source {
-    Led(Partition),
+    Local(Partition),
     Followed(Arc<Followed>),
 }
 
@@ -30,35 +30,35 @@ enum Waker {
 impl Source {
     pub(super) fn id(&self) -> PartitionId {
         match self {
-            Self::Led(partition) => partition.id(),
+            Self::Local(partition) => partition.id(),
             Self::Followed(followed) => followed.id(),
         }
     }
 
     pub(super) fn ends(&self) -> Ends {
         match self {
-            Self::Led(partition) => partition.ends(),
+            Self::Local(partition) => partition.ends(),
             Self::Followed(followed) => followed.ends(),
         }
     }
 
     pub(super) fn log_start(&self) -> Offset {
         match self {
-            Self::Led(partition) => partition.ends().log_start,
+            Self::Local(partition) => partition.ends().log_start,
             Self::Followed(followed) => followed.log_start(),
         }
     }
 
     pub(super) fn estimate_bytes(&self, from: Offset, end: Offset) -> u64 {
         match self {
-            Self::Led(partition) => partition.estimate_bytes(from, end),
+            Self::Local(partition) => partition.estimate_bytes(from, end),
             Self::Followed(followed) => followed.estimate_bytes(from, end),
         }
     }
 
     pub(super) fn subscribe(&self, notify: &Arc<Notify>) -> FetchSubscription {
         FetchSubscription(match self {
-            Self::Led(partition) => Waker::Log(partition.subscribe(notify)),
+            Self::Local(partition) => Waker::Log(partition.subscribe(notify)),
             Self::Followed(followed) => Waker::Tail {
                 _subscription: followed.subscribe(notify),
             },
@@ -73,7 +73,7 @@ impl Source {
         isolation: Isolation,
     ) -> Result<Chunk, ReadError> {
         match self {
-            Self::Led(partition) => core.read_replica_isolated(partition, read, isolation).await,
+            Self::Local(partition) => core.read_replica_isolated(partition, read, isolation).await,
             Self::Followed(followed) => Box::pin(followed.read_remote(read, isolation)).await,
         }
     }

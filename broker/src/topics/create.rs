@@ -192,6 +192,10 @@ impl Core {
         for attempt in 1.. {
             let image = self.image();
             self.check_room(&image, &new, 0)?;
+            if image.is_restoring() && new.origin != TopicOrigin::Internal {
+                let message = "a backup is being restored";
+                return Err(TopicError::new(ErrorCode::LeaderNotAvailable, message));
+            }
             let factor = self.replication_factor(&image, &new.replicas, new.origin);
             let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
             let shape = (new.partitions, factor);
@@ -214,6 +218,9 @@ impl Core {
                 Err(error) if is_outdated(&error) && attempt < PLACEMENTS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
+        }
+        if let Replicas::Assigned(assigned) = &new.replicas {
+            self.keep_assigned(id, 0, assigned).await;
         }
         let image = self.image();
         let topic = image.topic_by_id(id).cloned().ok_or_else(|| {
@@ -287,6 +294,9 @@ impl Core {
                 Err(error) if is_outdated(&error) && attempt < PLACEMENTS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
+        }
+        if let Replicas::Assigned(assigned) = &replicas {
+            self.keep_assigned(id, present, assigned).await;
         }
         let partitions = partition_ids(id, present..total);
         Ok(Committed { topic, partitions })

@@ -27,7 +27,10 @@ use crate::{
 
 pub(crate) use self::create::{NewTopic, REPLICAS_USUAL, Replicas, usual_min_insync};
 pub use self::grow::NewPartitionsRequest;
-pub(crate) use self::{changes::partition_ids, restore::History};
+pub(crate) use self::{
+    changes::partition_ids,
+    restore::{EPOCH_GAP, History},
+};
 
 /// Kafka's metadata log, whose name no topic may have.
 const KRAFT_TOPIC: &str = "__cluster_metadata";
@@ -99,7 +102,8 @@ impl MutationQuota for () {
 // === impl TopicError ===
 
 impl TopicError {
-    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    /// An error with this code and message.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             code,
             message: message.into(),

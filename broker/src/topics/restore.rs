@@ -17,13 +17,17 @@ use crate::{
     error_code::ErrorCode,
 };
 
+/// How far a partition's leader epoch jumps. Clients ignore metadata with a lower epoch than they have
+/// seen, and every roll of the old cluster has raised it.
+pub(crate) const EPOCH_GAP: i32 = 1 << 20;
+
 /// A [`RestoredPartition`] that is not placed yet.
 #[derive(Clone, Debug)]
 pub(crate) struct History {
     pub(crate) base: Offset,
     pub(crate) epoch: LeaderEpoch,
     pub(crate) log_start: Offset,
-    pub(crate) tier: TierRecord,
+    pub(crate) tier: Option<TierRecord>,
 }
 
 impl Core {

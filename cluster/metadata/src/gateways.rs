@@ -42,8 +42,9 @@ impl Image {
         self.brokers.get(&id).filter(|node| node.roles.gateway)
     }
 
-    /// The number of registered nodes that are not gateways.
+    /// The number of registered nodes that are neither gateways nor removed.
     pub fn stateful_nodes(&self) -> usize {
-        self.brokers.len() - self.gateways().count()
+        let nodes = self.brokers.values();
+        nodes.filter(|it| !it.roles.gateway && !it.removed).count()
     }
 }

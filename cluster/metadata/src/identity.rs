@@ -90,6 +90,17 @@ impl Identity {
             .unwrap_or(Err(MetadataError::ShuttingDown))
     }
 
+    /// The identity of an existing data directory, of any node.
+    ///
+    /// # Errors
+    /// The file is missing, damaged or of another format.
+    pub async fn read(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
+        let (world, path) = (env.clone(), dir.join(IDENTITY_FILE));
+        env.blocking("identity", move || load(&world, &path, None))
+            .await
+            .unwrap_or(Err(MetadataError::ShuttingDown))
+    }
+
     /// The identity of a gateway process, which is not stored: each start is a new node.
     ///
     /// # Errors
@@ -158,7 +169,7 @@ fn base64url(bytes: &[u8; 16]) -> String {
 fn load_or_create(env: &Env, dir: &Path, node_id: u64) -> Result<Identity, MetadataError> {
     let path = dir.join(IDENTITY_FILE);
     if env.fs.exists(&path).map_err(|error| failed(&path, error))? {
-        return load(env, &path, node_id);
+        return load(env, &path, Some(node_id));
     }
     let metadata = dir.join(STORE_DIR);
     if env
@@ -189,7 +200,7 @@ fn load_or_create(env: &Env, dir: &Path, node_id: u64) -> Result<Identity, Metad
     Ok(identity)
 }
 
-fn load(env: &Env, path: &Path, node_id: u64) -> Result<Identity, MetadataError> {
+fn load(env: &Env, path: &Path, node_id: Option<u64>) -> Result<Identity, MetadataError> {
     let damaged = |damage| MetadataError::IdentityDamaged {
         path: path.to_owned(),
         damage,
@@ -227,16 +238,16 @@ fn load(env: &Env, path: &Path, node_id: u64) -> Result<Identity, MetadataError>
     if body.store_made && !is_cluster_id(&cluster_id) {
         return Err(damaged(IdentityDamage::ClusterId));
     }
-    if body.node_id != node_id {
+    if let Some(configured) = node_id.filter(|it| *it != body.node_id) {
         return Err(MetadataError::IdentityOfOther {
             path: path.to_owned(),
             found: body.node_id,
-            configured: node_id,
+            configured,
         });
     }
     Ok(Identity {
         cluster_id,
-        node_id,
+        node_id: body.node_id,
         directory_id: body.directory_id,
         store_made: body.store_made,
     })

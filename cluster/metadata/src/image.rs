@@ -4,6 +4,7 @@
 //! share structure (imbl): a new image costs as much as what changed in it, and a clone is cheap.
 
 mod partition;
+mod placement;
 pub(crate) mod tier;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -18,6 +19,7 @@ pub use self::{
         Compaction, Complete, EpochEnd, NO_END, PartitionRecord, SegmentFlush, SegmentRecord,
         SegmentState,
     },
+    placement::{Assignment, BrokerAttributes, Holdings},
     tier::{Hole, ManifestRef, TIER_HOLES_MAX, TierRecord, TierState},
 };
 use crate::{
@@ -63,6 +65,20 @@ pub struct Image {
     pub security: SecurityState,
     /// What the cluster knows of its object store.
     pub tier: TierState,
+    /// The restore of a backup, once one has begun.
+    pub restore: Option<RestoreState>,
+}
+
+/// The restore of a backup into this cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreState {
+    /// The id of the backup.
+    pub backup: Uuid,
+    /// The id of the one command that may write.
+    pub run: Uuid,
+    /// Whether it is complete. Until then, no client's state is created.
+    pub is_finished: bool,
 }
 
 /// A broker that has registered.
@@ -95,6 +111,15 @@ pub struct Broker {
     /// The request that registered it; nil if a build that knew formats 1 and 2 did.
     #[serde(default)]
     pub request: Uuid,
+    /// An operator drains it: its segments and clients move to other brokers. Outlasts restarts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub decommissioning: bool,
+    /// An operator has removed it: it is `lost`, and its data directory may not return.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+    /// What it has reported of its configuration.
+    #[serde(default, skip_serializing_if = "BrokerAttributes::is_empty")]
+    pub attributes: BrokerAttributes,
 }
 
 /// What a node takes part in (`process.roles`).
@@ -173,6 +198,11 @@ pub enum RouteTarget {
 // === impl Image ===
 
 impl Image {
+    /// Whether a backup is being restored.
+    pub fn is_restoring(&self) -> bool {
+        self.restore.is_some_and(|restore| !restore.is_finished)
+    }
+
     /// The topic of that name.
     pub fn topic(&self, name: &str) -> Option<&Arc<Topic>> {
         self.topic_by_id(*self.topics.get(name)?)

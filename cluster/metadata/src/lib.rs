@@ -32,6 +32,7 @@ mod log;
 pub mod mqtt_routes;
 mod quorum;
 mod raft;
+mod recovery;
 pub mod rules;
 pub mod security;
 mod service;
@@ -43,22 +44,24 @@ pub use apply::{GROUP_CONFIGS_MAX, GROUP_NAME_BYTES_MAX, MIN_INSYNC_CONFIG, appl
 pub use chain::{Chain, ChainIter};
 pub use cluster::{ClusterOptions, GatewayOptions};
 pub use command::{
-    AlterIsr, Answer, Applied, ApplyError, BeginSeal, Command, CommitSeal, CommitTier,
-    EvictReplica, NewGateway, NewSegment, NextSegment, Opened, RemoveCopy, ReplacementSegment,
-    RestoredPartition, RestoredTopic, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
-    TierChange,
+    AlterIsr, Answer, Applied, ApplyError, AssignmentAction, AssignmentChange, BeginSeal, Command,
+    CommitSeal, CommitTier, EvictReplica, NewGateway, NewSegment, NextSegment, Observed, Opened,
+    RemoveCopy, ReplacementSegment, RestoredPartition, RestoredTopic, SealAndOpen,
+    SealAndOpenSingle, SealReason, SegmentCopy, SurplusCopy, TierChange,
 };
 pub use epoch_floors::EpochFloors;
 pub use error::{IdentityDamage, MetadataError, ProposeError, StoreError, Unavailability};
 pub use feature_level::FeatureLevel;
 pub use identity::Identity;
 pub use image::{
-    Broker, Compaction, Complete, Endpoint, EpochEnd, Hole, Image, ManifestRef, NO_END,
-    PartitionRecord, Roles, Route, RouteTarget, SegmentFlush, SegmentRecord, SegmentState,
-    TIER_HOLES_MAX, TierRecord, TierState, Topic, TopicOrigin,
+    Assignment, Broker, BrokerAttributes, Compaction, Complete, Endpoint, EpochEnd, Holdings, Hole,
+    Image, ManifestRef, NO_END, PartitionRecord, RestoreState, Roles, Route, RouteTarget,
+    SegmentFlush, SegmentRecord, SegmentState, TIER_HOLES_MAX, TierRecord, TierState, Topic,
+    TopicOrigin,
 };
 pub use incarnation::{Claim, INCARNATION_FILE, IncarnationFile};
 pub use quorum::{Leadership, QuorumContact, QuorumMember, QuorumStatus};
+pub use recovery::{Loss, Recovery, RecoveryPlan};
 pub use rules::Rule;
 pub use service::{Metadata, MetadataHealth, MetadataOptions, STORE_DIR, StoreKind};
 pub use store::MemoryDisk;

@@ -22,6 +22,8 @@ use crate::{
 pub const STORE_DIR: &str = "metadata";
 /// The pause before a start that found no leader asks again.
 const INSIST_PAUSE: Duration = Duration::from_millis(100);
+/// How often a removed node tries to leave the quorum before it stops anyway.
+const LEAVE_ATTEMPTS: usize = 20;
 
 /// How the metadata service is started.
 #[derive(Clone, Debug)]
@@ -296,6 +298,23 @@ impl Metadata {
         })
     }
 
+    /// Waits until an operator has removed this node, and it has left the quorum or failed to. It has
+    /// no part in the cluster any more, and is to stop.
+    pub async fn removed(&self, env: &Env, me: BrokerId) {
+        let mut changes = self.changes();
+        let is_removed = |_: &u64| self.image().brokers.get(&me).is_some_and(|it| it.removed);
+        if changes.wait_for(is_removed).await.is_err() {
+            return std::future::pending().await;
+        }
+        // While it votes, the others may have no majority without it.
+        for _ in 0..LEAVE_ATTEMPTS {
+            if self.leave(me).await.is_ok() {
+                return;
+            }
+            env.sleep(INSIST_PAUSE).await;
+        }
+    }
+
     /// The newest image. Load it once per request.
     pub fn image(&self) -> Arc<Image> {
         self.published.image()
@@ -334,7 +353,7 @@ impl Metadata {
         self.log.remove_node(node).await
     }
 
-    /// Takes this node, the gateway `me`, out of the quorum. Its image does not change afterwards.
+    /// Takes this node, `me`, out of the quorum. Its image does not change afterwards.
     ///
     /// # Errors
     /// As [`Self::remove_node`].
@@ -429,7 +448,7 @@ impl std::fmt::Debug for Metadata {
 
 /// Opens the RocksDB store in `path`; makes it only if `create`.
 #[cfg(feature = "rocksdb")]
-async fn open_store(
+pub(crate) async fn open_store(
     env: &Env,
     path: &std::path::Path,
     create: bool,
@@ -506,7 +525,7 @@ const REQUIRED_FILES: [(&str, IsOfKind); 3] = [
 ];
 
 #[cfg(not(feature = "rocksdb"))]
-async fn open_store(
+pub(crate) async fn open_store(
     _env: &Env,
     _path: &std::path::Path,
     _create: bool,

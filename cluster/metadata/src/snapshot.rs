@@ -62,6 +62,8 @@ struct Form {
     mqtt_routes: Arc<RouteTable>,
     #[serde(default, skip_serializing_if = "TierState::is_unused")]
     tier: TierState,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restore: Option<crate::RestoreState>,
 }
 
 /// The bytes of an image.
@@ -83,6 +85,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         security: image.security.clone(),
         mqtt_routes: image.mqtt_routes.clone(),
         tier: image.tier.clone(),
+        restore: image.restore,
         routes: image
             .routes
             .iter()
@@ -136,6 +139,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         security: form.security,
         mqtt_routes: form.mqtt_routes,
         tier: form.tier,
+        restore: form.restore,
         routes: form.routes.into_iter().collect(),
     })
 }

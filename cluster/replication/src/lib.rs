@@ -19,6 +19,7 @@
 //! leaders and controllers may propose at once. What does not live here: segment files
 //! (`mainstem_log`), connections (`mainstem_peers`), and what clients are answered.
 
+mod contact;
 mod controller;
 mod gateway;
 mod host;

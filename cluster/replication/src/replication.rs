@@ -9,8 +9,8 @@ use mainstem_log::{
     Chunk, Log, LogEvent, Partition, PartitionSettings, ReadError, Replacement, Sought, TimeFound,
 };
 use mainstem_metadata::{
-    Endpoint, IncarnationFile, Metadata, MetadataError, NewSegment, ProposeError, SegmentFlush,
-    SegmentState, Topic,
+    BrokerAttributes, Endpoint, IncarnationFile, Metadata, MetadataError, NewSegment, ProposeError,
+    SegmentFlush, SegmentState, Topic,
 };
 use mainstem_peers::Peers;
 use mainstem_record::{BrokerId, LeaderEpoch, Member, Offset, PartitionId, SegmentId};
@@ -18,12 +18,16 @@ use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use crate::{
+    contact::Contact,
     controller::{Controller, ControllerDeps, Counts, NewPartitions, PlaceError, Placer},
     gateway::Gateway,
     host::{Host, HostParts, Lag, LocalParty, Registration, RollError},
     repair::{Repair, RepairOptions, TieredIndexes, TooFewCopies},
     stream::{StreamOptions, Streams},
 };
+
+/// How long a stopping broker may take to leave the ISRs.
+const LEAVE_LIMIT: Duration = Duration::from_secs(1);
 
 /// What replication is started with.
 pub struct ReplicationDeps {
@@ -49,6 +53,8 @@ pub struct ReplicationDeps {
     pub directory_id: Uuid,
     /// Where clients reach this broker, by listener name.
     pub listeners: BTreeMap<String, Endpoint>,
+    /// Its rack and MQTT addresses.
+    pub attributes: BrokerAttributes,
 }
 
 /// What the log has to know of topics: whoever resolves their configs says it.
@@ -60,8 +66,9 @@ pub trait Policies: Send + Sync + 'static {
     fn flush(&self, topic: &Topic) -> SegmentFlush;
     /// How long the files of segments stay that are gone.
     fn delete_delay(&self, topic: &Topic) -> Duration;
-    /// Whether sealed segments are given parity ([`mainstem_log::Partition::keep_parity`]).
-    fn keeps_parity(&self, topic: &Topic) -> bool;
+    /// Whether it is compacted. Then its sealed segments are given parity
+    /// ([`mainstem_log::Partition::keep_parity`]), and the replicas of its open segment hold them all.
+    fn is_compacted(&self, topic: &Topic) -> bool;
 }
 
 /// Why a partition does not take appends here.
@@ -112,6 +119,7 @@ pub struct Replication {
     host: Host,
     placer: Placer,
     controller: Controller,
+    contact: Contact,
     streams: Option<Streams>,
     repair: Repair<Host>,
     /// `None` unless this node is a gateway.
@@ -159,6 +167,7 @@ impl Replication {
             placer: placer.clone(),
         };
         let host = Host::new(parts, &deps.config);
+        let registered_at = deps.env.now();
         let options = RepairOptions {
             copy_rate: deps.config.cluster.copy_bytes_per_second,
             serve_rate: deps.config.cluster.catch_up_bytes_per_second,
@@ -176,7 +185,7 @@ impl Replication {
             repair: repair.clone(),
         };
         // Before anything is opened: that may take longer than a session.
-        let policies = deps.policies;
+        let (policies, compaction) = (deps.policies.clone(), deps.policies);
         let controller = Controller::start(ControllerDeps {
             env: deps.env.clone(),
             metadata: deps.metadata,
@@ -184,11 +193,15 @@ impl Replication {
             me,
             local: Arc::new(local),
             flush: Arc::new(move |topic: &Topic| policies.flush(topic)),
+            is_compacted: Arc::new(move |topic: &Topic| compaction.is_compacted(topic)),
             unclean: deps.config.topic.unclean_leader_election,
             timers: host.timers(),
             interval: Duration::from_millis(deps.config.cluster.heartbeat_interval_ms),
             registry: deps.registry.clone(),
         })?;
+        if !host.report(&deps.attributes).await {
+            host.spawn("attributes", host.clone().keep_reporting(deps.attributes));
+        }
         if let Err(error) = host.run(deps.log_events).await {
             controller.close().await;
             repair.close().await;
@@ -206,6 +219,13 @@ impl Replication {
         };
         host.lead_what_is_ours().await;
         Ok(Self {
+            contact: Contact {
+                env: deps.env,
+                host: host.clone(),
+                controller: controller.clone(),
+                peers: deps.peers,
+                registered_at,
+            },
             host,
             placer,
             controller,
@@ -408,11 +428,24 @@ impl Replication {
         self.host.failure(id)
     }
 
+    /// Whether no controller has answered this node for `broker.session.timeout.ms`.
+    pub fn has_lost_controller(&self) -> bool {
+        self.contact.has_lost_controller()
+    }
+
+    /// Whether it also reaches no other node, and leads nothing that can commit without one.
+    pub fn is_isolated(&self) -> bool {
+        self.contact.is_isolated()
+    }
+
     /// Why this node is not ready to serve; empty when it is.
     pub fn readiness(&self) -> Vec<String> {
         let mut reasons = Vec::new();
-        if self.host.metadata().leader().is_none() {
-            reasons.push("metadata: no leader".to_owned());
+        // Without a metadata leader alone, a node still serves what needs no metadata change.
+        if self.is_isolated() {
+            reasons.push("metadata: no leader, and no other node is reachable".to_owned());
+        } else if self.host.metadata().health().failed {
+            reasons.push("metadata: no leader; the metadata log has failed".to_owned());
         }
         for shard in self.host.log().health() {
             if let Some(failure) = shard.failure {
@@ -428,7 +461,14 @@ impl Replication {
         if !image.is_current(self.me()) {
             reasons.push("this broker was declared lost; restart it".to_owned());
         }
-        if self.host.is_stopping() {
+        if image.is_restoring() {
+            reasons.push("a backup is being restored".to_owned());
+        }
+        let entry = image.brokers.get(&self.me().broker);
+        if entry.is_some_and(|it| it.decommissioning) {
+            reasons.push("draining: an operator is taking this broker out of service".to_owned());
+        }
+        if self.host.is_stopping() || entry.is_some_and(|it| it.draining) {
             reasons.push("stopping".to_owned());
         }
         reasons
@@ -448,6 +488,7 @@ impl Replication {
         if let Some(gateway) = &self.gateway {
             gateway.leave().await;
         }
+        self.host.leave_isrs(LEAVE_LIMIT).await;
         self.controller.close().await;
         self.repair.close().await;
         if let Some(streams) = &self.streams {

@@ -7,15 +7,17 @@ use parking_lot::Mutex;
 
 /// How far ahead of its rate the throttle lets a burst go.
 const BURST: Duration = Duration::from_millis(100);
+/// How often a long wait looks for a new rate.
+const RATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bounds the bytes per second of one kind of work: reads for followers that are not in sync, copies,
 /// uploads.
 pub struct Throttle {
     env: Env,
-    /// Bytes per second.
-    rate: u64,
-    /// When what was taken so far will have been due.
-    due: Mutex<Duration>,
+    /// Bytes per second, as they are now.
+    rate: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// When what was taken so far will have been due, and at which rate.
+    due: Mutex<(Duration, u64)>,
 }
 
 // === impl Throttle ===
@@ -23,24 +25,32 @@ pub struct Throttle {
 impl Throttle {
     /// Allows `rate` bytes per second.
     pub fn new(env: &Env, rate: u64) -> Self {
+        Self::changing(env, move || rate)
+    }
+
+    /// Allows as many bytes per second as `rate` says. A change forgives what is owed.
+    pub(crate) fn changing(env: &Env, rate: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self {
             env: env.clone(),
-            rate: rate.max(1),
-            due: Mutex::new(env.now()),
+            due: Mutex::new((env.now(), rate())),
+            rate: Box::new(rate),
         }
     }
 
     /// Takes `bytes`, which were read or are about to be; waits until that many more may be.
     pub async fn take(&self, bytes: usize) {
-        let wait = {
+        let rate = (self.rate)();
+        let until = {
             let now = self.env.now();
             let mut due = self.due.lock();
-            let cost = bytes as f64 / self.rate as f64;
-            *due = (*due).max(now) + Duration::from_secs_f64(cost);
-            due.saturating_sub(now + BURST)
+            let from = if due.1 == rate { due.0.max(now) } else { now };
+            let cost = bytes as f64 / rate.max(1) as f64;
+            *due = (from + Duration::from_secs_f64(cost), rate);
+            due.0.saturating_sub(BURST)
         };
-        if wait > Duration::ZERO {
-            self.env.sleep(wait).await;
+        while self.env.now() < until && (self.rate)() == rate {
+            let wait = until.saturating_sub(self.env.now());
+            self.env.sleep(wait.min(RATE_CHECK_INTERVAL)).await;
         }
     }
 }

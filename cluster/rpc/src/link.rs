@@ -82,6 +82,11 @@ impl Link {
         }
     }
 
+    /// Whether it has a connection, which a node that is silent for 3 s loses.
+    pub(crate) fn is_up(&self) -> bool {
+        matches!(*self.state.lock(), State::Up(_))
+    }
+
     /// The node is there, as far as is known: dials without a pause.
     pub(crate) fn hurry(&self) {
         if matches!(*self.state.lock(), State::Down(_)) {

@@ -228,6 +228,11 @@ impl Peers {
         self.shared.refused.lock().get(&node).copied()
     }
 
+    /// Whether this node has a working connection to `node`, which it dials once it has called it.
+    pub fn is_connected(&self, node: BrokerId) -> bool {
+        self.shared.is_connected(node)
+    }
+
     /// Changes whenever a node was reached, lost or not reached, so that [`Self::refused`] is worth
     /// asking again.
     pub fn changes(&self) -> watch::Receiver<u64> {

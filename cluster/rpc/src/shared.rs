@@ -201,6 +201,12 @@ impl Shared {
             .retain(|node, _| addresses.contains_key(node));
     }
 
+    pub(crate) fn is_connected(&self, node: BrokerId) -> bool {
+        let links = self.links.lock();
+        let mut lanes = Lane::ALL.iter();
+        lanes.any(|lane| links.get(&(node, *lane)).is_some_and(|link| link.is_up()))
+    }
+
     pub(crate) fn address(&self, node: BrokerId) -> Option<PeerAddress> {
         self.addresses.lock().get(&node).cloned()
     }

@@ -150,7 +150,7 @@ const KEYS: &[(Treatment, &str)] = &[
     (
         Treatment::Ignored(NO_EFFECT),
         "add.partitions.to.txn. alter.log.dirs. auto.include.jmx.reporter \
-         auto.leader.rebalance.enable background.threads broker.id.generation.enable broker.rack \
+         background.threads broker.id.generation.enable \
          client.quota.callback.class confluent. \
          controlled.shutdown. cordoned.log.dirs delete.records.purgatory.purge.interval.requests \
          early.start.listeners eligible.leader.replicas.enable \
@@ -170,7 +170,7 @@ const KEYS: &[(Treatment, &str)] = &[
          offsets.topic.segment.bytes producer.id.expiration.check.interval.ms \
          producer.purgatory.purge.interval.requests queued.max.requests quota. remote.fetch. \
          remote.list. remote.log. replica.fetch. replica.high.watermark.checkpoint.interval.ms \
-         replica.selector.class replica.socket. replication.quota. request.timeout.ms \
+         replica.socket. replication.quota. request.timeout.ms \
          reserved.broker.max.id server.max.startup.time.ms share. \
          socket.connection.setup. socket.listen.backlog.size socket.receive.buffer.bytes \
          socket.send.buffer.bytes telemetry.max.bytes transaction. \

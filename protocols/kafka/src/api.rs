@@ -100,6 +100,8 @@ apis! {
     DeleteGroups 0..=2, 2, DELETE_GROUPS, Needs(Delete), relay::<m::DeleteGroupsRequest>();
     ElectLeaders 0..=2, 2, ELECT_LEADERS, Needs(Alter), Local;
     IncrementalAlterConfigs 0..=1, 1, INCREMENTAL_ALTER_CONFIGS, Needs(AlterConfigs), Local;
+    AlterPartitionReassignments 0..=1, 0, ALTER_PARTITION_REASSIGNMENTS, Needs(Alter), Local;
+    ListPartitionReassignments 0..=0, 0, LIST_PARTITION_REASSIGNMENTS, Needs(Describe), Local;
     OffsetDelete 0..=0, NEVER, OFFSET_DELETE, Needs(Delete), relay::<m::OffsetDeleteRequest>();
     DescribeClientQuotas 0..=1, 1, DESCRIBE_CLIENT_QUOTAS, Needs(DescribeConfigs), Local;
     AlterClientQuotas 0..=1, 1, ALTER_CLIENT_QUOTAS, Needs(AlterConfigs), Local;

@@ -35,7 +35,7 @@ mod proxy;
 mod tls;
 
 pub use budget::{ByteBudget, ByteLease};
-pub use listening::{Bound, Connection, Handler, ListenerOptions, Listening};
+pub use listening::{Bound, COHORTS, Connection, Handler, ListenerOptions, Listening};
 pub use metrics::{NetMetrics, Traffic};
 pub use pattern::Pattern;
 pub use pending::{PendingLimit, PendingLogin};

@@ -28,6 +28,9 @@ const ABORT_GRACE: Duration = Duration::from_secs(1);
 /// By how many a listener may exceed its limit with evicted connections whose tasks have yet to end.
 const EVICTED_MAX: usize = 256;
 
+/// Into how many groups a listener's connections fall, which can be closed one at a time.
+pub const COHORTS: usize = 256;
+
 /// How to listen.
 #[derive(Debug, Clone)]
 pub struct ListenerOptions {
@@ -98,6 +101,9 @@ pub(crate) struct Shared {
     accepting: TaskTracker,
     stop: CancellationToken,
     drain: CancellationToken,
+    /// The parents of the connections' tokens, each a child of `drain`.
+    cohorts: Vec<parking_lot::Mutex<Arc<CancellationToken>>>,
+    is_rejecting: std::sync::atomic::AtomicBool,
     /// Drops the handlers that did not finish in time.
     abort: CancellationToken,
 }
@@ -177,6 +183,8 @@ impl Bound {
             on_rejected_certificate,
         } = self;
         let name = options.name;
+        let drain = CancellationToken::new();
+        let cohorts = (0..COHORTS).map(|_| Arc::new(drain.child_token()).into());
         let shared = Arc::new(Shared {
             pending: options
                 .pending_limit
@@ -189,7 +197,9 @@ impl Bound {
             connections: TaskTracker::new(),
             accepting: TaskTracker::new(),
             stop: CancellationToken::new(),
-            drain: CancellationToken::new(),
+            cohorts: cohorts.collect(),
+            is_rejecting: false.into(),
+            drain,
             abort: CancellationToken::new(),
         });
         let acceptor = Acceptor {
@@ -232,6 +242,21 @@ impl Listening {
     /// Asks every connection, also one that is accepted later, to finish its work and close.
     pub fn begin_drain(&self) {
         self.shared.drain.cancel();
+    }
+
+    /// Asks the present connections of one of the [`COHORTS`] to finish their work and close. Returns
+    /// how many they are.
+    pub fn drain_cohort(&self, cohort: usize) -> usize {
+        let fresh = Arc::new(self.shared.drain.child_token());
+        let token = std::mem::replace(&mut *self.shared.cohorts[cohort % COHORTS].lock(), fresh);
+        token.cancel();
+        Arc::strong_count(&token) - 1
+    }
+
+    /// Whether new connections are closed at once, because the node cannot serve them.
+    pub fn set_rejecting(&self, is_rejecting: bool) {
+        let flag = &self.shared.is_rejecting;
+        flag.store(is_rejecting, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Stops accepting and waits until all connections are closed, at most `limit`; the ones that
@@ -378,6 +403,12 @@ impl Acceptor {
     fn accepted(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
         let shared = &self.shared;
         let (listener, limit) = (shared.options.name, shared.options.connections_max);
+        if shared
+            .is_rejecting
+            .load(std::sync::atomic::Ordering::Relaxed)
+        {
+            return shared.reject(peer, "isolated", "this node reaches no other node");
+        }
         let admitted = match &shared.options.proxy {
             None => shared.admit(peer),
             // Its client is admitted once the header has named it.
@@ -394,11 +425,15 @@ impl Acceptor {
         }
         shared.metrics.accepted.inc();
         let (pending, eviction) = shared.pending.as_ref().map(PendingQueue::push).unzip();
+        let id = shared.metrics.next_id();
+        let cohort = shared.cohorts[(id % COHORTS as u64) as usize]
+            .lock()
+            .clone();
         let connection = Connection {
             stream,
             peer,
-            id: shared.metrics.next_id(),
-            drain: shared.drain.child_token(),
+            id,
+            drain: cohort.child_token(),
             pending: pending.unwrap_or_default(),
         };
         tracing::debug!(listener, %peer, connection = connection.id, "accepted");
@@ -412,7 +447,7 @@ impl Acceptor {
         let task = shared.connections.track_future(async move {
             abort.run_until_cancelled(served).await;
             // Captured, so they are also dropped if the task is.
-            drop((live, admitted));
+            drop((live, admitted, cohort));
         });
         self.env.spawn(listener, task);
     }

@@ -1,6 +1,5 @@
 //! `mainstem tier`: tiered storage.
 
-mod progress;
 mod restore;
 mod status;
 mod verify;

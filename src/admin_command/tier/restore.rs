@@ -5,7 +5,7 @@ use std::{process::ExitCode, time::Duration};
 use clap::Args;
 use mainstem_broker::{RestoreStatus, TopicOutcome};
 
-use super::progress::ProgressLines;
+use crate::admin_command::progress::ProgressLines;
 use crate::{
     admin::tier::StartRestore,
     admin_command::{CommandError, client::Client, options::ConnectionOptions, output},
@@ -20,11 +20,6 @@ pub(crate) struct RestoreArguments {
     /// Restore only this topic. May be repeated [default: all].
     #[arg(long = "topic", value_name = "NAME")]
     topics: Vec<String>,
-}
-
-fn failure(reason: String) -> CommandError {
-    let index = None;
-    CommandError::Rejected { reason, index }
 }
 
 fn line(outcome: &TopicOutcome) -> String {
@@ -57,7 +52,7 @@ impl RestoreArguments {
             status = client.get("/tier/restore/status")?;
             if status.id != id {
                 let reason = "another restore has started at this node: repeat this one";
-                return Err(failure(reason.to_owned()));
+                return Err(CommandError::rejected(reason.to_owned()));
             }
         }
         for warning in &status.warnings {
@@ -65,7 +60,7 @@ impl RestoreArguments {
         }
         let code = output::show_lines(options, &status.topics, line)?;
         if let Some(error) = status.error {
-            return Err(failure(error));
+            return Err(CommandError::rejected(error));
         }
         if status.topics.is_empty() {
             output::warn("the store has no topic to restore");

@@ -9,7 +9,7 @@ use mainstem_env::Env;
 use mainstem_tier::{Progress, Report, verify_store};
 use serde::Serialize;
 
-use super::progress::ProgressLines;
+use crate::admin_command::progress::ProgressLines;
 use crate::{
     admin_command::{CommandError, options::ConnectionOptions, output},
     cli, config_command, escape, log_command,

@@ -300,9 +300,27 @@ impl StateLog for TestWorld {
         leads.then_some(BrokerId(1))
     }
 
+    fn followed(&self) -> Vec<PartitionIndex> {
+        Vec::new()
+    }
+
+    fn resumes(&self, _: PartitionIndex, _: &mut crate::coordinator::Position) -> bool {
+        true
+    }
+
+    fn read_followed<'a>(
+        &'a self,
+        _: PartitionIndex,
+        _: &'a mut crate::coordinator::Position,
+        _: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> BoxFuture<'a, ()> {
+        unreachable!("nothing is followed")
+    }
+
     fn read<'a>(
         &'a self,
         index: PartitionIndex,
+        _: &'a mut crate::coordinator::Position,
         each: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> BoxFuture<'a, Result<(), NotReplayed>> {
         Box::pin(async move {

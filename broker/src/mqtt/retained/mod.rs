@@ -42,6 +42,7 @@ use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+pub(super) use self::records::with_user;
 use self::{
     admit::Admitted, cache::Cache, derive::LastValueTopics, index::Index, source::Source,
     store::Store,
@@ -54,7 +55,7 @@ use crate::{
 };
 
 /// The internal topic of retained messages.
-const RETAINED_TOPIC: &str = "__mqtt_retained";
+pub(crate) const RETAINED_TOPIC: &str = "__mqtt_retained";
 
 /// The retained messages of the cluster, as this node sees them.
 pub(crate) struct Retained {

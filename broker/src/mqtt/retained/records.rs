@@ -55,6 +55,15 @@ pub(super) struct Entry<'a> {
     pub(super) user: Option<User>,
 }
 
+/// An entry whose user, if it has one, `change` has seen; `None` if it is corrupt.
+pub(in crate::mqtt) fn with_user(value: &[u8], change: impl FnOnce(&mut User)) -> Option<Bytes> {
+    let mut entry = Entry::decode(value)?;
+    if let Some(user) = &mut entry.user {
+        change(user);
+    }
+    Some(entry.encode())
+}
+
 // === impl Key ===
 
 impl<'a> Key<'a> {

@@ -64,6 +64,7 @@ pub(crate) use retained_job::RetainedJob;
 pub(crate) use subscribe::StartAt;
 pub use ticket::PublishTicket;
 
+pub(crate) use self::registry::SESSIONS_TOPIC;
 use self::{
     grants::Narrowed,
     inbox::{Inbox, QueueLimits},

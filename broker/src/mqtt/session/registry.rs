@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The internal topic of sessions.
-const SESSIONS_TOPIC: &str = "__mqtt_sessions";
+pub(crate) const SESSIONS_TOPIC: &str = "__mqtt_sessions";
 
 /// All sessions of the node.
 pub(crate) struct Sessions {

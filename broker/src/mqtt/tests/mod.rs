@@ -139,6 +139,7 @@ impl RunningNode {
             .await
             .expect("the log");
         let deps = BrokerDeps {
+            mqtt_addresses: Default::default(),
             env: Env::real(),
             config: Arc::new(Config {
                 data_dir: dir.to_owned(),

@@ -104,7 +104,9 @@ async fn internal_topic_is_replayed_from_what_the_leader_lacks() {
     let next = opened.expect("it is there");
     let mut keys = Vec::new();
     let mut each = |record: ReplayRecord<'_>| keys.push((record.offset, record.key.to_vec()));
-    let replayed = next.replay_led(index, &mut each).await;
+    let replayed = next
+        .replay_led(index, &mut Default::default(), &mut each)
+        .await;
     replayed.expect("replayed");
     let expected = (0..20).map(|number| (Offset(number), format!("key {number}").into_bytes()));
     assert!(keys.into_iter().eq(expected));

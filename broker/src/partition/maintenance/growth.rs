@@ -26,7 +26,8 @@ fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
             TopicOrigin::AutoCreated | TopicOrigin::Mqtt => !fixed,
             TopicOrigin::Admin => false,
         };
-        grows && topic.replication_factor < wanted
+        let is_assigned = || topic.partitions.iter().any(|it| it.assignment.is_some());
+        grows && topic.replication_factor < wanted && !is_assigned()
     });
     small.cloned().collect()
 }

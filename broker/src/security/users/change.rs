@@ -339,6 +339,22 @@ impl Users {
         self.store().map(drop)
     }
 
+    /// Creates the users of a backup, from their records. One that exists here stays as it is.
+    pub(crate) async fn restore(&self, records: Vec<(Vec<u8>, Vec<u8>)>) -> Result<(), AdminError> {
+        let users = records.iter().filter_map(|(key, value)| {
+            let super::record::Key::User(name) = super::record::Key::decode(key)? else {
+                return None;
+            };
+            // A value that does not decode locks its user, here as there.
+            let record = Record::decode(value).unwrap_or_default();
+            Some((name.to_owned(), Record { id: None, ..record }))
+        });
+        let decide = |new: &Record, present: Option<Record>| Ok(present.or(Some(new.clone())));
+        self.store()?
+            .update(&users.collect::<Vec<_>>(), decide)
+            .await
+    }
+
     fn store(&self) -> Result<&Store, AdminError> {
         let reason =
             || "this node is only a controller and holds no users; ask a broker".to_owned();

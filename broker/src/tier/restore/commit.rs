@@ -25,10 +25,6 @@ use crate::{
 /// How far a partition's `seq` jumps, so that the old cluster finds the store ahead of it.
 const SEQ_GAP: u64 = 1 << 32;
 
-/// How far a partition's leader epoch jumps. Clients ignore metadata with a lower epoch than they have
-/// seen, and every roll of the old cluster has raised it.
-const EPOCH_GAP: i32 = 1 << 20;
-
 fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
     let tiers = topic.partitions.iter().flat_map(|it| &it.tier);
     TopicOutcome {
@@ -186,7 +182,7 @@ impl Restore {
             self.warn(format!("topic {}: damage {flaw}", description.name));
         }
         let (end, base) = (manifest.end(), recovered.reached.plus(UNCLEAN_GAP));
-        let epoch = LeaderEpoch(manifest.epoch().0.saturating_add(EPOCH_GAP));
+        let epoch = LeaderEpoch(manifest.epoch().0.saturating_add(crate::topics::EPOCH_GAP));
         let seq = recovered.seq.saturating_add(SEQ_GAP);
         let mut gaps = recovered.gaps.into_iter().peekable();
         let first = gaps.next_if(|(start, _)| *start == Offset::ZERO);
@@ -211,7 +207,7 @@ impl Restore {
             base,
             epoch,
             log_start: if is_readable { log_start } else { base },
-            tier: TierRecord {
+            tier: Some(TierRecord {
                 seq,
                 manifest: Some(ManifestRef {
                     key: written.key.to_string(),
@@ -221,16 +217,19 @@ impl Restore {
                 bytes: manifest.bytes(),
                 max_timestamp: manifest.newest(),
                 holes,
-            },
+            }),
         })
     }
 
     /// If a restore at another node has created the topic first, this one's manifests may be ahead of
     /// the commits, which would stop the uploads.
     async fn withdraw_unused(&self, topic: &Topic, histories: &[History]) {
-        let pairs = topic.partitions.iter().zip(histories);
-        let ahead = pairs.filter(|(record, history)| history.tier.seq > record.tier_seq());
-        let manifests = ahead.filter_map(|(_, history)| history.tier.manifest.as_ref());
+        let pairs = topic
+            .partitions
+            .iter()
+            .zip(histories.iter().flat_map(|it| &it.tier));
+        let ahead = pairs.filter(|(record, tier)| tier.seq > record.tier_seq());
+        let manifests = ahead.filter_map(|(_, tier)| tier.manifest.as_ref());
         let keys: Vec<Key> = manifests.filter_map(|it| Key::parse(&it.key)).collect();
         for key in keys {
             if let Err(error) = self.store().delete(&key.to_string()).await {

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstem_config::{ConfigKind, TopicKey, broker_key, topic_key, topic_key_of_synonym};
+use mainstem_config::{
+    ConfigKind, THROTTLE_KEYS, TopicKey, broker_key, topic_key, topic_key_of_synonym,
+};
 use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG};
 
 use super::{
@@ -212,6 +214,9 @@ impl Changes {
             let value = value.unwrap_or_default();
             match (op, key_of(&name)) {
                 (AlterOp::Delete, Some(_)) => changes.delete.push(name),
+                (AlterOp::Delete, None) if THROTTLE_KEYS.contains(&&*name) => {
+                    changes.delete.push(name);
+                }
                 // As in Kafka, deleting what cannot be set succeeds.
                 (AlterOp::Delete, None) => {}
                 (AlterOp::Set, _) => {
@@ -251,6 +256,17 @@ fn check_ops(ops: &[Op]) -> Result<(), TopicError> {
 /// Kafka answers INVALID_REQUEST for a broker where it answers INVALID_CONFIG for a topic.
 fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), TopicError> {
     let invalid = |message| TopicError::new(ErrorCode::InvalidRequest, message);
+    if THROTTLE_KEYS.contains(&name) {
+        return match value.trim().parse::<i64>() {
+            Ok(1..) if image.feature_level >= mainstem_metadata::FeatureLevel::V2 => Ok(()),
+            Ok(1..) => Err(invalid(format!(
+                "{name} cannot be updated dynamically until all nodes are upgraded"
+            ))),
+            _ => Err(invalid(format!(
+                "{name} must be a number of bytes per second, at least 1"
+            ))),
+        };
+    }
     let Some(key) = topic_key_of_synonym(name) else {
         return Err(invalid(match broker_key(name) {
             Some(_) => format!(

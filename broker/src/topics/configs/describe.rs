@@ -114,7 +114,8 @@ impl Core {
         let entry = |key: &BrokerKey| {
             let value = match topic_key_of_synonym(key.name) {
                 Some(of_topics) => defaults.value_of(of_topics.name),
-                None => self.config.value_of(key.name),
+                None => (image.dynamic_config(self.node_id(), key.name).cloned())
+                    .or_else(|| self.config.value_of(key.name)),
             };
             broker_entry(key, value, self.broker_synonyms(image, key))
         };
@@ -150,9 +151,10 @@ impl Core {
 /// What was set for all brokers, whatever this one has of its own.
 fn cluster_entries(image: &Image) -> Vec<ConfigEntry> {
     let entries = image.broker_configs.iter().filter_map(|(name, text)| {
-        let of_topics = topic_key_of_synonym(name)?.name;
-        let only = std::iter::once((of_topics, text.as_str()));
-        let value = TopicConfig::resolve(&TopicConfig::default(), only).value_of(of_topics);
+        let value = topic_key_of_synonym(name).map_or(Some(text.clone()), |of_topics| {
+            let only = std::iter::once((of_topics.name, text.as_str()));
+            TopicConfig::resolve(&TopicConfig::default(), only).value_of(of_topics.name)
+        });
         let layer = synonym(name, Some(text), ConfigSource::DynamicDefaultBroker)?;
         Some(broker_entry(broker_key(name)?, value, vec![layer]))
     });

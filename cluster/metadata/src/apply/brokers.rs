@@ -7,7 +7,7 @@ use mainstem_record::{BrokerId, Incarnation, Member, TopicId};
 use super::{HOST_BYTES_MAX, LISTENERS_MAX, PEER_BYTES_MAX, isr};
 use crate::{
     command::{Applied, ApplyError, Command},
-    image::{Broker, Endpoint, Image, SegmentFlush, SegmentRecord, SegmentState},
+    image::{Broker, BrokerAttributes, Endpoint, Image, SegmentFlush, SegmentRecord, SegmentState},
     rules::Rule,
 };
 
@@ -52,6 +52,9 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     if current != *expected && Rule::R1.holds() {
         return Err(ApplyError::StaleIncarnation { current });
     }
+    if before.is_some_and(|it| it.removed && it.directory_id == *directory_id) {
+        return Err(ApplyError::Removed { node: *id });
+    }
     check_addresses(*id, listeners, peer.as_deref())?;
     // Two nodes on copies of one directory would both claim what is in it.
     let owner = image
@@ -82,6 +85,9 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         draining: false,
         lost: false,
         request: *request,
+        decommissioning: before.is_some_and(|it| it.decommissioning && !it.lost),
+        removed: false,
+        attributes: before.map(|it| it.attributes.clone()).unwrap_or_default(),
     };
     image.brokers.insert(*id, broker);
     let now = Member::new(*id, incarnation);
@@ -271,6 +277,27 @@ pub(super) fn drain(image: &mut Image, member: Member) -> Result<Applied, ApplyE
     Ok(Applied::BrokerChanged)
 }
 
+/// [`Command::SetBrokerAttributes`].
+pub(super) fn set_attributes(
+    image: &mut Image,
+    member: Member,
+    attributes: &BrokerAttributes,
+) -> Result<Applied, ApplyError> {
+    check_incarnation(image, member)?;
+    let mut texts = attributes.mqtt.iter().flat_map(|(name, at)| [name, at]);
+    let is_legal = |text: &String| (1..=PEER_BYTES_MAX).contains(&text.len());
+    if attributes.mqtt.len() > LISTENERS_MAX
+        || !texts.all(is_legal)
+        || !attributes.rack.iter().all(is_legal)
+    {
+        return Err(ApplyError::InvalidEntries);
+    }
+    set_broker(image, member.broker, |it| {
+        it.attributes = attributes.clone()
+    });
+    Ok(Applied::BrokerChanged)
+}
+
 /// [`Command::DeclareLost`] and, with `forget`, [`Command::UnregisterBroker`].
 pub(super) fn declare_lost(
     image: &mut Image,
@@ -349,7 +376,7 @@ pub(super) fn check_incarnation(image: &Image, member: Member) -> Result<&Broker
     Ok(broker)
 }
 
-fn set_broker(image: &mut Image, id: BrokerId, change: impl FnOnce(&mut Broker)) {
+pub(super) fn set_broker(image: &mut Image, id: BrokerId, change: impl FnOnce(&mut Broker)) {
     if let Some(broker) = image.brokers.get_mut(&id) {
         change(broker);
     }

@@ -1,10 +1,15 @@
-//! Commands on complete copies of sealed segments (R32, R34, R35).
+//! Commands on complete copies of sealed segments (R32, R34, R35, R44).
 
 use mainstem_record::{Member, PartitionId, SegmentId};
 
-use super::{find_partition, isr::current_incarnation, partition_mut};
+use super::{
+    find_partition,
+    isr::{bump, current_incarnation},
+    partition_mut,
+};
 use crate::{
-    command::{ApplyError, RemoveCopy, SegmentCopy},
+    FeatureLevel,
+    command::{ApplyError, RemoveCopy, SegmentCopy, SurplusCopy},
     image::{Complete, Image, PartitionRecord, SegmentRecord},
     rules::Rule,
 };
@@ -16,6 +21,7 @@ pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyErro
     if find(segment, member).is_some() {
         return Ok(());
     }
+    check_not_late(find_partition(image, copy.partition)?, segment, copy)?;
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
     if !segment.replicas.contains(&member.broker) {
         segment.replicas.push(member.broker);
@@ -29,6 +35,29 @@ pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyErro
         durable: false,
     });
     Ok(())
+}
+
+/// R34: the broker may have deleted its copy since it proposed it, if a copy of the segment was removed
+/// meanwhile, or if at some time no segment of the partition named the broker.
+fn check_not_late(
+    partition: &PartitionRecord,
+    segment: &SegmentRecord,
+    copy: &SegmentCopy,
+) -> Result<(), ApplyError> {
+    let Some(observed) = copy.observed else {
+        return Ok(());
+    };
+    if observed.version != segment.version {
+        let current = segment.version;
+        return Err(ApplyError::StaleVersion { current });
+    }
+    let broker = copy.member.broker;
+    let chain = partition.segments.iter();
+    let mut known = chain.take_while(|it| it.epoch <= observed.epoch);
+    match known.any(|it| it.replicas.contains(&broker)) {
+        true => Ok(()),
+        false => Err(ApplyError::NotReplica { broker }),
+    }
 }
 
 /// One copy of [`Command::MarkDurable`](crate::Command::MarkDurable).
@@ -48,14 +77,41 @@ pub(super) fn remove(image: &mut Image, copy: &RemoveCopy) -> Result<(), ApplyEr
     let partition = find_partition(image, copy.partition)?;
     let segment = find_sealed(partition, copy.segment)?;
     let member = copy.member;
-    let index = find(segment, member).ok_or(ApplyError::NotComplete { member })?;
-    let (have, need) = (segment.complete.len() - 1, segment.min_insync_count());
+    let ends_late_adds = image.feature_level >= FeatureLevel::V2;
+    let index = find(segment, member);
+    if index.is_none() && !(ends_late_adds && copy.corrupt && image.is_current(member)) {
+        return Err(ApplyError::NotComplete { member });
+    }
+    let have = segment.complete.len().saturating_sub(1);
+    let need = segment.min_insync_count();
     let is_needed = !copy.corrupt && !partition.is_tiered(segment);
     if is_needed && have < need && Rule::R35.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
-    segment.complete.remove(index);
+    segment.complete.retain(|it| it.member() != member);
+    if ends_late_adds {
+        bump(segment);
+    }
+    Ok(())
+}
+
+/// One copy of [`Command::ReleaseCopies`](crate::Command::ReleaseCopies).
+pub(super) fn release(image: &mut Image, copy: &SurplusCopy) -> Result<(), ApplyError> {
+    let partition = find_partition(image, copy.partition)?;
+    let segment = find_sealed(partition, copy.segment)?;
+    let topic = image.topic_by_id(copy.partition.topic);
+    let broker = copy.broker;
+    if !topic.is_some_and(|topic| image.is_surplus((topic, partition), segment, broker)) {
+        return Err(ApplyError::NotSurplus { broker });
+    }
+    let min_insync = partition.active().map_or(1, |open| open.min_insync);
+    let segment = sealed_mut(image, copy.partition, copy.segment)?;
+    segment.replicas.retain(|it| *it != broker);
+    segment.complete.retain(|it| it.broker != broker);
+    // After a reassignment to fewer replicas, compaction must not wait for more.
+    segment.min_insync = segment.min_insync.min(min_insync);
+    bump(segment);
     Ok(())
 }
 

@@ -46,6 +46,9 @@ pub(super) fn register(
         draining: false,
         lost: false,
         request: Uuid::nil(),
+        decommissioning: false,
+        removed: false,
+        attributes: Default::default(),
     };
     image.brokers.insert(id, entry);
     Ok(Applied::Registered { incarnation })

@@ -6,8 +6,10 @@
 //! Limits are constants of the command format: another limit on another replica would be another
 //! state.
 
+mod assignments;
 mod brokers;
 mod copies;
+mod decommission;
 mod gateways;
 mod isr;
 mod mqtt_routes;
@@ -91,6 +93,12 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         Command::DrainBroker { member } => brokers::drain(image, *member),
         Command::DeclareLost { member } => brokers::declare_lost(image, *member, false),
         Command::UnregisterBroker { member } => brokers::declare_lost(image, *member, true),
+        Command::SetBrokerAttributes { member, attributes } => {
+            brokers::set_attributes(image, *member, attributes)
+        }
+        Command::SetDecommissioning { broker, on } => decommission::set(image, *broker, *on),
+        Command::RemoveBroker { member, force } => decommission::remove(image, *member, *force),
+        Command::AlterAssignments { changes } => Ok(assignments::alter(image, changes)),
         Command::RegisterGateway { gateway, resume } => gateways::register(image, gateway, *resume),
         Command::RemoveGateway { member } => gateways::remove(image, *member),
         Command::CreateTopic { .. } => topics::create(image, command),
@@ -128,6 +136,7 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         | Command::UncleanRecover { .. }
         | Command::AddComplete { .. }
         | Command::MarkDurable { .. }
+        | Command::ReleaseCopies { .. }
         | Command::RemoveComplete { .. } => Ok(apply_one_by_one(image, command)),
         Command::DeleteSegments {
             partition,
@@ -151,6 +160,7 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         Command::MarkTierStore => Ok(tier::mark_store(image)),
         Command::ForgetTieredTopic { id } => Ok(tier::forget_topic(image, *id)),
         Command::RestoreTopic { topic } => restore::topic(image, topic),
+        Command::SetRestore { expected, state } => restore::set(image, *expected, *state),
         Command::AllocateProducerIds { count } => allocate_producer_ids(image, *count),
         Command::DecideRoute { level, target } => decide_route(image, level, *target),
         Command::AlterMqttRoutes { change } => mqtt_routes::alter(image, change),
@@ -197,6 +207,9 @@ fn apply_one_by_one(image: &mut Image, command: &Command) -> Applied {
         },
         Command::RemoveComplete { copies } => Applied::CopiesChanged {
             results: each(image, copies, copies::remove),
+        },
+        Command::ReleaseCopies { copies } => Applied::CopiesChanged {
+            results: each(image, copies, copies::release),
         },
         // The caller names the others.
         _ => Applied::Barrier,

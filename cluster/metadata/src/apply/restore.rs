@@ -18,7 +18,8 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         return Err(ApplyError::TopicIdTaken { id });
     }
     let configs = topic.configs.clone().into_iter().collect();
-    if !enables_tiering(&configs) || topic.origin == TopicOrigin::Internal {
+    let has_history = topic.partitions.iter().any(|it| it.tier.is_some());
+    if (has_history && !enables_tiering(&configs)) || topic.origin == TopicOrigin::Internal {
         return Err(ApplyError::TieringDisabled);
     }
     let create = Command::CreateTopic {
@@ -48,7 +49,9 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         let _ = decide_route(&mut next, level, RouteTarget::Overflow);
     }
     next.next_producer_id = next.next_producer_id.max(topic.first_producer_id);
-    next.tier.first_producer_id = next.tier.first_producer_id.max(topic.first_producer_id);
+    if has_history {
+        next.tier.first_producer_id = next.tier.first_producer_id.max(topic.first_producer_id);
+    }
     *image = next;
     Ok(Applied::TopicCreated)
 }
@@ -58,11 +61,16 @@ fn add_history(
     record: &mut PartitionRecord,
     restored: &RestoredPartition,
 ) -> Result<(), ApplyError> {
-    let (tier, base) = (&restored.tier, restored.base);
-    let key_bytes = tier.manifest.as_ref().map_or(0, |it| it.key.len());
-    let is_possible = (Offset::ZERO..base).contains(&tier.end)
-        && (Offset::ZERO..=base).contains(&restored.log_start)
-        && (1..=MANIFEST_KEY_BYTES_MAX).contains(&key_bytes);
+    let base = restored.base;
+    let is_possible = match &restored.tier {
+        Some(tier) => {
+            let key_bytes = tier.manifest.as_ref().map_or(0, |it| it.key.len());
+            (Offset::ZERO..base).contains(&tier.end)
+                && (Offset::ZERO..=base).contains(&restored.log_start)
+                && (1..=MANIFEST_KEY_BYTES_MAX).contains(&key_bytes)
+        }
+        None => base >= Offset::ZERO && restored.log_start == base,
+    };
     let active = record.segments.back_mut().filter(|_| is_possible);
     let active = active.ok_or(ApplyError::InvalidRange)?;
     // A deleted topic of this name may have raised the epoch of new ones.
@@ -71,7 +79,22 @@ fn add_history(
     let active = active.clone();
     record.first_epoch = LeaderEpoch(0);
     record.log_start = restored.log_start;
-    record.tier = Some(tier.clone());
-    record.record_hole(tier.end, &active);
+    record.tier.clone_from(&restored.tier);
+    if let Some(tier) = &restored.tier {
+        record.record_hole(tier.end, &active);
+    }
     check_tier(record).map_err(|_| ApplyError::InvalidRange)
+}
+
+/// [`Command::SetRestore`].
+pub(super) fn set(
+    image: &mut Image,
+    expected: Option<crate::RestoreState>,
+    state: crate::RestoreState,
+) -> Result<Applied, ApplyError> {
+    if image.restore != expected && image.restore != Some(state) {
+        return Err(ApplyError::RestoreChanged);
+    }
+    image.restore = Some(state);
+    Ok(Applied::ConfigsAltered)
 }

@@ -341,6 +341,7 @@ fn first_chain(
         log_start: Offset::ZERO,
         first_epoch,
         preferred_leader: preferred_leader.filter(|_| has_choice),
+        assignment: None,
         segments: [segment].into_iter().collect(),
         tier: None,
     })

@@ -105,6 +105,11 @@ pub enum Applied {
     /// [`Command::CommitTier`], [`Command::DropLocal`], [`Command::MarkTierStore`] and
     /// [`Command::ForgetTieredTopic`].
     TierChanged,
+    /// Where partitions belong has changed.
+    AssignmentsAltered {
+        /// One for each change, in order.
+        results: Vec<Result<(), ApplyError>>,
+    },
 }
 
 /// The segment that a seal opened.
@@ -390,6 +395,103 @@ pub enum ApplyError {
         /// How many there may be.
         limit: usize,
     },
+    /// The node holds no segments by its role.
+    #[error("node {node} does not have the broker role")]
+    NotBroker {
+        /// Which node.
+        node: BrokerId,
+    },
+    /// The data directory is that of a removed node.
+    #[error(
+        "node {node} was removed from the cluster; to add it again, start it with an empty data \
+         directory"
+    )]
+    Removed {
+        /// Which node.
+        node: BrokerId,
+    },
+    /// Nothing may be assigned to a broker that is being drained.
+    #[error(
+        "broker {broker} is being drained; choose another one, or cancel the drain with `mainstem \
+         cluster drain {broker} --cancel`"
+    )]
+    Decommissioning {
+        /// Which broker.
+        broker: BrokerId,
+    },
+    /// One broker is drained at a time.
+    #[error(
+        "broker {broker} is still being drained; wait with `mainstem cluster drain {broker}`, or \
+         cancel that with `--cancel`"
+    )]
+    DrainInProgress {
+        /// Which broker.
+        broker: BrokerId,
+    },
+    /// A partition is moving to the broker.
+    #[error(
+        "partition {partition} is being reassigned to broker {broker}; wait for that, or cancel it \
+         with `kafka-reassign-partitions --cancel`"
+    )]
+    ReassignmentInProgress {
+        /// Which broker.
+        broker: BrokerId,
+        /// The name of one such partition.
+        partition: String,
+    },
+    /// Too few brokers would remain for a topic.
+    #[error(
+        "topic {topic} has min.insync.replicas={need}, but only {have} broker(s) would be left for \
+         it; add or start a broker, or lower min.insync.replicas first"
+    )]
+    BreaksMinInsync {
+        /// Its name.
+        topic: String,
+        /// The brokers that would remain.
+        have: usize,
+        /// Its `min.insync.replicas`.
+        need: usize,
+    },
+    /// No broker would remain.
+    #[error("broker {broker} is the last available broker; add or start another one first")]
+    LastBroker {
+        /// Which broker.
+        broker: BrokerId,
+    },
+    /// A live broker is removed only once it holds nothing.
+    #[error("broker {broker} is running and not drained; run `mainstem cluster drain {broker}`")]
+    NotDrained {
+        /// Which broker.
+        broker: BrokerId,
+    },
+    /// Records would be lost with the broker.
+    #[error(
+        "broker {broker} has the last complete copy of records in {partitions} partition(s), such \
+         as {partition}; start and drain it, or give them up with `--force`"
+    )]
+    LastCopy {
+        /// Which broker.
+        broker: BrokerId,
+        /// The name of one such partition.
+        partition: String,
+        /// How many there are.
+        partitions: usize,
+    },
+    /// The copy is needed.
+    #[error("the copy of broker {broker} is not surplus")]
+    NotSurplus {
+        /// Which broker.
+        broker: BrokerId,
+    },
+    /// There is nothing to cancel.
+    #[error("no reassignment of the partition is in progress")]
+    NoReassignment,
+    /// The controller has acted on an assignment that no longer holds.
+    #[error("the assignment of the partition was changed concurrently")]
+    AssignmentChanged,
+    /// Two operators restore at once.
+    #[error("another operator has begun to restore this cluster; wait for that restore")]
+    RestoreChanged,
 }
 
 // === impl ApplyError ===

@@ -7,6 +7,7 @@
 
 mod answer;
 mod gateways;
+mod placement;
 mod restore;
 mod segments;
 mod stored;
@@ -22,16 +23,17 @@ pub(crate) use self::stored::Envelope;
 pub use self::{
     answer::{Applied, ApplyError, Opened},
     gateways::NewGateway,
+    placement::{AssignmentAction, AssignmentChange, SurplusCopy},
     restore::{RestoredPartition, RestoredTopic},
     segments::{
-        AlterIsr, Answer, BeginSeal, CommitSeal, EvictReplica, NewSegment, NextSegment, RemoveCopy,
-        ReplacementSegment, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
+        AlterIsr, Answer, BeginSeal, CommitSeal, EvictReplica, NewSegment, NextSegment, Observed,
+        RemoveCopy, ReplacementSegment, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
     },
     tier::{CommitTier, TierChange},
 };
 use crate::{
     FeatureLevel,
-    image::{Endpoint, Roles, RouteTarget, TopicOrigin},
+    image::{BrokerAttributes, Endpoint, Roles, RouteTarget, TopicOrigin},
     mqtt_routes::RouteChange,
     security::{Acl, BanTarget, QuotaChange},
 };
@@ -120,6 +122,40 @@ pub enum Command {
     UnregisterBroker {
         /// Which life of it.
         member: Member,
+    },
+    /// Records a node's rack and MQTT addresses. Answers [`Applied::BrokerChanged`].
+    SetBrokerAttributes {
+        /// Which incarnation of it.
+        member: Member,
+        /// All of them.
+        attributes: BrokerAttributes,
+    },
+    /// Starts or cancels an operator's drain of a broker. Answers [`Applied::BrokerChanged`].
+    SetDecommissioning {
+        /// Which broker.
+        broker: BrokerId,
+        /// Whether it is to be drained.
+        on: bool,
+    },
+    /// As [`Command::UnregisterBroker`], and its data directory may not register again. A live broker
+    /// must be drained. Answers [`Applied::BrokerChanged`].
+    RemoveBroker {
+        /// Which incarnation of it.
+        member: Member,
+        /// Whether a fenced broker may take the last copy of a segment with it.
+        force: bool,
+    },
+    /// Changes where partitions belong. Each is decided by itself. Answers
+    /// [`Applied::AssignmentsAltered`].
+    AlterAssignments {
+        /// One for each partition.
+        changes: Vec<AssignmentChange>,
+    },
+    /// Takes replicas that are not needed out of sealed segments (R44). Each is decided by itself.
+    /// Answers [`Applied::CopiesChanged`].
+    ReleaseCopies {
+        /// One for each copy.
+        copies: Vec<SurplusCopy>,
     },
     /// Registers a gateway process, in place of any earlier one with its id. The same process again
     /// gets the same answer, [`Applied::Registered`].
@@ -334,6 +370,14 @@ pub enum Command {
         /// The topic, and where each partition continues.
         topic: Box<RestoredTopic>,
     },
+    /// Begins, takes over or finishes the restore of a backup, by compare-and-set. Answers
+    /// [`Applied::ConfigsAltered`].
+    SetRestore {
+        /// The state that the proposer has seen.
+        expected: Option<crate::RestoreState>,
+        /// The new one.
+        state: crate::RestoreState,
+    },
     /// Takes a block of producer ids. Answers [`Applied::ProducerIds`].
     AllocateProducerIds {
         /// How many; 1 to [`PRODUCER_IDS_MAX`](crate::apply::PRODUCER_IDS_MAX).
@@ -385,7 +429,17 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::AddComplete { copies } | Self::MarkDurable { copies }
+                if copies.iter().any(|copy| copy.observed.is_some()) =>
+            {
+                FeatureLevel::V2
+            }
             Self::AlterPerBrokerConfigs { .. }
+            | Self::SetBrokerAttributes { .. }
+            | Self::SetDecommissioning { .. }
+            | Self::RemoveBroker { .. }
+            | Self::AlterAssignments { .. }
+            | Self::ReleaseCopies { .. }
             | Self::RegisterGateway { .. }
             | Self::RemoveGateway { .. }
             | Self::AlterGroupConfigs { .. }
@@ -394,6 +448,7 @@ impl Command {
             | Self::DropLocal { .. }
             | Self::MarkTierStore
             | Self::RestoreTopic { .. }
+            | Self::SetRestore { .. }
             | Self::ForgetTieredTopic { .. }
             | Self::EnableSecurity
             | Self::AlterAcls { .. }

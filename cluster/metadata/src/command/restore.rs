@@ -1,4 +1,4 @@
-//! What commands say of a restore from the object store.
+//! What commands say of a restore from the object store or from a backup.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub struct RestoredTopic {
     pub origin: TopicOrigin,
     /// Replicas of each segment.
     pub replication_factor: i16,
-    /// Its configs, which must enable tiering.
+    /// Its configs, which must enable tiering if the store has any of its partitions.
     pub configs: BTreeMap<String, String>,
     /// Its partitions, by index.
     pub partitions: Vec<RestoredPartition>,
@@ -42,6 +42,7 @@ pub struct RestoredPartition {
     pub epoch: LeaderEpoch,
     /// The first offset that may be read.
     pub log_start: Offset,
-    /// What the store has, without the hole before `base`.
-    pub tier: TierRecord,
+    /// What the store has, without the hole before `base`; `None` for a partition of a backup, which
+    /// has no records.
+    pub tier: Option<TierRecord>,
 }

@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use crate::command::Command;
-use crate::image::SegmentFlush;
+use crate::{
+    FeatureLevel,
+    image::{Image, SegmentFlush, SegmentRecord},
+};
 
 /// The first segment of a new partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,6 +184,19 @@ pub struct SegmentCopy {
     pub member: Member,
     /// The digest that the copy has; `None` if it was not computed.
     pub digest: Option<[u8; 16]>,
+    /// What the broker's image said while it had the copy. `None` below feature level 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed: Option<Observed>,
+}
+
+/// What a proposal of a copy is conditioned on, so that a late one counts no deleted copy (R34).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Observed {
+    /// The version of the sealed segment.
+    pub version: u32,
+    /// The leader epoch of the partition.
+    pub epoch: LeaderEpoch,
 }
 
 /// A copy that leaves the complete ones (R35).
@@ -256,4 +272,29 @@ pub struct ReplacementSegment {
 /// What a command of format 1 means, which says nothing of it.
 fn nothing_clean() -> Offset {
     Offset::ZERO
+}
+
+// === impl SegmentCopy ===
+
+impl SegmentCopy {
+    /// The copy of `member`, which has found it on its disk after it loaded `image`.
+    pub fn of(
+        image: &Image,
+        partition: PartitionId,
+        segment: &SegmentRecord,
+        member: Member,
+    ) -> Self {
+        let record = image.partition(partition);
+        let record = record.filter(|_| image.feature_level >= FeatureLevel::V2);
+        Self {
+            partition,
+            segment: segment.id,
+            member,
+            digest: segment.digest,
+            observed: record.map(|record| Observed {
+                version: segment.version,
+                epoch: record.epoch(),
+            }),
+        }
+    }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use super::Image;
-use super::TierRecord;
+use super::{Assignment, TierRecord};
 
 /// What [`PartitionRecord::end_of_epoch`] tells readers of whom nothing was taken back.
 pub const NO_END: Offset = Offset(i64::MAX);
@@ -18,10 +18,13 @@ pub struct PartitionRecord {
     /// The leader epoch that it was created with. Lower ones belong to deleted topics.
     #[serde(default = "epoch_zero", skip_serializing_if = "is_epoch_zero")]
     pub first_epoch: LeaderEpoch,
-    /// The broker that was chosen or assigned to lead it when it was created. Recorded from feature
-    /// level 2, for partitions with more than one replica.
+    /// The broker that is to lead it whenever it can: chosen at its creation, by an operator or by
+    /// the controller's balancing. Recorded from feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_leader: Option<BrokerId>,
+    /// The replicas that an operator has chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assignment: Option<Assignment>,
     /// The chain, oldest first: each begins where the one before ends, epochs grow strictly, and
     /// only the last is `Active` or `Sealing`. Never empty. In a tiered partition it may begin above
     /// the log start: see [`Self::local_start`].
@@ -302,6 +305,7 @@ mod tests {
             log_start: Offset(10),
             first_epoch: LeaderEpoch(0),
             preferred_leader: None,
+            assignment: None,
             segments: segments.into_iter().collect(),
             tier: None,
         };

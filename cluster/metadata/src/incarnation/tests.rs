@@ -70,6 +70,9 @@ fn registered(incarnation: u64) -> Broker {
         fenced: false,
         draining: false,
         lost: false,
+        decommissioning: false,
+        removed: false,
+        attributes: Default::default(),
         request: request(incarnation),
     }
 }

@@ -118,7 +118,7 @@ pub(super) fn would_vote(theirs: Option<LogId>, ours: Option<LogId>) -> bool {
 }
 
 /// Whether `granted` is a majority of every set of voters: two of them while they change.
-pub(super) fn is_majority(voters: &[BTreeSet<NodeId>], granted: &BTreeSet<NodeId>) -> bool {
+pub(crate) fn is_majority(voters: &[BTreeSet<NodeId>], granted: &BTreeSet<NodeId>) -> bool {
     !voters.is_empty()
         && voters
             .iter()

@@ -151,6 +151,9 @@ impl RaftLog {
         if let Some(answer) = objection.or_else(|| self.role_objection(&request)) {
             return answer;
         }
+        if let Some(answer) = self.removal_objection(&nodes, &request) {
+            return answer;
+        }
         match admit(&nodes, &request) {
             Admission::Rejected(why) => return JoinAnswer::Refused(why),
             Admission::Known => {}
@@ -187,6 +190,19 @@ impl RaftLog {
             cluster_id: self.links.cluster_id(),
             nodes,
         }
+    }
+
+    /// Rejects the data directory of a removed node, once that has left the quorum.
+    fn removal_objection(
+        &self,
+        nodes: &BTreeMap<NodeId, QuorumNode>,
+        request: &JoinRequest,
+    ) -> Option<JoinAnswer> {
+        let (image, node) = (self.published.image(), broker(request.node));
+        let known = image.brokers.get(&node)?;
+        let is_removed = known.removed && known.directory_id == request.me.directory_id;
+        (is_removed && !nodes.contains_key(&request.node))
+            .then(|| JoinAnswer::Refused(crate::ApplyError::Removed { node }.to_string()))
     }
 
     /// Rejects a node that could not read what the cluster writes.
@@ -275,7 +291,13 @@ impl RaftLog {
         if !self.is_heard(&metrics) {
             return Err("no metadata leader is known".to_owned());
         }
-        if node == self.node {
+        let image = self.published.image();
+        let is_removed = image
+            .brokers
+            .get(&broker(node))
+            .is_some_and(|it| it.removed);
+        // A leader that removes itself steps down once that is committed.
+        if node == self.node && !is_removed {
             return Err("the node is the metadata leader".to_owned());
         }
         let membership = &metrics.membership_config;

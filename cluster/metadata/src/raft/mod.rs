@@ -14,6 +14,7 @@ mod log_store;
 mod members;
 mod network;
 mod node;
+mod recover;
 mod runtime;
 mod server;
 mod snapshots;
@@ -32,10 +33,12 @@ use uuid::Uuid;
 
 pub(crate) use self::{
     check::check,
+    election::is_majority,
     gateways::Absences,
     members::{JoinAnswer, JoinRequest},
     network::{LinkError, Links, broker},
     node::{Begin, RaftLog, RaftOptions},
+    recover::Replayed,
     state_machine::Published,
 };
 use crate::{

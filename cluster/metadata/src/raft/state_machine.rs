@@ -123,7 +123,7 @@ impl State {
         }
     }
 
-    fn apply(&mut self, entry: Entry) -> Outcome {
+    pub(super) fn apply(&mut self, entry: Entry) -> Outcome {
         self.applied = Some(entry.log_id);
         Outcome(match entry.payload {
             EntryPayload::Blank => None,

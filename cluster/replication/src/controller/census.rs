@@ -94,7 +94,8 @@ impl Census {
 
     pub(crate) fn counts(&self) -> Counts {
         let brokers = self.image.brokers.values();
-        let fenced = brokers.filter(|broker| broker.fenced && broker.roles.broker);
+        let fenced =
+            brokers.filter(|broker| broker.fenced && broker.roles.broker && !broker.removed);
         Counts {
             fenced_brokers: fenced.count() as u64,
             ..self.counts
@@ -143,6 +144,7 @@ impl Census {
             let (before, after) = (olds.next(), news.next());
             if let (Some(before), Some(after)) = (before, after)
                 && Arc::ptr_eq(before, after)
+                && old.map(|it| it.replication_factor) == new.map(|it| it.replication_factor)
             {
                 continue;
             }
@@ -155,7 +157,7 @@ impl Census {
                 index,
             };
             if let Some(record) = before {
-                self.count(topic, record, Change::Goes);
+                self.count(old.unwrap_or(topic), record, Change::Goes);
             }
             if let Some(record) = after {
                 self.count(topic, record, Change::Comes);
@@ -179,12 +181,9 @@ impl Census {
         let preferred = record.preferred_leader.unwrap_or(open.leader);
         add(self.preferred.entry(preferred).or_default(), true);
         let is_sealing = open.state == SegmentState::Sealing;
-        let wanted = usize::try_from(topic.replication_factor).unwrap_or(0);
+        let wanted = record.replication_factor(topic);
         add(&mut self.counts.leaderless, is_sealing);
-        add(
-            &mut self.counts.under_replicated,
-            open.isr.len() < wanted.max(1),
-        );
+        add(&mut self.counts.under_replicated, open.isr.len() < wanted);
         add(
             &mut self.counts.under_min_isr,
             open.isr.len() < open.min_insync_count(),
@@ -201,18 +200,20 @@ impl Census {
         }
     }
 
-    /// Who may hold new segments, with what each carries: registered, not fenced, draining or lost,
-    /// and alive as far as `lives` says.
+    /// Who may hold new segments, with what each carries: available, and alive as far as `lives` says.
     pub(crate) fn healthy(&self, lives: impl Fn(Member) -> bool) -> Healthy {
-        let brokers = self.image.brokers.values();
-        let may = brokers.filter(|broker| {
-            broker.roles.broker && !(broker.fenced || broker.draining || broker.lost)
-        });
-        let members = may.map(|broker| Member::new(broker.id, broker.incarnation));
-        let members = members.filter(|member| lives(*member));
-        members
-            .map(|member| (member, self.load(member.broker)))
-            .collect()
+        let mut racks = BTreeMap::from([(None, 0)]);
+        let mut healthy = Healthy::new();
+        for broker in self.image.brokers.values().filter(|it| it.is_available()) {
+            let member = Member::new(broker.id, broker.incarnation);
+            if lives(member) {
+                let next = racks.len();
+                let rack = *racks.entry(self.image.rack(broker.id)).or_insert(next);
+                let load = self.load(broker.id);
+                healthy.insert(member, Load { rack, ..load });
+            }
+        }
+        healthy
     }
 
     /// How many partitions a broker leads once all have their preferred leaders.

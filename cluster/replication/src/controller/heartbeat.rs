@@ -162,7 +162,7 @@ impl Inner {
     /// Takes the controller's answer; returns whether it was one.
     fn take_answer(&self, answer: &HeartbeatAnswer) -> bool {
         for roll in &answer.rolls {
-            self.parties.local.roll(*roll);
+            self.parties.local.roll(roll.clone());
         }
         answer.session != Session::NotController
     }

@@ -26,6 +26,7 @@ mod moves;
 mod party;
 mod place;
 mod seals;
+mod surplus;
 mod suspects;
 mod term;
 #[cfg(test)]
@@ -90,6 +91,8 @@ pub(crate) struct ControllerDeps {
     pub(crate) local: Arc<dyn Party>,
     /// When the replicas of a topic sync.
     pub(crate) flush: Arc<dyn Fn(&Topic) -> SegmentFlush + Send + Sync>,
+    /// Whether a topic is compacted.
+    pub(crate) is_compacted: Arc<dyn Fn(&Topic) -> bool + Send + Sync>,
     /// Whether unclean recovery is allowed where neither a topic nor the cluster says so.
     pub(crate) unclean: bool,
     /// The protocol's timers.
@@ -112,6 +115,7 @@ struct Inner {
     peers: Option<Peers>,
     parties: Parties,
     flush: Arc<dyn Fn(&Topic) -> SegmentFlush + Send + Sync>,
+    is_compacted: Arc<dyn Fn(&Topic) -> bool + Send + Sync>,
     unclean: bool,
     timers: Timers,
     interval: Duration,
@@ -155,6 +159,7 @@ impl Controller {
             peers: deps.peers,
             parties,
             flush: deps.flush,
+            is_compacted: deps.is_compacted,
             unclean: deps.unclean,
             timers: deps.timers,
             interval: deps.interval,
@@ -294,6 +299,7 @@ impl Inner {
             let mut known = Known {
                 fresh: &mut || SegmentId(Uuid::from_bytes(self.env.random_uuid())),
                 flush: &*self.flush,
+                is_compacted: &*self.is_compacted,
                 unclean: &|image, topic| self.is_unclean_allowed(image, topic),
             };
             let effects = term.tick(&mut known, now);

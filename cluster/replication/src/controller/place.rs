@@ -11,6 +11,10 @@ use uuid::Uuid;
 use super::census::{Census, Counts};
 use crate::machine::placement::{Healthy, Load, Placed};
 
+/// What a partition of the topic that is being placed counts as: the topic is spread evenly by itself,
+/// as balancing would spread it, and the others only break ties.
+const SAME_TOPIC: u32 = 1 << 16;
+
 /// What the partitions of a new topic are to be like.
 #[derive(Clone, Copy, Debug)]
 pub struct NewPartitions {
@@ -116,13 +120,13 @@ impl Placer {
             let mut brokers: Vec<BrokerId> = replicas.iter().map(|it| it.broker).collect();
             for member in &replicas {
                 if let Some(load) = healthy.get_mut(member) {
-                    load.replicas += 1;
-                    load.leads += u32::from(*member == leader);
+                    load.replicas += SAME_TOPIC;
+                    load.leads += SAME_TOPIC * u32::from(*member == leader);
                 }
             }
             unavailable.sort_by_key(|(member, load)| (load.replicas, *member));
             for (member, load) in unavailable.iter_mut().take(wanted - brokers.len()) {
-                load.replicas += 1;
+                load.replicas += SAME_TOPIC;
                 brokers.push(member.broker);
             }
             segments.push(NewSegment {
@@ -140,6 +144,7 @@ fn place_new(healthy: &Healthy, replicas: usize, spread: u64) -> Option<Placed> 
     let ask = crate::machine::placement::Ask {
         replicas,
         min_insync: 1,
+        assigned: &[],
         prefer: &std::collections::BTreeSet::new(),
         leader: None,
         spread,
@@ -149,9 +154,7 @@ fn place_new(healthy: &Healthy, replicas: usize, spread: u64) -> Option<Placed> 
 
 /// Brokers that hold data and are not healthy, but not given up either.
 fn unavailable(image: &Image) -> impl Iterator<Item = Member> {
-    let is_unavailable = |broker: &&Broker| {
-        broker.roles.broker && !broker.lost && (broker.fenced || broker.draining)
-    };
+    let is_unavailable = |broker: &&Broker| broker.stays() && !broker.is_available();
     let unavailable = image.brokers.values().filter(is_unavailable);
     unavailable.map(|broker| Member::new(broker.id, broker.incarnation))
 }

@@ -283,11 +283,12 @@ impl Drive {
         let Some(topic) = outside.image.topic_by_id(id.topic) else {
             return;
         };
+        let record = outside.image.partition(id);
         let view = View {
             image: outside.image,
             live: outside.live,
             healthy: &outside.healthy,
-            replicas: usize::try_from(topic.replication_factor).unwrap_or(1),
+            replicas: record.map_or(1, |record| record.replication_factor(topic)),
             spread: spread(id),
         };
         let effects = self.sealing.tick(view, now);

@@ -7,13 +7,14 @@ use std::{
     time::Duration,
 };
 
-use mainstem_metadata::{Command, Image, SealReason, SegmentFlush, Topic};
+use mainstem_metadata::{Command, Image, SegmentFlush, Topic};
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
 use super::{
     census::{Census, Counts, Events},
-    moves::Moves,
+    moves::{Brokers, Moves},
     seals::{Outside, Sealed, Seals, Work},
+    surplus::Surplus,
 };
 use crate::{
     machine::{
@@ -54,6 +55,8 @@ pub(crate) struct Known<'a> {
     pub(crate) fresh: &'a mut dyn FnMut() -> SegmentId,
     /// When the replicas of a topic sync.
     pub(crate) flush: &'a dyn Fn(&Topic) -> SegmentFlush,
+    /// Whether it is compacted.
+    pub(crate) is_compacted: &'a dyn Fn(&Topic) -> bool,
     /// Whether `unclean.leader.election.enable` holds for it.
     pub(crate) unclean: &'a dyn Fn(&Image, &Topic) -> bool,
 }
@@ -93,6 +96,7 @@ pub(crate) struct Term {
     sealed: Vec<Sealed>,
     ticked: Duration,
     moves: Moves,
+    surplus: Surplus,
 }
 
 // === impl Term ===
@@ -117,7 +121,8 @@ impl Term {
             seals: Seals::new(timers),
             sealed: Vec::new(),
             ticked: now,
-            moves: Moves::new(now),
+            moves: Moves::new(timers.balancing, now),
+            surplus: Surplus::default(),
         };
         term.image(image, now);
         term
@@ -156,6 +161,7 @@ impl Term {
         for id in self.census.take(image) {
             let over = self.seals.image(image, id, now);
             self.sealed.extend(over);
+            self.surplus.changed(id);
         }
     }
 
@@ -289,13 +295,17 @@ impl Term {
                 load.leads = load.leads.saturating_add(UNREADY_LEADS);
             }
         }
-        let seals = self.moves.look(&image, &healthy, now);
-        effects.extend(seals.chunks(SEALS_PER_COMMAND).map(|seals| {
-            Effect::Propose(Command::BeginSeal {
-                seals: seals.to_vec(),
-                reason: SealReason::Requested,
-            })
-        }));
+        let is_overdue = |it: &Member| self.liveness.silent_for(*it, now) >= self.timers.away_max;
+        let offline = registered.iter().filter(|it| it.fenced).map(|it| it.member);
+        let brokers = Brokers {
+            healthy: &healthy,
+            are_ready: healthy.keys().all(|member| self.ready.contains(member)),
+            overdue: offline.filter(is_overdue).map(|it| it.broker).collect(),
+            is_compacted: known.is_compacted,
+        };
+        let mut commands = self.moves.look(&image, &brokers, now);
+        commands.extend(self.surplus.look(&image, now));
+        effects.extend(commands.into_iter().map(Effect::Propose));
         let mut outside = Outside {
             image: &image,
             live: &live,
@@ -332,7 +342,10 @@ impl Term {
         let mut effects = Vec::new();
         for transition in transitions {
             let (Transition::Fence(member) | Transition::Unfence(member)) = transition;
-            if self.proposed.contains_key(&member) {
+            // A broker that is stopping fences itself, while its session lasts.
+            let broker = self.census.image().brokers.get(&member.broker);
+            let is_stopping = broker.is_some_and(|it| it.fenced && it.draining);
+            if is_stopping || self.proposed.contains_key(&member) {
                 continue;
             }
             self.proposed.insert(member, Proposed::new(now));

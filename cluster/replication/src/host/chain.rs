@@ -250,11 +250,18 @@ impl Host {
     }
 
     /// Tells metadata of copies that it does not know to be complete, or synced, yet.
-    pub(super) fn say_of_copies(&self, hosted: &Hosted, record: &PartitionRecord) {
+    pub(super) fn say_of_copies(&self, hosted: &Hosted, image: &Image, record: &PartitionRecord) {
         let synced: Vec<SegmentId> = hosted.state.lock().synced.iter().copied().collect();
+        if synced.is_empty() {
+            return;
+        }
+        let here = hosted.log().segments();
         for id in synced {
-            match record.segments.iter().find(|segment| segment.id == id) {
-                Some(sealed) => self.say_of_copy(hosted, sealed),
+            let sealed = record.segments.iter().find(|segment| segment.id == id);
+            // A copy that was released or found corrupt since is deleted, or about to be.
+            let sealed = sealed.filter(|it| it.replicas.contains(&self.me().broker));
+            match sealed.filter(|_| here.iter().any(|it| it.id == id && it.held)) {
+                Some(sealed) => self.say_of_copy(hosted, image, sealed),
                 None => {
                     hosted.state.lock().synced.remove(&id);
                 }
@@ -262,15 +269,10 @@ impl Host {
         }
     }
 
-    fn say_of_copy(&self, hosted: &Hosted, sealed: &SegmentRecord) {
+    fn say_of_copy(&self, hosted: &Hosted, image: &Image, sealed: &SegmentRecord) {
         let me = self.me();
         let known = sealed.complete.iter().find(|copy| copy.member() == me);
-        let copy = SegmentCopy {
-            partition: hosted.id(),
-            segment: sealed.id,
-            member: me,
-            digest: sealed.digest,
-        };
+        let copy = SegmentCopy::of(image, hosted.id(), sealed, me);
         match known {
             Some(known) if known.durable => {
                 hosted.state.lock().synced.remove(&sealed.id);

@@ -1,11 +1,14 @@
-//! Before a clean stop: others lead what this node leads.
+//! Before a clean stop: others lead what this node leads, and stop waiting for it as a follower.
 
 use std::time::Duration;
 
-use mainstem_metadata::Command;
+use mainstem_metadata::{Command, SegmentState};
 use mainstem_record::{PartitionId, SegmentId};
 
 use super::Host;
+
+/// The pause before the rolls that were rejected are tried again.
+const RETRY: Duration = Duration::from_millis(50);
 
 // === impl Host ===
 
@@ -13,7 +16,7 @@ impl Host {
     /// Marks this broker as draining, then seals what it leads and others can lead. What is not done
     /// in `limit` is sealed by the controller once this node is gone.
     pub(crate) async fn drain(&self, limit: Duration) {
-        if self.image().stateful_nodes() < 2 {
+        if !self.has_successors() {
             return;
         }
         let drain = async {
@@ -22,7 +25,9 @@ impl Host {
                 tracing::warn!(%error, "failed to mark broker as draining for controlled shutdown");
                 return;
             }
-            self.hand_over().await;
+            while self.hand_over().await {
+                self.inner.env.sleep(RETRY).await;
+            }
         };
         if self.inner.env.timeout(limit, drain).await.is_err() {
             tracing::warn!(
@@ -31,32 +36,60 @@ impl Host {
         }
     }
 
-    async fn hand_over(&self) {
+    /// Has this broker fenced, so that no high watermark waits for it after it has stopped. The
+    /// controller would do the same a moment later.
+    pub(crate) async fn leave_isrs(&self, limit: Duration) {
         let image = self.image();
-        let me = self.me().broker;
+        let me = image.brokers.get(&self.me().broker);
+        if !self.has_successors() || !me.is_some_and(|it| it.draining && it.roles.broker) {
+            return;
+        }
+        let fence = Command::FenceBroker { member: self.me() };
+        let fenced = self.inner.metadata.propose(fence);
+        if !matches!(self.inner.env.timeout(limit, fenced).await, Ok(Ok(_))) {
+            tracing::info!("failed to leave the in-sync replica sets before the shutdown");
+        }
+    }
+
+    /// Whether this broker is part of a cluster in which another one can take over.
+    fn has_successors(&self) -> bool {
+        let (image, me) = (self.image(), self.me());
+        let mut others = image.brokers.values().filter(|it| it.id != me.broker);
+        image.is_current(me) && others.any(|it| it.is_available())
+    }
+
+    /// Rolls what can be handed over; whether there was anything.
+    async fn hand_over(&self) -> bool {
+        let (image, me) = (self.image(), self.me());
+        let healthy = self.inner.placer.healthy();
         let mut led: Vec<(PartitionId, SegmentId)> = Vec::new();
-        for hosted in self.all() {
-            let open = image.partition(hosted.id());
-            let Some(open) = open.and_then(|record| record.active()) else {
+        for (id, _, record) in image.partitions() {
+            let open = record.active();
+            let Some(open) = open.filter(|it| it.leader_member() == me) else {
                 continue;
             };
-            let has_others = image.current(&open.isr).any(|member| member.broker != me);
-            if has_others && hosted.led_epoch() == Some(open.epoch) {
-                led.push((hosted.id(), open.id));
+            let need = open.min_insync_count();
+            if open.state == SegmentState::Active
+                && open.isr.iter().any(|it| healthy.contains_key(it))
+                && open.isr.len().min(healthy.len()) >= need
+                && self.failure(id).is_none()
+            {
+                led.push((id, open.id));
             }
         }
-        let host = self.clone();
+        let (host, found) = (self.clone(), !led.is_empty());
         let rolls = led.into_iter().map(move |(id, segment)| {
             let host = host.clone();
-            async move { (id, host.roll(id, segment).await) }
-        });
-        for (id, rolled) in self.all_at_once("hand over", rolls).await {
-            if let Err(error) = rolled {
-                tracing::info!(
-                    partition = %image.partition_name(id), %error,
-                    "failed to transfer partition leadership"
-                );
+            async move {
+                if let Err(error) = host.roll_synced(id, segment, &Default::default()).await {
+                    tracing::debug!(
+                        partition = %host.partition_name(id), %error,
+                        "failed to transfer partition leadership; retrying"
+                    );
+                }
             }
-        }
+        });
+        self.all_at_once("hand over", rolls).await;
+        found
     }
 }

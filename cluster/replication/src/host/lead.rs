@@ -91,7 +91,7 @@ impl Host {
             host.inner.env.sleep(host.inner.seal_backoff).await;
             let succession = super::roll::Succession {
                 avoid: [member.broker].into(),
-                leader: None,
+                ..Default::default()
             };
             if let Err(error) = host.roll_to(id, segment, &succession).await {
                 tracing::debug!(

@@ -68,7 +68,11 @@ pub(crate) use self::{
     register::Registration,
 };
 pub use self::{lag::Lag, roll::RollError};
-use crate::{Policies, controller::Placer, machine::Timers};
+use crate::{
+    Policies,
+    controller::Placer,
+    machine::{Balancing, Timers},
+};
 
 /// Into how many sets partitions fall of which one at a time is opened or removed.
 const DOORS: usize = 256;
@@ -101,8 +105,6 @@ struct Inner {
     timers: Timers,
     /// Held while a partition is rolled because its log asks for it.
     rolling: tokio::sync::Mutex<()>,
-    /// Since when this node leads more than its share, as far as it has looked.
-    leads_much_since: Mutex<Option<Duration>>,
     /// How long no planned seal follows one that a slow replica has caused.
     seal_backoff: Duration,
     hosted: RwLock<HashMap<PartitionId, Arc<Hosted>>>,
@@ -144,7 +146,6 @@ impl Host {
             placer: parts.placer,
             timers: timers(config),
             rolling: tokio::sync::Mutex::default(),
-            leads_much_since: Mutex::default(),
             seal_backoff: Duration::from_millis(config.cluster.segment_seal_backoff_ms),
             hosted: RwLock::default(),
             failed: RwLock::default(),
@@ -185,6 +186,11 @@ impl Host {
     /// What this data directory says of this life.
     pub(crate) fn incarnation_file(&self) -> &IncarnationFile {
         &self.inner.incarnation_file
+    }
+
+    /// What the log has to know of topics.
+    pub(crate) fn policies(&self) -> &dyn Policies {
+        &*self.inner.policies
     }
 
     /// When machines act.
@@ -275,7 +281,12 @@ fn timers(config: &Config) -> Timers {
         answer_wait: Duration::from_millis(cluster.seal_answer_wait_ms),
         copy_wait: Duration::from_millis(cluster.seal_copy_wait_ms),
         freeze_max: Duration::from_millis(cluster.seal_freeze_ms_max),
-        imbalance_max: Duration::from_secs(cluster.leader_imbalance_s_max),
+        away_max: Duration::from_millis(cluster.replica_away_ms_max),
+        balancing: Balancing {
+            interval: Duration::from_secs(cluster.leader_imbalance_s_max),
+            leaders: cluster.rebalances_leaders,
+            replicas: cluster.rebalances_replicas,
+        },
         unclean_timeout: Duration::from_millis(cluster.unclean_recovery_timeout_ms),
         ..Timers::default()
     }

@@ -31,9 +31,15 @@ impl Host {
         match self.inner.log.open_partition(spec).await {
             Ok(log) => {
                 log.delete_files_after(self.inner.policies.delete_delay(topic));
-                log.keep_parity(self.inner.policies.keeps_parity(topic));
+                log.keep_parity(self.inner.policies.is_compacted(topic));
                 log.set_tiered(topic.is_tiered());
                 let hosted = Arc::new(Hosted::new(log, role, settings));
+                // The log has synced what it found complete; the last incarnation may not have said so.
+                let unreported = record.segments.iter().filter(|segment| {
+                    let mut complete = segment.complete.iter();
+                    complete.any(|copy| copy.member() == me && !copy.durable)
+                });
+                hosted.state.lock().synced = unreported.map(|it| it.id).collect();
                 self.inner.hosted.write().insert(id, hosted.clone());
                 Some(hosted)
             }

@@ -1,6 +1,6 @@
 //! This broker as a party of seals: what controllers ask, of this node and of others.
 
-use super::Host;
+use super::{Host, roll::Succession};
 use crate::{
     controller::Party,
     repair::Repair,
@@ -51,8 +51,13 @@ impl Party for LocalParty {
     fn roll(&self, order: RollOrder) {
         let host = self.host.clone();
         self.host.spawn("roll", async move {
-            let RollOrder { partition, segment } = order;
-            if let Err(error) = host.roll(partition, segment).await {
+            let (partition, segment) = (order.partition, order.segment);
+            let succession = Succession {
+                replicas: order.replicas,
+                leader: order.leader,
+                ..Succession::default()
+            };
+            if let Err(error) = host.roll_synced(partition, segment, &succession).await {
                 tracing::info!(
                     partition = %host.partition_name(partition), %error,
                     "failed to roll segment as requested by the controller"

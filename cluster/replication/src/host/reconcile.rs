@@ -141,6 +141,10 @@ impl Host {
             versions.borrow_and_update();
             let now = self.image();
             self.look_at_changes(&seen, &now);
+            if seen.restore != now.restore {
+                // Coordinators pause for a restore.
+                self.inner.changes.send_modify(|count| *count += 1);
+            }
             seen = now;
             if versions.changed().await.is_err() {
                 return;
@@ -218,7 +222,7 @@ impl Host {
         let role = self.take_role(hosted, record).await;
         self.drop_what_is_gone(hosted, record).await;
         super::chain::report_clean_end(hosted, record);
-        self.say_of_copies(hosted, record);
+        self.say_of_copies(hosted, image, record);
         hosted.state.lock().record = Some(record.clone());
         self.notify_watchers(hosted.id());
         role
@@ -349,7 +353,7 @@ impl Host {
         };
         let log = hosted.log();
         log.delete_files_after(self.inner.policies.delete_delay(topic));
-        log.keep_parity(self.inner.policies.keeps_parity(topic));
+        log.keep_parity(self.inner.policies.is_compacted(topic));
         log.set_tiered(topic.is_tiered());
         let settings = self.settings_of(topic, record);
         if hosted.state.lock().settings == settings {

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_metadata::{
-    Applied, ApplyError, Command, Endpoint, IncarnationFile, MIN_INSYNC_CONFIG, Metadata,
-    ProposeError, Roles,
+    Applied, ApplyError, BrokerAttributes, Command, Endpoint, FeatureLevel, IncarnationFile,
+    MIN_INSYNC_CONFIG, Metadata, ProposeError, Roles,
 };
 use mainstem_record::{BrokerId, Member};
 use uuid::Uuid;
 
+use super::Host;
 use crate::ReplicationError;
 
 /// How long to wait before what had no answer is proposed again.
@@ -128,6 +129,40 @@ impl Registration<'_> {
             intact: claim.intact,
             directory_life: claim.directory_life,
             request,
+        }
+    }
+}
+
+// === impl Host ===
+
+impl Host {
+    /// Records this node's attributes in the metadata, unless they are there already. Returns whether
+    /// they are there now: not below feature level 2, nor without a metadata leader.
+    pub(crate) async fn report(&self, attributes: &BrokerAttributes) -> bool {
+        let (image, member) = (self.image(), self.me());
+        let known = image.brokers.get(&member.broker);
+        if known.is_none_or(|it| it.attributes == *attributes || it.roles.gateway || it.lost) {
+            return true;
+        }
+        if image.feature_level < FeatureLevel::V2 {
+            return false;
+        }
+        let attributes = attributes.clone();
+        let command = Command::SetBrokerAttributes { member, attributes };
+        match self.metadata().propose(command).await {
+            Err(error) if error.is_retriable() => false,
+            Err(error) => {
+                tracing::error!(%error, "failed to record this broker's rack and MQTT addresses");
+                true
+            }
+            Ok(_) => true,
+        }
+    }
+
+    /// Calls [`Host::report`] until it succeeds.
+    pub(crate) async fn keep_reporting(self, attributes: BrokerAttributes) {
+        while !self.report(&attributes).await {
+            self.inner.env.sleep(RETRY).await;
         }
     }
 }

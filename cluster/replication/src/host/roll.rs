@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::{Host, Hosted, hosted::Planned};
 use crate::machine::{
     leader::{FreezeRejection, SealProposal},
-    placement::{Ask, Healthy, Placed, leads_much, next_leader, place, spread},
+    placement::{Ask, Healthy, Placed, place, preferred_leader, spread},
 };
 
 /// How many seals go with one command.
@@ -62,6 +62,8 @@ pub enum RollError {
 pub(crate) struct Succession {
     /// It is on none of these brokers where others are healthy.
     pub(crate) avoid: BTreeSet<BrokerId>,
+    /// It is on these brokers, as far as they are healthy. Empty: on those of the partition's assignment.
+    pub(crate) replicas: Vec<BrokerId>,
     /// This broker leads it. The roll fails unless it is healthy and in sync.
     pub(crate) leader: Option<BrokerId>,
 }
@@ -116,6 +118,21 @@ impl Host {
         let _alone = env.timeout(ALONE_MAX, self.inner.rolling.lock()).await;
         hosted.log().sync().await?;
         self.roll(id, segment).await
+    }
+
+    /// As [`Host::roll_to`], after a sync of most of the segment, for which appends need not wait.
+    pub(super) async fn roll_synced(
+        &self,
+        id: PartitionId,
+        segment: SegmentId,
+        succession: &Succession,
+    ) -> Result<(), RollError> {
+        let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
+        let ends = hosted.ends();
+        if ends.synced_end < ends.log_end {
+            hosted.log().sync().await?;
+        }
+        self.roll_to(id, segment, succession).await
     }
 
     /// As [`Host::roll`], with the next segment placed as `succession` asks.
@@ -236,9 +253,7 @@ impl Host {
         succession: &Succession,
     ) -> Option<NextSegment> {
         let topic = image.topic_by_id(id.topic)?;
-        let replicas = usize::try_from(topic.replication_factor)
-            .unwrap_or(1)
-            .max(1);
+        let record = image.partition(id)?;
         let avoid = &succession.avoid;
         let mut healthy = self.inner.placer.healthy();
         let usable = |healthy: &Healthy| {
@@ -250,25 +265,28 @@ impl Host {
         }
         let prefer: BTreeSet<BrokerId> = open.replicas.iter().copied().collect();
         let ask = Ask {
-            replicas,
+            replicas: record.replication_factor(topic),
             min_insync: open.min_insync_count(),
+            assigned: match succession.replicas.is_empty() {
+                true => record.assigned(),
+                false => &succession.replicas,
+            },
             prefer: &prefer,
             leader: Some(self.me().broker),
             spread: spread(id),
         };
         let Placed { replicas, leader } = place(&healthy, &ask)?;
         let isr = first_isr(open, &replicas);
-        // Clients notice nothing if the leader stays.
-        let hands_over = leader == self.me() && self.hands_over(&healthy);
+        let warm = isr.iter().filter(|it| open.isr.contains(it));
+        let warm: Vec<BrokerId> = warm.map(|it| it.broker).collect();
         let leader = match succession.leader {
-            Some(asked) => *isr
-                .iter()
-                .find(|it| it.broker == asked && open.isr.contains(it))?,
-            None if hands_over || !isr.contains(&leader) => {
-                next_leader(&healthy, &isr, leader, spread(id))
-            }
-            None => leader,
+            Some(asked) => warm.contains(&asked).then_some(asked)?,
+            // Clients notice nothing if the leader stays.
+            None if leader == self.me() => leader.broker,
+            // One that was in sync has the producer state, and can lead at once.
+            None => preferred_leader(id, record, &warm).unwrap_or(isr.first()?.broker),
         };
+        let leader = *isr.iter().find(|it| it.broker == leader)?;
         Some(NextSegment {
             id: SegmentId(Uuid::from_bytes(self.inner.env.random_uuid())),
             replicas: replicas.iter().map(|member| member.broker).collect(),
@@ -276,18 +294,6 @@ impl Host {
             leader,
             flush: self.inner.policies.flush(topic),
         })
-    }
-
-    /// Whether this node has led more than its share for long.
-    fn hands_over(&self, healthy: &Healthy) -> bool {
-        let mut since = self.inner.leads_much_since.lock();
-        if !leads_much(healthy, self.me()) {
-            *since = None;
-            return false;
-        }
-        let now = self.inner.env.now();
-        let since = *since.get_or_insert(now);
-        now.saturating_sub(since) >= self.inner.timers.imbalance_max
     }
 
     /// Proposes planned seals, many at once.

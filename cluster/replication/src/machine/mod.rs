@@ -14,6 +14,7 @@
 //! What is committed is decided by `mainstem_metadata::apply`; a machine proposes, and believes only
 //! images.
 
+pub mod balance;
 pub mod leader;
 pub mod liveness;
 pub mod placement;
@@ -23,7 +24,7 @@ mod segment;
 mod timers;
 
 pub use segment::{Segment, is_current, is_live};
-pub use timers::Timers;
+pub use timers::{Balancing, Timers};
 
 use mainstem_metadata::Rule;
 use mainstem_record::{Member, Offset, SegmentId};

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstem_metadata::SegmentState;
+use mainstem_metadata::{Image, PartitionRecord, SegmentState};
 use mainstem_record::{BrokerId, Member, PartitionId};
 
 use super::Segment;
@@ -15,6 +15,8 @@ pub struct Load {
     pub replicas: u32,
     /// Open segments that it leads.
     pub leads: u32,
+    /// Its rack, as a number that the brokers of that rack share. Those without one share 0.
+    pub rack: usize,
 }
 
 /// The brokers that may be chosen: registered, not fenced, not draining, with a session.
@@ -27,7 +29,9 @@ pub struct Ask<'a> {
     pub replicas: usize,
     /// R26 (e): below this nothing is placed.
     pub min_insync: usize,
-    /// Taken first: who holds what was just sealed has warm caches and was heard a moment ago.
+    /// Taken first, whatever their racks: what an operator or the controller has chosen.
+    pub assigned: &'a [BrokerId],
+    /// Taken next: who holds what was just sealed has warm caches and was heard a moment ago.
     pub prefer: &'a BTreeSet<BrokerId>,
     /// Who is to lead if healthy: the leader of a roll, so that clients notice nothing.
     pub leader: Option<BrokerId>,
@@ -50,8 +54,9 @@ pub fn spread(id: PartitionId) -> u64 {
     topic.wrapping_add(u64::from(id.index.0.unsigned_abs()))
 }
 
-/// Chooses replicas and leader: preferred ones first, then those with the fewest open replicas;
-/// among them the one that leads the fewest. `None` if fewer than min_insync brokers are healthy.
+/// Chooses replicas and leader: the assigned ones, the leader, and then each from the rack that has
+/// the fewest so far: a preferred one, or the one with the fewest open replicas. Among them the one
+/// that leads the fewest leads. `None` if fewer than min_insync brokers are healthy.
 pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     let count = u64::try_from(healthy.len()).ok()?;
     if healthy.is_empty() || healthy.len() < ask.min_insync {
@@ -60,31 +65,37 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     // The same brokers in another order for each partition, so that equals are not all the first.
     let first = ask.spread % count;
     let order = (0..count).map(|index| (index + count - first) % count);
-    let mut ranked: Vec<_> = healthy.iter().zip(order).collect();
-    ranked.sort_by_key(|((member, load), order)| {
-        let is_leader = ask.leader == Some(member.broker);
-        let is_preferred = ask.prefer.contains(&member.broker);
-        (!is_leader, !is_preferred, load.replicas, *order)
-    });
-    ranked.truncate(ask.replicas.max(ask.min_insync).max(1));
-    let leader = ranked.iter().min_by_key(|((member, load), order)| {
+    let mut left: Vec<_> = healthy.iter().zip(order).collect();
+    let mut chosen: Vec<((&Member, &Load), u64)> = Vec::new();
+    for _ in 0..ask.replicas.max(ask.min_insync).clamp(1, left.len()) {
+        let ranked = left.iter().enumerate();
+        let (best, _) = ranked.min_by_key(|(_, ((member, load), order))| {
+            let neighbours = chosen.iter().filter(|((_, it), _)| it.rack == load.rack);
+            (
+                !ask.assigned.contains(&member.broker),
+                ask.leader != Some(member.broker),
+                neighbours.count(),
+                !ask.prefer.contains(&member.broker),
+                load.replicas,
+                *order,
+            )
+        })?;
+        chosen.push(left.swap_remove(best));
+    }
+    let leader = chosen.iter().min_by_key(|((member, load), order)| {
         (ask.leader != Some(member.broker), load.leads, *order)
     });
     let leader = *leader?.0.0;
     Some(Placed {
-        replicas: ranked.iter().map(|((member, _), _)| **member).collect(),
+        replicas: chosen.iter().map(|((member, _), _)| **member).collect(),
         leader,
     })
 }
 
-/// Whether a broker leads more than its share. A tenth more is let be, as Kafka does
-/// (`leader.imbalance.per.broker.percentage`).
-pub fn leads_much(healthy: &Healthy, member: Member) -> bool {
-    let all: u32 = healthy.values().map(|load| load.leads).sum();
-    let brokers = u32::try_from(healthy.len()).unwrap_or(u32::MAX).max(1);
-    let share = all.div_ceil(brokers);
-    let leads = healthy.get(&member).map_or(0, |load| load.leads);
-    leads > share + share / 10
+/// In how many racks brokers are. Those without a rack count as one.
+pub fn racks_of(image: &Image, brokers: impl Iterator<Item = BrokerId>) -> usize {
+    let racks: BTreeSet<Option<&str>> = brokers.map(|id| image.rack(id)).collect();
+    racks.len()
 }
 
 /// The replica that leads if the partitions of a topic are to be spread evenly over the same replicas.
@@ -95,44 +106,26 @@ pub fn spread_leader<T: Copy + Ord>(replicas: &[T], spread: u64) -> Option<T> {
     ordered.get(usize::try_from(place).ok()?).copied()
 }
 
-/// Who leads the segment after a planned seal by `me`, which leads more than its share, or may not go on.
-/// It is the [`spread_leader`], if that one leads fewer: so leaders
-/// spread again when a broker has come back, after some rolls.
-pub fn next_leader(healthy: &Healthy, replicas: &[Member], me: Member, spread: u64) -> Member {
-    let leads = |member: &Member| healthy.get(member).map_or(0, |load| load.leads);
-    let preferred = spread_leader(replicas, spread).unwrap_or(me);
-    // Clients look for a new leader as long as a second: not for nothing.
-    let is_better = leads(&preferred) + 1 < leads(&me);
-    if replicas.contains(&me) && !is_better {
-        return me;
-    }
-    preferred
+/// The one of `replicas` that should lead a partition: the recorded one, or else the
+/// [`spread_leader`].
+pub fn preferred_leader(
+    id: PartitionId,
+    record: &PartitionRecord,
+    replicas: &[BrokerId],
+) -> Option<BrokerId> {
+    let recorded = record.preferred_leader.filter(|it| replicas.contains(it));
+    recorded.or_else(|| spread_leader(replicas, spread(id)))
 }
 
-/// Why an `Active` segment should be succeeded by one that is placed anew.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Misplaced {
-    /// Fewer replicas live than min_insync, though enough brokers are healthy: it takes no acks=all
-    /// until one comes back. Its leader may not freeze (R28), so the controller seals (R21) and
-    /// recruits (R23).
-    TooFewLive,
-    /// Fewer replicas than it is meant to have, though more brokers are healthy: its leader can seal.
-    TooFewReplicas,
-}
-
-/// Whether the segment should move on; `replicas` is how many it is meant to have.
-pub fn misplaced(segment: &Segment, healthy: &Healthy, replicas: usize) -> Option<Misplaced> {
-    if segment.state != SegmentState::Active {
-        return None;
-    }
+/// Whether fewer replicas of an `Active` segment live than min_insync, though enough brokers are
+/// healthy: it takes no acks=all until one comes back. Its leader may not freeze (R28), so the
+/// controller seals (R21) and recruits (R23).
+pub fn is_stranded(segment: &Segment, healthy: &Healthy) -> bool {
     let live = healthy.keys();
     let live = live.filter(|member| segment.replicas.contains(&member.broker));
-    let live = live.count();
-    if live < segment.min_insync && healthy.len() >= segment.min_insync {
-        return Some(Misplaced::TooFewLive);
-    }
-    let possible = replicas.min(healthy.len());
-    (segment.replicas.len() < possible).then_some(Misplaced::TooFewReplicas)
+    segment.state == SegmentState::Active
+        && live.count() < segment.min_insync
+        && healthy.len() >= segment.min_insync
 }
 
 #[cfg(test)]
@@ -152,6 +145,7 @@ mod tests {
                 let load = Load {
                     replicas: *replicas,
                     leads: *leads,
+                    rack: 0,
                 };
                 (member(*broker), load)
             })
@@ -162,6 +156,7 @@ mod tests {
         Ask {
             replicas: 3,
             min_insync: 2,
+            assigned: &[],
             prefer,
             leader: None,
             spread,
@@ -201,34 +196,20 @@ mod tests {
     }
 
     #[test]
-    fn leaders_spread_again_when_a_broker_is_back() {
-        let all = [1, 2, 3].map(member);
-        let led = [0, 2, 5, 7, 8, 11].map(|partition| (partition, member(1)));
-        let rest = [1, 3, 4, 6, 9, 10].map(|partition| (partition, member(2)));
-        let mut leaders: BTreeMap<u64, Member> = led.into_iter().chain(rest).collect();
-        let count = |leaders: &BTreeMap<u64, Member>| {
-            [1, 2, 3].map(|broker| {
-                let led = leaders.values().filter(|leader| **leader == member(broker));
-                u32::try_from(led.count()).expect("few")
-            })
-        };
-        for _ in 0..3 {
-            // They roll all at once, and see the same loads.
-            let [one, two, three] = count(&leaders);
-            let loads = healthy(&[(1, 12, one), (2, 12, two), (3, 12, three)]);
-            for (partition, leader) in &mut leaders {
-                if leads_much(&loads, *leader) {
-                    *leader = next_leader(&loads, &all, *leader, *partition);
-                }
-            }
+    fn racks_count_more_than_load_and_an_assignment_more_than_racks() {
+        let mut healthy = healthy(&[(1, 0, 0), (2, 0, 0), (3, 0, 0), (4, 9, 0), (5, 8, 0)]);
+        for (load, rack) in healthy.values_mut().zip([1, 1, 1, 2, 3]) {
+            load.rack = rack;
         }
-        assert_eq!(count(&leaders), [4, 4, 4]);
-        // A broker that holds nothing of it is no reason to move among those who do.
-        let loads = healthy(&[(1, 12, 4), (2, 12, 4), (3, 12, 4), (4, 0, 0)]);
-        assert_eq!(next_leader(&loads, &all, member(2), 0), member(2));
-        // Who leads its share goes on.
-        let loads = healthy(&[(1, 12, 4), (2, 12, 4), (3, 12, 4)]);
-        assert!(!leads_much(&loads, member(2)));
+        let prefer = BTreeSet::from([1, 2, 3].map(BrokerId));
+        let placed = place(&healthy, &ask(&prefer, 0)).expect("enough are healthy");
+        assert_eq!(placed.replicas, [member(1), member(5), member(4)]);
+        let ask = Ask {
+            assigned: &[2, 3, 9].map(BrokerId),
+            ..ask(&prefer, 0)
+        };
+        let placed = place(&healthy, &ask).expect("enough are healthy");
+        assert_eq!(placed.replicas, [member(2), member(3), member(5)]);
     }
 
     #[test]

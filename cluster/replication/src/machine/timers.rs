@@ -19,14 +19,27 @@ pub struct Timers {
     pub copy_wait: Duration,
     /// `seal.freeze.max.ms`: frozen so long, appends are refused and the controller is asked.
     pub freeze_max: Duration,
-    /// `leader.imbalance.check.interval.seconds`: how long a broker leads more than its share before it
-    /// hands over.
-    pub imbalance_max: Duration,
+    /// `replica.away.max.ms`: a broker that is offline for so long is replaced in open segments.
+    pub away_max: Duration,
+    /// When and what the controller balances.
+    pub balancing: Balancing,
     /// `unclean.recovery.timeout.ms`: how long an absent broker is waited for where
     /// `unclean.leader.election.enable` allows to declare it lost.
     pub unclean_timeout: Duration,
     /// What has no answer is sent again after this.
     pub retry: Duration,
+}
+
+/// When and what the controller balances.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Balancing {
+    /// `leader.imbalance.check.interval.seconds`: the time from a change of the live brokers, or from
+    /// the last check, to the next check.
+    pub interval: Duration,
+    /// `auto.leader.rebalance.enable`.
+    pub leaders: bool,
+    /// `auto.replica.rebalance.enable`.
+    pub replicas: bool,
 }
 
 impl Default for Timers {
@@ -38,7 +51,12 @@ impl Default for Timers {
             answer_wait: Duration::from_millis(200),
             copy_wait: Duration::from_millis(2_000),
             freeze_max: Duration::from_millis(1_000),
-            imbalance_max: Duration::from_secs(300),
+            away_max: Duration::from_millis(600_000),
+            balancing: Balancing {
+                interval: Duration::from_secs(30),
+                leaders: true,
+                replicas: true,
+            },
             unclean_timeout: Duration::from_millis(300_000),
             retry: Duration::from_millis(250),
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_log::{AppendTicket, Moved, Partition};
-use mainstem_metadata::{Image, RemoveCopy, SegmentCopy};
+use mainstem_metadata::{Image, RemoveCopy, SegmentCopy, Topic};
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
 use super::Copies;
@@ -20,6 +20,10 @@ impl Copies for Host {
 
     fn image(&self) -> Arc<Image> {
         self.image()
+    }
+
+    fn is_compacted(&self, topic: &Topic) -> bool {
+        self.policies().is_compacted(topic)
     }
 
     fn watch(&self) -> Arc<Moved> {

@@ -42,7 +42,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::Env;
 use mainstem_log::{AppendTicket, Log, Moved, Partition};
-use mainstem_metadata::{Image, RemoveCopy, SegmentCopy};
+use mainstem_metadata::{Image, RemoveCopy, SegmentCopy, Topic};
 use mainstem_peers::{Peers, Service};
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 use parking_lot::Mutex;
@@ -53,12 +53,19 @@ use self::{ask::Asker, metrics::Metrics, serve::CopyService, stage::Staged, work
 pub use self::{producer_state::TieredIndexes, spread::TooFewCopies};
 use crate::{host::NotAppended, machine::FenceAnswer, throttle::Throttle};
 
+/// The dynamic broker configs that override [`RepairOptions::copy_rate`] and [`RepairOptions::serve_rate`].
+const COPY_RATE_CONFIG: &str = mainstem_config::THROTTLE_KEYS[0];
+const SERVE_RATE_CONFIG: &str = mainstem_config::THROTTLE_KEYS[1];
+
 /// Whoever hosts the partitions of this node. All but `copied` return at once.
 pub(crate) trait Copies: Clone + Send + Sync + 'static {
     /// This broker, in this life.
     fn me(&self) -> Member;
     /// The newest image.
     fn image(&self) -> Arc<Image>;
+    /// Whether a topic is compacted.
+    fn is_compacted(&self, topic: &Topic) -> bool;
+
     /// Which partitions have changed, in the image or here.
     fn watch(&self) -> Arc<Moved>;
     /// The log of a partition that is open here.
@@ -140,7 +147,7 @@ impl<H: Copies> Repair<H> {
             log: log.clone(),
             asker: Asker::new(peers.cloned()),
             metrics,
-            copying: Throttle::new(env, options.copy_rate),
+            copying: throttle(env, host, (COPY_RATE_CONFIG, options.copy_rate)),
             offline_max: options.offline_max,
             turns: Mutex::default(),
             staged: Mutex::default(),
@@ -152,7 +159,7 @@ impl<H: Copies> Repair<H> {
             inner: Arc::new(inner),
         };
         if let Some(peers) = peers {
-            let serving = Throttle::new(env, options.serve_rate);
+            let serving = throttle(env, host, (SERVE_RATE_CONFIG, options.serve_rate));
             // Peers hold the service, and copies hold them.
             let copies = Arc::downgrade(&repair.inner);
             let service = CopyService::new(host.clone(), serving, copies);
@@ -188,6 +195,17 @@ impl<H: Copies> std::fmt::Debug for Repair<H> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Repair").finish_non_exhaustive()
     }
+}
+
+/// A throttle at the rate of a dynamic broker config, or else at the configured one.
+fn throttle(env: &Env, host: &impl Copies, (name, configured): (&'static str, u64)) -> Throttle {
+    let host = host.clone();
+    Throttle::changing(env, move || {
+        let image = host.image();
+        let dynamic = image.dynamic_config(host.me().broker, name);
+        let dynamic = dynamic.and_then(|text| text.trim().parse().ok());
+        dynamic.unwrap_or(configured)
+    })
 }
 
 /// A digest as metadata has it.

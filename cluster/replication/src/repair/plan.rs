@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_log::SegmentInfo;
-use mainstem_metadata::{Broker, Image, PartitionRecord, RemoveCopy, SegmentRecord, SegmentState};
+use mainstem_metadata::{
+    FeatureLevel, Image, PartitionRecord, RemoveCopy, SegmentRecord, SegmentState, Topic,
+};
 use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId};
 
 use super::digest_of;
@@ -21,7 +23,7 @@ pub(super) struct Wanted {
     pub(super) sources: Vec<BrokerId>,
     /// How many have all of it.
     pub(super) copies: usize,
-    /// As many have it as should, maybe one that is away and comes back ([`has_holders`]).
+    /// As many have it as should, maybe one that is away and comes back ([`View::has_holders`]).
     pub(super) is_spare: bool,
     /// When it is copied all the same.
     pub(super) not_before: Duration,
@@ -34,106 +36,125 @@ pub(super) enum Step {
     Copy(Wanted),
     /// R35: metadata lists this node, and its file is not the segment.
     RemoveComplete(RemoveCopy),
-    /// It is spoilt, and metadata knows: it is not read here any more.
-    Delete(SegmentId),
+    /// It is corrupt, and metadata does not list this node: it is not read here any more.
+    Discard(RemoveCopy),
+    /// R44: it is whole, and this node is not to hold it: the file is deleted.
+    Release(SegmentId),
 }
 
-/// What is to be done. `segments` is what the log has, `damaged` what is spoilt of it.
-pub(super) fn steps(
-    image: &Image,
-    me: Member,
-    (id, record): (PartitionId, &PartitionRecord),
-    segments: &[SegmentInfo],
-    damaged: &BTreeSet<SegmentId>,
-) -> Vec<Step> {
-    // R6: of another life nothing is said.
-    if !image.is_current(me) {
-        return Vec::new();
+/// One partition, as this node's image and log have it.
+pub(super) struct View<'a> {
+    pub(super) image: &'a Image,
+    pub(super) me: Member,
+    pub(super) id: PartitionId,
+    pub(super) topic: &'a Topic,
+    pub(super) record: &'a PartitionRecord,
+    /// Whether the replicas of the open segment need the sealed ones: to compact or to upload them.
+    pub(super) needs_history: bool,
+    /// What the log has, read after the image.
+    pub(super) segments: &'a [SegmentInfo],
+    /// What is corrupt of it.
+    pub(super) damaged: &'a BTreeSet<SegmentId>,
+}
+
+// === impl View ===
+
+impl View<'_> {
+    /// What is to be done.
+    pub(super) fn steps(&self) -> Vec<Step> {
+        // R6: of another life nothing is said.
+        if !self.image.is_current(self.me) {
+            return Vec::new();
+        }
+        let sealed = self.record.segments.iter();
+        sealed
+            .filter(|segment| segment.state == SegmentState::Sealed)
+            .filter_map(|segment| {
+                let here = self.segments.iter().find(|here| here.id == segment.id)?;
+                // The log has not learned of the seal yet.
+                here.end?;
+                self.step(segment, here.held)
+            })
+            .collect()
     }
-    let holds_open = record
-        .active()
-        .is_some_and(|open| open.replicas.contains(&me.broker));
-    let sealed = record
-        .segments
-        .iter()
-        .filter(|segment| segment.state == SegmentState::Sealed);
-    let wanted = sealed.filter(|segment| holds_open || segment.replicas.contains(&me.broker));
-    wanted
-        .filter_map(|segment| {
-            let here = segments.iter().find(|here| here.id == segment.id)?;
-            // The log has not learned of the seal yet.
-            here.end?;
-            step(image, me, (id, record, segment), here.held, damaged)
-        })
-        .collect()
-}
 
-fn step(
-    image: &Image,
-    me: Member,
-    (partition, record, segment): (PartitionId, &PartitionRecord, &SegmentRecord),
-    held: bool,
-    damaged: &BTreeSet<SegmentId>,
-) -> Option<Step> {
-    let complete: Vec<Member> = segment
-        .complete
-        .iter()
-        .map(mainstem_metadata::Complete::member)
-        .filter(|member| image.is_current(*member))
-        .collect();
-    let is_complete = complete.contains(&me);
-    let others: Vec<BrokerId> = complete
-        .iter()
-        .map(|member| member.broker)
-        .filter(|broker| *broker != me.broker)
-        .collect();
-    let remove_complete = Step::RemoveComplete(RemoveCopy {
-        partition,
-        segment: segment.id,
-        member: me,
-        corrupt: true,
-    });
-    let is_tiered = record.is_tiered(segment);
-    match (held, is_complete) {
-        (true, _) if !damaged.contains(&segment.id) => None,
-        // What is left of it is all that there is.
-        (true, _) if others.is_empty() && !is_tiered => None,
-        (true, true) | (false, true) => Some(remove_complete),
-        (true, false) => Some(Step::Delete(segment.id)),
-        // R40: the store has it.
-        (false, false) if is_tiered => None,
-        (false, false) => Some(Step::Copy(Wanted {
-            partition,
+    fn step(&self, segment: &SegmentRecord, held: bool) -> Option<Step> {
+        let (image, me) = (self.image, self.me);
+        let complete = segment.complete.iter().map(|copy| copy.member());
+        let complete: Vec<Member> = complete.filter(|it| image.is_current(*it)).collect();
+        let is_complete = complete.contains(&me);
+        let others = complete.iter().map(|member| member.broker);
+        let others: Vec<BrokerId> = others.filter(|broker| *broker != me.broker).collect();
+        let removal = RemoveCopy {
+            partition: self.id,
             segment: segment.id,
-            base: segment.base,
-            bytes: segment.bytes,
-            digest: segment.digest,
-            sources: sources(image, &others),
-            copies: complete.len(),
-            is_spare: !segment.replicas.contains(&me.broker)
-                && has_holders(image, partition, (&segment.replicas, &complete)),
-            not_before: Duration::ZERO,
-        })),
+            member: me,
+            corrupt: true,
+        };
+        let is_tiered = self.record.is_tiered(segment);
+        let is_replica = segment.replicas.contains(&me.broker);
+        let is_last = others.is_empty() && !is_tiered;
+        match (held, is_complete) {
+            // What is left of it is all that there is.
+            (true, _) if is_last => None,
+            (true, false) if !is_replica && image.feature_level >= FeatureLevel::V2 => {
+                Some(Step::Release(segment.id))
+            }
+            (true, _) if !self.damaged.contains(&segment.id) => None,
+            (_, true) => Some(Step::RemoveComplete(removal)),
+            (true, false) => Some(Step::Discard(removal)),
+            // R40: the store has it.
+            (false, false) if is_tiered => None,
+            (false, false) if !is_replica && !self.is_to_replace(segment) => None,
+            (false, false) => Some(Step::Copy(Wanted {
+                partition: self.id,
+                segment: segment.id,
+                base: segment.base,
+                bytes: segment.bytes,
+                digest: segment.digest,
+                sources: sources(image, &others),
+                copies: complete.len(),
+                is_spare: !is_replica && self.has_holders(segment),
+                not_before: Duration::ZERO,
+            })),
+        }
     }
-}
 
-/// Whether as many brokers have a segment as its topic wants, one of them maybe only when it is back: it is
-/// away, or lacks the end of it.
-pub(super) fn has_holders(
-    image: &Image,
-    id: PartitionId,
-    (replicas, complete): (&[BrokerId], &[Member]),
-) -> bool {
-    let wanted = image.topic_by_id(id.topic).map(|it| it.replication_factor);
-    let Some(wanted) = wanted.and_then(|wanted| usize::try_from(wanted).ok()) else {
-        return false;
-    };
-    let is = |id: BrokerId, holds: fn(&Broker) -> bool| image.brokers.get(&id).is_some_and(holds);
-    let live = complete.iter().filter(|it| is(it.broker, |it| !it.fenced));
-    let complete = complete.iter().map(|member| member.broker);
-    let mut holders: BTreeSet<BrokerId> = complete.chain(replicas.iter().copied()).collect();
-    holders.retain(|holder| is(*holder, |it| !it.lost));
-    holders.len() >= wanted && live.count() + 1 >= wanted
+    /// Whether this node is to copy a segment that it is no replica of. The replicas of the open segment
+    /// make up for missing copies, as many of them as are missing, and those of other racks first.
+    fn is_to_replace(&self, segment: &SegmentRecord) -> bool {
+        let (image, record, me) = (self.image, self.record, self.me.broker);
+        if !record.is_open_on(me) || !image.keeps(record, me) {
+            return false;
+        }
+        if self.needs_history {
+            return true;
+        }
+        let live = image.live_copies(record, segment).map(|(broker, _)| broker);
+        let live: Vec<BrokerId> = live.collect();
+        let missing = record
+            .replication_factor(self.topic)
+            .saturating_sub(live.len());
+        let open = record.active().into_iter().flat_map(|open| &open.replicas);
+        let is_usable = |id: &BrokerId| image.brokers.get(id).is_some_and(|it| it.is_available());
+        let mut able: Vec<BrokerId> = open.copied().filter(is_usable).collect();
+        able.retain(|id| !live.contains(id));
+        able.sort_by_key(|id| {
+            let shares_rack = live.iter().any(|it| image.rack(*it) == image.rack(*id));
+            (!segment.replicas.contains(id), shares_rack, *id)
+        });
+        able.iter().take(missing).any(|id| *id == me)
+    }
+
+    /// Whether as many brokers have a segment as its partition wants, one of them maybe only when it is
+    /// back: it is offline, or lacks the end of it.
+    fn has_holders(&self, segment: &SegmentRecord) -> bool {
+        let (image, record) = (self.image, self.record);
+        let wanted = record.replication_factor(self.topic);
+        let holders = segment.replicas.iter();
+        holders.filter(|it| image.keeps(record, **it)).count() >= wanted
+            && image.live_copies(record, segment).count() + 1 >= wanted
+    }
 }
 
 /// Those of `complete` that are worth asking, by id.

@@ -6,15 +6,15 @@ use std::{
     time::Duration,
 };
 
-use mainstem_log::Moved;
-use mainstem_metadata::{SegmentCopy, SegmentState};
+use mainstem_log::{Moved, Partition, PartitionError};
+use mainstem_metadata::{Image, SegmentCopy, SegmentState};
 use mainstem_record::{PartitionId, SegmentId};
 use tokio::sync::mpsc;
 
 use super::{
     Copies, Repair,
     copier::NotCopied,
-    plan::{self, Step, Wanted},
+    plan::{Step, View, Wanted},
     tail::Turn,
 };
 
@@ -39,6 +39,8 @@ pub(super) struct Worker<H: Copies> {
     /// What is whole and synced here, until metadata says so too.
     synced: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
     damaged: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
+    /// The image whose brokers all partitions were last planned with.
+    brokers_of: Arc<Image>,
     done: (mpsc::Sender<Done>, mpsc::Receiver<Done>),
 }
 
@@ -62,6 +64,7 @@ impl<H: Copies> Worker<H> {
     pub(super) fn new(repair: Repair<H>) -> Self {
         let changed = repair.inner.host.watch();
         Self {
+            brokers_of: repair.inner.host.image(),
             repair,
             changed,
             wanted: BTreeMap::new(),
@@ -90,13 +93,26 @@ impl<H: Copies> Worker<H> {
                 () = &mut look => {
                     look.set(env.sleep(LOOK_EVERY));
                     self.repair.inner.sweep_staged().await;
-                    self.look_for_damage()
+                    let mut ids = self.look_for_damage();
+                    ids.extend(self.look_at_brokers());
+                    ids
                 }
             };
             for id in ids {
                 self.look_at(id).await;
             }
             self.begin();
+        }
+    }
+
+    /// All partitions, if brokers have come, gone or begun to drain: the record of a partition does not
+    /// change when that happens to a broker that holds only its history.
+    fn look_at_brokers(&mut self) -> Vec<PartitionId> {
+        let image = self.repair.inner.host.image();
+        let before = std::mem::replace(&mut self.brokers_of, image.clone());
+        match image.has_same_brokers(&before) {
+            true => Vec::new(),
+            false => image.partitions().map(|(id, ..)| id).collect(),
         }
     }
 
@@ -117,22 +133,33 @@ impl<H: Copies> Worker<H> {
     async fn look_at(&mut self, id: PartitionId) {
         let before = self.wanted.remove(&id).unwrap_or_default();
         let spare_at = self.repair.inner.env.now() + self.repair.inner.offline_max;
-        let host = &self.repair.inner.host;
-        let (image, me) = (host.image(), host.me());
-        let (Some(record), Some(log)) = (image.partition(id), host.log(id)) else {
+        let host = self.repair.inner.host.clone();
+        let image = host.image();
+        let found = image.topic_by_id(id.topic).zip(image.partition(id));
+        let (Some((topic, record)), Some(log)) = (found, host.log(id)) else {
             self.synced.remove(&id);
+            self.show_missing();
             return;
         };
-        let segments = log.segments();
-        let none = BTreeSet::new();
-        let damaged = self.damaged.get(&id).unwrap_or(&none);
         for sealed in record.segments.iter() {
             if sealed.state == SegmentState::Sealed {
                 log.tell_max_timestamp(sealed.id, sealed.max_timestamp);
             }
         }
-        let (mut wanted, mut deleted) = (Vec::new(), Vec::new());
-        for step in plan::steps(&image, me, (id, record), &segments, damaged) {
+        self.report_synced(&image, &log);
+        let steps = View {
+            image: &image,
+            me: host.me(),
+            id,
+            topic,
+            record,
+            needs_history: topic.is_tiered() || host.is_compacted(topic),
+            segments: &log.segments(),
+            damaged: self.damaged.get(&id).unwrap_or(&BTreeSet::new()),
+        }
+        .steps();
+        let mut wanted = Vec::new();
+        for step in steps {
             match step {
                 Step::Copy(mut new) => {
                     if new.is_spare {
@@ -143,66 +170,78 @@ impl<H: Copies> Worker<H> {
                     wanted.push(new);
                 }
                 Step::RemoveComplete(copy) => {
-                    let (partition, segment) = (copy.partition, copy.segment);
                     tracing::error!(
-                        partition = %image.partition_name(partition), %segment,
+                        partition = %image.partition_name(id), segment = %copy.segment,
                         "local segment replica is corrupt or missing; removing it from the \
                          complete replicas"
                     );
                     host.remove_complete(copy);
                 }
-                Step::Delete(segment) => match log.remove_copy(segment).await {
-                    // It is missing from now on, and what comes in its place is not spoilt.
-                    Ok(()) => deleted.push(segment),
-                    Err(error) => {
-                        tracing::warn!(
-                            partition = %image.partition_name(id), %segment, %error,
-                            "failed to delete segment replica"
-                        )
-                    }
-                },
-            }
-        }
-        if !deleted.is_empty() {
-            self.changed.add(id);
-            if let Some(damaged) = self.damaged.get_mut(&id) {
-                damaged.retain(|segment| !deleted.contains(segment));
+                Step::Discard(copy) => {
+                    self.deleted((id, copy.segment), log.remove_copy(copy.segment).await);
+                    // A proposal to add it may still be in flight (R34).
+                    host.remove_complete(copy);
+                }
+                // Metadata is about to list it, and the controller then releases it again.
+                Step::Release(segment) if self.is_being_added(id, segment) => {}
+                Step::Release(segment) => {
+                    self.deleted((id, segment), log.delete_copy(segment).await);
+                }
             }
         }
         if !wanted.is_empty() {
             self.wanted.insert(id, wanted);
         }
-        self.report_synced(id);
         self.repair.fetch_producer_state(id);
+        self.show_missing();
+    }
+
+    fn is_being_added(&self, id: PartitionId, segment: SegmentId) -> bool {
+        let synced = self.synced.get(&id);
+        self.running.contains(&segment) || synced.is_some_and(|it| it.contains(&segment))
+    }
+
+    fn deleted(
+        &mut self,
+        (id, segment): (PartitionId, SegmentId),
+        outcome: Result<(), PartitionError>,
+    ) {
+        if let Err(error) = outcome {
+            let partition = self.repair.inner.host.image().partition_name(id);
+            tracing::warn!(%partition, %segment, %error, "failed to delete segment replica");
+            return;
+        }
+        // It is missing from now on, and what comes in its place is not corrupt.
+        self.changed.add(id);
+        if let Some(damaged) = self.damaged.get_mut(&id) {
+            damaged.remove(&segment);
+        }
+    }
+
+    fn show_missing(&self) {
         let missing = self.wanted.values().map(Vec::len).sum::<usize>();
-        let metrics = &self.repair.inner.metrics;
-        metrics
-            .missing
-            .set(i64::try_from(missing).unwrap_or(i64::MAX));
+        let gauge = &self.repair.inner.metrics.missing;
+        gauge.set(i64::try_from(missing).unwrap_or(i64::MAX));
     }
 
     /// Says of what is whole here what metadata does not know yet (R32, R34).
-    fn report_synced(&mut self, id: PartitionId) {
-        let host = &self.repair.inner.host;
-        let (image, me) = (host.image(), host.me());
+    fn report_synced(&mut self, image: &Image, log: &Partition) {
+        let (host, id) = (&self.repair.inner.host, log.id());
         let Some(synced) = self.synced.get_mut(&id) else {
             return;
         };
-        let record = image.partition(id);
+        let (me, record, here) = (host.me(), image.partition(id), log.segments());
         synced.retain(|segment| {
             let sealed = record.and_then(|record| {
                 let mut segments = record.segments.iter();
                 segments.find(|sealed| sealed.id == *segment)
             });
-            let Some(sealed) = sealed else {
+            // It may have been deleted since, alone or with the partition.
+            let is_held = here.iter().any(|it| it.id == *segment && it.held);
+            let Some(sealed) = sealed.filter(|_| is_held) else {
                 return false;
             };
-            let copy = SegmentCopy {
-                partition: id,
-                segment: *segment,
-                member: me,
-                digest: sealed.digest,
-            };
+            let copy = SegmentCopy::of(image, id, sealed, me);
             match sealed.complete.iter().find(|copy| copy.member() == me) {
                 Some(known) if known.durable => return false,
                 Some(_) => host.mark_durable(copy),

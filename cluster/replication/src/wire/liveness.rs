@@ -1,7 +1,7 @@
 //! Heartbeats of brokers.
 
 use bytes::Bytes;
-use mainstem_record::{Member, PartitionId, SegmentId};
+use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
 use super::{
     WireError,
@@ -10,6 +10,8 @@ use super::{
 
 const HEARTBEAT: u8 = 1;
 const ANSWER: u8 = 2;
+/// An answer whose orders say where the next segments go. Sent from feature level 2.
+const PLACING_ANSWER: u8 = 3;
 
 /// A member and an i32.
 const SUSPECT_BYTES: usize = 16;
@@ -54,12 +56,16 @@ pub struct HeartbeatAnswer {
 }
 
 /// A segment that its leader should seal (R28), if it still leads it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RollOrder {
     /// Of which partition.
     pub partition: PartitionId,
     /// Which.
     pub segment: SegmentId,
+    /// The replicas of the next segment; empty if the leader chooses.
+    pub replicas: Vec<BrokerId>,
+    /// The in-sync replica that is to lead the next segment; `None` if the leader chooses.
+    pub leader: Option<BrokerId>,
 }
 
 /// What a controller holds of the life that sent a heartbeat.
@@ -125,7 +131,10 @@ impl HeartbeatAnswer {
     /// # Panics
     /// More segments than [`super::SEGMENTS_MAX`].
     pub fn encode(&self) -> Bytes {
-        let mut body = Body::new(ANSWER, 20 + ROLL_BYTES * self.rolls.len());
+        let mut rolls = self.rolls.iter();
+        let places = rolls.any(|it| !it.replicas.is_empty() || it.leader.is_some());
+        let kind = if places { PLACING_ANSWER } else { ANSWER };
+        let mut body = Body::new(kind, 20 + ROLL_BYTES * self.rolls.len());
         body.u64(self.image);
         body.u8(match self.session {
             Session::Live => 0,
@@ -137,6 +146,10 @@ impl HeartbeatAnswer {
         body.list(&self.rolls, |body, roll| {
             body.partition(roll.partition);
             body.segment(roll.segment);
+            if places {
+                body.list(&roll.replicas, |body, id| body.u32(id.0.cast_unsigned()));
+                body.u32(roll.leader.map_or(-1, |id| id.0).cast_unsigned());
+            }
         });
         body.done()
     }
@@ -146,7 +159,8 @@ impl HeartbeatAnswer {
     /// # Errors
     /// [`WireError`].
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut fields = Fields::of_kind(body, ANSWER)?;
+        let places = body.get(1) == Some(&PLACING_ANSWER);
+        let mut fields = Fields::of_kind(body, if places { PLACING_ANSWER } else { ANSWER })?;
         let answer = Self {
             image: fields.u64()?,
             session: match fields.u8()? {
@@ -158,10 +172,17 @@ impl HeartbeatAnswer {
             },
             interval_ms: fields.u32()?,
             rolls: fields.list(ROLL_BYTES, |fields| {
-                Ok(RollOrder {
+                let mut roll = RollOrder {
                     partition: fields.partition()?,
                     segment: fields.segment()?,
-                })
+                    replicas: Vec::new(),
+                    leader: None,
+                };
+                if places {
+                    roll.replicas = fields.list(4, |fields| fields.i32().map(BrokerId))?;
+                    roll.leader = Some(BrokerId(fields.i32()?)).filter(|id| id.0 >= 0);
+                }
+                Ok(roll)
             })?,
         };
         fields.end(answer)

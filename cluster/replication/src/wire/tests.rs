@@ -63,8 +63,15 @@ fn heartbeat_answer() -> impl Strategy<Value = HeartbeatAnswer> {
         Just(Session::Unknown),
         Just(Session::NotController),
     ];
-    let roll = (partition(), segment());
-    let roll = roll.prop_map(|(partition, segment)| RollOrder { partition, segment });
+    let broker = || (0..9).prop_map(mainstem_record::BrokerId);
+    let placement = (vec(broker(), 0..3), proptest::option::of(broker()));
+    let roll = (partition(), segment(), placement);
+    let roll = roll.prop_map(|(partition, segment, (replicas, leader))| RollOrder {
+        partition,
+        segment,
+        replicas,
+        leader,
+    });
     let rolls = vec(roll, 0..LIST_MAX);
     (any::<u64>(), session, any::<u32>(), rolls).prop_map(|(image, session, interval_ms, rolls)| {
         HeartbeatAnswer {

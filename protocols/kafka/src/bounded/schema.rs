@@ -353,6 +353,17 @@ pub(crate) static UNREGISTER_BROKER: Struct = plain(&[all(One(I32))]);
 
 pub(crate) static DESCRIBE_LOG_DIRS: Struct = plain(&[all(Structs(&TOPIC_INDEXES))]);
 
+static REASSIGNED_PARTITION: Struct = plain(&[all(One(I32)), all(Many(I32))]);
+static REASSIGNED_TOPIC: Struct = plain(&[all(One(Str)), all(Structs(&REASSIGNED_PARTITION))]);
+pub(crate) static ALTER_PARTITION_REASSIGNMENTS: Struct = plain(&[
+    all(One(I32)),
+    from(1, One(Bool)),
+    all(Structs(&REASSIGNED_TOPIC)),
+]);
+
+pub(crate) static LIST_PARTITION_REASSIGNMENTS: Struct =
+    plain(&[all(One(I32)), all(Structs(&TOPIC_INDEXES))]);
+
 pub(crate) static ELECT_LEADERS: Struct = plain(&[
     from(1, One(I8)),
     all(Structs(&TOPIC_INDEXES)),

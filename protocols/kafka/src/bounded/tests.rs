@@ -54,6 +54,8 @@ fn round_trip(key: ApiKey, version: i16, body: Bytes) -> Result<BytesMut, String
         OffsetDelete OffsetDeleteRequest, DescribeCluster DescribeClusterRequest,
         UnregisterBroker UnregisterBrokerRequest, DescribeLogDirs DescribeLogDirsRequest,
         ElectLeaders ElectLeadersRequest, DescribeQuorum DescribeQuorumRequest,
+        AlterPartitionReassignments AlterPartitionReassignmentsRequest,
+        ListPartitionReassignments ListPartitionReassignmentsRequest,
         UpdateFeatures UpdateFeaturesRequest, ListConfigResources ListConfigResourcesRequest,
         DescribeTopicPartitions DescribeTopicPartitionsRequest,
         ConsumerGroupHeartbeat ConsumerGroupHeartbeatRequest,

@@ -188,7 +188,7 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
     } = connection;
     let mut client = Client::new(Caller::anonymous(Protocol::Kafka, peer, ""));
     client.upstreams = context.broker.is_gateway().then(Upstreams::default);
-    let shared = Shared::new(context, listener, drain);
+    let shared = Shared::new(context, listener, &drain);
     let halves = tokio::io::split(stream);
     pipeline(&shared, id, halves, &mut client, Some(pending)).await;
 }
@@ -204,7 +204,7 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
                 return;
             };
             // No broker has a listener of this name, so no response has a leader hint.
-            let shared = Shared::new(context.clone(), Arc::from(""), channel.ending().clone());
+            let shared = Shared::new(context.clone(), Arc::from(""), channel.ending());
             context.env.spawn("relayed connection", async move {
                 let mut client = Client::new(caller);
                 client.is_relayed = true;
@@ -415,11 +415,12 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
 // === impl Shared ===
 
 impl Shared {
-    fn new(context: Arc<Context>, listener: Arc<str>, drain: CancellationToken) -> Self {
+    fn new(context: Arc<Context>, listener: Arc<str>, drain: &CancellationToken) -> Self {
         Self {
             context,
             listener,
-            drain,
+            // Its own, since a request may cancel it.
+            drain: drain.child_token(),
             in_flight: InFlight::default(),
         }
     }

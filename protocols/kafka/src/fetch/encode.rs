@@ -67,6 +67,8 @@ pub(crate) struct PartitionResponse {
     pub(crate) log_start: i64,
     /// Epoch and end offset to which the reader has to go back (KIP-320).
     pub(crate) diverging: Option<(i32, i64)>,
+    /// The follower that the consumer should fetch from instead.
+    pub(crate) preferred_replica: Option<i32>,
     /// Who leads, where that is somebody else.
     pub(crate) current_leader: Option<CurrentLeader>,
     /// The aborted transactions among the records, by first offset; null for `read_uncommitted`.
@@ -95,6 +97,7 @@ impl PartitionResponse {
             last_stable_offset: -1,
             log_start: -1,
             diverging: None,
+            preferred_replica: None,
             current_leader: None,
             aborted: None,
             records: Vec::new(),
@@ -201,7 +204,8 @@ impl<'a> Writer<'a> {
             self.no_tags();
         }
         if self.version >= 11 {
-            self.fields.put_i32(-1); // preferred read replica
+            self.fields
+                .put_i32(partition.preferred_replica.unwrap_or(-1));
         }
         self.count(partition.bytes());
         self.inserts.push((self.fields.len(), &partition.records));
@@ -345,6 +349,7 @@ mod tests {
                     PartitionResponse {
                         index,
                         error,
+                        preferred_replica: None,
                         high_watermark: hw,
                         last_stable_offset: lso,
                         log_start: start,

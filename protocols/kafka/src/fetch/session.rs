@@ -184,7 +184,8 @@ impl Session {
             return true;
         };
         let records = response.bytes() > 0;
-        let mut news = records || response.diverging.is_some();
+        let mut news =
+            records || response.diverging.is_some() || response.preferred_replica.is_some();
         if response.error != 0 {
             // The next success is news, whatever its watermark.
             entry.high_watermark = -1;

@@ -134,6 +134,7 @@ pub(crate) async fn describe(
             .with_broker_id(BrokerId(broker.id.0))
             .with_host(text(broker.host))
             .with_port(i32::from(broker.port))
+            .with_rack(broker.rack.map(text))
             .with_is_fenced(broker.fenced)
     });
     let mut response = DescribeClusterResponse::default()

@@ -19,7 +19,7 @@ const ERROR_CODE_FROM: i16 = 1;
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// The most partitions that a request may name. Each takes 4 bytes there, and a text in the response.
-const NAMED_PARTITIONS_MAX: usize = 200_000;
+pub(super) const NAMED_PARTITIONS_MAX: usize = 200_000;
 
 /// Elects the leaders of the named partitions, or of all.
 pub(crate) async fn elect(call: &Call<'_>, request: ElectLeadersRequest) -> ElectLeadersResponse {

@@ -58,7 +58,9 @@ impl Hints {
             return None;
         }
         let hint = broker.leader_hint(topic, PartitionIndex(index))?;
-        let leader = broker.endpoint(&self.listener, hint.leader?)?;
+        // A leader that has lost the cluster still finds itself in its image.
+        let elsewhere = |id: &_| code != leader_moved[0].code() || *id != broker.core().node_id();
+        let leader = broker.endpoint(&self.listener, hint.leader.filter(elsewhere)?)?;
         let id = leader.id.0;
         self.nodes.insert(id, leader);
         Some(CurrentLeader {

@@ -102,6 +102,7 @@ pub(crate) async fn handle(call: &Call<'_>, request: MetadataRequest) -> Metadat
             .with_node_id(BrokerId(broker.id.0))
             .with_host(text(broker.host.as_str()))
             .with_port(i32::from(broker.port))
+            .with_rack(broker.rack.as_deref().map(text))
     });
     let mut response = MetadataResponse::default()
         .with_brokers(brokers.collect())

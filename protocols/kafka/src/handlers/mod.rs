@@ -14,6 +14,7 @@ mod metadata;
 mod offsets;
 pub(crate) mod produce;
 mod quorum;
+mod reassignments;
 mod security;
 mod topic_partitions;
 mod topics;
@@ -80,6 +81,8 @@ macro_rules! for_each_api {
             UnregisterBroker UnregisterBrokerRequest cluster::unregister,
             DescribeLogDirs DescribeLogDirsRequest log_dirs::describe,
             ElectLeaders ElectLeadersRequest elections::elect,
+            AlterPartitionReassignments AlterPartitionReassignmentsRequest reassignments::alter,
+            ListPartitionReassignments ListPartitionReassignmentsRequest reassignments::list,
             UpdateFeatures UpdateFeaturesRequest features::update,
             ListConfigResources ListConfigResourcesRequest configs::list_resources,
             DescribeTopicPartitions DescribeTopicPartitionsRequest topic_partitions::describe,

@@ -35,6 +35,8 @@ const ADDS_FROM: i16 = 12;
 /// A client may ask for less, but a disk needs its time: with one replica Kafka does not apply the
 /// client's timeout at all. Where others must have the batch first, the client's own limit holds.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// How often a request that has waited for a session timeout checks whether the controller is lost.
+const CUT_OFF_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A batch that has its place, or none.
 struct Begun {
@@ -49,6 +51,8 @@ pub(crate) struct Pending {
     context: Arc<Context>,
     caller: Caller,
     errors: ErrorLog,
+    /// Closes the connection; only if a batch waits for other replicas.
+    drain: Option<tokio_util::sync::CancellationToken>,
     /// With acks=0: the first rejection, which ends the connection.
     end: Option<End>,
     api: usize,
@@ -123,6 +127,7 @@ pub(crate) async fn begin(
         context: context.clone(),
         caller: call.caller.clone(),
         errors: ErrorLog::default(),
+        drain: is_replicated(&topics).then(|| call.drain.clone()),
         end: None,
         api: call.api,
         version: call.version,
@@ -282,6 +287,43 @@ fn check_framing(version: i16, batch: &[u8]) -> Result<BatchHeader, ProduceError
     Err(ProduceError::with_message(code, why))
 }
 
+/// Why the wait for batches is over.
+#[derive(Clone, Copy)]
+enum GivenUp {
+    Timeout,
+    CutOff,
+}
+
+/// Waits for the request's timeout. Batches that wait for other replicas are given up sooner if this
+/// node has lost the controller: another one probably leads by then. The connection is closed after the
+/// response, or the client would ask this node for the leader again.
+async fn give_up(
+    context: &Context,
+    timeout: Duration,
+    drain: Option<tokio_util::sync::CancellationToken>,
+) -> GivenUp {
+    let mut pause = match drain {
+        Some(_) => Duration::from_millis(context.config.cluster.session_timeout_ms),
+        None => timeout,
+    };
+    let mut left = timeout;
+    loop {
+        pause = pause.min(left);
+        context.env.sleep(pause).await;
+        left -= pause;
+        if left.is_zero() {
+            return GivenUp::Timeout;
+        }
+        if let Some(drain) = &drain
+            && context.broker.core().has_lost_controller()
+        {
+            drain.cancel();
+            return GivenUp::CutOff;
+        }
+        pause = CUT_OFF_CHECK_INTERVAL;
+    }
+}
+
 // === impl Pending ===
 
 impl Pending {
@@ -295,8 +337,9 @@ impl Pending {
     }
 
     async fn finish(mut self) -> Outcome {
-        let mut late = self.context.env.sleep(self.timeout);
-        let mut timed_out = false;
+        let (context, drain) = (self.context.clone(), self.drain.take());
+        let mut late = std::pin::pin!(give_up(&context, self.timeout, drain));
+        let mut given_up = None;
         let mut responses = Vec::with_capacity(self.topics.len());
         for (topic, partitions) in std::mem::take(&mut self.topics) {
             let mut answers = Vec::with_capacity(partitions.len());
@@ -311,17 +354,21 @@ impl Pending {
                     Ok(mut ticket) => {
                         // Once the time is over, what is done still counts.
                         let expiry = async {
-                            if !timed_out {
-                                (&mut late).await;
+                            match given_up {
+                                Some(why) => why,
+                                None => (&mut late).await,
                             }
                         };
                         tokio::select! {
                             biased;
                             result = &mut ticket => result,
-                            () = expiry => {
-                                timed_out = true;
-                                Err(ticket.timed_out().into())
-                            }
+                            why = expiry => Err(match *given_up.insert(why) {
+                                GivenUp::Timeout => ticket.timed_out().into(),
+                                GivenUp::CutOff => ProduceError::with_message(
+                                    ErrorCode::NotLeaderOrFollower,
+                                    "this broker has lost contact with the cluster",
+                                ),
+                            }),
                         }
                     }
                     Err(error) => Err(error),

@@ -170,7 +170,7 @@ pub(crate) async fn open(
         Ok((connect, entered)) => Some(begin(handshake, &connect, entered, transport)),
         Err(rejected) => {
             rejected.report(context, address);
-            rejected.answer(handshake).await;
+            rejected.answer(handshake, transport).await;
             None
         }
     }
@@ -236,6 +236,14 @@ async fn enter(
     connect: &Connect,
     mut identity: Identity,
 ) -> Result<Entered, DecodeError> {
+    if context.broker.image().is_restoring() {
+        let what = "a backup is being restored";
+        return Err(DecodeError::new(ReasonCode::SERVER_UNAVAILABLE, what));
+    }
+    if context.broker.core().is_decommissioning() {
+        let reason = ReasonCode::USE_ANOTHER_SERVER;
+        return Err(DecodeError::new(reason, super::end::DRAINED));
+    }
     if let Some(will) = &connect.will
         && !will.is_payload_format_kept()
     {

@@ -47,6 +47,9 @@ use crate::{
     },
 };
 
+/// How often a client that has waited for a session timeout checks whether the controller is lost.
+const CUT_OFF_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// A connection after its CONNECT.
 pub(crate) struct Shell<'s> {
     context: &'s Context,
@@ -315,6 +318,9 @@ impl<'s> Shell<'s> {
                 Err(error) => self.failed(&error),
             }
         }
+        if progress {
+            self.deadlines.awaiting(None);
+        }
         self.carry_out();
         progress
     }
@@ -390,6 +396,9 @@ impl<'s> Shell<'s> {
         if self.is_throttled() {
             self.deadlines.throttled();
         }
+        let limit = self.context.answer_limit;
+        self.deadlines
+            .awaiting(limit.filter(|_| !self.inbound.is_idle()));
         while self.end.is_none()
             && let Some(passed) = self.deadlines.poll(&self.context.env, task)
         {
@@ -397,6 +406,13 @@ impl<'s> Shell<'s> {
                 Passed::KeepAlive if is_listening => self.end(End::KeepAlive),
                 Passed::KeepAlive => self.deadlines.heard(),
                 Passed::WriteStall => self.end(End::WriteStall),
+                Passed::Unanswered if self.context.broker.core().has_lost_controller() => {
+                    self.end(End::CutOff);
+                }
+                Passed::Unanswered => {
+                    self.deadlines.awaiting(None);
+                    self.deadlines.awaiting(Some(CUT_OFF_CHECK_INTERVAL));
+                }
                 Passed::Drain => self.end(End::Shutdown),
             }
         }

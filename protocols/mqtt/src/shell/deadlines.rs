@@ -19,6 +19,8 @@ const DRAIN_MAX: Duration = Duration::from_secs(2);
 pub(crate) enum Passed {
     KeepAlive,
     WriteStall,
+    /// The broker has answered nothing of what the client waits for.
+    Unanswered,
     Drain,
 }
 
@@ -34,6 +36,8 @@ pub(crate) struct Deadlines {
     stall: Duration,
     /// Since when the stream has taken nothing, if something waits for it.
     stalled_since: Option<Duration>,
+    /// Until when the broker may answer nothing, if the client waits for it.
+    answer_by: Option<Duration>,
     drain_until: Option<Duration>,
     timer: Timer,
 }
@@ -72,6 +76,7 @@ impl Deadlines {
             was_paused: false,
             stall,
             stalled_since: None,
+            answer_by: None,
             drain_until: None,
             timer: Timer::default(),
         }
@@ -107,6 +112,12 @@ impl Deadlines {
         }
     }
 
+    /// How long the broker has for its next answer, unless that is running already; `None` if the client
+    /// waits for nothing.
+    pub(crate) fn awaiting(&mut self, limit: Option<Duration>) {
+        self.answer_by = limit.map(|limit| self.answer_by.unwrap_or(self.now + limit));
+    }
+
     /// The node is ending.
     pub(crate) fn drain(&mut self) {
         self.drain_until.get_or_insert(self.now + DRAIN_MAX);
@@ -122,6 +133,7 @@ impl Deadlines {
         [
             keep_alive.map(|at| (at, Passed::KeepAlive)),
             stall.map(|at| (at, Passed::WriteStall)),
+            self.answer_by.map(|at| (at, Passed::Unanswered)),
             self.drain_until.map(|at| (at, Passed::Drain)),
         ]
         .into_iter()

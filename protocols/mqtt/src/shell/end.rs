@@ -16,7 +16,8 @@ use mainstem_env::Stream;
 use tokio::io::{AsyncWriteExt, ReadBuf};
 
 use super::{
-    Context, deadlines::before, input::READ_BYTES_MAX, output::Output, trace::Tap, unacked::Unacked,
+    Context, Transport, deadlines::before, input::READ_BYTES_MAX, output::Output, trace::Tap,
+    unacked::Unacked,
 };
 use crate::{
     codec::{
@@ -34,6 +35,9 @@ pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
 /// Bytes that are read and thrown away while the peer closes: the rest of a packet that was too large is
 /// often among them.
 const LINGER_BYTES_MAX: usize = 16 << 20;
+
+/// What the clients of a node are told while an operator drains it.
+pub(crate) const DRAINED: &str = "this node is being drained";
 
 /// Why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +67,10 @@ pub(crate) enum End {
     TokenExpired,
     /// The node is ending.
     Shutdown,
+    /// An operator drains the node.
+    Moved,
+    /// The node has lost the cluster.
+    CutOff,
     /// The client is too far behind.
     SlowConsumer,
     /// The broker cannot do now what it must do before the client may be answered.
@@ -86,12 +94,22 @@ pub(crate) struct Remains {
 // === impl Remains ===
 
 impl Remains {
+    /// The listener also closes connections of a node that goes on: says why.
+    pub(crate) fn explain_drain(&mut self, context: &Context) {
+        let core = context.broker.core();
+        if self.end == End::Shutdown && core.is_isolated() {
+            self.end = End::CutOff;
+        } else if self.end == End::Shutdown && core.is_decommissioning() {
+            self.end = End::Moved;
+        }
+    }
+
     /// Warns of a forced disconnect, unless its cause is logged already: a rejected PUBLISH, or the
     /// node's shutdown.
     pub(crate) fn log(&self, client_id: &str, connection: u64) {
         let (end, peer) = (&self.end, self.address);
         let is_quiet = match end {
-            End::Client { .. } | End::Lost | End::Shutdown => true,
+            End::Client { .. } | End::Lost | End::Shutdown | End::Moved => true,
             End::Protocol(error) => error.what == PUBLISH_REJECTED,
             _ => false,
         };
@@ -131,6 +149,8 @@ impl End {
             Self::Revoked(Revocation::Banned) => "banned",
             Self::TokenExpired => "token_expired",
             Self::Shutdown => "shutdown",
+            Self::Moved => "moved",
+            Self::CutOff => "cut_off",
             Self::SlowConsumer => "slow_consumer",
             Self::Unavailable => "unavailable",
             Self::Internal => "internal",
@@ -151,6 +171,7 @@ impl End {
             Self::Shutdown => ReasonCode::SERVER_SHUTTING_DOWN,
             // DISCONNECT knows no 0x88 (table 3-13).
             Self::Unavailable => ReasonCode::SERVER_BUSY,
+            Self::Moved | Self::CutOff => ReasonCode::USE_ANOTHER_SERVER,
             Self::Internal => ReasonCode::UNSPECIFIED_ERROR,
         })
     }
@@ -164,17 +185,17 @@ impl End {
             Self::Kicked => Some("disconnected by an operator"),
             Self::TokenExpired => Some("the token has expired"),
             Self::SlowConsumer => Some("slow consumer: client is too far behind"),
+            Self::Moved => Some(DRAINED),
+            Self::CutOff => Some("this node has lost contact with the cluster"),
             Self::Unavailable => Some("message storage is temporarily unavailable"),
             _ => None,
         }
     }
 
-    fn packet(&self) -> Option<Disconnect> {
+    fn packet(&self, reference: Option<&str>) -> Option<Disconnect> {
         let mut disconnect = Disconnect::new(self.reason()?);
-        if let Some(text) = self.what().and_then(|what| Utf8Str::copy_from(what).ok()) {
-            let mut block = PropertyWriter::new();
-            block.text(PropertyId::ReasonString, &text);
-            disconnect.properties = block.finish();
+        if let Some(what) = self.what() {
+            disconnect.properties = explanation(what, reference);
         }
         Some(disconnect)
     }
@@ -198,6 +219,31 @@ impl End {
     }
 }
 
+/// Where a client should go whose connection ends for `reason`.
+pub(crate) fn reference(
+    context: &Context,
+    transport: Transport,
+    reason: Option<ReasonCode>,
+) -> Option<String> {
+    reason.filter(|reason| *reason == ReasonCode::USE_ANOTHER_SERVER)?;
+    let core = context.broker.core();
+    core.server_reference(transport.name(), context.env.random_u64())
+}
+
+/// The properties of a CONNACK or DISCONNECT that ends a connection.
+pub(crate) fn explanation(what: &str, reference: Option<&str>) -> crate::codec::Properties {
+    let mut block = PropertyWriter::new();
+    for (id, text) in [
+        (PropertyId::ServerReference, reference),
+        (PropertyId::ReasonString, Some(what)),
+    ] {
+        if let Some(Ok(text)) = text.map(Utf8Str::copy_from) {
+            block.text(id, &text);
+        }
+    }
+    block.finish()
+}
+
 /// Reason codes as labels.
 pub(crate) fn protocol_label(reason: ReasonCode) -> &'static str {
     match reason {
@@ -217,6 +263,7 @@ pub(crate) fn protocol_label(reason: ReasonCode) -> &'static str {
         ReasonCode::BAD_AUTHENTICATION_METHOD => "authentication_method",
         ReasonCode::PAYLOAD_FORMAT_INVALID => "payload_format",
         ReasonCode::SERVER_UNAVAILABLE => "unavailable",
+        ReasonCode::USE_ANOTHER_SERVER => "moved",
         _ => "refused",
     }
 }
@@ -233,7 +280,12 @@ impl fmt::Display for End {
 
 /// Says why, leaves the session and closes the stream. The client's DISCONNECT ends the session
 /// first: it may connect again at once, and must not be taken for one that took over.
-pub(crate) async fn finish(context: &Context, session: Session, remains: Box<Remains>) {
+pub(crate) async fn finish(
+    context: &Context,
+    session: Session,
+    remains: Box<Remains>,
+    transport: Transport,
+) {
     let Remains {
         mut stream,
         mut output,
@@ -248,7 +300,7 @@ pub(crate) async fn finish(context: &Context, session: Session, remains: Box<Rem
     let mut writable = !matches!(end, End::Lost | End::WebSocket | End::WriteStall);
     let tap = Tap::new(context, &client_id, address);
     if writable
-        && let Some(packet) = end.packet()
+        && let Some(packet) = end.packet(reference(context, transport, end.reason()).as_deref())
         && packet.encode(&peer, output.tail()).is_ok()
     {
         context.metrics.sent(PacketType::Disconnect);
@@ -336,7 +388,7 @@ mod tests {
     #[test]
     fn only_what_a_client_cannot_know_is_said() {
         for end in ENDS {
-            let said = end.packet().map(|packet| packet.reason);
+            let said = end.packet(None).map(|packet| packet.reason);
             assert_eq!(said, end.reason());
             assert!(said.is_none_or(ReasonCode::is_error));
             assert_eq!(end.leave().is_none(), end == End::TakenOver);
@@ -373,7 +425,7 @@ mod tests {
     #[test]
     fn older_clients_are_only_closed() {
         let mut out = BytesMut::new();
-        let packet = End::Shutdown.packet().expect("version 5 is told");
+        let packet = End::Shutdown.packet(None).expect("version 5 is told");
         assert!(packet.encode(&Peer::new(Version::V311), &mut out).is_err());
         assert!(out.is_empty());
     }

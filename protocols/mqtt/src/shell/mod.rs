@@ -108,6 +108,9 @@ pub(crate) struct Context {
     pub(crate) limits: Limits,
     /// In force with security on.
     pub(crate) client_id_pattern: ClientIdPattern,
+    /// After this long without an answer from the broker, a connection is closed if the node has lost the
+    /// controller. `None` if the node takes no others.
+    pub(crate) answer_limit: Option<std::time::Duration>,
     /// Bytes of the largest CONNECT.
     pub(crate) connect_bytes_max: u32,
     /// Bytes of the largest other packet.
@@ -122,7 +125,7 @@ impl Transport {
     }
 
     /// As operators see it.
-    fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
             Self::WebSocket => "ws",
@@ -158,6 +161,11 @@ impl MqttProtocol {
                 user_properties_max: USER_PROPERTIES_MAX,
             },
             client_id_pattern: ClientIdPattern::new(&deps.config.security.mqtt_client_id_pattern),
+            answer_limit: deps
+                .config
+                .cluster
+                .listen_address()
+                .map(|_| std::time::Duration::from_millis(deps.config.cluster.session_timeout_ms)),
             connect_bytes_max: wire(connect_bytes_max.min(packet_bytes_max)),
             packet_bytes_max: wire(packet_bytes_max),
             env: deps.env,
@@ -200,13 +208,14 @@ async fn serve(context: Arc<Context>, connection: Box<Connection>, transport: Tr
     };
     tracing::debug!(connection = id, peer = %start.address, "mqtt client connected");
     let live = context.metrics.live(peer.version);
-    let remains = {
+    let mut remains = {
         let mut shell = Shell::new(&context, &session, start);
         shell.run(&drain).await;
         Box::pin(shell.settle()).await;
         Box::new(shell.into_remains())
     };
+    remains.explain_drain(&context);
     remains.log(session.client_id(), id);
-    Box::pin(end::finish(&context, session, remains)).await;
+    Box::pin(end::finish(&context, session, remains, transport)).await;
     drop(live);
 }

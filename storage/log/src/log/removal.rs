@@ -60,6 +60,7 @@ impl Log {
         let tools = inner.tools.clone();
         let error_path = dir.clone();
         let remove = move || {
+            let _deleting = shared.deleting.lock();
             for segment in &segments {
                 tools.files.evict(segment);
             }

@@ -342,12 +342,9 @@ pub(super) fn deletion(
 ) -> impl FnOnce() -> io::Result<()> + Send + 'static {
     let (files, shared) = (inner.tools.files.clone(), inner.shared.clone());
     move || {
-        let is_removed = || shared.status() == Status::Removed;
-        if !is_removed() {
-            let deleted = files.delete(&shared.dir, &gone);
-            if !is_removed() {
-                return deleted;
-            }
+        let _deleting = shared.deleting.lock();
+        if shared.status() != Status::Removed {
+            return files.delete(&shared.dir, &gone);
         }
         for segment in &gone {
             files.evict(segment);

@@ -148,6 +148,21 @@ impl Partition {
     /// [`PartitionError::CannotCopy`] if it is active, or not of the chain.
     pub async fn remove_copy(&self, id: SegmentId) -> Result<(), PartitionError> {
         let _admin = self.inner.admin.lock().await;
+        self.give_up(id).await.map(drop)
+    }
+
+    /// As [`Partition::remove_copy`], and deletes the files: other brokers have enough copies.
+    ///
+    /// # Errors
+    /// As [`Partition::remove_copy`]; [`PartitionError::Io`].
+    pub async fn delete_copy(&self, id: SegmentId) -> Result<(), PartitionError> {
+        let _admin = self.inner.admin.lock().await;
+        let gone = self.give_up(id).await?.into_iter().collect();
+        chain::blocking(&self.inner, chain::deletion(&self.inner, gone)).await
+    }
+
+    /// Marks a sealed segment as not held; returns it if it was.
+    async fn give_up(&self, id: SegmentId) -> Result<Option<Arc<Segment>>, PartitionError> {
         let shared = &self.inner.shared;
         let rejected = PartitionError::CannotCopy(id);
         let removed = {
@@ -156,7 +171,7 @@ impl Partition {
             let place = place.filter(|segment| segment.end().is_some());
             let place = place.ok_or(rejected)?;
             if !place.held {
-                return Ok(());
+                return Ok(None);
             }
             let mut spec = place.spec();
             spec.held = false;
@@ -168,9 +183,11 @@ impl Partition {
         tools.files.evict(&removed);
         tools.damages.clear(shared.id, &removed);
         // Who is replacing its index file ends before another file comes in its place.
-        let names = move || drop(removed.names.lock());
-        tools.env.blocking("log-copy", names).await;
-        Ok(())
+        let names = move || {
+            drop(removed.names.lock());
+            removed
+        };
+        Ok(tools.env.blocking("log-copy", names).await)
     }
 
     /// Tells the highest timestamp of a sealed segment that is not held here, as metadata has it:

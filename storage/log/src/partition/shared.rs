@@ -40,6 +40,9 @@ pub(crate) struct Shared {
     pub(crate) dedupe: Mutex<ProducerState>,
     /// How long files of segments that are gone stay, in milliseconds.
     delete_delay_ms: AtomicU64,
+    /// Held while files of segments are deleted, and while the directory is: so a deletion that has found
+    /// the partition open ends before a later opening can have files of the same names.
+    pub(crate) deleting: Mutex<()>,
     keeps_parity: AtomicBool,
     /// Held while a sealed segment is repaired: one at a time, and all who need it wait for it.
     pub(crate) repair_lock: tokio::sync::Mutex<()>,
@@ -106,6 +109,7 @@ impl Shared {
             cache: Mutex::default(),
             dedupe: Mutex::new(dedupe),
             delete_delay_ms: AtomicU64::new(0),
+            deleting: Mutex::default(),
             keeps_parity: AtomicBool::new(false),
             repair_lock: tokio::sync::Mutex::new(()),
             repairs: AtomicU32::new(0),

@@ -104,7 +104,12 @@ fn seeds() -> Vec<Vec<u8>> {
         image: 9,
         session: Session::Fenced,
         interval_ms: 500,
-        rolls: vec![RollOrder { partition, segment }],
+        rolls: vec![RollOrder {
+            partition,
+            segment,
+            replicas: vec![mainstem_record::BrokerId(2)],
+            leader: None,
+        }],
     };
     let alone = [
         (1, answer.encode()),

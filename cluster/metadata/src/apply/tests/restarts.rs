@@ -57,6 +57,7 @@ fn copy_of(cluster: &Cluster, broker: i32) -> crate::command::SegmentCopy {
         segment: cluster.sealed().id,
         member: cluster.now(broker),
         digest: cluster.sealed().digest,
+        observed: None,
     }
 }
 

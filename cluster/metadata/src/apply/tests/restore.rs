@@ -21,14 +21,14 @@ fn prepared() -> (Log, RestoredTopic) {
         base: END.plus(UNCLEAN_GAP),
         epoch: EPOCH,
         log_start: Offset(7),
-        tier: TierRecord {
+        tier: Some(TierRecord {
             manifest: Some(ManifestRef {
                 key: "key".to_owned(),
                 digest: [1; 16],
             }),
             end: END,
             ..TierRecord::empty(1 << 32)
-        },
+        }),
     };
     let topic = RestoredTopic {
         id: TopicId(Uuid::from_u128(1)),
@@ -72,7 +72,7 @@ fn rejected_restore_changes_nothing() {
         |_, topic| topic.configs.clear(),
         |_, topic| topic.partitions[0].base = END,
         |_, topic| topic.partitions[0].log_start = Offset(i64::MAX),
-        |_, topic| topic.partitions[0].tier.manifest = None,
+        |_, topic| topic.partitions[0].tier.as_mut().expect("tiered").manifest = None,
         |_, topic| topic.partitions[0].segment.replicas.clear(),
     ];
     for (number, fault) in faults.into_iter().enumerate() {

@@ -439,6 +439,7 @@ fn copies_are_added_by_the_life_that_verified_them_and_leave_while_enough_remain
         segment: cluster.sealed().id,
         member: cluster.now(broker),
         digest: Some([1; 16]),
+        observed: None,
     };
     let add = |cluster: &mut Cluster, copy: SegmentCopy| {
         let copies = vec![copy];

@@ -234,6 +234,7 @@ impl Walk {
                 segment,
                 member,
                 digest,
+                observed: None,
             }];
             Command::AddComplete { copies }
         };

@@ -180,6 +180,7 @@ impl Party for Broker {
         let ask = Ask {
             replicas: 3,
             min_insync: 2,
+            assigned: &[],
             prefer: &open.replicas,
             leader: Some(self.me.broker),
             spread: 0,
@@ -302,6 +303,7 @@ impl Cluster {
                     logs,
                 }),
                 flush: Arc::new(|_| SegmentFlush::Os),
+                is_compacted: Arc::new(|_| false),
                 unclean: false,
                 timers: Timers::default(),
                 interval: ms(500),

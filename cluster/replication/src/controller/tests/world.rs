@@ -170,6 +170,7 @@ impl World {
         let mut known = Known {
             fresh: &mut fresh,
             flush: &|_| SegmentFlush::Os,
+            is_compacted: &|topic| topic.internal,
             unclean: &|_, topic| unclean.contains(&topic.id),
         };
         self.term.tick(&mut known, self.now)

@@ -329,11 +329,13 @@ impl Sealing {
         } else {
             1
         };
+        let record = view.image.partition(self.partition);
         place(
             view.healthy,
             &Ask {
                 replicas: view.replicas,
                 min_insync,
+                assigned: record.map_or(&[], |record| record.assigned()),
                 prefer: &answered,
                 leader: None,
                 spread: view.spread,

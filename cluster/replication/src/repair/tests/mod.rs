@@ -42,30 +42,6 @@ fn copies_of(node: &Node) -> u64 {
     node.metric("mainstem_repair_segments_copied_total")
 }
 
-/// Most brokers that are away come back, and have their segments still.
-#[test]
-fn segment_is_not_copied_elsewhere_for_one_broker_that_is_away() {
-    let meta = Meta::default();
-    meta.create();
-    let replicas = [1, 2, 3].map(BrokerId);
-    let mut image = (*meta.image()).clone();
-    let complete = replicas[..2].iter().map(|it| image.member(*it));
-    let complete: Vec<_> = complete.map(|it| it.expect("registered")).collect();
-    let has_holders =
-        |image: &_| super::plan::has_holders(image, partition(), (&replicas, &complete));
-    let set = |image: &mut mainstem_metadata::Image, id, fenced, lost| {
-        let broker = image.brokers.get_mut(&BrokerId(id)).expect("registered");
-        (broker.fenced, broker.lost) = (fenced, lost);
-    };
-    set(&mut image, 3, true, false);
-    assert!(has_holders(&image), "one is away");
-    set(&mut image, 2, true, false);
-    assert!(!has_holders(&image), "one copy is left");
-    set(&mut image, 2, false, false);
-    set(&mut image, 3, true, true);
-    assert!(!has_holders(&image), "one is lost");
-}
-
 /// Whether all sealed segments are complete and durable on all nodes.
 fn is_whole(meta: &Meta) -> bool {
     meta.sealed().iter().all(|segment| {

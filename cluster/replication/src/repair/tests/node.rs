@@ -363,6 +363,10 @@ impl Node {
 // === impl Double ===
 
 impl Copies for Double {
+    fn is_compacted(&self, _: &mainstem_metadata::Topic) -> bool {
+        false
+    }
+
     fn me(&self) -> Member {
         self.me
     }

@@ -71,7 +71,7 @@ impl Policies for Written {
         self.0
     }
 
-    fn keeps_parity(&self, _topic: &Topic) -> bool {
+    fn is_compacted(&self, _topic: &Topic) -> bool {
         false
     }
 
@@ -204,6 +204,7 @@ impl Cluster {
             let log = Log::start(on_disk, options, &registry).await;
             let (log, log_events) = log.expect("the log");
             let replication = Replication::start(ReplicationDeps {
+                attributes: Default::default(),
                 env,
                 config: Arc::new(config),
                 metadata: metadata.clone(),

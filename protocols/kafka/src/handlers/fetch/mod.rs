@@ -103,6 +103,7 @@ fn limits(call: &Call<'_>, request: &FetchRequest) -> Limits {
         bytes_min: usize::try_from(request.min_bytes.min(bytes_max)).unwrap_or(0),
         bytes_max: usize::try_from(bytes_max).unwrap_or(0),
         wait: Duration::from_millis(wait_ms).min(WAIT_MAX),
+        rack: (!request.rack_id.is_empty()).then(|| Arc::from(request.rack_id.as_str())),
         isolation: match request.isolation_level {
             1 => Isolation::ReadCommitted,
             _ => Isolation::ReadUncommitted,

@@ -38,6 +38,8 @@ pub(super) struct Limits {
     pub(super) bytes_max: usize,
     pub(super) wait: Duration,
     pub(super) isolation: Isolation,
+    /// The consumer's `client.rack`.
+    pub(super) rack: Option<Arc<str>>,
 }
 
 /// One fetch.
@@ -59,7 +61,7 @@ impl<'a> Poll<'a> {
         check: &mut ReadCheck<'_>,
     ) -> Self {
         let readings = checkout.wanted().map(|(place, wanted)| {
-            let mut reading = Reading::new(place, wanted);
+            let mut reading = Reading::new(place, wanted, limits.rack.clone());
             match check.topic(&wanted.topic) {
                 Ok(()) => reading.resolve(call, limits.isolation),
                 Err(code) => reading.source = Err(code),
@@ -202,7 +204,9 @@ impl<'a> Poll<'a> {
             let error = reading.response.error;
             let passes = reading.remote == RemoteRead::Failed
                 && error == ErrorCode::NotLeaderOrFollower.code();
-            (error != 0 && !passes) || reading.response.diverging.is_some()
+            (error != 0 && !passes)
+                || reading.response.diverging.is_some()
+                || reading.response.preferred_replica.is_some()
         };
         let readings = || self.readings.iter();
         if self.readings.is_empty() || self.limits.bytes_min == 0 || readings().any(failed) {

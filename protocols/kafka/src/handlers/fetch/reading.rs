@@ -35,6 +35,8 @@ pub(super) enum RemoteRead {
 pub(super) struct Reading {
     pub(super) place: u64,
     pub(super) wanted: Wanted,
+    /// The consumer's `client.rack`.
+    rack: Option<std::sync::Arc<str>>,
     pub(super) source: Result<FetchPartition, ErrorCode>,
     /// The high watermark before the last read.
     seen: Offset,
@@ -49,8 +51,9 @@ pub(super) struct Reading {
 // === impl Reading ===
 
 impl Reading {
-    pub(super) fn new(place: u64, wanted: &Wanted) -> Self {
+    pub(super) fn new(place: u64, wanted: &Wanted, rack: Option<std::sync::Arc<str>>) -> Self {
         Self {
+            rack,
             place,
             wanted: wanted.clone(),
             source: Err(ErrorCode::UnknownServerError),
@@ -75,8 +78,14 @@ impl Reading {
         let topic = self.wanted.topic.topic_ref();
         let index = PartitionIndex(self.wanted.index);
         let epoch = LeaderEpoch(self.wanted.current_epoch);
-        call.broker()
-            .fetch_partition(call.caller, &topic, index, epoch, isolation)
+        let broker = call.broker();
+        let led = broker.fetch_partition(call.caller, &topic, index, epoch, isolation);
+        let (Err(ErrorCode::NotLeaderOrFollower), Some(rack)) = (&led, &self.rack) else {
+            return led;
+        };
+        let place = (&**rack, Offset(self.wanted.offset));
+        let followed = broker.fetch_follower((&topic, index), (epoch, isolation), place);
+        followed.ok_or(ErrorCode::NotLeaderOrFollower)
     }
 
     pub(super) fn partition_bytes_max(&self) -> usize {
@@ -180,7 +189,10 @@ impl Reading {
         let from = Offset(self.wanted.offset);
         self.next = from;
         let mut aborted = Vec::new();
-        if bytes_max > 0 || first {
+        let preferred = self.rack.as_deref();
+        let preferred = preferred.and_then(|rack| source.preferred_replica(rack, from));
+        response.preferred_replica = preferred.map(|broker| broker.0);
+        if preferred.is_none() && (bytes_max > 0 || first) {
             let last_epoch = LeaderEpoch(self.wanted.last_epoch);
             match source.read(from, last_epoch, bytes_max, first).await {
                 Ok(Some(chunk)) => {

@@ -6,13 +6,10 @@ use mainstem_broker::ConnectError;
 
 use super::handshake::Handshake;
 use crate::{
-    codec::{
-        ConnAck, Connect, DecodeError, Peer, PropertyId, PropertyWriter, ReasonCode, Utf8Str,
-        packet::PacketType,
-    },
+    codec::{ConnAck, Connect, DecodeError, Peer, ReasonCode, packet::PacketType},
     shell::{
         Context,
-        end::{close, protocol_label, write_out},
+        end::{close, explanation, protocol_label, write_out},
         output::Output,
         trace::Tap,
         websocket,
@@ -93,7 +90,7 @@ impl Rejected {
     }
 
     /// Says why, where there is a word for it, and closes.
-    pub(super) async fn answer(self, handshake: Handshake<'_>) {
+    pub(super) async fn answer(self, handshake: Handshake<'_>, transport: crate::shell::Transport) {
         let (context, mut stream) = (handshake.context, handshake.stream);
         drop(handshake.input);
         let tap = Tap::new(context, &handshake.client_id, handshake.address);
@@ -103,11 +100,8 @@ impl Rejected {
             Self::With { peer, error, .. } => (peer, error),
         };
         let mut connack = ConnAck::rejection(error.reason);
-        if let Ok(text) = Utf8Str::copy_from(error.what) {
-            let mut block = PropertyWriter::new();
-            block.text(PropertyId::ReasonString, &text);
-            connack.properties = block.finish();
-        }
+        let elsewhere = crate::shell::end::reference(context, transport, Some(error.reason));
+        connack.properties = explanation(error.what, elsewhere.as_deref());
         let mut output = Output::default();
         let is_answered = connack.encode(&peer, output.tail()).is_ok();
         if is_answered {

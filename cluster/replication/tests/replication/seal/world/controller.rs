@@ -7,7 +7,7 @@ use mainstem_record::{Member, Offset, TimestampMs};
 use mainstem_replication::machine::{
     Segment, Timers,
     liveness::{Liveness, Registered, Transition},
-    placement::{Healthy, Load, Misplaced, misplaced},
+    placement::{Healthy, Load, is_stranded},
     sealing::{SealDecision, Sealing, SealingEffect, View},
 };
 
@@ -98,10 +98,7 @@ impl World {
             )
         });
         let open = Segment::open(&image, partition);
-        let misplaced = open
-            .as_ref()
-            .and_then(|it| misplaced(it, &healthy, replicas));
-        if let (Some(open), Some(Misplaced::TooFewLive)) = (open, misplaced) {
+        if let Some(open) = open.filter(|it| is_stranded(it, &healthy)) {
             self.begin_seal(open.id);
         }
         for transition in transitions {

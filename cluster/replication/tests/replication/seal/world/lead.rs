@@ -226,6 +226,7 @@ impl World {
         let ask = Ask {
             replicas: usize::try_from(self.options.replicas).expect("few"),
             min_insync,
+            assigned: &[],
             prefer: &Default::default(),
             leader: Some(me.broker),
             spread: 0,

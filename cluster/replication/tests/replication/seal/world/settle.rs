@@ -110,6 +110,7 @@ impl World {
             segment: record.id,
             member: me,
             digest,
+            observed: None,
         }];
         if complete.is_none() {
             self.propose(Command::AddComplete { copies });

@@ -1,4 +1,7 @@
-//! `mainstem cluster`: asks a running node what it knows of the cluster.
+//! `mainstem cluster`: the state of a cluster, draining and removing nodes, and recovery.
+
+mod drain;
+mod recover;
 
 use std::{fmt::Write as _, process::ExitCode, time::Duration};
 
@@ -23,6 +26,22 @@ pub(crate) enum ClusterAction {
     /// `matched` is the last metadata log entry replicated to the node; only the metadata leader
     /// knows it for other nodes. Exit codes: 0 success, 1 the query failed, 2 usage error.
     Nodes,
+    /// Move all segments and MQTT clients off a broker, and wait for that.
+    ///
+    /// Prints progress to standard error. The drain goes on if the command is interrupted; run it
+    /// again to wait again. Exit codes: 0 success, 1 rejected or failed, 2 usage error.
+    Drain(drain::DrainArguments),
+    /// Take a node out of the cluster for good.
+    ///
+    /// A running broker is drained first, and then stops by itself. An offline one is removed at
+    /// once, if other brokers have all its records. Exit codes: 0 success, 1 rejected or failed, 2
+    /// usage error.
+    Remove(drain::RemoveArguments),
+    /// Recover a cluster that has lost the majority of its voters for good.
+    ///
+    /// Run it on a stopped survivor. It prints what may be lost, and changes nothing without --yes.
+    /// Exit codes: 0 recovered, 1 rejected or failed, 2 usage error, 3 only the plan was shown.
+    Recover(recover::RecoverArguments),
 }
 
 impl Action for ClusterAction {
@@ -30,6 +49,9 @@ impl Action for ClusterAction {
         let path = match self {
             Self::Status => "/cluster/status",
             Self::Nodes => "/cluster/nodes",
+            Self::Drain(arguments) => return arguments.run(options),
+            Self::Remove(arguments) => return arguments.run(options),
+            Self::Recover(arguments) => return arguments.run(options),
         };
         let answer: Value = Client::new(options)?.waiting(RESPONSE_WAIT_MAX).get(path)?;
         output::show(options, &answer, |answer| {

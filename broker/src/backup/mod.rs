@@ -1,0 +1,139 @@
+//! Backups of what tiered storage does not hold, and their restore into an empty cluster.
+//!
+//! A backup is the newest record of each key of the internal topics ([`records`]), and then a
+//! [`Catalog`] of the metadata. The catalog comes last, so that no offset in those records lies beyond the
+//! end that it names. A restore keeps topic ids and continues each partition at that end, so group offsets,
+//! MQTT cursors and the order of retained messages keep their meaning.
+
+mod records;
+mod restore;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use mainstem_metadata::{Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState};
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, TopicId};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+pub use self::{
+    records::{Chunk, Newest, Page, Store},
+    restore::{Begin, Restored},
+};
+use crate::{Broker, Caller, ErrorCode, TopicError};
+
+/// How many leaders are asked for their log ends at once.
+const ENDS_AT_ONCE: usize = 32;
+
+/// The metadata in a backup.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Catalog {
+    /// The id of the backup.
+    pub id: Uuid,
+    /// The cluster that it was taken of.
+    pub cluster_id: String,
+    /// When, in milliseconds since the Unix epoch.
+    pub time_ms: i64,
+    /// All topics but the internal ones.
+    pub topics: Vec<CatalogTopic>,
+    /// How many partitions the topic of each store has.
+    stores: BTreeMap<Store, i32>,
+    next_producer_id: i64,
+    broker_configs: BTreeMap<String, String>,
+    group_configs: BTreeMap<String, BTreeMap<String, String>>,
+    levels: BTreeMap<String, Route>,
+    mqtt_routes: Vec<MqttRoute>,
+    security: SecurityState,
+}
+
+/// One topic of a [`Catalog`].
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CatalogTopic {
+    id: TopicId,
+    name: String,
+    origin: TopicOrigin,
+    replication_factor: i16,
+    configs: BTreeMap<String, String>,
+    is_tiered: bool,
+    /// The log end and the leader epoch of each partition.
+    ends: Vec<(Offset, LeaderEpoch)>,
+}
+
+fn invalid(message: impl Into<String>) -> TopicError {
+    TopicError::new(ErrorCode::InvalidRequest, message)
+}
+
+// === impl Broker ===
+
+impl Broker {
+    /// A backup holds every credential and retained message, and a restore creates any user.
+    fn check_super_user(&self, caller: &Caller) -> Result<(), TopicError> {
+        let authorizer = self.security().map(|it| it.authorizer());
+        if authorizer.is_none_or(|it| it.is_super_user(&caller.principal)) {
+            return Ok(());
+        }
+        let message = "only a super user may back up or restore a cluster";
+        Err(TopicError::new(
+            ErrorCode::ClusterAuthorizationFailed,
+            message,
+        ))
+    }
+
+    /// The metadata for a backup.
+    ///
+    /// # Errors
+    /// The caller is no super user, or the metadata or a partition has no leader.
+    pub async fn backup_catalog(&self, caller: &Caller) -> Result<Catalog, TopicError> {
+        self.check_super_user(caller)?;
+        let image = self.newest_image().await?;
+        let partitions = image.partitions().filter(|(_, topic, _)| !topic.internal);
+        let ends = partitions.map(|(id, ..)| log_end(self.core.clone(), id).boxed());
+        let ends = stream::iter(ends.collect::<Vec<_>>()).buffered(ENDS_AT_ONCE);
+        let mut ends = ends.try_collect::<Vec<_>>().await?.into_iter();
+        let topics = image
+            .topics
+            .values()
+            .filter_map(|id| image.topic_by_id(*id));
+        let topics = topics.filter(|it| !it.internal).map(|topic| CatalogTopic {
+            id: topic.id,
+            name: topic.name.clone(),
+            origin: topic.origin,
+            replication_factor: topic.replication_factor,
+            configs: topic.configs.clone().into_iter().collect(),
+            is_tiered: topic.is_tiered(),
+            ends: (topic.partitions.iter().zip(ends.by_ref()))
+                .map(|(record, end)| (end, record.epoch()))
+                .collect(),
+        });
+        let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
+        let groups = image.group_configs.clone().into_iter();
+        let routes = image.mqtt_routes.all().iter().filter(|it| it.is_active());
+        Ok(Catalog {
+            id: Uuid::from_bytes(self.core.env.random_uuid()),
+            cluster_id: image.cluster_id.clone(),
+            time_ms: self.core.env.wall_ms(),
+            topics: topics.collect(),
+            stores: stores.into(),
+            next_producer_id: image.next_producer_id,
+            broker_configs: image.broker_configs.clone().into_iter().collect(),
+            group_configs: (groups.map(|(group, it)| (group, it.into_iter().collect()))).collect(),
+            levels: image.routes.clone().into_iter().collect(),
+            mqtt_routes: routes.map(|route| (**route).clone()).collect(),
+            security: image.security.clone(),
+        })
+    }
+}
+
+async fn log_end(core: Arc<crate::Core>, id: PartitionId) -> Result<Offset, TopicError> {
+    let ends = core.leader_ends(id).await;
+    ends.map(|ends| ends.log_end)
+        .map_err(|code| unavailable(&core, id, &code))
+}
+
+fn unavailable(core: &crate::Core, id: PartitionId, why: &dyn std::fmt::Display) -> TopicError {
+    let partition = core.partition_name(id);
+    let message = format!("partition {partition} is unavailable; try again later: {why}");
+    TopicError::new(ErrorCode::LeaderNotAvailable, message)
+}

@@ -1,0 +1,247 @@
+//! The records of internal topics in a backup: reading them page by page, and keeping the newest.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use mainstem_record::{ControlType, Offset, PartitionIndex};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{invalid, unavailable};
+use crate::{
+    Broker, Caller, Core, TopicError,
+    coordinator::{BatchKind, InternalTopic, ReplayRecord},
+    groups::OFFSETS_TOPIC,
+    mqtt::backup as mqtt,
+    security::USERS_TOPIC,
+};
+
+/// The size at which a chunk is full.
+const CHUNK_BYTES: usize = 256 << 10;
+/// How long one page may take to read.
+const PAGE_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// An internal topic that a backup covers, in the order of their restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Store {
+    /// Users, whom sessions and retained messages refer to.
+    Users,
+    /// Committed offsets of groups.
+    Offsets,
+    /// MQTT sessions and share groups.
+    Sessions,
+    /// Retained messages.
+    Retained,
+}
+
+/// Bytes, which JSON holds in base64.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Blob(pub(super) Vec<u8>);
+
+/// Consecutive records of one partition.
+#[derive(Serialize, Deserialize)]
+pub struct Page {
+    /// How many partitions the topic has; 0 if it does not exist.
+    pub partitions: i32,
+    /// Where the next page begins; `None` at the end of the log.
+    pub next: Option<i64>,
+    entries: Vec<Entry>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Entry {
+    /// A key, its value unless it is a tombstone, and the producer of its transaction.
+    Record(Blob, Option<Blob>, Option<i64>),
+    /// The end of a producer's transaction, and whether it committed.
+    Marker(i64, bool),
+}
+
+/// The newest value of each key of one partition.
+#[derive(Default)]
+pub struct Newest {
+    values: BTreeMap<Blob, Blob>,
+    pending: BTreeMap<i64, BTreeMap<Blob, Option<Blob>>>,
+}
+
+/// Records of one partition that are restored together.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Chunk {
+    /// Which topic.
+    pub store: Store,
+    pub(super) partition: i32,
+    pub(super) records: Vec<(Blob, Blob)>,
+}
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Blob {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let decoded = STANDARD.decode(String::deserialize(deserializer)?);
+        decoded.map(Self).map_err(serde::de::Error::custom)
+    }
+}
+
+// === impl Store ===
+
+impl Store {
+    /// All of them, in the order of their restore.
+    pub const ALL: [Self; 4] = [Self::Users, Self::Offsets, Self::Sessions, Self::Retained];
+
+    pub(super) fn topic_name(self) -> &'static str {
+        match self {
+            Self::Users => USERS_TOPIC,
+            Self::Offsets => OFFSETS_TOPIC,
+            Self::Sessions => mqtt::SESSIONS_TOPIC,
+            Self::Retained => mqtt::RETAINED_TOPIC,
+        }
+    }
+
+    pub(super) fn partition_count(self, core: &Arc<Core>) -> i32 {
+        InternalTopic::find(core, self.topic_name()).map_or(0, |topic| topic.partition_count())
+    }
+
+    /// Whether a key means anything in another cluster. Group members, session owners and the progress
+    /// of background work do not.
+    fn is_kept(self, key: &[u8]) -> bool {
+        match self {
+            Self::Users | Self::Retained => key.first() == Some(&0),
+            Self::Offsets => matches!(key, [0, 0 | 1, ..]),
+            Self::Sessions => mqtt::is_portable(key),
+        }
+    }
+}
+
+// === impl Newest ===
+
+impl Newest {
+    /// Takes the next page of the partition.
+    pub fn add(&mut self, page: Page) {
+        for entry in page.entries {
+            match entry {
+                Entry::Record(key, value, None) => {
+                    // It outranks what an open transaction has written before it.
+                    for pending in self.pending.values_mut() {
+                        pending.remove(&key);
+                    }
+                    self.set(key, value);
+                }
+                Entry::Record(key, value, Some(producer)) => {
+                    self.pending.entry(producer).or_default().insert(key, value);
+                }
+                Entry::Marker(producer, is_commit) => {
+                    let pending = self.pending.remove(&producer).filter(|_| is_commit);
+                    for (key, value) in pending.into_iter().flatten() {
+                        self.set(key, value);
+                    }
+                }
+            }
+        }
+    }
+
+    fn set(&mut self, key: Blob, value: Option<Blob>) {
+        match value {
+            Some(value) => self.values.insert(key, value),
+            None => self.values.remove(&key),
+        };
+    }
+
+    /// What a backup holds of the partition.
+    pub fn into_chunks(mut self, store: Store, partition: i32) -> Vec<Chunk> {
+        let mut records: Vec<(Blob, Blob)> = Vec::new();
+        if store == Store::Sessions {
+            let all = self.values.iter();
+            let kept = mqtt::persistent(all.map(|(key, value)| (&key.0[..], &value.0[..])));
+            let kept = kept.into_iter().map(Blob);
+            records.extend(kept.filter_map(|key| self.values.remove_entry(&key)));
+        } else {
+            records.extend(self.values);
+        }
+        let (mut chunks, mut bytes) = (Vec::<Chunk>::new(), 0);
+        for (key, value) in records {
+            bytes += key.0.len() + value.0.len();
+            match chunks.last_mut().filter(|_| bytes < CHUNK_BYTES) {
+                Some(chunk) => chunk.records.push((key, value)),
+                None => {
+                    bytes = key.0.len() + value.0.len();
+                    let records = vec![(key, value)];
+                    chunks.push(Chunk {
+                        store,
+                        partition,
+                        records,
+                    });
+                }
+            }
+        }
+        chunks
+    }
+}
+
+// === impl Chunk ===
+
+impl Chunk {
+    /// How many users, offsets, sessions or retained messages it holds.
+    pub fn count(&self) -> usize {
+        let is_counted = |key: &Blob| self.store != Store::Sessions || mqtt::is_session(&key.0);
+        self.records
+            .iter()
+            .filter(|(key, _)| is_counted(key))
+            .count()
+    }
+}
+
+// === impl Broker ===
+
+impl Broker {
+    /// The records of a partition from an offset on. Reading goes on to the log end as it is by then, so
+    /// that a compaction meanwhile hides no key.
+    ///
+    /// # Errors
+    /// The caller is no super user, or the partition is unavailable.
+    pub async fn backup_page(
+        &self,
+        caller: &Caller,
+        (store, partition): (Store, i32),
+        from: i64,
+    ) -> Result<Page, TopicError> {
+        self.check_super_user(caller)?;
+        let mut page = Page {
+            partitions: store.partition_count(&self.core),
+            next: None,
+            entries: Vec::new(),
+        };
+        let Some(topic) = InternalTopic::find(&self.core, store.topic_name()) else {
+            return Ok(page);
+        };
+        if !(0..page.partitions).contains(&partition) || from < 0 {
+            return Err(invalid("no such partition or offset"));
+        }
+        let mut each = |record: ReplayRecord<'_>| {
+            let producer = match record.batch {
+                BatchKind::Plain => None,
+                BatchKind::Transactional(producer) => Some(producer.0),
+                BatchKind::Marker(producer, end) => {
+                    let marker = Entry::Marker(producer.0, end == ControlType::Commit);
+                    return page.entries.push(marker);
+                }
+            };
+            if store.is_kept(record.key) {
+                let value = record.value.map(|value| Blob(value.to_vec()));
+                let key = Blob(record.key.to_vec());
+                page.entries.push(Entry::Record(key, value, producer));
+            }
+        };
+        let index = PartitionIndex(partition);
+        let failed =
+            |why: &dyn std::fmt::Display| unavailable(&self.core, topic.partition_id(index), why);
+        let read = topic.read_page((index, Offset(from)), &mut each);
+        let read = self.core.env.timeout(PAGE_WAIT_MAX, read).await;
+        let next = read.map_err(|late| failed(&late))?;
+        page.next = next.map_err(|error| failed(&error))?.map(|next| next.0);
+        Ok(page)
+    }
+}

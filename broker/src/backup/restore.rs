@@ -1,0 +1,373 @@
+//! The restore of a backup: its catalog, then its records chunk by chunk, then its end.
+//!
+//! The metadata names the one run that may write. Until that has finished, no topic is created, no MQTT
+//! client connects and no group is coordinated. Every step can be repeated.
+
+use bytes::Bytes;
+use mainstem_metadata::{
+    Command, FeatureLevel, Image, RestoreState, RestoredTopic, RouteTarget,
+    mqtt_routes::RouteChange, security::QuotaChange,
+};
+use mainstem_record::{LeaderEpoch, PartitionIndex};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Catalog, CatalogTopic, Chunk, Newest, Store, invalid, unavailable};
+use crate::{
+    Broker, Caller, TopicError,
+    coordinator::{InternalTopic, KeyValue},
+    mqtt::backup as mqtt,
+    topics::{EPOCH_GAP, History},
+};
+
+/// ACLs, quotas or bans of one metadata command.
+const ITEMS_PER_COMMAND: usize = 1_000;
+/// How far producer ids jump, beyond those that were given out after the backup.
+const PRODUCER_ID_GAP: i64 = 1 << 32;
+
+/// The first step of a restore.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Begin {
+    /// The backup's metadata.
+    pub catalog: Catalog,
+    /// Whether it takes over an unfinished restore of the same backup.
+    pub resume: bool,
+    /// Whether tiered topics that are not restored from their store are created without tiering.
+    pub without_tier: bool,
+}
+
+/// What the first step has done.
+#[derive(Serialize, Deserialize)]
+pub struct Restored {
+    /// What the further steps must name.
+    pub run: Uuid,
+    /// What differs from the backup.
+    pub warnings: Vec<String>,
+}
+
+fn not_empty(what: &str) -> TopicError {
+    invalid(format!(
+        "this cluster is in use: {what}; restore into a new, empty cluster"
+    ))
+}
+
+// === impl Broker ===
+
+impl Broker {
+    /// Checks that this cluster is empty, and restores the metadata.
+    ///
+    /// # Errors
+    /// The message says what to do instead.
+    pub async fn begin_restore(
+        &self,
+        caller: &Caller,
+        begin: &Begin,
+    ) -> Result<Restored, TopicError> {
+        self.check_super_user(caller)?;
+        let (image, catalog) = (self.newest_image().await?, &begin.catalog);
+        match image.restore {
+            None => self.check_empty(caller, &image, catalog).await?,
+            Some(state) if state.is_finished => return Err(not_empty("it has been restored")),
+            Some(state) if begin.resume && state.backup == catalog.id => {}
+            Some(_) => {
+                return Err(invalid(
+                    "another restore is in progress; wait for it, or if it has stopped, repeat it \
+                     with the same file and --resume",
+                ));
+            }
+        }
+        self.check_fits(&image, begin)?;
+        let (expected, run) = (image.restore, Uuid::from_bytes(self.core.env.random_uuid()));
+        let state = RestoreState {
+            backup: catalog.id,
+            run,
+            is_finished: false,
+        };
+        let metadata = &self.core.metadata;
+        metadata
+            .propose(Command::SetRestore { expected, state })
+            .await?;
+        let mut warnings = Vec::new();
+        for topic in catalog
+            .topics
+            .iter()
+            .filter(|it| image.topic(&it.name).is_none())
+        {
+            let restored = self.restore_backed_up(topic, begin, &mut warnings).await;
+            restored
+                .map_err(|error| invalid(format!("topic {}: {}", topic.name, error.message)))?;
+        }
+        for command in commands(catalog, self.core.env.wall_ms()) {
+            metadata.propose(command).await?;
+        }
+        for route in &catalog.mqtt_routes {
+            let table = self.core.image().mqtt_routes.clone();
+            if table
+                .active()
+                .all(|it| it.pattern.plain() != route.pattern.plain())
+            {
+                let change = RouteChange::Restore {
+                    expected: table.version(),
+                    route: Box::new(route.clone()),
+                    existing: None,
+                };
+                metadata
+                    .propose(Command::AlterMqttRoutes { change })
+                    .await?;
+            }
+        }
+        Ok(Restored { run, warnings })
+    }
+
+    async fn check_empty(
+        &self,
+        caller: &Caller,
+        image: &Image,
+        catalog: &Catalog,
+    ) -> Result<(), TopicError> {
+        if image.cluster_id == catalog.cluster_id {
+            return Err(not_empty("the backup was taken of it"));
+        }
+        // `mainstem tier restore` comes first.
+        let mut topics = image.topics_by_id.values().filter(|it| !it.internal);
+        let is_known = |id| catalog.topics.iter().any(|it| it.id == id);
+        if let Some(topic) = topics.find(|it| !it.may_have_objects() && !is_known(it.id)) {
+            return Err(not_empty(&format!("it has the topic {}", topic.name)));
+        }
+        for store in [Store::Offsets, Store::Sessions] {
+            for partition in 0..store.partition_count(&self.core) {
+                let (mut newest, mut next) = (Newest::default(), Some(0));
+                while let Some(from) = next {
+                    let page = self.backup_page(caller, (store, partition), from).await?;
+                    next = page.next;
+                    newest.add(page);
+                }
+                if newest
+                    .into_chunks(store, partition)
+                    .iter()
+                    .any(|it| it.count() > 0)
+                {
+                    return Err(not_empty("it has group offsets or MQTT sessions"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_fits(&self, image: &Image, begin: &Begin) -> Result<(), TopicError> {
+        let catalog = &begin.catalog;
+        if image.feature_level < FeatureLevel::V2 {
+            return Err(invalid("upgrade all nodes of this cluster first"));
+        }
+        if catalog.security.was_enabled && self.security().is_none() {
+            return Err(invalid(
+                "the backup has users and ACLs; start this cluster with mainstem.security.enable",
+            ));
+        }
+        for (store, key) in [
+            (Store::Offsets, "offsets.topic.num.partitions"),
+            (Store::Sessions, "mqtt.sessions.partitions"),
+            (Store::Retained, "mqtt.retained.partitions"),
+        ] {
+            let count = catalog.stores.get(&store).copied().unwrap_or(0);
+            if count != store.partition_count(&self.core) {
+                return Err(invalid(format!("create this cluster with {key}={count}")));
+            }
+        }
+        for topic in &catalog.topics {
+            let (name, present) = (&topic.name, image.topics.get(&topic.name));
+            if present.is_some_and(|id| *id != topic.id) {
+                return Err(not_empty(&format!("it has another topic {name}")));
+            }
+            // An empty topic with its id would have its objects deleted as orphans.
+            if topic.is_tiered && present.is_none() && !begin.without_tier {
+                return Err(invalid(format!(
+                    "topic {name} is tiered; run `mainstem tier restore` first, or give its \
+                     history up with --without-tier"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn restore_backed_up(
+        &self,
+        topic: &CatalogTopic,
+        begin: &Begin,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), TopicError> {
+        let brokers = self
+            .core
+            .image()
+            .brokers
+            .values()
+            .filter(|it| it.stays())
+            .count();
+        let brokers = i16::try_from(brokers).unwrap_or(i16::MAX);
+        let (name, mut configs) = (topic.name.clone(), topic.configs.clone());
+        if brokers < topic.replication_factor {
+            warnings.push(format!(
+                "topic {name}: lowered the replication factor to {brokers}"
+            ));
+        }
+        if topic.is_tiered {
+            configs.remove("remote.storage.enable");
+            warnings.push(format!("topic {name}: created without tiering"));
+        }
+        let histories = topic.ends.iter().map(|&(base, epoch)| History {
+            base,
+            epoch: LeaderEpoch(epoch.0.saturating_add(EPOCH_GAP)),
+            log_start: base,
+            tier: None,
+        });
+        let restored = RestoredTopic {
+            id: topic.id,
+            name,
+            origin: topic.origin,
+            replication_factor: topic.replication_factor.min(brokers),
+            configs,
+            partitions: Vec::new(),
+            overflow_levels: Vec::new(),
+            first_producer_id: begin
+                .catalog
+                .next_producer_id
+                .saturating_add(PRODUCER_ID_GAP),
+        };
+        let created = self.core.restore_topic(restored, histories.collect()).await;
+        created.map(drop)
+    }
+
+    async fn check_run(&self, caller: &Caller, run: Uuid) -> Result<RestoreState, TopicError> {
+        self.check_super_user(caller)?;
+        let state = self.newest_image().await?.restore;
+        let state = state.filter(|it| it.run == run && !it.is_finished);
+        state.ok_or_else(|| invalid("another operator has taken this restore over"))
+    }
+
+    /// Restores the next records.
+    ///
+    /// # Errors
+    /// The run is not the current one, a record is invalid, or its partition is unavailable.
+    pub async fn restore_chunk(
+        &self,
+        caller: &Caller,
+        run: Uuid,
+        chunk: Chunk,
+    ) -> Result<(), TopicError> {
+        self.check_run(caller, run).await?;
+        let (users, now) = (
+            self.security().map(|it| it.users()),
+            self.core.env.wall_ms(),
+        );
+        let records = chunk
+            .records
+            .into_iter()
+            .map(|(key, value)| (key.0, value.0));
+        if let (Store::Users, Some(users)) = (chunk.store, users) {
+            return users.restore(records.collect()).await;
+        }
+        let records = records.map(|(key, value)| {
+            let value = match chunk.store {
+                Store::Users => None,
+                Store::Offsets => with_commit_time(value, now),
+                Store::Sessions => mqtt::restored_session(&key, value, users, now),
+                Store::Retained => mqtt::restored_retained(&value, users),
+            };
+            let (key, value) = (key.into(), Some(value?));
+            Some(KeyValue { key, value })
+        });
+        let records: Option<Vec<KeyValue>> = records.collect();
+        let records = records.filter(|records| !records.is_empty());
+        let topic = InternalTopic::find(&self.core, chunk.store.topic_name());
+        let (topic, records) = topic
+            .zip(records)
+            .ok_or_else(|| invalid("invalid records"))?;
+        let index = PartitionIndex(chunk.partition);
+        let failed =
+            |why: &dyn std::fmt::Display| unavailable(&self.core, topic.partition_id(index), why);
+        let ticket = topic.append_anywhere(index, records).await;
+        let stored = ticket.map_err(|code| failed(&code))?.await;
+        stored.map(drop).map_err(|error| failed(&error))
+    }
+
+    /// Ends a restore, after which the cluster serves clients.
+    ///
+    /// # Errors
+    /// The run is not the current one.
+    pub async fn finish_restore(&self, caller: &Caller, run: Uuid) -> Result<(), TopicError> {
+        let before = self.check_run(caller, run).await?;
+        let command = Command::SetRestore {
+            expected: Some(before),
+            state: RestoreState {
+                is_finished: true,
+                ..before
+            },
+        };
+        self.core.metadata.propose(command).await?;
+        Ok(())
+    }
+}
+
+/// A committed offset that expires from `now_ms` on. Its value ends with the time of the commit.
+fn with_commit_time(mut value: Vec<u8>, now_ms: i64) -> Option<Bytes> {
+    if value.starts_with(&[0, 3]) {
+        *value.last_chunk_mut()? = now_ms.to_be_bytes();
+    }
+    Some(value.into())
+}
+
+/// The configs, first levels, ACLs, quotas and bans.
+fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
+    let mut commands = vec![Command::AlterBrokerConfigs {
+        set: catalog.broker_configs.clone(),
+        delete: Vec::new(),
+    }];
+    let groups = catalog.group_configs.clone().into_iter();
+    commands.extend(groups.map(|(group, set)| Command::AlterGroupConfigs {
+        group,
+        set,
+        delete: Vec::new(),
+    }));
+    for (level, route) in &catalog.levels {
+        let (level, target) = (level.clone(), route.target);
+        let is_known = |id| catalog.topics.iter().any(|it| it.id == id);
+        if !matches!(target, RouteTarget::OwnTopic(id) if !is_known(id)) {
+            commands.push(Command::DecideRoute { level, target });
+        }
+    }
+    let security = &catalog.security;
+    let acls: Vec<_> = security.acls.iter().cloned().collect();
+    commands.extend(
+        acls.chunks(ITEMS_PER_COMMAND)
+            .map(|add| Command::AlterAcls {
+                add: add.to_vec(),
+                remove: Vec::new(),
+            }),
+    );
+    let quotas = security.quotas.iter().flat_map(|(entity, quotas)| {
+        quotas.iter().map(|(key, value)| QuotaChange {
+            entity: entity.clone(),
+            key: *key,
+            value: Some(*value),
+        })
+    });
+    let quotas: Vec<_> = quotas.collect();
+    commands.extend(
+        quotas
+            .chunks(ITEMS_PER_COMMAND)
+            .map(|changes| Command::AlterQuotas {
+                changes: changes.to_vec(),
+            }),
+    );
+    let bans: Vec<_> = security.bans.clone().into_iter().collect();
+    commands.extend(
+        bans.chunks(ITEMS_PER_COMMAND)
+            .map(|add| Command::AlterBans {
+                add: add.to_vec(),
+                remove: Vec::new(),
+                now_ms,
+            }),
+    );
+    commands
+}

@@ -1,0 +1,85 @@
+//! Fetching from followers (KIP-392): which replica serves a consumer that names its rack.
+//!
+//! The leader and the follower decide by the same rule, so a consumer is not sent back and forth for
+//! longer than their images differ.
+
+use std::sync::Arc;
+
+use mainstem_log::Partition;
+use mainstem_metadata::{Image, PartitionRecord, SegmentState};
+use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionId, PartitionIndex};
+
+use crate::{
+    TopicRef,
+    core::{Core, check_epoch},
+};
+
+/// The in-sync replicas in a rack that have the records at `from`.
+fn nearby<'a>(
+    image: &'a Image,
+    record: &'a PartitionRecord,
+    (rack, from): (&'a str, Offset),
+) -> impl Iterator<Item = BrokerId> + use<'a> {
+    let open = record.active();
+    let open = open.filter(|open| open.state == SegmentState::Active && from >= record.log_start);
+    let found = record.segments.binary_search_by(|it| it.base.cmp(&from));
+    let place = found.map_or_else(|next| next.checked_sub(1), Some);
+    let segment = place.and_then(|place| record.segments.get(place));
+    let in_sync = open.into_iter().flat_map(|open| image.current(&open.isr));
+    let able = in_sync.filter(move |member| {
+        // Every broker reads the object store by itself.
+        let has_records = segment.is_none_or(|segment| {
+            segment.state.is_open()
+                || record.is_tiered(segment)
+                || segment.complete.iter().any(|it| it.member() == *member)
+        });
+        let broker = image.brokers.get(&member.broker);
+        image.rack(member.broker) == Some(rack)
+            && broker.is_some_and(|it| it.is_available())
+            && has_records
+    });
+    able.map(|member| member.broker)
+}
+
+// === impl Core ===
+
+impl Core {
+    /// The follower that a consumer in `rack` should read a partition from, rather than from this
+    /// node, its leader.
+    pub(crate) fn preferred_replica(
+        &self,
+        (id, record): (PartitionId, &PartitionRecord),
+        (rack, from): (&str, Offset),
+    ) -> Option<BrokerId> {
+        let cluster = &self.config.cluster;
+        if cluster.rack.as_deref() == Some(rack) || !cluster.fetches_from_followers() {
+            return None;
+        }
+        let image = self.image();
+        let nearby: Vec<BrokerId> = nearby(&image, record, (rack, from)).collect();
+        let place = usize::try_from(id.index.0).ok()?;
+        nearby.get(place.checked_rem(nearby.len())?).copied()
+    }
+
+    /// This node's replica of a partition that it follows, if a consumer in `rack` may read it.
+    pub(crate) fn follower_partition(
+        &self,
+        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        epoch: LeaderEpoch,
+        (rack, from): (&str, Offset),
+    ) -> Option<(Partition, Arc<PartitionRecord>)> {
+        let image = self.image();
+        let topic = self.find_topic(&image, topic).ok()?.id;
+        let id = PartitionId { topic, index };
+        let record = image.partition(id)?;
+        check_epoch(record, record.active()?.leader_member(), epoch).ok()?;
+        let partition = self.replication.held(id)?;
+        // Only the leader may say that an offset is out of range, which makes a consumer reset.
+        let ends = partition.ends();
+        let serves = self.config.cluster.fetches_from_followers()
+            && nearby(&image, record, (rack, from)).any(|it| it == self.node_id())
+            && (ends.log_start..=ends.log_end).contains(&from)
+            && !partition.has_failed();
+        serves.then(|| (partition, record.clone()))
+    }
+}

@@ -1,0 +1,134 @@
+//! Commands that take a node out of the cluster: an operator's drain, and its removal.
+
+use mainstem_record::{BrokerId, Member};
+
+use super::brokers::{declare_lost, set_broker};
+use crate::{
+    command::{Applied, ApplyError},
+    image::{Broker, Image, PartitionRecord, SegmentRecord},
+};
+
+/// [`Command::SetDecommissioning`](crate::Command::SetDecommissioning).
+pub(super) fn set(image: &mut Image, id: BrokerId, on: bool) -> Result<Applied, ApplyError> {
+    let broker = find(image, id)?;
+    if broker.lost {
+        return Err(ApplyError::DeclaredLost { broker: id });
+    }
+    if !broker.roles.broker {
+        return Err(ApplyError::NotBroker { node: id });
+    }
+    if on && !broker.decommissioning {
+        check_nothing_in_progress(image, id)?;
+        check_min_insync(image, id)?;
+    }
+    set_broker(image, id, |broker| broker.decommissioning = on);
+    Ok(Applied::BrokerChanged)
+}
+
+fn find(image: &Image, id: BrokerId) -> Result<&Broker, ApplyError> {
+    let broker = image.brokers.get(&id);
+    broker.ok_or(ApplyError::UnknownBroker { broker: id })
+}
+
+fn check_nothing_in_progress(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
+    let mut others = image.brokers.values().filter(|it| it.decommissioning);
+    if let Some(other) = others.find(|it| !it.lost && !image.holdings(it.id).is_empty()) {
+        return Err(ApplyError::DrainInProgress { broker: other.id });
+    }
+    check_not_target(image, id)
+}
+
+/// A reassignment would wait for the broker for ever.
+fn check_not_target(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
+    let is_target = |record: &PartitionRecord| {
+        record.reassigned_from().is_some() && record.assigned().contains(&id)
+    };
+    match image.partitions().find(|(.., record)| is_target(record)) {
+        Some((partition, ..)) => Err(ApplyError::ReassignmentInProgress {
+            partition: image.partition_name(partition).to_string(),
+            broker: id,
+        }),
+        None => Ok(()),
+    }
+}
+
+fn check_min_insync(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
+    let others = image.brokers.values().filter(|it| it.id != id);
+    let have = others.filter(|it| it.is_available()).count();
+    if have == 0 {
+        return Err(ApplyError::LastBroker { broker: id });
+    }
+    let topics = image.topics.values();
+    let needs = topics.filter_map(|id| image.topic_by_id(*id)).map(|topic| {
+        let need = usize::try_from(topic.min_insync(&image.broker_configs));
+        (need.unwrap_or(1), !topic.internal, &topic.name)
+    });
+    match needs.max().filter(|(need, ..)| *need > have) {
+        Some((need, _, topic)) => Err(ApplyError::BreaksMinInsync {
+            topic: topic.clone(),
+            have,
+            need,
+        }),
+        None => Ok(()),
+    }
+}
+
+/// [`Command::RemoveBroker`](crate::Command::RemoveBroker).
+pub(super) fn remove(
+    image: &mut Image,
+    member: Member,
+    force: bool,
+) -> Result<Applied, ApplyError> {
+    let id = member.broker;
+    let broker = find(image, id)?;
+    if broker.removed {
+        return Ok(Applied::BrokerChanged);
+    }
+    if broker.incarnation != member.incarnation {
+        let current = Some(broker.incarnation);
+        return Err(ApplyError::StaleIncarnation { current });
+    }
+    if broker.roles.gateway {
+        return Err(ApplyError::RoleConflict { node: id });
+    }
+    if !broker.fenced && broker.roles.broker {
+        if !broker.decommissioning || !image.holdings(id).is_empty() {
+            return Err(ApplyError::NotDrained { broker: id });
+        }
+    } else if !force && !broker.lost {
+        check_not_last_copy(image, id)?;
+        check_not_target(image, id)?;
+    }
+    set_broker(image, id, |broker| broker.fenced = true);
+    declare_lost(image, member, true)?;
+    set_broker(image, id, |broker| {
+        broker.removed = true;
+        broker.decommissioning = false;
+        broker.draining = false;
+        broker.attributes = Default::default();
+    });
+    image.per_broker_configs.remove(&id);
+    Ok(Applied::BrokerChanged)
+}
+
+fn check_not_last_copy(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
+    let is_last = |record: &PartitionRecord, segment: &SegmentRecord| {
+        let complete = segment.complete.iter().map(|copy| copy.member());
+        let eligible = segment.isr.iter().chain(&segment.elr).copied();
+        let mut holders = complete.chain(eligible);
+        segment.replicas.contains(&id)
+            && !record.is_tiered(segment)
+            && !holders.any(|it| it.broker != id && image.is_current(it))
+    };
+    let mut partitions = image
+        .partitions()
+        .filter(|(.., record)| record.segments.iter().any(|it| is_last(record, it)));
+    match partitions.next() {
+        Some((partition, ..)) => Err(ApplyError::LastCopy {
+            broker: id,
+            partition: image.partition_name(partition).to_string(),
+            partitions: 1 + partitions.count(),
+        }),
+        None => Ok(()),
+    }
+}

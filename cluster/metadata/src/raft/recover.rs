@@ -1,0 +1,95 @@
+//! Rewriting the store of a stopped node, so that it is the only voter after a lost majority.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::{CommittedLeaderId, EntryPayload, Membership};
+
+use super::{
+    Entry, LogId, NodeId, QuorumNode, Vote, from_bytes, log_store::get, state_machine::State,
+    to_bytes,
+};
+use crate::{
+    command::{Command, Envelope},
+    error::StoreError,
+    image::Image,
+    store::{Durability, Key, Store},
+};
+
+/// Bytes of entries read at a time.
+const READ_BYTES: usize = 4 * 1024 * 1024;
+/// How far the term jumps. A node that was given up and returns has a lower one, and deposes nobody.
+const TERM_JUMP: u64 = 1 << 20;
+
+/// A store with its whole log applied, committed or not: any entry may have been committed by the
+/// nodes that are gone.
+pub(crate) struct Replayed {
+    state: State,
+    term: u64,
+}
+
+// === impl Replayed ===
+
+impl Replayed {
+    pub(crate) fn of(store: &dyn Store) -> Result<Self, StoreError> {
+        let mut state = State::load(store)?;
+        loop {
+            let next = state.applied.map_or(0, |id| id.index + 1);
+            let entries = store.read(next, u64::MAX, READ_BYTES)?;
+            if entries.is_empty() {
+                break;
+            }
+            for (_, bytes) in entries {
+                state.apply(from_bytes("log entry", &bytes)?);
+            }
+        }
+        let vote: Option<Vote> = get(store, Key::Vote, "vote")?;
+        let term = vote.map_or(0, |vote| vote.leader_id.term);
+        Ok(Self { state, term })
+    }
+
+    pub(crate) fn image(&self) -> &Image {
+        &self.state.image
+    }
+
+    /// The term and the index of the last entry.
+    pub(crate) fn last_entry(&self) -> (u64, u64) {
+        let last = self.state.applied;
+        last.map_or((0, 0), |id| (id.leader_id.term, id.index))
+    }
+
+    pub(crate) fn nodes(&self) -> BTreeMap<NodeId, QuorumNode> {
+        let nodes = self.state.membership.nodes();
+        nodes.map(|(id, node)| (*id, node.clone())).collect()
+    }
+
+    /// The sets of voters: two while they change.
+    pub(crate) fn voters(&self) -> &[BTreeSet<NodeId>] {
+        self.state.membership.membership().get_joint_config()
+    }
+
+    /// Appends, in one write, a membership of `kept` whose only voter is `node`, and `commands`. The
+    /// node commits them when it elects itself at its next start.
+    pub(crate) fn force(
+        &self,
+        store: &dyn Store,
+        (node, kept): (NodeId, &BTreeSet<NodeId>),
+        commands: Vec<Command>,
+    ) -> Result<(), StoreError> {
+        let term = self.term + TERM_JUMP;
+        let mut nodes = self.nodes();
+        nodes.retain(|id, _| kept.contains(id));
+        let membership = Membership::new(vec![BTreeSet::from([node])], nodes);
+        let commands = commands.into_iter().map(Envelope::new);
+        let payloads = [EntryPayload::Membership(membership)].into_iter();
+        let payloads = payloads.chain(commands.map(EntryPayload::Normal));
+        let mut entries = Vec::new();
+        for (index, payload) in (self.last_entry().1 + 1..).zip(payloads) {
+            let log_id = LogId::new(CommittedLeaderId::new(term, node), index);
+            entries.push((index, to_bytes("log entry", &Entry { log_id, payload })?));
+        }
+        // A log must not be ahead of its vote.
+        let vote = to_bytes("vote", &Vote::new(term, node))?;
+        store.put(Key::Vote, &vote, Durability::Synced)?;
+        store.append(&entries)
+    }
+}

@@ -1,0 +1,232 @@
+//! Recovery from a lost majority of voters: one stopped node becomes the only voter, and the nodes that
+//! are gone are removed. Replication then treats them as any broker that was declared lost (R38).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use mainstem_env::Env;
+use mainstem_record::{BrokerId, Member, Offset, PartitionId};
+
+use crate::{
+    Command, FeatureLevel, Identity, Image, MetadataError, PartitionRecord, STORE_DIR,
+    SegmentRecord, StoreError,
+    apply::PRODUCER_IDS_MAX,
+    raft::{NodeId, Replayed, broker, is_majority},
+    service::open_store,
+    store::{Store, on_store},
+};
+
+/// The metadata of a stopped node, opened for a recovery.
+pub struct Recovery {
+    env: Env,
+    path: PathBuf,
+    node: NodeId,
+    store: Arc<dyn Store>,
+    replayed: Arc<Replayed>,
+}
+
+/// What a recovery would do.
+#[derive(Clone, Debug)]
+pub struct RecoveryPlan {
+    /// The nodes that stay, this one among them.
+    pub survivors: BTreeSet<BrokerId>,
+    /// The brokers and controllers that are given up, with their addresses.
+    pub lost: BTreeMap<BrokerId, String>,
+    /// The partitions that may lose records, in the order of their names.
+    pub losses: Vec<Loss>,
+    /// How many brokers must run before every partition has a leader again.
+    pub brokers_needed: usize,
+    commands: Vec<Command>,
+}
+
+/// What one partition may lose.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// Which partition.
+    pub partition: PartitionId,
+    /// Ranges of sealed offsets, end excluded, of which no survivor has a complete copy.
+    pub sealed: Vec<(Offset, Offset)>,
+    /// The base offset of the open segment, if no survivor is sure to have all that it has committed.
+    pub open_from: Option<Offset>,
+}
+
+// === impl Recovery ===
+
+impl Recovery {
+    /// Opens the data directory of a node that is not running.
+    ///
+    /// # Errors
+    /// It is no data directory, or its metadata is damaged.
+    pub async fn open(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
+        let identity = Identity::read(env, dir).await?;
+        let path = dir.join(STORE_DIR);
+        let store = open_store(env, &path, false).await?;
+        Self::on(env, path, identity.node_id, store).await
+    }
+
+    pub(crate) async fn on(
+        env: &Env,
+        path: PathBuf,
+        node: NodeId,
+        store: Arc<dyn Store>,
+    ) -> Result<Self, MetadataError> {
+        let replayed = on_store(env, &store, Replayed::of).await;
+        let replayed = Arc::new(replayed.map_err(|damage| damaged(&path, damage))?);
+        let env = env.clone();
+        Ok(Self {
+            env,
+            path,
+            node,
+            store,
+            replayed,
+        })
+    }
+
+    /// The node that the directory belongs to.
+    pub fn node(&self) -> BrokerId {
+        broker(self.node)
+    }
+
+    /// The newest metadata that this node has.
+    pub fn image(&self) -> &Image {
+        self.replayed.image()
+    }
+
+    /// The term and the index of its last Raft entry. The survivor with the highest pair has every
+    /// entry that another one has committed.
+    pub fn last_entry(&self) -> (u64, u64) {
+        self.replayed.last_entry()
+    }
+
+    /// Plans a recovery that keeps this node and `others`.
+    ///
+    /// # Errors
+    /// Why these nodes cannot or need not be recovered.
+    pub fn plan(&self, others: &[BrokerId]) -> Result<RecoveryPlan, String> {
+        let mut nodes = self.replayed.nodes();
+        nodes.retain(|_, node| !node.gateway);
+        let survivors: BTreeSet<BrokerId> = others.iter().copied().chain([self.node()]).collect();
+        let is_member = |id: &BrokerId| nodes.keys().any(|node| broker(*node) == *id);
+        if let Some(unknown) = survivors.iter().find(|id| !is_member(id)) {
+            return Err(format!(
+                "node {unknown} is not a broker or controller of this cluster"
+            ));
+        }
+        if is_majority(self.replayed.voters(), &self.kept(&survivors)) {
+            return Err(
+                "the survivors are a majority of the voters, so nothing needs recovery: \
+                        start them, and use `mainstem cluster remove` for nodes that are gone"
+                    .to_owned(),
+            );
+        }
+        if nodes.get(&self.node).is_some_and(|node| !node.controller) {
+            return Err(format!(
+                "node {} does not have the controller role: recover on a survivor that has it",
+                self.node
+            ));
+        }
+        let lost = nodes.into_iter().map(|(id, node)| (broker(id), node.addr));
+        let lost = lost.filter(|(id, _)| !survivors.contains(id)).collect();
+        let image = self.image();
+        let losses = image
+            .partitions()
+            .filter_map(|(id, _, record)| loss(image, (id, record), &survivors));
+        let open = image.partitions().filter_map(|(.., it)| it.active());
+        Ok(RecoveryPlan {
+            losses: losses.collect(),
+            brokers_needed: open.map(SegmentRecord::min_insync_count).max().unwrap_or(1),
+            commands: commands(image, &survivors),
+            survivors,
+            lost,
+        })
+    }
+
+    fn kept(&self, survivors: &BTreeSet<BrokerId>) -> BTreeSet<NodeId> {
+        let nodes = self.replayed.nodes().into_keys();
+        nodes
+            .filter(|id| survivors.contains(&broker(*id)))
+            .collect()
+    }
+
+    /// Carries out a plan. It takes effect at the node's next start.
+    ///
+    /// # Errors
+    /// The store could not be written. Either all of the plan is stored, or none of it.
+    pub async fn apply(self, plan: RecoveryPlan) -> Result<(), MetadataError> {
+        let kept = self.kept(&plan.survivors);
+        let (node, replayed) = (self.node, self.replayed);
+        let force = move |store: &dyn Store| {
+            replayed.force(store, (node, &kept), plan.commands)?;
+            store.close()
+        };
+        let forced = on_store(&self.env, &self.store, force).await;
+        forced.map_err(|damage| damaged(&self.path, damage))
+    }
+}
+
+fn damaged(path: &Path, damage: StoreError) -> MetadataError {
+    let path = path.to_owned();
+    MetadataError::StoreDamaged { path, damage }
+}
+
+fn loss(
+    image: &Image,
+    (partition, record): (PartitionId, &PartitionRecord),
+    survivors: &BTreeSet<BrokerId>,
+) -> Option<Loss> {
+    let survives = |member: Member| image.is_current(member) && survivors.contains(&member.broker);
+    let mut sealed: Vec<(Offset, Offset)> = Vec::new();
+    for segment in record.segments.iter().filter(|it| !record.is_tiered(it)) {
+        let is_held = segment.complete.iter().any(|copy| survives(copy.member()));
+        match (segment.end.filter(|_| !is_held), sealed.last_mut()) {
+            (Some(end), Some(last)) if last.1 == segment.base => last.1 = end,
+            (Some(end), _) => sealed.push((segment.base, end)),
+            (None, _) => {}
+        }
+    }
+    let is_held = |open: &SegmentRecord| open.isr.iter().chain(&open.elr).any(|it| survives(*it));
+    let open_from = record.active().filter(|it| !is_held(it)).map(|it| it.base);
+    (!sealed.is_empty() || open_from.is_some()).then_some(Loss {
+        partition,
+        sealed,
+        open_from,
+    })
+}
+
+fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
+    // Producer ids may have been given out in entries that this node lacks.
+    let count = PRODUCER_IDS_MAX;
+    let mut commands = vec![Command::AllocateProducerIds { count }];
+    let nodes = image.brokers.values();
+    for node in nodes.filter(|it| !it.roles.gateway && !survivors.contains(&it.id)) {
+        let member = Member::new(node.id, node.incarnation);
+        commands.push(Command::FenceBroker { member });
+        commands.push(match image.feature_level >= FeatureLevel::V2 {
+            true => Command::RemoveBroker {
+                member,
+                force: true,
+            },
+            false => Command::UnregisterBroker { member },
+        });
+    }
+    // The oldest segments that no survivor has any part of would stop every reader from the start.
+    for (partition, _, record) in image.partitions() {
+        let is_gone = |it: &&SegmentRecord| {
+            !it.state.is_open() && !it.replicas.iter().any(|id| survivors.contains(id))
+        };
+        let gone = record.segments.iter().take_while(is_gone);
+        if let Some(log_start) = gone.clone().last().and_then(|last| last.end)
+            && record.tiered_range().is_none()
+        {
+            commands.push(Command::DeleteSegments {
+                partition,
+                segments: gone.map(|segment| segment.id).collect(),
+                log_start,
+            });
+        }
+    }
+    commands
+}

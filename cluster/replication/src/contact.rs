@@ -1,0 +1,50 @@
+//! Whether this node has lost the cluster, so that its clients are better off elsewhere.
+
+use std::time::Duration;
+
+use mainstem_env::Env;
+use mainstem_metadata::SegmentState;
+use mainstem_peers::Peers;
+
+use crate::{controller::Controller, host::Host};
+
+/// This node's contact with the others. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Contact {
+    pub(crate) env: Env,
+    pub(crate) host: Host,
+    pub(crate) controller: Controller,
+    pub(crate) peers: Option<Peers>,
+    /// When this node registered, which a controller has answered.
+    pub(crate) registered_at: Duration,
+}
+
+impl Contact {
+    /// Whether no controller has answered for `broker.session.timeout.ms`, so that one that the others
+    /// still hear has fenced this node.
+    pub(crate) fn has_lost_controller(&self) -> bool {
+        let answered = self.controller.last_answered();
+        let silent = (self.env.now()).saturating_sub(answered.unwrap_or(self.registered_at));
+        silent >= self.host.timers().session_timeout && self.has_others()
+    }
+
+    fn has_others(&self) -> bool {
+        let (image, me) = (self.host.image(), self.host.me().broker);
+        let mut nodes = image.brokers.values();
+        self.peers.is_some() && nodes.any(|it| it.id != me && !it.roles.gateway && !it.lost)
+    }
+
+    /// Whether it also reaches no other node, and leads nothing that can commit without one.
+    pub(crate) fn is_isolated(&self) -> bool {
+        let Some(peers) = self.peers.as_ref().filter(|_| self.has_lost_controller()) else {
+            return false;
+        };
+        let (image, me) = (self.host.image(), self.host.me());
+        let mut others = image.brokers.values().filter(|it| !it.roles.gateway);
+        let mut open = image.partitions().filter_map(|(.., it)| it.active());
+        !others.any(|it| peers.is_connected(it.id))
+            && !open.any(|it| {
+                it.state == SegmentState::Active && it.isr == [me] && it.min_insync_count() == 1
+            })
+    }
+}

@@ -1,0 +1,62 @@
+//! The routes under `/backup` and `/restore`, which `mainstem backup` and `mainstem restore` call in turn.
+
+use mainstem_broker::backup::{Begin, Chunk, Store};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{
+    call::{BODY_BYTES_MAX, Call, LIST_BODY_BYTES_MAX},
+    reply::{Reply, as_json},
+};
+
+/// The body of `POST /backup/records`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ReadRecords {
+    pub(crate) store: Store,
+    pub(crate) partition: i32,
+    pub(crate) from: i64,
+}
+
+/// The body of `POST /restore/records`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct WriteRecords {
+    pub(crate) run: Uuid,
+    /// `None` finishes the restore.
+    pub(crate) chunk: Option<Chunk>,
+}
+
+pub(super) async fn records(mut call: Call) -> Reply {
+    let read: ReadRecords = call.json(BODY_BYTES_MAX).await?;
+    let (broker, partition) = (call.broker()?, (read.store, read.partition));
+    let caller = call.caller.clone();
+    Ok(as_json(
+        &broker.backup_page(&caller, partition, read.from).await?,
+    ))
+}
+
+pub(super) async fn catalog(call: Call) -> Reply {
+    let (broker, caller) = (call.broker()?, call.caller.clone());
+    let catalog = broker.backup_catalog(&caller).await?;
+    call.audit("backup", "cluster");
+    Ok(as_json(&catalog))
+}
+
+pub(super) async fn begin(mut call: Call) -> Reply {
+    let begin: Begin = call.json(LIST_BODY_BYTES_MAX).await?;
+    let (broker, caller) = (call.broker()?, call.caller.clone());
+    let restored = broker.begin_restore(&caller, &begin).await?;
+    call.audit("restore", &format!("backup {}", begin.catalog.id));
+    Ok(as_json(&restored))
+}
+
+pub(super) async fn write(mut call: Call) -> Reply {
+    let WriteRecords { run, chunk } = call.json(LIST_BODY_BYTES_MAX).await?;
+    let (broker, caller) = (call.broker()?, call.caller.clone());
+    match chunk {
+        Some(chunk) => broker.restore_chunk(&caller, run, chunk).await?,
+        None => broker.finish_restore(&caller, run).await?,
+    }
+    Ok(as_json(&()))
+}
