@@ -22,7 +22,7 @@ pub struct BrokerKey {
     pub default: String,
     /// What is accepted.
     pub allowed: Allowed,
-    /// Whether it can change only with a restart: all but the defaults of topic configs.
+    /// Whether it can change only with a restart: all but the defaults of topic configs and the throttles.
     pub read_only: bool,
     /// The heading in the reference file.
     pub(crate) section: &'static str,

@@ -30,7 +30,7 @@ use std::sync::{Arc, OnceLock};
 
 use mainstem::Node;
 use mainstem_broker::{
-    Core, Mqtt,
+    Core,
     security::{Quotas, Security},
 };
 use mainstem_config::Config;

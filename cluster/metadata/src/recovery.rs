@@ -200,6 +200,16 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
     // Producer ids may have been given out in entries that this node lacks.
     let count = PRODUCER_IDS_MAX;
     let mut commands = vec![Command::AllocateProducerIds { count }];
+    for (partition, ..) in image.partitions() {
+        let orphans = image.orphans(partition, |id| !survivors.contains(&id));
+        commands.extend(
+            orphans.map(|(segments, log_start)| Command::DeleteSegments {
+                partition,
+                segments,
+                log_start,
+            }),
+        );
+    }
     let nodes = image.brokers.values();
     for node in nodes.filter(|it| !it.roles.gateway && !survivors.contains(&it.id)) {
         let member = Member::new(node.id, node.incarnation);
@@ -211,22 +221,6 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
             },
             false => Command::UnregisterBroker { member },
         });
-    }
-    // The oldest segments that no survivor has any part of would stop every reader from the start.
-    for (partition, _, record) in image.partitions() {
-        let is_gone = |it: &&SegmentRecord| {
-            !it.state.is_open() && !it.replicas.iter().any(|id| survivors.contains(id))
-        };
-        let gone = record.segments.iter().take_while(is_gone);
-        if let Some(log_start) = gone.clone().last().and_then(|last| last.end)
-            && record.tiered_range().is_none()
-        {
-            commands.push(Command::DeleteSegments {
-                partition,
-                segments: gone.map(|segment| segment.id).collect(),
-                log_start,
-            });
-        }
     }
     commands
 }

@@ -2,7 +2,10 @@
 
 use mainstem_record::{BrokerId, Member};
 
-use super::brokers::{declare_lost, set_broker};
+use super::{
+    brokers::{declare_lost, set_broker},
+    segments,
+};
 use crate::{
     command::{Applied, ApplyError},
     image::{Broker, Image, PartitionRecord, SegmentRecord},
@@ -108,6 +111,12 @@ pub(super) fn remove(
         broker.attributes = Default::default();
     });
     image.per_broker_configs.remove(&id);
+    let is_removed = |id| image.brokers.get(&id).is_some_and(|it| it.removed);
+    let partitions = image.partitions();
+    let orphans = partitions.filter_map(|(id, ..)| Some((id, image.orphans(id, is_removed)?)));
+    for (partition, (orphans, end)) in orphans.collect::<Vec<_>>() {
+        segments::delete(image, partition, &orphans, end)?;
+    }
     Ok(Applied::BrokerChanged)
 }
 

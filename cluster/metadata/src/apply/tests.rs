@@ -2,6 +2,7 @@
 
 mod cluster;
 mod mqtt_routes;
+mod placement;
 mod random;
 mod recreation;
 mod restarts;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
+use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex, SegmentId};
 use serde::{Deserialize, Serialize};
 
 use super::{Broker, Image, PartitionRecord, SegmentRecord, SegmentState, Topic};
@@ -172,6 +172,22 @@ impl Image {
                 && self.keeps(record, copy.broker)
         });
         counted.map(|copy| (copy.broker, copy.durable))
+    }
+
+    /// A partition's oldest sealed segments whose replicas are all gone for good, and where they end.
+    /// They would stop every reader from the start.
+    pub(crate) fn orphans(
+        &self,
+        partition: PartitionId,
+        is_gone: impl Fn(BrokerId) -> bool,
+    ) -> Option<(Vec<SegmentId>, Offset)> {
+        let record = self.partition(partition);
+        let record = record.filter(|it| it.tiered_range().is_none())?;
+        let is_orphan =
+            |it: &&SegmentRecord| !it.state.is_open() && it.replicas.iter().all(|id| is_gone(*id));
+        let orphans = record.segments.iter().take_while(is_orphan);
+        let end = orphans.clone().last()?.end?;
+        Some((orphans.map(|segment| segment.id).collect(), end))
     }
 
     /// R44: whether a sealed segment has enough durable copies without that of `broker`.

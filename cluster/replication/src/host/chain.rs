@@ -5,7 +5,12 @@ use mainstem_log::{Commit, PartitionError, Role, SegmentInfo, SegmentSpec};
 use mainstem_metadata::{Image, PartitionRecord, SegmentCopy, SegmentRecord};
 use mainstem_record::{Offset, SegmentId, UNCLEAN_GAP};
 
-use super::{Host, Hosted, reconcile::NotReconciled, spec};
+use super::{
+    Host, Hosted,
+    reconcile::NotReconciled,
+    replaced::{Replaced, replaced},
+    spec,
+};
 use crate::machine::{is_live, replica::AtSeal};
 
 /// How the segment that the log writes has ended.
@@ -75,20 +80,15 @@ impl Host {
         let (id, log, me) = (hosted.id(), hosted.log(), self.me());
         let chain = log.segments();
         for new in record.segments.iter().filter(|s| s.compaction.is_some()) {
-            let begins = chain.partition_point(|known| known.base < new.base);
-            let from_there = chain.iter().skip(begins);
-            let within = |known: &&SegmentInfo| known.end.is_some_and(|end| Some(end) <= new.end);
-            let old: Vec<SegmentId> = from_there.take_while(within).map(|s| s.id).collect();
-            if old.is_empty() || old.contains(&new.id) {
-                continue;
-            }
-            // The compactor changes the chain itself, once its image has the change. An image that is taken after
-            // `chain` tells whether `record` would undo that, and have the files of the newer segment deleted.
-            let now = self.image();
-            let now = now.partition(id);
-            if !now.is_some_and(|now| now.segments.iter().any(|s| s.id == new.id)) {
-                return;
-            }
+            let is_newest = |new| {
+                let now = self.image();
+                (now.partition(id)).is_some_and(|now| now.segments.iter().any(|s| s.id == new))
+            };
+            let old = match replaced(&chain, (new.id, new.base, new.end), is_newest) {
+                Replaced::Nothing => continue,
+                Replaced::Outdated => return,
+                Replaced::Segments(old) => old,
+            };
             let mut others = new.complete.iter().map(|copy| copy.member());
             let has_remote_replica = others.any(|it| it.broker != me.broker && is_live(image, it));
             let spec = spec::segment_spec(new, !has_remote_replica);

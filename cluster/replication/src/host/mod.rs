@@ -39,6 +39,7 @@ mod proposals;
 mod queue;
 mod reconcile;
 mod register;
+mod replaced;
 mod roll;
 mod spec;
 mod start;

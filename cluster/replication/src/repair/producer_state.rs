@@ -80,6 +80,9 @@ async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, S
         if missing_producer_state(inner, id) != Some(segment) || ask_all(inner, place).await {
             return;
         }
+        if start_empty_if_lost(inner, place).await {
+            return;
+        }
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
                 partition = %inner.host.image().partition_name(id), %segment,
@@ -87,6 +90,40 @@ async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, S
             );
         }
     }
+}
+
+/// Installs an empty state if the last records went with a broker that was declared lost, and no replica
+/// that may have the state is offline. Returns whether it did.
+async fn start_empty_if_lost<H: Copies>(
+    inner: &Inner<H>,
+    (id, segment): (PartitionId, SegmentId),
+) -> bool {
+    let image = inner.host.image();
+    let is_offline = |id| {
+        image
+            .brokers
+            .get(id)
+            .is_some_and(|it| it.fenced && !it.lost)
+    };
+    let is_lost = image.partition(id).is_some_and(|record| {
+        let mut replicas = record.active().into_iter().flat_map(|open| &open.replicas);
+        last_with_records(record).is_some_and(|it| it.complete.is_empty() && !record.is_tiered(it))
+            && !replicas.any(is_offline)
+    });
+    let Some(log) = inner.host.log(id).filter(|_| is_lost) else {
+        return false;
+    };
+    tracing::error!(
+        partition = %image.partition_name(id), %segment,
+        "the previous segment has no complete replica: starting with empty producer state"
+    );
+    let installed = log.install_exported_producer_state(segment, None).await;
+    installed.is_ok()
+}
+
+fn last_with_records(record: &PartitionRecord) -> Option<&SegmentRecord> {
+    let has_records = |sealed: &&SegmentRecord| sealed.end.is_some_and(|end| end > sealed.base);
+    record.segments.iter().rev().find(has_records)
 }
 
 /// Until the state is installed.
@@ -212,9 +249,7 @@ async fn ask_one<H: Copies>(
 
 /// Other brokers that may know: those that have all of the last records, then those that follow.
 fn producer_state_sources(image: &Image, record: &PartitionRecord, me: Member) -> Vec<BrokerId> {
-    let has_records = |sealed: &&SegmentRecord| sealed.end.is_some_and(|end| end > sealed.base);
-    let last = record.segments.iter().rev().find(has_records);
-    let holders = last.into_iter().flat_map(|sealed| {
+    let holders = last_with_records(record).into_iter().flat_map(|sealed| {
         let current = sealed.complete.iter().map(|copy| copy.member());
         current.filter(|member| image.is_current(*member))
     });

@@ -131,8 +131,7 @@ impl HeartbeatAnswer {
     /// # Panics
     /// More segments than [`super::SEGMENTS_MAX`].
     pub fn encode(&self) -> Bytes {
-        let mut rolls = self.rolls.iter();
-        let places = rolls.any(|it| !it.replicas.is_empty() || it.leader.is_some());
+        let places = self.places();
         let kind = if places { PLACING_ANSWER } else { ANSWER };
         let mut body = Body::new(kind, 20 + ROLL_BYTES * self.rolls.len());
         body.u64(self.image);
@@ -180,11 +179,20 @@ impl HeartbeatAnswer {
                 };
                 if places {
                     roll.replicas = fields.list(4, |fields| fields.i32().map(BrokerId))?;
-                    roll.leader = Some(BrokerId(fields.i32()?)).filter(|id| id.0 >= 0);
+                    roll.leader = Some(BrokerId(fields.i32()?)).filter(|id| id.0 != -1);
                 }
                 Ok(roll)
             })?,
         };
+        if places != answer.places() {
+            return Err(WireError::Value("placement of roll orders"));
+        }
         fields.end(answer)
+    }
+
+    /// Whether an order says where the next segment goes.
+    fn places(&self) -> bool {
+        let mut rolls = self.rolls.iter();
+        rolls.any(|it| !it.replicas.is_empty() || it.leader.is_some())
     }
 }

@@ -25,6 +25,7 @@ enum Stalled {
     Writes,
     Syncs,
     Removals,
+    Renames,
 }
 
 /// Holds calls back while it is closed.
@@ -111,6 +112,8 @@ impl Fs for GateFs {
         self.inner.read_dir(path)
     }
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.gate
+            .pass(Stalled::Renames, &from.display().to_string());
         self.inner.rename(from, to)
     }
     fn remove_file(&self, path: &Path) -> io::Result<()> {
@@ -371,6 +374,45 @@ fn slow_removal_of_a_topic_holds_up_nobody_who_looks_partitions_up() {
         gate.open();
         assert_eq!(removal.await.unwrap().unwrap(), 0);
         // The directory is made again.
+        let again = log.open_partition(spec(Flush::Os)).await.unwrap();
+        put(&again, "b").await;
+        assert_eq!(values(&again).await, ["b"]);
+    });
+}
+
+#[test]
+fn delayed_deletion_that_has_begun_takes_no_file_of_a_later_opening() {
+    two_workers().block_on(async {
+        let fs = GateFs {
+            inner: MemFs::new(),
+            gate: Arc::default(),
+        };
+        let gate = fs.gate.clone();
+        let env = Env::real().with_fs(Arc::new(fs));
+        let registry = prometheus::Registry::new();
+        let started = Log::start(env.clone(), options(), &registry).await;
+        let (log, _events) = started.unwrap();
+        let first = log.open_partition(spec(Flush::Os)).await.unwrap();
+        put(&first, "a").await;
+        let sealed = first.seal_begin().await.unwrap();
+        first.seal_commit(segment_spec(7, 1)).await.unwrap();
+        gate.close(Stalled::Renames, vec![format!("{}.log", sealed.segment.0)]);
+        first.delete_files_after(std::time::Duration::from_millis(1));
+        first
+            .drop_segments(&[sealed.segment], sealed.end)
+            .await
+            .unwrap();
+        gate.wait_for_somebody();
+
+        let (remover, id) = (log.clone(), first.id());
+        let mut removal = env.start("remove", async move { remover.remove_partition(id).await });
+        // Only after its removal can the partition be opened again, with files of the same names.
+        let early = env
+            .timeout(std::time::Duration::from_millis(200), &mut removal)
+            .await;
+        gate.open();
+        assert!(early.is_err(), "the removal has overtaken the deletion");
+        removal.await.unwrap().unwrap();
         let again = log.open_partition(spec(Flush::Os)).await.unwrap();
         put(&again, "b").await;
         assert_eq!(values(&again).await, ["b"]);

@@ -1,6 +1,7 @@
 //! Copies between three nodes of a simulated network, on simulated disks.
 
 mod node;
+mod plan;
 mod tier;
 
 use std::time::Duration;

@@ -258,7 +258,9 @@ pub(super) fn compare_copies(nodes: &Nodes) -> usize {
     let mut files = BTreeMap::new();
     for (host, _, _) in &living {
         let disk = nodes.disk(*host).expect("it lives");
-        for path in disk.files(".log") {
+        // A stray partition that a start has moved aside may have an older copy of a segment.
+        let files_in_use = disk.files(".log").into_iter();
+        for path in files_in_use.filter(|path| !path.iter().any(|part| part == "trash")) {
             let name = path.file_name().expect("a name").to_string_lossy();
             let segment = name.trim_end_matches(".log").split_once('-');
             if let Some((_, segment)) = segment {
