@@ -133,6 +133,8 @@ def walk_cases(name, topic_id, version):
         "DescribeTopicPartitions": (TOPIC, DESCRIBE, {"topics": named(name)}),
         "DescribeLogDirs": (CLUSTER, DESCRIBE, {"topics": None}),
         "ElectLeaders": (CLUSTER, ALTER, {"topic_partitions": [{"topic": name, "partitions": [0]}]}),
+        "AlterPartitionReassignments": (CLUSTER, ALTER, {"topics": []}),
+        "ListPartitionReassignments": (CLUSTER, DESCRIBE, {"topics": None}),
         "DescribeQuorum": (CLUSTER, DESCRIBE, {"topics": [METADATA_LOG]}),
         "UpdateFeatures": (CLUSTER, ALTER, {"feature_updates": [{"feature": name}]}),
         "ListConfigResources": (CLUSTER, DESCRIBE_CONFIGS, {}),

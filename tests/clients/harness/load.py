@@ -23,9 +23,9 @@ INFLIGHT_MAX = 20
 KAFKA_RATE = 1500
 # Topics of an MQTT load.
 MQTT_TOPICS = 3
-# Reason codes: "packet identifier not found"; "server unavailable", "server busy", to a CONNECT.
+# Reason codes: "packet identifier not found"; "server unavailable", "server busy", "use another server", to a CONNECT.
 NOT_FOUND = 0x92
-COME_BACK = (0x88, 0x89)
+COME_BACK = (0x88, 0x89, 0x9C)
 # A node that is cut off does not even refuse a connection.
 CONNECT_LIMIT_S = 2.0
 

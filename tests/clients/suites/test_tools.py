@@ -1,5 +1,6 @@
 """Apache Kafka's command-line tools against three nodes, with their output checked."""
 
+import json
 import re
 from contextlib import closing
 
@@ -399,14 +400,29 @@ def test_leader_elections_under_load_lose_nothing(cluster, kafka):
         print(drill.finish())
 
 
+def test_reassign_partitions(cluster, kafka):
+    assignment = ("--replica-assignment", "1:2,1:2,1:2", "--config", "retention.ms=-1")
+    kafka("topics", "--create", "--topic", "moved", *assignment)
+    sent = fill(cluster, "moved", 100)
+    topics = kafka.json_file({"version": 1, "topics": [{"topic": "moved"}]})
+    generated = kafka("reassign-partitions", "--generate", "--topics-to-move-json-file", topics, "--broker-list", "2,3")
+    plan = ("--reassignment-json-file", kafka.json_file(json.loads(generated.lines[-1])))
+    assert "Successfully started" in kafka("reassign-partitions", "--execute", *plan, "--throttle", 1_000_000).out
+    verified = eventually(
+        lambda: kafka("reassign-partitions", "--verify", *plan).out, lambda out: out.count("is completed") == 3
+    )
+    assert "Clearing broker-level throttles" in verified
+    assert "No partition reassignments found" in kafka("reassign-partitions", "--list").out
+    assert [sorted(row["Replicas"].split(",")) for row in partitions(kafka, "moved")] == [["2", "3"]] * 3
+    assert sorted(consume(kafka, "moved", len(sent))) == sorted(sent)
+
+
 # === what Mainstem does not have ===
 
 
 def test_tools_of_missing_features_say_so(cluster, kafka, topic):
-    moved = kafka.json_file({"version": 1, "partitions": [{"topic": topic, "partition": 0, "replicas": [1, 2]}]})
     voter = ("--controller-id", 3, "--controller-directory-id", "AAAAAAAAAAAAAAAAAAAAAg")
     calls = {
-        "LIST_PARTITION_REASSIGNMENTS": ("reassign-partitions", "--execute", "--reassignment-json-file", moved),
         "REMOVE_RAFT_VOTER": ("metadata-quorum", "remove-controller", *voter),
         "SHARE_GROUP_DESCRIBE": ("share-groups", "--describe", "--group", "g", "--state"),
         "STREAMS_GROUP_DESCRIBE": ("streams-groups", "--describe", "--group", "g", "--state"),

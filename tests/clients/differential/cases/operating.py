@@ -131,3 +131,25 @@ def update_features(k: Session) -> None:
     ask("UpdateFeatures v2: unknown upgrade type", present, kind=9)
     ask("UpdateFeatures v2: lower level as an upgrade", ("transaction.version", 1))
     ask("UpdateFeatures v2: downgrade", ("transaction.version", 1), kind=2, validate_only=True)
+
+
+def reassignments(k: Session) -> None:
+    k.topic("moved", 2)
+
+    def alter(case: str, topic: str, index: int, replicas: list[int] | None, **more: bool) -> None:
+        topics = [{"name": topic, "partitions": [{"partition_index": index, "replicas": replicas}]}]
+        k.ask(f"AlterPartitionReassignments {case}", timeout_ms=TIMEOUT_MS, topics=topics, **more)
+
+    for version in (0, 1):
+        alter(f"v{version}: to the same replicas", "moved", 0, [1])
+    alter("v1: replication factor is kept", "moved", 0, [1], allow_replication_factor_change=False)
+    alter("v1: unknown broker", "moved", 0, [9])
+    alter("v1: broker twice", "moved", 0, [1, 1])
+    alter("v1: no replicas", "moved", 0, [])
+    alter("v1: nothing to cancel", "moved", 1, None)
+    alter("v1: unknown partition", "moved", 2, [1])
+    alter("v1: unknown topic", "moved-absent", 0, [1])
+    k.ask("AlterPartitionReassignments v1: no topics", timeout_ms=TIMEOUT_MS, topics=[])
+    k.ask("ListPartitionReassignments v0: all", timeout_ms=TIMEOUT_MS, topics=None)
+    some = [{"name": name, "partition_indexes": [0, 2]} for name in ("moved", "moved-absent")]
+    k.ask("ListPartitionReassignments v0: known and unknown partitions", timeout_ms=TIMEOUT_MS, topics=some)

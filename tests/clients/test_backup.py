@@ -1,0 +1,140 @@
+"""`mainstem backup` and `restore`: what an empty cluster gets back, and what is rejected."""
+
+import pytest
+
+from differential.cases.shapes import TOPIC, committing, named
+from harness import operations as ops
+from harness.device import Device
+from harness.kafka_connection import errors, values
+from harness.mqtt_auth import connect
+from harness.mqtt_operator import Operator
+from harness.operations import LIMIT_S, ask, call, rejection
+from harness.wait import until
+
+COUNT, COMMITTED = 20, 7
+NOT_AUTHORIZED = 0x87
+
+
+def topic_names(node):
+    topics = call(node, "Metadata v12", topics=None)["topics"]
+    return sorted(topic["name"] for topic in topics if not topic["name"].startswith("__"))
+
+
+def answered(cluster, what, **fields):
+    """The response of the node that leads or coordinates what the request names."""
+
+    def response():
+        responses = (call(node, what, **fields) for node in cluster.brokers())
+        return next((it for it in responses if not errors(it)), None)
+
+    return until(response, f"a response to {what} without errors", LIMIT_S, every_s=0.1)
+
+
+def state_of(cluster):
+    node = cluster.nodes[1]
+    (topic,) = answered(cluster, "Metadata v12", topics=named("orders"))["topics"]
+    resource = {"resource_type": TOPIC, "resource_name": "orders", "configuration_keys": ["retention.ms"]}
+    latest = [{"name": "orders", "partitions": [{"partition_index": 0, "timestamp": -1}]}]
+    offsets = answered(cluster, "OffsetFetch v7", group_id="readers", topics=None)
+    return {
+        "topics": topic_names(node),
+        "id": topic["topic_id"],
+        "replicas": [len(partition["replica_nodes"]) for partition in topic["partitions"]],
+        "config": list(values(answered(cluster, "DescribeConfigs v4", resources=[resource]), "value")),
+        "end": list(values(answered(cluster, "ListOffsets v1", replica_id=-1, topics=latest), "offset")),
+        "committed": list(values(offsets, "committed_offset")),
+        "has_route": "fleet/+/position" in Operator(node).text("route", "list"),
+        "quotas": ask(node, "quota", "list"),
+    }
+
+
+@pytest.fixture(scope="module")
+def backup(make_cluster):
+    """The file, and the state of its cluster, which is destroyed."""
+    cluster = make_cluster("backup-source", 3)
+    node = cluster.nodes[1]
+    cluster.create_topic("orders", 2, config={"retention.ms": "123456789"})
+    cluster.create_topic("home", 1)
+    ops.write_history(cluster, "orders", range(COUNT))
+    Operator(node).run("route", "add", "--filter", "fleet/+/position", "--topic", "orders")
+    ask(node, "quota", "set", "--client-id", "meter", "producer_byte_rate=4096")
+    call(node, "FindCoordinator v1", key="readers", key_type=0)
+    answered(cluster, "OffsetCommit v8", **committing("readers", "orders", COMMITTED))
+    publisher = Device(cluster.nodes[2]).start()
+    assert publisher.publish("home/door", b"open", retain=True) == 0
+    publisher.stop()
+    keeper = Device(cluster.nodes[3], "keeper").start(expiry=3600)
+    keeper.subscribe("home/window", qos=1)
+    keeper.stop()
+    state = state_of(cluster)
+    assert (state["end"], state["committed"], state["has_route"]) == ([COUNT], [COMMITTED], True)
+    file = cluster.directory / "cluster.backup"
+    ask(node, "backup", file)
+    cluster.kill()
+    return file, state
+
+
+def test_an_empty_cluster_gets_everything_but_the_records(backup, make_cluster, end_cluster):
+    file, state = backup
+    cluster = make_cluster("backup-target", 3)
+    ask(cluster.nodes[2], "restore", file)
+    until(lambda: state_of(cluster) == state, lambda: f"{state}, not {state_of(cluster)}", LIMIT_S, every_s=0.2)
+    publisher = Device(cluster.nodes[3]).start()
+    assert publisher.publish("home/window", b"closed") == 0
+    publisher.stop()
+    keeper = Device(cluster.nodes[1], "keeper").start(clean=False, expiry=3600)
+    assert keeper.session_present
+    keeper.expect_payloads(b"closed")
+    keeper.subscribe("home/door", qos=1)
+    assert [(message.payload, message.retain) for message in keeper.expect(1)] == [(b"open", True)]
+    keeper.stop()
+    ops.write_history(cluster, "orders", range(1))
+    assert state_of(cluster)["end"] == [COUNT + 1]
+    end_cluster(cluster)
+
+
+def test_damaged_files_and_live_clusters_are_rejected(backup, make_cluster, end_cluster, tmp_path):
+    file, _ = backup
+    cluster = make_cluster("backup-mistakes", 1)
+    node, whole = cluster.nodes[1], file.read_bytes()
+    middle = len(whole) // 2
+    edited = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :]
+    last_line = whole.rfind(b"\n", 0, -1) + 1
+    for content in (b"", whole[:middle], whole[:last_line], edited):
+        damaged = tmp_path / "damaged.backup"
+        damaged.write_bytes(content)
+        assert damaged.name in rejection(node, "restore", damaged)
+        assert (topic_names(node), ask(node, "quota", "list")) == ([], [])
+    cluster.create_topic("live", 1, 1)
+    assert "empty" in rejection(node, "restore", file)
+    assert (topic_names(node), ask(node, "quota", "list")) == (["live"], [])
+    end_cluster(cluster)
+
+
+def test_a_restored_user_keeps_its_permissions_and_its_session(make_secured, tmp_path):
+    source, file = make_secured("backup-secured-source"), tmp_path / "secured.backup"
+    password = source.add_user("alice")
+    source.allow("User:alice", "read,write", "--mqtt", "home/#")
+    source.cli("quota", "set", "--user", "alice", "max_connections=5")
+    client = connect(source, "alice", clean=False, level=4, user="alice", password=password)
+    assert client.subscribe("home/#") == [1]
+    assert client.publish("home/door", b"before", qos=0) == 0
+    assert client.message().payload == b"before"
+    client.close()
+    listed = [source.cli(kind, "list").stdout for kind in ("acl", "quota")]
+    source.cli("backup", file)
+    assert password.encode() not in file.read_bytes() and file.stat().st_mode & 0o077 == 0
+    source.stop()
+
+    target = make_secured("backup-secured-target")
+    target.cli("restore", file)
+    client = connect(target, "alice", clean=False, level=4, user="alice", password=password)
+    assert (client.reason, client.session_present) == (0, True)
+    other = connect(target, "other", user="alice", password=password)
+    assert other.publish("office/door", b"denied") == NOT_AUTHORIZED
+    assert other.publish("home/door", b"after") == 0
+    assert client.message().payload == b"after"
+    assert [target.cli(kind, "list").stdout for kind in ("acl", "quota")] == listed
+    client.close()
+    other.close()
+    target.stop()

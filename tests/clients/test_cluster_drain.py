@@ -1,0 +1,153 @@
+"""Nodes join, are drained and are removed; operations that would lose records or availability are rejected."""
+
+import shutil
+
+import pytest
+
+from harness import operations as ops
+from harness.cluster_drill import EVENTS
+from harness.device import Device
+from harness.mqtt_auth import properties_of
+from harness.operations import BALANCE_SOON, LIMIT_S, ask, holdings, rejection
+from harness.packet_client import DISCONNECT, PacketClient
+from harness.wait import until
+
+USE_ANOTHER_SERVER, SERVER_REFERENCE = 0x9C, 0x1C
+INVALID_REPLICA_ASSIGNMENT = 39
+HISTORY = range(600)
+
+
+def remove(cluster, node, asked):
+    """Removes a running node, which must stop by itself."""
+    assert ask(asked, "cluster", "remove", node.number)["state"] == "removed"
+    assert node.process.wait(LIMIT_S) == 0, node.log_tail()
+    node.kill()
+    del cluster.nodes[node.number]
+    cluster.wait_formed()
+    until(lambda: ask(asked, "cluster", "status")["voters"] == sorted(cluster.nodes), "the others vote", LIMIT_S)
+
+
+def drain_with_clients(cluster, node):
+    """Drains a node that has MQTT clients, which follow its Server Reference."""
+    keeper = Device(node, "keeper").start(expiry=3600)
+    keeper.subscribe("home/#", qos=1)
+    client = PacketClient((node.host, node.mqtt_port), "redirected", level=5)
+    status = ask(cluster.nodes[1], "cluster", "drain", node.number)
+    left = [status[name] for name in ("leaders", "open_segments", "sealed_segments", "mqtt_clients")]
+    assert (status["state"], left) == ("drained", [0, 0, 0, 0])
+    farewell = client.expect(DISCONNECT)
+    client.close()
+    assert farewell[0] == keeper.wait_closed() == USE_ANOTHER_SERVER
+    others = {f"{it.host}:{it.mqtt_port}": it for it in cluster.brokers() if it is not node}
+    target = others[properties_of(farewell[1:])[SERVER_REFERENCE].decode()]
+    late = Device(node).start()
+    assert late.reason == USE_ANOTHER_SERVER and late.connack[2].ServerReference in others
+    late.drop()
+    publisher = Device(target).start()
+    assert publisher.publish("home/door", b"while away") == 0
+    publisher.stop()
+    keeper = Device(target, "keeper").start(clean=False, expiry=3600)
+    assert keeper.session_present
+    keeper.expect_payloads(b"while away")
+    keeper.stop()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_a_node_joins_without_copying_history_and_is_removed_under_load(make_cluster, end_cluster):
+    cluster = make_cluster("drain-load", 3, BALANCE_SOON)
+    first = cluster.nodes[1]
+    cluster.create_topic("old", 1, config={"internal.segment.bytes": "16384"})
+    cluster.create_topic("home", 1)
+    ops.write_history(cluster, "old", HISTORY)
+    assert holdings(first)[1]["sealed_bytes"] > 0
+    with ops.under_load(cluster) as drill:
+        fourth = cluster.add(BALANCE_SOON).start()
+        cluster.wait_formed()
+        until(lambda: cluster.led_by(EVENTS, 4), "the new node leads partitions", LIMIT_S, every_s=0.3)
+        drill.wait_flowing()
+        assert holdings(first)[4]["open_segments"] > 0
+        for metric in ("mainstem_repair_segments_copied_total", "mainstem_repair_copied_bytes_total"):
+            assert [node.metric(metric) for node in cluster.brokers()] == [0] * 4, metric
+        drain_with_clients(cluster, fourth)
+        remove(cluster, fourth, first)
+        drill.wait_flowing()
+        fourth.launch()
+        try:
+            assert fourth.process.wait(LIMIT_S) != 0
+        finally:
+            fourth.kill()
+        assert "empty data directory" in fourth.log_tail(5)
+    ops.check_history(cluster, "old", HISTORY)
+    end_cluster(cluster)
+
+
+@pytest.mark.chaos
+@pytest.mark.timeout(400)
+def test_the_metadata_leader_is_replaced_under_load(make_cluster, end_cluster):
+    cluster = make_cluster("drain-leader", 3)
+    with ops.under_load(cluster) as drill:
+        fourth = cluster.add().start()
+        cluster.wait_formed()
+        remove(cluster, cluster.nodes[cluster.controller()], fourth)
+        drill.wait_flowing()
+    end_cluster(cluster)
+
+
+def assert_in_service(node):
+    assert ask(node, "cluster", "status")["decommissioning"] == []
+
+
+def check_one_operation_at_a_time(cluster):
+    """The throttle keeps each first operation in progress."""
+    one, two = cluster.nodes[1], cluster.nodes[2]
+    ops.throttle(one, 1024)
+    assert ops.reassign(one, "single", [3])["error_code"] == 0
+    assert "kafka-reassign-partitions --cancel" in rejection(two, "cluster", "drain", 3)
+    assert_in_service(two)
+    assert ops.reassign(one, "single", None)["error_code"] == 0
+    assert ask(one, "cluster", "drain", 4, "--no-wait")["state"] == "draining"
+    assert "wait with `mainstem cluster drain 4`" in rejection(two, "cluster", "drain", 3)
+    result = ops.reassign(two, "single", [4, 1])
+    assert result["error_code"] == INVALID_REPLICA_ASSIGNMENT and "drain 4 --cancel" in result["error_message"]
+    assert (ask(two, "cluster", "status")["decommissioning"], ops.reassignments(two)) == ([4], {})
+    assert ask(two, "cluster", "drain", 4, "--cancel")["state"] == "active"
+    assert_in_service(two)
+
+
+def test_unsafe_drains_and_removals_are_rejected(make_cluster, end_cluster):
+    cluster = make_cluster("drain-mistakes", 3)
+    one = cluster.nodes[1]
+    assert "`mainstem cluster nodes`" in rejection(one, "cluster", "drain", 9)
+    ops.create(one, "strict", [1, 2, 3], min_insync=3)
+    ops.write_history(cluster, "strict", HISTORY)
+    for command in ("drain", "remove"):
+        message = rejection(one, "cluster", command, 3)
+        assert "topic strict" in message and "lower min.insync.replicas" in message
+        assert_in_service(one)
+
+    fourth = cluster.add().start()
+    cluster.wait_formed()
+    ops.create(one, "single", [4])
+    ops.write_history(cluster, "single", HISTORY)
+    check_one_operation_at_a_time(cluster)
+
+    fourth.kill()
+    until(lambda: holdings(one)[4]["fenced"], "node 4 is fenced", LIMIT_S, every_s=0.2)
+    message = rejection(one, "cluster", "remove", 4)
+    assert "last complete copy" in message and "start and drain it" in message and "--force" in message
+    assert 4 in holdings(one)
+    assert ask(one, "cluster", "remove", 4, "--force")["state"] == "removed"
+    del cluster.nodes[4]
+    shutil.rmtree(fourth.directory)
+    ops.throttle(one, None)
+    cluster.wait_formed()
+    # The partition goes on without the records that were given up.
+    ops.write_history(cluster, "single", range(10))
+
+    cluster.add().start()
+    cluster.wait_formed()
+    leader = cluster.nodes[cluster.controller()]
+    remove(cluster, leader, next(node for node in cluster.brokers() if node is not leader))
+    ops.check_history(cluster, "strict", HISTORY)
+    end_cluster(cluster)

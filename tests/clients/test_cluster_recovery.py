@@ -1,0 +1,82 @@
+"""Two of three nodes are destroyed: `mainstem cluster recover` loses only what it announces."""
+
+import json
+
+import pytest
+
+from harness import operations as ops
+from harness.device import Device
+from harness.kafka_connection import values
+from harness.operations import LIMIT_S, ask
+from harness.wait import until
+
+HISTORY = range(300)
+
+
+def recover(node, *options, code):
+    return ops.run("cluster", "recover", "--data-dir", node.data_dir, *options, code=code)
+
+
+def destroy_two_and_recover(cluster):
+    """Returns the partitions that may have lost records."""
+    one, two, three = cluster.brokers()
+    assert "stop it first" in recover(one, "--yes", code=1).stderr
+    one.kill()
+    assert "--survivors" in recover(one, "--yes", code=1).stderr
+    assert "mainstem cluster remove" in recover(one, "--survivors", 2, "--yes", code=1).stderr
+    for node in (two, three):
+        node.kill()
+        node.wipe()
+    shown = recover(one, code=3)
+    assert "may be lost: partition gone-0" in shown.stdout and "--yes" in shown.stderr
+    plan = json.loads(recover(one, "--json", code=3).stdout)
+    assert (plan["survivors"], plan["lost_nodes"]) == ([1], [2, 3])
+    assert json.loads(recover(one, "--json", "--yes", code=0).stdout) == plan
+    return {loss["partition"] for loss in plan["losses"]}
+
+
+@pytest.mark.timeout(300)
+def test_one_survivor_keeps_everything_that_was_not_announced_as_lost(make_cluster, end_cluster):
+    cluster = make_cluster("recovery", 3)
+    one, two, _ = cluster.brokers()
+    ops.create(one, "replicated", [2, 3, 1], min_insync=2)
+    ops.create(one, "kept", [1])
+    ops.create(one, "gone", [2])
+    cluster.create_topic("home", 1)
+    for topic in ("replicated", "kept", "gone"):
+        ops.write_history(cluster, topic, HISTORY)
+    keeper = Device(two, "keeper").start(expiry=3600)
+    keeper.subscribe("home/#", qos=1)
+    keeper.stop()
+    publisher = Device(two).start()
+    assert publisher.publish("home/door", b"open", retain=True) == 0
+    publisher.stop()
+
+    def is_settled():
+        isrs = values(ops.call(one, "Metadata v12", topics=None), "isr_nodes")
+        missing = sum(node.metric("mainstem_repair_segments_missing") for node in cluster.brokers())
+        return sum(len(isr) < 3 for isr in isrs) == 2 and not missing
+
+    until(is_settled, "all replicas are in sync", LIMIT_S, every_s=0.2)
+    assert destroy_two_and_recover(cluster) == {"gone-0"}
+
+    one.launch()
+    replacements = [cluster.add(), cluster.add()]
+    del cluster.nodes[2], cluster.nodes[3]
+    for node in replacements:
+        node.launch()
+    cluster.heal()
+    cluster.wait_formed()
+    until(lambda: ask(one, "cluster", "status")["voters"] == [1, 4, 5], "the replacements vote", LIMIT_S)
+    ops.wait_replicas(one, "replicated", [1, 4, 5])
+    for topic in ("replicated", "kept", "gone"):
+        ops.write_history(cluster, topic, range(HISTORY.stop, 400))
+    for topic in ("replicated", "kept"):
+        ops.check_history(cluster, topic, range(400))
+    keeper = Device(replacements[0], "keeper").start(clean=False, expiry=3600)
+    assert keeper.session_present
+    keeper.expect_payloads(b"open")
+    keeper.subscribe("home/door", qos=1)
+    keeper.expect_payloads(b"open")
+    keeper.stop()
+    end_cluster(cluster)
