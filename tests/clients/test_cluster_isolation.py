@@ -53,7 +53,8 @@ def test_losing_the_quorum_alone_stops_neither_writes_nor_readiness(make_cluster
     ops.write_history(cluster, "t", range(10))
     cluster.nodes[1].kill()
     let_pass(4.0, "longer than a broker's session")
-    ops.write_history(cluster, "t", range(10, 20))
+    # A producer id needs the quorum if the broker that is asked has no block of ids yet.
+    ops.write_history(cluster, "t", range(10, 20), idempotent=False)
     assert all(node.ready() for node in brokers)
     ops.check_history(cluster, "t", range(20))
     cluster.heal()

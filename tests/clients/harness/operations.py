@@ -113,9 +113,9 @@ def throttle(node: Broker, rate: int | None) -> None:
     assert not errors(response), response
 
 
-def write_history(cluster: Cluster, topic: str, numbers: range, partition: int = 0) -> None:
+def write_history(cluster: Cluster, topic: str, numbers: range, partition: int = 0, idempotent: bool = True) -> None:
     """Writes numbered records of about 1 KB on average."""
-    settings = {"enable.idempotence": True, "batch.num.messages": 50, "log_level": 0}
+    settings = {"enable.idempotence": idempotent, "batch.num.messages": 50, "log_level": 0}
     producer = Producer({**cluster.librdkafka(), **settings})
     outcomes: list[object] = []
     for number in numbers:

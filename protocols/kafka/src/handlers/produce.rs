@@ -299,11 +299,13 @@ enum GivenUp {
 /// response, or the client would ask this node for the leader again.
 async fn give_up(
     context: &Context,
-    timeout: Duration,
+    (began, timeout): (Duration, Duration),
     drain: Option<tokio_util::sync::CancellationToken>,
 ) -> GivenUp {
+    let session_timeout = Duration::from_millis(context.config.cluster.session_timeout_ms);
     let mut pause = match drain {
-        Some(_) => Duration::from_millis(context.config.cluster.session_timeout_ms),
+        // From its arrival, or pipelined requests would each wait that long in turn.
+        Some(_) => (began + session_timeout).saturating_sub(context.env.now()),
         None => timeout,
     };
     let mut left = timeout;
@@ -338,7 +340,7 @@ impl Pending {
 
     async fn finish(mut self) -> Outcome {
         let (context, drain) = (self.context.clone(), self.drain.take());
-        let mut late = std::pin::pin!(give_up(&context, self.timeout, drain));
+        let mut late = std::pin::pin!(give_up(&context, (self.began, self.timeout), drain));
         let mut given_up = None;
         let mut responses = Vec::with_capacity(self.topics.len());
         for (topic, partitions) in std::mem::take(&mut self.topics) {
