@@ -18,7 +18,7 @@ x-node: &node
     start_period: 30s
   restart: unless-stopped
   # Longer than a node takes to hand over what it leads (`mainstem.drain.ms`).
-  stop_grace_period: 30s
+  stop_grace_period: 35s
 
 x-environment: &environment
   # What nodes prove to know before anything else is said between them; the same on each.

@@ -65,7 +65,7 @@ spec:
       labels: {app: mainstem}
     spec:
       # Longer than a node takes to hand over what it leads (`mainstem.drain.ms`).
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 35
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

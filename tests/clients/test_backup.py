@@ -1,5 +1,8 @@
 """`mainstem backup` and `restore`: what an empty cluster gets back, and what is rejected."""
 
+import json
+import urllib.request
+
 import pytest
 
 from differential.cases.shapes import TOPIC, committing, named
@@ -108,6 +111,25 @@ def test_damaged_files_and_live_clusters_are_rejected(backup, make_cluster, end_
     cluster.create_topic("live", 1, 1)
     assert "empty" in rejection(node, "restore", file)
     assert (topic_names(node), ask(node, "quota", "list")) == (["live"], [])
+    end_cluster(cluster)
+
+
+def test_an_interrupted_restore_is_resumed_and_not_backed_up(backup, make_cluster, end_cluster, tmp_path):
+    file, state = backup
+    cluster = make_cluster("backup-interrupted", 1)
+    node, other = cluster.nodes[1], tmp_path / "other.backup"
+    ask(node, "backup", other)
+    # Only the first request of a restore.
+    begin = json.loads(file.read_bytes().splitlines()[-2]) | {"resume": False, "without_tier": False}
+    url = f"http://{node.host}:{node.ports['admin']}/restore/catalog"
+    request = urllib.request.Request(url, json.dumps(begin).encode(), {"Content-Type": "application/json"})
+    urllib.request.urlopen(request, timeout=LIMIT_S).close()
+    assert "finish the restore" in rejection(node, "backup", tmp_path / "partial.backup")
+    assert "--resume" in rejection(node, "restore", file)
+    assert "another backup" in rejection(node, "restore", other, "--resume")
+    ask(node, "restore", file, "--resume")
+    state = state | {"replicas": [1, 1]}
+    until(lambda: state_of(cluster) == state, lambda: f"{state}, not {state_of(cluster)}", LIMIT_S, every_s=0.2)
     end_cluster(cluster)
 
 

@@ -8,10 +8,10 @@
 mod records;
 mod restore;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use mainstem_metadata::{Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState};
+use mainstem_metadata::{Image, Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, TopicId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -24,6 +24,9 @@ use crate::{Broker, Caller, ErrorCode, TopicError};
 
 /// How many leaders are asked for their log ends at once.
 const ENDS_AT_ONCE: usize = 32;
+/// How long a partition may be without a leader, as it is while leadership moves.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The metadata in a backup.
 #[derive(Clone, Serialize, Deserialize)]
@@ -81,13 +84,24 @@ impl Broker {
         ))
     }
 
+    /// The newest metadata, if the caller may back it up now.
+    async fn image_for_backup(&self, caller: &Caller) -> Result<Arc<Image>, TopicError> {
+        self.check_super_user(caller)?;
+        let image = self.newest_image().await?;
+        if image.is_restoring() {
+            return Err(invalid(
+                "a restore is in progress, so a backup would be incomplete; finish the restore first",
+            ));
+        }
+        Ok(image)
+    }
+
     /// The metadata for a backup.
     ///
     /// # Errors
-    /// The caller is no super user, or the metadata or a partition has no leader.
+    /// The caller is no super user, a restore is in progress, or the metadata or a partition has no leader.
     pub async fn backup_catalog(&self, caller: &Caller) -> Result<Catalog, TopicError> {
-        self.check_super_user(caller)?;
-        let image = self.newest_image().await?;
+        let image = self.image_for_backup(caller).await?;
         let partitions = image.partitions().filter(|(_, topic, _)| !topic.internal);
         let ends = partitions.map(|(id, ..)| log_end(self.core.clone(), id).boxed());
         let ends = stream::iter(ends.collect::<Vec<_>>()).buffered(ENDS_AT_ONCE);
@@ -127,9 +141,14 @@ impl Broker {
 }
 
 async fn log_end(core: Arc<crate::Core>, id: PartitionId) -> Result<Offset, TopicError> {
-    let ends = core.leader_ends(id).await;
-    ends.map(|ends| ends.log_end)
-        .map_err(|code| unavailable(&core, id, &code))
+    let deadline = core.env.now() + LEADER_WAIT_MAX;
+    loop {
+        match core.leader_ends(id).await {
+            Ok(ends) => return Ok(ends.log_end),
+            Err(code) if core.env.now() >= deadline => return Err(unavailable(&core, id, &code)),
+            Err(_) => core.env.sleep(RETRY_BACKOFF).await,
+        }
+    }
 }
 
 fn unavailable(core: &crate::Core, id: PartitionId, why: &dyn std::fmt::Display) -> TopicError {

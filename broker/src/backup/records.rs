@@ -201,14 +201,14 @@ impl Broker {
     /// that a compaction meanwhile hides no key.
     ///
     /// # Errors
-    /// The caller is no super user, or the partition is unavailable.
+    /// The caller is no super user, a restore is in progress, or the partition is unavailable.
     pub async fn backup_page(
         &self,
         caller: &Caller,
         (store, partition): (Store, i32),
         from: i64,
     ) -> Result<Page, TopicError> {
-        self.check_super_user(caller)?;
+        self.image_for_backup(caller).await?;
         let mut page = Page {
             partitions: store.partition_count(&self.core),
             next: None,

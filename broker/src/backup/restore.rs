@@ -70,6 +70,11 @@ impl Broker {
             None => self.check_empty(caller, &image, catalog).await?,
             Some(state) if state.is_finished => return Err(not_empty("it has been restored")),
             Some(state) if begin.resume && state.backup == catalog.id => {}
+            Some(_) if begin.resume => {
+                return Err(invalid(
+                    "the restore in progress is of another backup; resume it with that file",
+                ));
+            }
             Some(_) => {
                 return Err(invalid(
                     "another restore is in progress; wait for it, or if it has stopped, repeat it \

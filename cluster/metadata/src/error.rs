@@ -226,7 +226,7 @@ pub enum ProposeError {
 pub enum Unavailability {
     /// Another node leads, or nobody does, or no majority answers. The command was not and will not
     /// be applied.
-    #[error("no metadata leader accepted the command (known leader: {leader:?})")]
+    #[error("no metadata leader accepted the command; a majority of the voters must be online")]
     NotLeader {
         /// The node that leads, if known.
         leader: Option<BrokerId>,

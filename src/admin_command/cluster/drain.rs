@@ -52,7 +52,7 @@ fn show(options: &ConnectionOptions, status: &DrainStatus) -> Result<ExitCode, C
     output::show(options, status, |status| {
         let node = status.node;
         vec![match status.state {
-            DrainState::Active => format!("node {node} is in service"),
+            DrainState::Active => format!("node {node} is not draining"),
             DrainState::Draining => format!("node {node} is draining: {}", progress(status)),
             DrainState::Drained => format!("node {node} is drained"),
             DrainState::Removed => format!("node {node} is removed"),
