@@ -11,7 +11,9 @@ mod restore;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use mainstem_metadata::{Image, Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState};
+use mainstem_metadata::{
+    Image, Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState,
+};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, TopicId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -107,7 +107,7 @@ impl<'a> Operator<'a> {
                 self.set_draining(placement::host_of(broker.id), false)
                     .await;
             }
-            self.cancel_stranded(&image).await;
+            self.cancel_stranded(None).await;
             let (now, layout) = (self.world.clock().now(), placement::layout(&image));
             let unfinished = placement::unfinished(&self.run.nodes.borrow(), &image);
             if layout != last {
@@ -139,9 +139,7 @@ impl<'a> Operator<'a> {
             node.broker.core().set_draining(broker_of(host), on).await
         };
         while self.request(None, request).await.is_none() {
-            if let Some(image) = self.image() {
-                self.cancel_stranded(&image).await;
-            }
+            self.cancel_stranded(None).await;
             self.wait(&format!("set_draining({host:?}, {on})")).await;
         }
     }
@@ -174,6 +172,7 @@ impl<'a> Operator<'a> {
             node.broker.core().remove_node(broker_of(host), false).await
         };
         while self.request(Some(host), request).await.is_none() {
+            self.cancel_stranded(Some(host)).await;
             self.wait(&format!("{host:?} is not removed")).await;
         }
         self.run.nodes.borrow_mut().retire(host);
@@ -205,11 +204,13 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Cancels the reassignments to a removed node, which cannot finish.
-    async fn cancel_stranded(&mut self, image: &Image) {
+    /// Cancels the reassignments to a removed node or to the `leaving` one, which cannot finish.
+    async fn cancel_stranded(&mut self, leaving: Option<HostId>) {
+        let Some(image) = self.image() else { return };
+        let is_gone =
+            |id: &BrokerId| image.brokers[id].removed || leaving.map(broker_of) == Some(*id);
         for (id, _, record) in image.partitions() {
-            let is_removed = |broker: &BrokerId| image.brokers[broker].removed;
-            if record.reassigned_from().is_some() && record.assigned().iter().any(is_removed) {
+            if record.reassigned_from().is_some() && record.assigned().iter().any(is_gone) {
                 self.assign(id, None).await;
             }
         }
