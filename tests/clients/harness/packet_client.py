@@ -76,12 +76,16 @@ class PacketConnection(Transport):
     ) -> None:
         super().__init__(address, LIMIT_S, tls, websocket)
         self.is_v5 = level == 5
+        self._early: list[tuple[int, bytes]] = []
 
     def properties(self, block: bytes = b"") -> bytes:
         return sized(block) if self.is_v5 else b""
 
     def read(self) -> tuple[int, bytes] | None:
         """The first byte and the body of the next packet; None when the broker has closed."""
+        return self._early.pop(0) if self._early else self._receive()
+
+    def _receive(self) -> tuple[int, bytes] | None:
         first = self.stream.read(1)
         if not first:
             return None
@@ -130,7 +134,12 @@ class PacketConnection(Transport):
     def subscribe(self, *filters: str, qos: int = 1) -> list[int]:
         wanted = b"".join(field(each) + bytes([qos]) for each in filters)
         self.send(packet(0x82, b"\0\1" + self.properties() + wanted))
-        return list(self.expect(SUBACK)[-len(filters) :])
+        # A server may publish before its SUBACK (MQTT 5, section 3.8.4). Those packets are read next.
+        while (found := self._receive()) and found[0] >> 4 == PUBLISH:
+            self._early.append(found)
+        assert found is not None, "closed instead of a SUBACK"
+        assert found[0] >> 4 == SUBACK, f"{found[0]:#x} {found[1][:80]!r} instead of a SUBACK"
+        return list(found[1][-len(filters) :])
 
     def unsubscribe(self, *filters: str) -> None:
         self.send(packet(0xA2, b"\0\1" + self.properties() + b"".join(map(field, filters))))
