@@ -1,0 +1,1482 @@
+openapi: 3.1.0
+info:
+  title: Mainstem admin API
+  version: '1'
+  description: |
+    Served on the admin listener of every node. Any broker or gateway answers for the whole cluster.
+
+    - With security, `x-needs` is the operation on Cluster that a route needs, and `x-also-needs` names further
+      rights. Lists of topics and groups omit what the caller may not describe.
+    - A route with GET and POST is a lookup: POST takes the same parameters as a JSON object of strings, for cursors
+      and ids that are too long for a URL. Any other POST needs `Content-Type: application/json`.
+    - Unknown parameters and keys are rejected. Responses may gain keys.
+    - A page may be short or empty although `next` is not null.
+    - Keys that end in `_ms` are milliseconds; times count from the Unix epoch.
+    - A request's head may have 64 KiB, and its body 1 MiB unless the route states more.
+servers: [{url: /api/v1}]
+security: [{basic: []}, {bearer: []}, {session: []}]
+
+paths:
+  /:
+    get:
+      operationId: listRoutes
+      summary: The routes
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/ApiRoute'}}}}}
+        default: &rejected {$ref: '#/components/responses/Rejected'}
+  /openapi.yaml:
+    get:
+      operationId: getOpenApi
+      summary: This file
+      x-needs: null
+      security: []
+      responses:
+        '200': {description: OK, content: {application/yaml: {schema: {type: string}}}}
+        default: *rejected
+  /info:
+    get:
+      operationId: getInfo
+      summary: Whether a login is needed
+      x-needs: null
+      security: []
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Info'}}}}
+        default: *rejected
+  /login:
+    post:
+      operationId: login
+      summary: Start a login session
+      description: Send Basic or Bearer credentials. The session is valid at this node only, for at most 12 hours.
+      x-needs: describe
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Login'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /logout:
+    post:
+      operationId: logout
+      summary: End the login session of this request
+      x-needs: describe
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+        default: *rejected
+  /healthz:
+    get:
+      operationId: getHealth
+      summary: Whether the process runs
+      x-needs: null
+      security: []
+      responses:
+        '200': {description: OK, content: {text/plain: {schema: {type: string}}}}
+        default: *rejected
+  /readyz:
+    get:
+      operationId: getReadiness
+      summary: Whether the node serves clients
+      x-needs: null
+      security: []
+      responses:
+        '200': {description: OK, content: {text/plain: {schema: {type: string}}}}
+        '503': {$ref: '#/components/responses/Rejected', description: 'The reasons, one a line.'}
+        default: *rejected
+  /metrics:
+    get:
+      operationId: getMetrics
+      summary: This node's metrics
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {text/plain: {schema: {type: string}}, application/openmetrics-text: {schema: {type: string}}}}
+        default: *rejected
+  /status:
+    get:
+      operationId: getStatus
+      summary: This node
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Status'}}}}
+        default: *rejected
+  /traffic:
+    get:
+      operationId: getTraffic
+      summary: The client counters of every node
+      description: Compute a rate from two samples of one node.
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TrafficReports'}}}}
+        default: *rejected
+  /denials:
+    get:
+      operationId: listDenials
+      summary: The last 100 denials of each node, newest first
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DenialReports'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /cluster/status:
+    get:
+      operationId: getCluster
+      summary: The cluster as this node sees it
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/ClusterStatus'}}}}
+        default: *rejected
+  /cluster/nodes:
+    get:
+      operationId: listNodes
+      summary: The nodes
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/Node'}}}}}
+        default: *rejected
+  /cluster/drain:
+    post:
+      operationId: drainNode
+      summary: Start or cancel the drain of a broker
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Drain'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DrainStatus'}}}}
+        default: *rejected
+  /cluster/drain/status:
+    get:
+      operationId: getDrain
+      summary: The progress of a drain
+      x-needs: describe
+      parameters: [{name: node, in: query, required: true, schema: {type: integer}}]
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DrainStatus'}}}}
+        default: *rejected
+  /cluster/remove:
+    post:
+      operationId: removeNode
+      summary: Remove a node from the cluster
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RemoveNode'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DrainStatus'}}}}
+        default: *rejected
+  /topics:
+    get:
+      operationId: listTopics
+      summary: Topics by name
+      x-needs: describe
+      parameters:
+        - {name: search, in: query, schema: {type: string}, description: Part of the name.}
+        - {name: internal, in: query, schema: {type: boolean, default: false}, description: Also list internal topics.}
+        - &limit {$ref: '#/components/parameters/limit'}
+        - &cursor {$ref: '#/components/parameters/cursor'}
+      responses: &listTopics
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TopicPage'}}}}
+        default: *rejected
+    post: {operationId: listTopicsByPost, x-needs: describe, requestBody: &lookup {$ref: '#/components/requestBodies/Lookup'}, responses: *listTopics}
+  /topics/show:
+    get:
+      operationId: getTopic
+      summary: A topic with its configs
+      x-needs: describe
+      x-also-needs: Describe on the topic
+      parameters: [{name: name, in: query, required: true, schema: {type: string}}]
+      responses: &getTopic
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TopicDetails'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such topic.}
+        default: *rejected
+    post: {operationId: getTopicByPost, x-needs: describe, requestBody: *lookup, responses: *getTopic}
+  /topics/partitions:
+    get:
+      operationId: listPartitions
+      summary: The partitions of a topic
+      x-needs: describe
+      x-also-needs: Describe on the topic
+      parameters: [{name: name, in: query, required: true, schema: {type: string}}, *limit, *cursor]
+      responses: &listPartitions
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/PartitionPage'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such topic.}
+        default: *rejected
+    post: {operationId: listPartitionsByPost, x-needs: describe, requestBody: *lookup, responses: *listPartitions}
+  /topics/segments:
+    get:
+      operationId: listSegments
+      summary: The segments of a partition, newest first
+      x-needs: describe
+      x-also-needs: Describe on the topic
+      parameters:
+        - {name: name, in: query, required: true, schema: {type: string}}
+        - {name: partition, in: query, required: true, schema: {type: integer, minimum: 0}}
+        - *limit
+        - *cursor
+      responses: &listSegments
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SegmentPage'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such topic or partition.}
+        default: *rejected
+    post: {operationId: listSegmentsByPost, x-needs: describe, requestBody: *lookup, responses: *listSegments}
+  /topics/create:
+    post:
+      operationId: createTopic
+      summary: Create a topic
+      x-needs: alter
+      x-also-needs: Create on the topic or on Cluster
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewTopic'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TopicDetails'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: It exists.}
+        default: *rejected
+  /topics/delete:
+    post:
+      operationId: deleteTopic
+      summary: Delete a topic
+      x-needs: alter
+      x-also-needs: Delete on the topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Named'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Named'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such topic.}
+        default: *rejected
+  /records:
+    get:
+      operationId: readRecords
+      summary: Committed records, by Kafka topic or MQTT filter
+      description: >-
+        Give `topic` or `filter`, and at most one of `from`, `offset` and `time_ms`. Forward reads from there on, by
+        default from the earliest record; backward reads what is before it, by default from the latest. `cursor`
+        replaces these three and `direction`, and needs the same topic, partition or filter. A forward read at the end
+        waits up to `wait_ms` for a record. Keys, values and headers are cut to `bytes_max`.
+      x-needs: describe
+      x-also-needs: Read on the topic; by filter, the rights of a subscriber
+      parameters:
+        - {name: topic, in: query, schema: {type: string}, description: A Kafka topic.}
+        - {name: partition, in: query, schema: {type: integer, minimum: 0}, description: Only this partition of `topic`.}
+        - {name: filter, in: query, schema: {type: string}, description: An MQTT topic filter.}
+        - {name: direction, in: query, schema: {type: string, enum: [forward, backward], default: forward}}
+        - {name: from, in: query, schema: {type: string, enum: [earliest, latest]}}
+        - {name: offset, in: query, schema: {type: integer, minimum: 0}}
+        - {name: time_ms, in: query, schema: {type: integer, minimum: 0}}
+        - {name: cursor, in: query, schema: {type: string}, description: '`next` or `tail` of a page.'}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+        - {name: wait_ms, in: query, schema: {type: integer, minimum: 0, maximum: 30000, default: 0}}
+        - {name: bytes_max, in: query, schema: {type: integer, minimum: 0}}
+      responses: &readRecords
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RecordPage'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such topic or partition.}
+        default: *rejected
+    post: {operationId: readRecordsByPost, x-needs: describe, requestBody: *lookup, responses: *readRecords}
+  /records/produce:
+    post:
+      operationId: produceRecords
+      summary: Append records as a Kafka producer with acks=all
+      description: >-
+        The body may have 64 MiB. The topic is created if `auto.create.topics.enable` and the ACLs allow it.
+      x-needs: alter
+      x-also-needs: Write on the topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Produce'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Produced'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such topic or partition.}
+        default: *rejected
+  /groups:
+    get:
+      operationId: listGroups
+      summary: Consumer groups by id
+      x-needs: describe
+      parameters: [{name: search, in: query, schema: {type: string}, description: Part of the id.}, *limit, *cursor]
+      responses: &listGroups
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/GroupPage'}}}}
+        default: *rejected
+    post: {operationId: listGroupsByPost, x-needs: describe, requestBody: *lookup, responses: *listGroups}
+  /groups/show:
+    get:
+      operationId: getGroup
+      summary: A group
+      x-needs: describe
+      x-also-needs: Describe on the group
+      parameters: [{name: id, in: query, required: true, schema: {type: string}}]
+      responses: &getGroup
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Group'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such group.}
+        default: *rejected
+    post: {operationId: getGroupByPost, x-needs: describe, requestBody: *lookup, responses: *getGroup}
+  /groups/members:
+    get:
+      operationId: listMembers
+      summary: The members of a group
+      x-needs: describe
+      x-also-needs: Describe on the group
+      parameters: [{name: id, in: query, required: true, schema: {type: string}}, *limit, *cursor]
+      responses: &listMembers
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/MemberPage'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such group.}
+        default: *rejected
+    post: {operationId: listMembersByPost, x-needs: describe, requestBody: *lookup, responses: *listMembers}
+  /groups/offsets:
+    get:
+      operationId: listGroupOffsets
+      summary: The offsets and lag of a group
+      x-needs: describe
+      x-also-needs: Describe on the group
+      parameters: [{name: id, in: query, required: true, schema: {type: string}}, *limit, *cursor]
+      responses: &listGroupOffsets
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/GroupOffsetPage'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such group.}
+        default: *rejected
+    post: {operationId: listGroupOffsetsByPost, x-needs: describe, requestBody: *lookup, responses: *listGroupOffsets}
+  /groups/reset:
+    post:
+      operationId: resetGroup
+      summary: Move the offsets of a group
+      x-needs: alter
+      x-also-needs: Read on the group and on its topics
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/ResetGroup'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/GroupReset'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: 'No such group, topic or partition.'}
+        '409': {$ref: '#/components/responses/Rejected', description: The group has members.}
+        default: *rejected
+  /mqtt/routes:
+    get:
+      operationId: listMqttRoutes
+      summary: The routes from MQTT filters to Kafka topics
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/MqttRoute'}}}}}
+        default: *rejected
+  /mqtt/routes/test:
+    get:
+      operationId: testMqttRoute
+      summary: Where a publish to an MQTT topic is stored
+      x-needs: describe
+      parameters: [{name: topic, in: query, required: true, schema: {type: string}}]
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RouteTest'}}}}
+        default: *rejected
+  /mqtt/routes/add:
+    post:
+      operationId: addMqttRoute
+      summary: Add a route
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewMqttRoute'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/MqttRoute'}}}}
+        default: *rejected
+  /mqtt/routes/remove:
+    post:
+      operationId: removeMqttRoute
+      summary: Remove a route
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/OfFilter'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/MqttRoute'}}}}
+        default: *rejected
+  /mqtt/clients:
+    get:
+      operationId: listClients
+      summary: Connected MQTT clients
+      x-needs: describe
+      parameters:
+        - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: user, in: query, schema: {type: string}}
+        - *limit
+        - *cursor
+      responses: &listClients
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/ClientPage'}}}}
+        default: *rejected
+    post: {operationId: listClientsByPost, x-needs: describe, requestBody: *lookup, responses: *listClients}
+  /mqtt/clients/kick:
+    post:
+      operationId: kickClient
+      summary: Disconnect a client
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/OfClient'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Ended'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: It is not connected.}
+        default: *rejected
+  /mqtt/sessions:
+    get:
+      operationId: listSessions
+      summary: MQTT sessions
+      x-needs: describe
+      parameters:
+        - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: user, in: query, schema: {type: string}}
+        - *limit
+        - *cursor
+      responses: &listSessions
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SessionPage'}}}}
+        default: *rejected
+    post: {operationId: listSessionsByPost, x-needs: describe, requestBody: *lookup, responses: *listSessions}
+  /mqtt/sessions/show:
+    get:
+      operationId: getSession
+      summary: A session
+      x-needs: describe
+      parameters: [{name: client_id, in: query, required: true, schema: {type: string}}]
+      responses: &getSession
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Session'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such session.}
+        default: *rejected
+    post: {operationId: getSessionByPost, x-needs: describe, requestBody: *lookup, responses: *getSession}
+  /mqtt/sessions/delete:
+    post:
+      operationId: deleteSession
+      summary: Delete a session
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/OfClient'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Ended'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such session.}
+        default: *rejected
+  /mqtt/subscriptions:
+    get:
+      operationId: listSubscriptions
+      summary: Subscriptions
+      x-needs: describe
+      parameters:
+        - {name: client_id, in: query, schema: {type: string}}
+        - {name: topic, in: query, schema: {type: string}, description: Only those that match this topic name.}
+        - *limit
+        - *cursor
+      responses: &listSubscriptions
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SubscriptionPage'}}}}
+        default: *rejected
+    post: {operationId: listSubscriptionsByPost, x-needs: describe, requestBody: *lookup, responses: *listSubscriptions}
+  /mqtt/retained:
+    get:
+      operationId: listRetained
+      summary: Retained messages, without content
+      x-needs: describe
+      parameters: [{name: filter, in: query, schema: {type: string, default: '#'}}, *limit, *cursor]
+      responses: &listRetained
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RetainedPage'}}}}
+        default: *rejected
+    post: {operationId: listRetainedByPost, x-needs: describe, requestBody: *lookup, responses: *listRetained}
+  /mqtt/retained/tree:
+    get:
+      operationId: listRetainedLevel
+      summary: One level of the tree of retained topics
+      description: Without `parent`, the first level. An empty `parent` lists what is below a leading slash.
+      x-needs: describe
+      parameters: [{name: parent, in: query, schema: {type: string}}, *limit, *cursor]
+      responses: &listRetainedLevel
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RetainedTreePage'}}}}
+        default: *rejected
+    post: {operationId: listRetainedLevelByPost, x-needs: describe, requestBody: *lookup, responses: *listRetainedLevel}
+  /mqtt/retained/show:
+    get:
+      operationId: getRetained
+      summary: A retained message
+      x-needs: describe
+      x-also-needs: Read on the MQTT topic
+      parameters: [{name: topic, in: query, required: true, schema: {type: string}}]
+      responses: &getRetained
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Message'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such retained message.}
+        default: *rejected
+    post: {operationId: getRetainedByPost, x-needs: describe, requestBody: *lookup, responses: *getRetained}
+  /mqtt/retained/delete:
+    post:
+      operationId: deleteRetained
+      summary: Delete a retained message
+      x-needs: alter
+      x-also-needs: Write on the MQTT topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/OfTopic'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/OfTopic'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such retained message.}
+        default: *rejected
+  /mqtt/publish:
+    post:
+      operationId: publish
+      summary: Publish a message
+      description: The body may have 64 MiB.
+      x-needs: alter
+      x-also-needs: Write on the MQTT topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewMessage'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Published'}}}}
+        default: *rejected
+  /mqtt/traces/start:
+    post:
+      operationId: startTrace
+      summary: Record the packets of a client
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewTrace'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Trace'}}}}
+        '429': {$ref: '#/components/responses/Rejected', description: Too many traces run.}
+        default: *rejected
+  /mqtt/traces/events:
+    get:
+      operationId: listTraceEvents
+      summary: What a trace has recorded since a cursor
+      x-needs: describe
+      parameters:
+        - {name: id, in: query, required: true, schema: {type: string}}
+        - {name: cursor, in: query, schema: {type: string}}
+      responses: &listTraceEvents
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TracePage'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such trace.}
+        default: *rejected
+    post: {operationId: listTraceEventsByPost, x-needs: describe, requestBody: *lookup, responses: *listTraceEvents}
+  /mqtt/traces/stop:
+    post:
+      operationId: stopTrace
+      summary: Stop a trace
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/OfTrace'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/OfTrace'}}}}
+        default: *rejected
+  /users:
+    get:
+      operationId: listUsers
+      summary: Users by name
+      x-needs: describe
+      parameters:
+        - {name: prefix, in: query, schema: {type: string}, description: The start of the name.}
+        - {name: after, in: query, schema: {type: string}, description: '`next` of the page before.'}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100000, default: 1000}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UserPage'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /users/add:
+    post:
+      operationId: addUser
+      summary: Add a user
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/SetUser'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UserChanged'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: 'It exists, or security is off.'}
+        default: *rejected
+  /users/passwd:
+    post:
+      operationId: changeUser
+      summary: Change a user's password or roles
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/SetUser'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UserChanged'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such user.}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /users/remove:
+    post:
+      operationId: removeUser
+      summary: Remove a user
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Named'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UserChanged'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such user.}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /users/import:
+    post:
+      operationId: importUsers
+      summary: Import users with Mosquitto's password hashes
+      description: The body may have 64 MiB.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/ImportUsers'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UsersImported'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /acls:
+    get:
+      operationId: listAcls
+      summary: All ACLs
+      x-needs: describe
+      parameters: [{name: principal, in: query, schema: {type: string}}]
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/Rule'}}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /acls/page:
+    get:
+      operationId: pageAcls
+      summary: ACLs in pages
+      x-needs: describe
+      parameters:
+        - {name: search, in: query, schema: {type: string}, description: Part of the principal or the name.}
+        - *limit
+        - *cursor
+      responses: &pageAcls
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RulePage'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+    post: {operationId: pageAclsByPost, x-needs: describe, requestBody: *lookup, responses: *pageAcls}
+  /acls/check:
+    get:
+      operationId: checkAcls
+      summary: Whether an operation is allowed, and why
+      x-needs: describe
+      parameters:
+        - {name: principal, in: query, required: true, schema: {type: string}}
+        - {name: operation, in: query, required: true, schema: {$ref: '#/components/schemas/Operation'}}
+        - {name: resource, in: query, required: true, schema: {type: string, enum: [topic, group, transactional-id, cluster, mqtt]}}
+        - {name: name, in: query, schema: {type: string}, description: Needed except for the cluster.}
+        - {name: host, in: query, schema: {type: string}, description: An IP address.}
+        - {name: client_id, in: query, schema: {type: string}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Checked'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /acls/add:
+    post:
+      operationId: addAcls
+      summary: Add ACLs
+      description: The body may have 64 MiB.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Rules'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RulesAdded'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /acls/remove:
+    post:
+      operationId: removeAcls
+      summary: Remove exactly these ACLs
+      description: The body may have 64 MiB.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Rules'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RulesRemoved'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: None of them exists.}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /quotas:
+    get:
+      operationId: listQuotas
+      summary: All quotas
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/EntityQuotas'}}}}}
+        default: *rejected
+  /quotas/set:
+    post:
+      operationId: setQuotas
+      summary: Set quotas, and get all of the entity
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/EntityQuotas'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/EntityQuotas'}}}}
+        default: *rejected
+  /quotas/remove:
+    post:
+      operationId: removeQuotas
+      summary: Remove quotas, and get those that remain
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RemoveQuotas'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/EntityQuotas'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: The entity has none of them.}
+        default: *rejected
+  /bans:
+    get:
+      operationId: listBans
+      summary: All bans
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/Ban'}}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /bans/add:
+    post:
+      operationId: addBan
+      summary: Ban a user, a client id or an address
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewBan'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Ban'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /bans/remove:
+    post:
+      operationId: removeBan
+      summary: Lift a ban
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/BanTarget'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/BanTarget'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such ban.}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /tier/status:
+    get:
+      operationId: listTierStatus
+      summary: Every tiered partition
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/TierStatus'}}}}}
+        default: *rejected
+  /tier/restore:
+    post:
+      operationId: startTierRestore
+      summary: Restore topics from the object store
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewTierRestore'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TierRestore'}}}}
+        default: *rejected
+  /tier/restore/status:
+    get:
+      operationId: getTierRestore
+      summary: This node's last restore
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TierRestore'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: None has run since the node started.}
+        default: *rejected
+  /backup/catalog:
+    post:
+      operationId: backUpCatalog
+      summary: The cluster's metadata, for `mainstem backup`
+      x-needs: alter
+      x-also-needs: a super user
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Catalog'}}}}
+        default: *rejected
+  /backup/records:
+    post:
+      operationId: backUpRecords
+      summary: A page of an internal topic, for `mainstem backup`
+      x-needs: alter
+      x-also-needs: a super user
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/ReadBackup'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/BackupPage'}}}}
+        default: *rejected
+  /restore/catalog:
+    post:
+      operationId: restoreCatalog
+      summary: Begin a restore, for `mainstem restore`
+      description: The body may have 64 MiB.
+      x-needs: alter
+      x-also-needs: a super user
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/BeginRestore'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RestoreBegun'}}}}
+        default: *rejected
+  /restore/records:
+    post:
+      operationId: restoreRecords
+      summary: Write records or finish, for `mainstem restore`
+      description: The body may have 64 MiB.
+      x-needs: alter
+      x-also-needs: a super user
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/WriteBackup'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: 'null'}}}}
+        default: *rejected
+
+components:
+  securitySchemes:
+    basic: {type: http, scheme: basic, description: A user's name and password.}
+    bearer: {type: http, scheme: bearer, bearerFormat: JWT}
+    session: {type: apiKey, in: header, name: Authorization, description: '`Session TOKEN`, with a token from /login.'}
+  parameters:
+    limit: {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 10000, default: 100}}
+    cursor: {name: cursor, in: query, schema: {type: string}, description: '`next` of the page before.'}
+  requestBodies:
+    Lookup:
+      description: The parameters of this path's GET, each as a string.
+      required: true
+      content: {application/json: {schema: {type: object, additionalProperties: {type: string}}}}
+  responses:
+    Rejected:
+      description: |
+        | Status | Cause |
+        |---|---|
+        | 400 | An invalid parameter or body |
+        | 401 | Missing, wrong or lapsed credentials |
+        | 403 | A missing right, a ban, or a browser's request from another site |
+        | 404 | No such route or resource |
+        | 405, 415 | Another method; a body that is not `application/json` |
+        | 408, 413 | A body that takes over 60 s; a body or record that is too large |
+        | 409 | A conflict with the present state, security is off, or the node is only a controller |
+        | 429 | A limit is reached |
+        | 500 | An internal error |
+        | 503 | Try again. While the node starts, the body is the plain text `starting: STEP` |
+      content:
+        application/json: {schema: {$ref: '#/components/schemas/Error'}}
+        text/plain: {schema: {type: string}}
+  schemas:
+    Error:
+      type: object
+      required: [error]
+      properties:
+        error: {type: string}
+        index: {type: integer, description: 'The item of the request''s list that is at fault, from 0.'}
+    Empty: {type: object, additionalProperties: false}
+    Named: {type: object, additionalProperties: false, required: [name], properties: {name: {type: string}}}
+    OfClient: {type: object, additionalProperties: false, required: [client_id], properties: {client_id: {type: string}}}
+    OfTopic: {type: object, additionalProperties: false, required: [topic], properties: {topic: {type: string}}}
+    OfFilter: {type: object, additionalProperties: false, required: [filter], properties: {filter: {type: string}}}
+    OfTrace: {type: object, additionalProperties: false, required: [id], properties: {id: {type: string}}}
+    Binary:
+      description: Bytes, as UTF-8 text or in standard base64 with padding.
+      oneOf:
+        - {type: object, required: [text], properties: {text: {type: string}}}
+        - {type: object, required: [base64], properties: {base64: {type: string, contentEncoding: base64}}}
+    Qos: {type: integer, enum: [0, 1, 2]}
+    Pair: {type: array, prefixItems: [{type: string}, {type: string}], minItems: 2, maxItems: 2}
+    Unreachable:
+      description: A node whose items are missing.
+      type: object
+      required: [node, error]
+      properties: {node: {type: integer}, error: {type: string}}
+    Page:
+      type: object
+      required: [next, unreachable]
+      properties:
+        next: {type: [string, 'null'], description: The cursor of the next page; null on the last.}
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+
+    ApiRoute:
+      type: object
+      required: [method, path, needs]
+      properties: {method: {type: string, enum: [GET, POST]}, path: {type: string},
+        needs: {type: [string, 'null'], enum: [describe, alter, null]}}
+    Info: {type: object, required: [security], properties: {security: {type: boolean}}}
+    Login:
+      type: object
+      required: [token, principal, expires_at_ms, may_alter]
+      properties: {token: {type: string}, principal: {type: string}, expires_at_ms: {type: integer},
+        may_alter: {type: boolean}}
+    Status:
+      type: object
+      required: [version, pid, node_id, roles, cluster_id, ready, not_ready_because, data_dir, flush, listeners, topics,
+        partitions, failed_shards, degraded, metadata]
+      properties: {version: {type: string}, pid: {type: integer}, node_id: {type: integer},
+        roles: {type: array, items: {type: string, enum: [broker, controller, gateway]}}, cluster_id: {type: string},
+        ready: {type: boolean}, not_ready_because: {type: array, items: {type: string}}, data_dir: {type: string},
+        flush: {type: string}, listeners: {$ref: '#/components/schemas/Listeners'}, topics: {type: integer},
+        partitions: {type: integer}, failed_shards: {type: array, items: {$ref: '#/components/schemas/FailedShard'}},
+        degraded: {type: array, items: {type: string}}, metadata: {$ref: '#/components/schemas/MetadataHealth'}}
+    Listeners:
+      type: object
+      required: [kafka, kafka_advertised, mqtt, mqtt_ws, mqtt_tls, mqtt_wss, admin, cluster, kafka_named]
+      properties: {kafka: {type: [string, 'null']}, kafka_advertised: {type: [string, 'null']},
+        mqtt: {type: [string, 'null']}, mqtt_ws: {type: [string, 'null']}, mqtt_tls: {type: [string, 'null']},
+        mqtt_wss: {type: [string, 'null']}, admin: {type: [string, 'null']}, cluster: {type: [string, 'null']},
+        kafka_named: {type: object, additionalProperties: {$ref: '#/components/schemas/NamedListener'}}}
+    NamedListener:
+      type: object
+      required: [address, advertised]
+      properties: {address: {type: string}, advertised: {type: string}}
+    FailedShard: {type: object, required: [shard, reason], properties: {shard: {type: integer}, reason: {type: string}}}
+    MetadataHealth:
+      type: object
+      required: [leader, term, applied, committed]
+      properties: {leader: {type: [integer, 'null']}, term: {type: integer}, applied: {type: integer},
+        committed: {type: integer}}
+    ClusterStatus:
+      type: object
+      required: [cluster_id, node_id, feature_level, leader, term, applied, voters, nodes, brokers, fenced, draining,
+        decommissioning, gateways, live_gateways, reassigning, partitions, leaderless, under_replicated, under_min_isr]
+      properties: {cluster_id: {type: string}, node_id: {type: integer}, feature_level: {type: integer},
+        leader: {type: [integer, 'null']}, term: {type: integer}, applied: {type: integer},
+        voters: {$ref: '#/components/schemas/NodeIds'}, nodes: {$ref: '#/components/schemas/NodeIds'},
+        brokers: {$ref: '#/components/schemas/NodeIds'}, fenced: {$ref: '#/components/schemas/NodeIds'},
+        draining: {$ref: '#/components/schemas/NodeIds'}, decommissioning: {$ref: '#/components/schemas/NodeIds'},
+        gateways: {$ref: '#/components/schemas/NodeIds'}, live_gateways: {$ref: '#/components/schemas/NodeIds'},
+        reassigning: {type: integer}, partitions: {type: integer}, leaderless: {type: integer},
+        under_replicated: {type: integer}, under_min_isr: {type: integer}}
+    NodeIds: {type: array, items: {type: integer}}
+    Node:
+      description: '`leads` is about the metadata quorum, and `leaders` counts partitions. A `fenced` node is offline.'
+      type: object
+      required: [node, address, leads, voter, controller, matched, broker, gateway, incarnation, fenced, draining,
+        decommissioning, rack, leaders, open_segments, sealed_segments, sealed_bytes]
+      properties: {node: {type: integer}, address: {type: [string, 'null']}, leads: {type: boolean},
+        voter: {type: boolean}, controller: {type: boolean}, matched: {type: [integer, 'null']},
+        broker: {type: boolean}, gateway: {type: boolean}, incarnation: {type: [integer, 'null']},
+        fenced: {type: [boolean, 'null']}, draining: {type: [boolean, 'null']},
+        decommissioning: {type: [boolean, 'null']}, rack: {type: [string, 'null']}, leaders: {type: [integer, 'null']},
+        open_segments: {type: [integer, 'null']}, sealed_segments: {type: [integer, 'null']},
+        sealed_bytes: {type: [integer, 'null']}}
+    Drain:
+      type: object
+      additionalProperties: false
+      required: [node]
+      properties: {node: {type: integer}, cancel: {type: boolean}}
+    RemoveNode:
+      description: '`force` gives up the records that only an offline node has.'
+      type: object
+      additionalProperties: false
+      required: [node]
+      properties: {node: {type: integer}, force: {type: boolean}, validate_only: {type: boolean}}
+    DrainStatus:
+      type: object
+      required: [node, state, broker, fenced, leaders, open_segments, sealed_segments, sealed_bytes, mqtt_clients,
+        offline, under_replicated]
+      properties: {node: {type: integer}, state: {type: string, enum: [active, draining, drained, removed]},
+        broker: {type: boolean}, fenced: {type: boolean}, leaders: {type: integer}, open_segments: {type: integer},
+        sealed_segments: {type: integer}, sealed_bytes: {type: integer}, mqtt_clients: {type: [integer, 'null']},
+        offline: {$ref: '#/components/schemas/NodeIds'}, under_replicated: {type: integer}}
+    TrafficReports:
+      type: object
+      required: [items, unreachable]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/NodeTraffic'}},
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
+    NodeTraffic:
+      type: object
+      required: [node, time_ms, kafka, mqtt]
+      properties: {node: {type: integer}, time_ms: {type: integer}, kafka: {$ref: '#/components/schemas/Traffic'},
+        mqtt: {$ref: '#/components/schemas/Traffic'}}
+    Traffic:
+      description: '`connections` are open now; the others count from the node''s start.'
+      type: object
+      required: [connections, records_in, records_out, bytes_in, bytes_out]
+      properties: {connections: {type: integer}, records_in: {type: integer}, records_out: {type: integer},
+        bytes_in: {type: integer}, bytes_out: {type: integer}}
+    DenialReports:
+      type: object
+      required: [items, unreachable]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Denial'}},
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
+    Denial:
+      description: A denied operation with its repeats. `resource` is as in the audit log, such as `topic:orders`.
+      type: object
+      required: [time_ms, node, principal, host, client_id, protocol, operation, resource, count]
+      properties: {time_ms: {type: integer}, node: {type: integer}, principal: {type: string}, host: {type: string},
+        client_id: {type: string}, protocol: {type: string, enum: [kafka, mqtt, admin]}, operation: {type: string},
+        resource: {type: string}, count: {type: integer}}
+
+    Topic:
+      description: >-
+        `records` counts offsets, with transaction markers and compacted records; it is null if a leader has not
+        answered. `sealed_bytes` is one copy on brokers. `tiered_bytes` is null if the topic is not tiered.
+      type: object
+      required: [name, id, internal, partitions, replication_factor, leaderless, under_replicated, records,
+        sealed_bytes, tiered_bytes]
+      properties: {name: {type: string}, id: {type: string}, internal: {type: boolean}, partitions: {type: integer},
+        replication_factor: {type: integer}, leaderless: {type: integer}, under_replicated: {type: integer},
+        records: {type: [integer, 'null']}, sealed_bytes: {type: integer}, tiered_bytes: {type: [integer, 'null']}}
+    TopicPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Topic'}}}
+    TopicDetails:
+      description: '`configs` is null without DescribeConfigs on the topic.'
+      type: object
+      allOf: [{$ref: '#/components/schemas/Topic'}]
+      required: [configs]
+      properties: {configs: {type: [array, 'null'], items: {$ref: '#/components/schemas/Config'}}}
+    Config:
+      type: object
+      required: [name, value, source, doc]
+      properties: {name: {type: string}, value: {type: [string, 'null']},
+        source: {type: string, enum: [topic, broker, cluster, file, default]}, doc: {type: string}}
+    NewTopic:
+      description: What is absent has the broker's default.
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties: {name: {type: string}, partitions: {type: [integer, 'null'], minimum: 1},
+        replication_factor: {type: [integer, 'null'], minimum: 1},
+        configs: {type: object, additionalProperties: {type: string}}}
+    Partition:
+      description: '`end_offset` is the high watermark, or null if the leader has not answered.'
+      type: object
+      required: [partition, leader, replicas, isr, start_offset, end_offset, segments, sealed_bytes, tiered_bytes]
+      properties: {partition: {type: integer}, leader: {type: [integer, 'null']},
+        replicas: {$ref: '#/components/schemas/NodeIds'}, isr: {$ref: '#/components/schemas/NodeIds'},
+        start_offset: {type: integer}, end_offset: {type: [integer, 'null']}, segments: {type: integer},
+        sealed_bytes: {type: integer}, tiered_bytes: {type: [integer, 'null']}}
+    PartitionPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Partition'}}}
+    Segment:
+      description: >-
+        The item in state `tiered` stands for all history that only the object store has. `end_offset` and `bytes` are
+        null until a segment is sealed, and `leader` from then on.
+      type: object
+      required: [state, base_offset, end_offset, epoch, leader, bytes, max_timestamp_ms, copies, in_store]
+      properties: {state: {type: string, enum: [active, sealing, sealed, tiered]}, base_offset: {type: integer},
+        end_offset: {type: [integer, 'null']}, epoch: {type: [integer, 'null']}, leader: {type: [integer, 'null']},
+        bytes: {type: [integer, 'null']}, max_timestamp_ms: {type: [integer, 'null']},
+        copies: {type: array, items: {$ref: '#/components/schemas/Replica'}}, in_store: {type: boolean}}
+    Replica:
+      type: object
+      required: [node, complete, live]
+      properties: {node: {type: integer}, complete: {type: boolean}, live: {type: boolean}}
+    SegmentPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Segment'}}}
+
+    RecordPage:
+      description: Records in offset order within a partition, and merged by timestamp.
+      type: object
+      required: [items, next, more, tail, unavailable]
+      properties:
+        items: {type: array, items: {$ref: '#/components/schemas/Record'}}
+        next: {type: string, description: The cursor that goes on in the same direction.}
+        more: {type: boolean, description: Whether `next` has more to read now.}
+        tail: {type: string, description: The cursor that reads forward from the present end.}
+        unavailable: {type: array, maxItems: 100, items: {$ref: '#/components/schemas/Unavailable'}}
+    Unavailable:
+      description: A partition that could not be read. `next` tries it again.
+      type: object
+      required: [topic, partition, error]
+      properties: {topic: {type: string}, partition: {type: integer}, error: {type: string}}
+    Record:
+      description: >-
+        `value` is null for a tombstone, `kafka` if the caller may read the record only by MQTT, and `mqtt` if
+        subscribers do not get it. `timestamp_ms` is -1 if it has none.
+      type: object
+      required: [topic, partition, offset, timestamp_ms, source, value, kafka, mqtt]
+      properties: {topic: {type: string}, partition: {type: integer}, offset: {type: integer},
+        timestamp_ms: {type: integer}, source: {type: string, enum: [kafka, mqtt]},
+        value: {oneOf: [{$ref: '#/components/schemas/Excerpt'}, {type: 'null'}]},
+        kafka: {oneOf: [{$ref: '#/components/schemas/KafkaView'}, {type: 'null'}]},
+        mqtt: {oneOf: [{$ref: '#/components/schemas/MqttView'}, {type: 'null'}]}}
+    Excerpt:
+      description: Bytes or their start. `bytes` is the size of the whole.
+      type: object
+      allOf: [{$ref: '#/components/schemas/Binary'}]
+      required: [bytes, truncated]
+      properties: {bytes: {type: integer}, truncated: {type: boolean}}
+    KafkaView:
+      type: object
+      required: [key, header_count, headers]
+      properties: {key: {oneOf: [{$ref: '#/components/schemas/Excerpt'}, {type: 'null'}]},
+        header_count: {type: integer},
+        headers: {type: array, maxItems: 1000, items: {$ref: '#/components/schemas/Header'}}}
+    Header:
+      type: array
+      prefixItems:
+        - {$ref: '#/components/schemas/Excerpt'}
+        - {oneOf: [{$ref: '#/components/schemas/Excerpt'}, {type: 'null'}]}
+      minItems: 2
+      maxItems: 2
+    MqttView:
+      type: object
+      required: [topic, qos, retain, properties]
+      properties: {topic: {type: string}, qos: {$ref: '#/components/schemas/Qos'}, retain: {type: boolean},
+        properties: {$ref: '#/components/schemas/Properties'}}
+    Produce:
+      description: Without `partition`, Kafka's partitioner decides; records without a key all go to one partition.
+      type: object
+      additionalProperties: false
+      required: [topic, records]
+      properties: {topic: {type: string}, partition: {type: [integer, 'null'], minimum: 0},
+        records: {type: array, minItems: 1, maxItems: 10000, items: {$ref: '#/components/schemas/NewRecord'}}}
+    NewRecord:
+      description: Without a value it is a tombstone.
+      type: object
+      additionalProperties: false
+      properties: {key: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
+        value: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
+        headers: {type: array, items: {$ref: '#/components/schemas/NewHeader'}}}
+    NewHeader:
+      type: array
+      prefixItems:
+        - {type: string}
+        - {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]}
+      minItems: 2
+      maxItems: 2
+    Produced:
+      description: '`records` has the order of the request.'
+      type: object
+      required: [topic, records]
+      properties: {topic: {type: string}, records: {type: array, items: {$ref: '#/components/schemas/Position'}}}
+    Position:
+      type: object
+      required: [partition, offset]
+      properties: {partition: {type: integer}, offset: {type: integer}}
+
+    Group:
+      description: >-
+        `node` is its coordinator, and `state` is Kafka's, such as `Empty` or `Stable`. `lag` is null without commits,
+        or if a leader has not answered.
+      type: object
+      required: [id, node, state, group_type, protocol_type, members, lag]
+      properties: {id: {type: string}, node: {type: integer}, state: {type: string},
+        group_type: {type: string, enum: [classic, consumer]}, protocol_type: {type: string}, members: {type: integer},
+        lag: {type: [integer, 'null']}}
+    GroupPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Group'}}}
+    Member:
+      type: object
+      required: [member_id, instance_id, client_id, host, assignment]
+      properties: {member_id: {type: string}, instance_id: {type: [string, 'null']}, client_id: {type: string},
+        host: {type: string}, assignment: {type: object, additionalProperties: {type: array, items: {type: integer}}}}
+    MemberPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Member'}}}
+    GroupOffset:
+      description: A partition that the group has committed in or is assigned.
+      type: object
+      required: [topic, partition, committed, end_offset, lag, member_id]
+      properties: {topic: {type: string}, partition: {type: integer}, committed: {type: [integer, 'null']},
+        end_offset: {type: [integer, 'null']}, lag: {type: [integer, 'null']}, member_id: {type: [string, 'null']}}
+    GroupOffsetPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/GroupOffset'}}}
+    ResetGroup:
+      description: >-
+        Without `topic`, every partition that the group has committed in. With it, the group need not exist.
+      type: object
+      additionalProperties: false
+      required: [id, to]
+      properties: {id: {type: string}, topic: {type: [string, 'null']},
+        partition: {type: [integer, 'null'], minimum: 0}, to: {$ref: '#/components/schemas/Origin'},
+        dry_run: {type: boolean}}
+    Origin:
+      description: An offset is moved to the nearest that the partition has. A time is its first record then or later.
+      oneOf:
+        - {type: string, enum: [earliest, latest]}
+        - {type: object, additionalProperties: false, required: [offset], properties: {offset: {type: integer}}}
+        - {type: object, additionalProperties: false, required: [time_ms], properties: {time_ms: {type: integer}}}
+    GroupReset:
+      type: object
+      required: [id, dry_run, offsets]
+      properties: {id: {type: string}, dry_run: {type: boolean},
+        offsets: {type: array, items: {$ref: '#/components/schemas/MovedOffset'}}}
+    MovedOffset:
+      type: object
+      required: [topic, partition, previous, offset]
+      properties: {topic: {type: string}, partition: {type: integer}, previous: {type: [integer, 'null']},
+        offset: {type: integer}}
+
+    MqttRoute:
+      description: A null `key` is the whole MQTT topic.
+      type: object
+      required: [filter, topic, key, partitions, from_now]
+      properties: {filter: {type: string}, topic: {type: string}, key: {type: [string, 'null']},
+        partitions: {type: integer}, from_now: {type: boolean}}
+    NewMqttRoute:
+      type: object
+      additionalProperties: false
+      required: [filter, topic]
+      properties: {filter: {type: string}, topic: {type: string}, key: {type: [string, 'null']},
+        partitions: {type: [integer, 'null'], minimum: 1}, from_now: {type: boolean}}
+    RouteTest:
+      type: object
+      required: [mqtt_topic, topic, key, partition, rule, route, reason]
+      properties: {mqtt_topic: {type: string}, topic: {type: string}, key: {type: [string, 'null']},
+        partition: {type: integer}, rule: {type: string, enum: [route, default, overflow]},
+        route: {oneOf: [{$ref: '#/components/schemas/MqttRoute'}, {type: 'null'}]}, reason: {type: string}}
+    Client:
+      type: object
+      required: [client_id, node, address, user, protocol, transport, keep_alive_seconds, connected_at_ms, in_flight,
+        queued]
+      properties: {client_id: {type: string}, node: {type: integer}, address: {type: string},
+        user: {type: [string, 'null']}, protocol: {type: string, enum: ['3.1', '3.1.1', '5']},
+        transport: {type: string, enum: [tcp, tls, ws, wss]}, keep_alive_seconds: {type: integer},
+        connected_at_ms: {type: integer}, in_flight: {type: integer}, queued: {type: integer}}
+    ClientPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Client'}}}
+    Session:
+      description: An `expiry_seconds` of 4294967295 is forever.
+      type: object
+      required: [client_id, node, user, online, expiry_seconds, offline_since_ms, expires_at_ms, subscriptions,
+        in_flight, awaiting_release, will, client]
+      properties: {client_id: {type: string}, node: {type: integer}, user: {type: [string, 'null']},
+        online: {type: boolean}, expiry_seconds: {type: integer}, offline_since_ms: {type: [integer, 'null']},
+        expires_at_ms: {type: [integer, 'null']}, subscriptions: {type: integer}, in_flight: {type: integer},
+        awaiting_release: {type: integer}, will: {oneOf: [{$ref: '#/components/schemas/Will'}, {type: 'null'}]},
+        client: {oneOf: [{$ref: '#/components/schemas/Client'}, {type: 'null'}]}}
+    SessionPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Session'}}}
+    Will:
+      type: object
+      required: [topic, qos, retain, delay_seconds, payload_bytes]
+      properties: {topic: {type: string}, qos: {$ref: '#/components/schemas/Qos'}, retain: {type: boolean},
+        delay_seconds: {type: integer}, payload_bytes: {type: integer}}
+    Ended: {type: object, required: [client_id, node], properties: {client_id: {type: string}, node: {type: integer}}}
+    Subscription:
+      type: object
+      required: [client_id, filter, node, online, qos, no_local, retain_as_published, subscription_id]
+      properties: {client_id: {type: string}, filter: {type: string}, node: {type: integer}, online: {type: boolean},
+        qos: {$ref: '#/components/schemas/Qos'}, no_local: {type: boolean}, retain_as_published: {type: boolean},
+        subscription_id: {type: [integer, 'null']}}
+    SubscriptionPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Subscription'}}}
+    Retained:
+      type: object
+      required: [topic, qos, payload_bytes, published_at_ms, expires_at_ms]
+      properties: {topic: {type: string}, qos: {$ref: '#/components/schemas/Qos'}, payload_bytes: {type: integer},
+        published_at_ms: {type: integer}, expires_at_ms: {type: [integer, 'null']}}
+    RetainedPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Retained'}}}
+    RetainedLevel:
+      description: '`topic` is the full name.'
+      type: object
+      required: [topic, has_children, retained]
+      properties: {topic: {type: string}, has_children: {type: boolean},
+        retained: {oneOf: [{$ref: '#/components/schemas/Retained'}, {type: 'null'}]}}
+    RetainedTreePage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/RetainedLevel'}}}
+    Message:
+      type: object
+      required: [topic, payload, qos, retain, properties]
+      properties: {topic: {type: string}, payload: {$ref: '#/components/schemas/Binary'},
+        qos: {$ref: '#/components/schemas/Qos'}, retain: {type: boolean},
+        properties: {$ref: '#/components/schemas/Properties'}}
+    NewMessage:
+      type: object
+      additionalProperties: false
+      required: [topic, payload]
+      properties: {topic: {type: string}, payload: {$ref: '#/components/schemas/Binary'},
+        qos: {$ref: '#/components/schemas/Qos'}, retain: {type: boolean},
+        properties: {$ref: '#/components/schemas/NewProperties'}}
+    Properties:
+      description: The MQTT 5 properties of a message.
+      type: object
+      required: [payload_format, expiry_seconds, content_type, response_topic, correlation_data, user_properties]
+      properties: {payload_format: {type: [integer, 'null']}, expiry_seconds: {type: [integer, 'null']},
+        content_type: {type: [string, 'null']}, response_topic: {type: [string, 'null']},
+        correlation_data: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
+        user_properties: {type: array, items: {$ref: '#/components/schemas/Pair'}}}
+    NewProperties:
+      type: object
+      additionalProperties: false
+      properties: {payload_format: {type: [integer, 'null'], minimum: 0, maximum: 1},
+        expiry_seconds: {type: [integer, 'null'], minimum: 0, maximum: 4294967295},
+        content_type: {type: [string, 'null']}, response_topic: {type: [string, 'null']},
+        correlation_data: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
+        user_properties: {type: array, items: {$ref: '#/components/schemas/Pair'}}}
+    Published:
+      type: object
+      required: [topic, payload_bytes]
+      properties: {topic: {type: string}, payload_bytes: {type: integer}}
+    NewTrace:
+      description: It records for 60 seconds by default.
+      type: object
+      additionalProperties: false
+      required: [client_id]
+      properties: {client_id: {type: string}, seconds: {type: [integer, 'null'], minimum: 1, maximum: 3600}}
+    Trace:
+      type: object
+      required: [id, client_id, seconds, unreachable]
+      properties: {id: {type: string}, client_id: {type: string}, seconds: {type: integer},
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
+    TracePage:
+      description: '`next` is null when the trace is over. `dropped` events were overwritten before they were read.'
+      type: object
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items, dropped]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/TraceEvent'}}, dropped: {type: integer}}
+    TraceEvent:
+      type: object
+      required: [time_ms, node, address, kind, packet, fields, message]
+      properties: {time_ms: {type: integer}, node: {type: integer}, address: {type: string},
+        kind: {type: string, enum: [received, sent, unsent, closed]}, packet: {type: [string, 'null']},
+        fields: {type: array, items: {$ref: '#/components/schemas/Pair'}},
+        message: {oneOf: [{$ref: '#/components/schemas/TracedMessage'}, {type: 'null'}]}}
+    TracedMessage:
+      description: '`payload` is the start of the payload, or null if the caller may not read the topic.'
+      type: object
+      required: [topic, payload_bytes, payload, properties]
+      properties: {topic: {type: string}, payload_bytes: {type: integer},
+        payload: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
+        properties: {type: array, items: {$ref: '#/components/schemas/Pair'}}}
+
+    User:
+      type: object
+      required: [name, roles, credentials]
+      properties: {name: {type: string}, roles: {type: array, items: {type: string}},
+        credentials: {type: array, items: {type: string, enum: [SCRAM-SHA-256, SCRAM-SHA-512, imported]}}}
+    UserPage:
+      type: object
+      required: [users, next]
+      properties: {users: {type: array, items: {$ref: '#/components/schemas/User'}}, next: {type: [string, 'null']}}
+    SetUser:
+      description: >-
+        Without `password`, `no_password` and `keep_password`, a password is generated. `keep_password` changes only
+        the roles. Absent `roles` stay as they are.
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties: {name: {type: string}, password: {type: [string, 'null']}, no_password: {type: boolean},
+        keep_password: {type: boolean}, roles: {type: [array, 'null'], items: {type: string}}}
+    UserChanged:
+      description: '`password` is present if it was generated.'
+      type: object
+      required: [name]
+      properties: {name: {type: string}, password: {type: string}}
+    ImportUsers:
+      type: object
+      additionalProperties: false
+      required: [users]
+      properties: {users: {type: array, items: {$ref: '#/components/schemas/HashedUser'}},
+        validate_only: {type: boolean}}
+    HashedUser:
+      type: object
+      additionalProperties: false
+      required: [name, hash]
+      properties: {name: {type: string}, hash: {type: string}}
+    UsersImported:
+      type: object
+      required: [imported, replaced]
+      properties: {imported: {type: integer}, replaced: {type: integer}}
+    Operation:
+      type: string
+      enum: [all, read, write, create, delete, alter, describe, cluster-action, describe-configs, alter-configs,
+        idempotent-write, create-tokens, describe-tokens, two-phase-commit]
+    ResourceType: {type: string, enum: [topic, group, cluster, transactional-id, delegation-token, user]}
+    Rule:
+      description: An ACL. A principal is `User:NAME`, `User:*` or `Role:NAME`.
+      type: object
+      required: [principal, permission, operation, resource, name, pattern, host]
+      properties: {principal: {type: string}, permission: {type: string, enum: [allow, deny]},
+        operation: {$ref: '#/components/schemas/Operation'}, resource: {$ref: '#/components/schemas/ResourceType'},
+        name: {type: string}, pattern: {type: string, enum: [literal, prefixed]}, host: {type: string}}
+    RulePage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Rule'}}}
+    NewRule:
+      description: By default `pattern` is `literal`, and `host` is `*`.
+      type: object
+      additionalProperties: false
+      required: [principal, permission, operation, resource, name]
+      properties: {principal: {type: string}, permission: {type: string, enum: [allow, deny]},
+        operation: {$ref: '#/components/schemas/Operation'}, resource: {$ref: '#/components/schemas/ResourceType'},
+        name: {type: string}, pattern: {type: string, enum: [literal, prefixed]}, host: {type: string}}
+    Rules:
+      type: object
+      additionalProperties: false
+      required: [acls]
+      properties: {acls: {type: array, items: {$ref: '#/components/schemas/NewRule'}}}
+    RulesAdded:
+      description: '`closed_topics` has, by principal, the Kafka topics that the filter Denies close; `*` is all.'
+      type: object
+      required: [added, existing, closed_topics]
+      properties: {added: {type: integer}, existing: {type: integer},
+        closed_topics: {type: object, additionalProperties: {type: array, items: {type: string}}}}
+    RulesRemoved:
+      type: object
+      required: [removed]
+      properties: {removed: {type: array, items: {$ref: '#/components/schemas/Rule'}}}
+    Checked:
+      type: object
+      required: [allowed, reason, acl]
+      properties: {allowed: {type: boolean}, reason: {type: string},
+        acl: {oneOf: [{$ref: '#/components/schemas/Rule'}, {type: 'null'}]}}
+    QuotaKey:
+      type: string
+      enum: [producer_byte_rate, consumer_byte_rate, request_percentage, controller_mutation_rate,
+        connection_creation_rate, mqtt_message_rate, max_connections]
+    Entity:
+      description: Whom a quota limits. Null is the default of that type.
+      type: object
+      additionalProperties: false
+      properties: {user: {type: [string, 'null']}, client-id: {type: [string, 'null']}, ip: {type: [string, 'null']}}
+    EntityQuotas:
+      type: object
+      additionalProperties: false
+      required: [entity, quotas]
+      properties: {entity: {$ref: '#/components/schemas/Entity'},
+        quotas: {type: object, propertyNames: {$ref: '#/components/schemas/QuotaKey'}, additionalProperties: {type: number}}}
+    RemoveQuotas:
+      type: object
+      additionalProperties: false
+      required: [entity, keys]
+      properties: {entity: {$ref: '#/components/schemas/Entity'},
+        keys: {type: array, items: {$ref: '#/components/schemas/QuotaKey'}}}
+    BanKind: {type: string, enum: [user, client, ip]}
+    BanTarget:
+      type: object
+      additionalProperties: false
+      required: [kind, value]
+      properties: {kind: {$ref: '#/components/schemas/BanKind'}, value: {type: string}}
+    NewBan:
+      description: Without `seconds` it lasts until it is removed.
+      type: object
+      additionalProperties: false
+      required: [kind, value]
+      properties: {kind: {$ref: '#/components/schemas/BanKind'}, value: {type: string},
+        seconds: {type: [integer, 'null'], minimum: 1, maximum: 4294967295}}
+    Ban:
+      type: object
+      required: [kind, value, until_ms, seconds_left]
+      properties: {kind: {$ref: '#/components/schemas/BanKind'}, value: {type: string},
+        until_ms: {type: [integer, 'null']}, seconds_left: {type: [integer, 'null']}}
+
+    TierStatus:
+      type: object
+      required: [topic, partition, log_start, local_start, tier_end, tier_bytes, pending_bytes, segments]
+      properties: {topic: {type: string}, partition: {type: integer}, log_start: {type: integer},
+        local_start: {type: integer}, tier_end: {type: integer}, tier_bytes: {type: integer},
+        pending_bytes: {type: integer}, segments: {type: integer}}
+    NewTierRestore:
+      description: No topics means all.
+      type: object
+      additionalProperties: false
+      properties: {topics: {type: array, items: {type: string}}}
+    TierRestore:
+      description: '`step` is null once it has ended.'
+      type: object
+      required: [id, step, done, total, topics, warnings, error]
+      properties: {id: {type: string}, step: {type: [string, 'null']}, done: {type: integer}, total: {type: integer},
+        topics: {type: array, items: {$ref: '#/components/schemas/RestoredTopic'}},
+        warnings: {type: array, items: {type: string}}, error: {type: [string, 'null']}}
+    RestoredTopic:
+      type: object
+      required: [topic, restored, partitions, replicas, tier_bytes]
+      properties: {topic: {type: string}, restored: {type: boolean}, partitions: {type: integer},
+        replicas: {type: integer}, tier_bytes: {type: integer}}
+    Store: {type: string, enum: [users, offsets, sessions, retained]}
+    Catalog:
+      description: Pass it on unchanged. Its other keys belong to the backup format.
+      type: object
+      additionalProperties: true
+      required: [id, cluster_id, time_ms]
+      properties: {id: {type: string, format: uuid}, cluster_id: {type: string}, time_ms: {type: integer}}
+    ReadBackup:
+      type: object
+      additionalProperties: false
+      required: [store, partition, from]
+      properties: {store: {$ref: '#/components/schemas/Store'}, partition: {type: integer}, from: {type: integer}}
+    BackupPage:
+      description: '`entries` are in the backup format.'
+      type: object
+      required: [partitions, next, entries]
+      properties: {partitions: {type: integer}, next: {type: [integer, 'null']},
+        entries: {type: array, items: {type: object, additionalProperties: true}}}
+    BeginRestore:
+      type: object
+      additionalProperties: false
+      required: [catalog, resume, without_tier]
+      properties: {catalog: {$ref: '#/components/schemas/Catalog'}, resume: {type: boolean},
+        without_tier: {type: boolean}}
+    RestoreBegun:
+      type: object
+      required: [run, warnings]
+      properties: {run: {type: string}, warnings: {type: array, items: {type: string}}}
+    WriteBackup:
+      description: Without `chunk` it finishes the restore.
+      type: object
+      additionalProperties: false
+      required: [run]
+      properties: {run: {type: string}, chunk: {oneOf: [{$ref: '#/components/schemas/BackupChunk'}, {type: 'null'}]}}
+    BackupChunk:
+      description: '`records` are keys and values in base64.'
+      type: object
+      additionalProperties: false
+      required: [store, partition, records]
+      properties: {store: {$ref: '#/components/schemas/Store'}, partition: {type: integer},
+        records: {type: array, items: {$ref: '#/components/schemas/Pair'}}}
