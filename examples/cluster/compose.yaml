@@ -1,14 +1,15 @@
 # Three secured nodes of one cluster in containers, from the Dockerfile of this repository:
 #
-#   CLUSTER_SECRET=$(openssl rand -hex 32) docker compose -f examples/cluster/compose.yaml up --build
+#   docker compose -f examples/cluster/compose.yaml up --build
 #
 # Clients on the host connect to 127.0.0.1:9092, 10092 and 11092 (Kafka over SASL_SSL), 8883, 9883 and 10883
 # (MQTT over TLS). README.md shows how they get the CA certificate and a password.
 name: mainstem-cluster
 
 x-node: &node
-  build: ../..
+  # The service `init` builds it. An image of this name in a registry is not ours.
   image: mainstem
+  pull_policy: never
   entrypoint: [mainstem, serve, --config, /secrets/mainstem.toml, --data-dir, /data]
   depends_on:
     init: {condition: service_completed_successfully}
@@ -21,19 +22,26 @@ x-node: &node
   stop_grace_period: 35s
 
 x-environment: &environment
-  # What nodes prove to know before anything else is said between them; the same on each.
-  MAINSTEM_CLUSTER_SECRET: ${CLUSTER_SECRET:?set CLUSTER_SECRET to 16 bytes or more, the same for all nodes}
   # The list of the first nodes, the same on each. Its entries must be the nodes' MAINSTEM_CLUSTER_ADVERTISE.
   MAINSTEM_CLUSTER_SEEDS: mainstem-1:9301,mainstem-2:9301,mainstem-3:9301
   # Port 9301 is published nowhere: only the other containers reach it.
   MAINSTEM_CLUSTER_LISTEN: 0.0.0.0:9301
 
 services:
-  # Creates the configuration, the certificates and the admin password of all nodes, once.
+  # Creates the configuration, the certificates, the admin password and the cluster's secret of all nodes, once.
   init:
     build: ../..
     image: mainstem
-    entrypoint: [/bin/sh, -c, "test -e /secrets/mainstem.toml || mainstem init /secrets --host 127.0.0.1"]
+    pull_policy: never
+    entrypoint:
+      - /bin/sh
+      - -ec
+      - |
+        config=/secrets/mainstem.toml
+        test -e $$config || mainstem init /secrets --host 127.0.0.1
+        chmod 600 $$config
+        grep -q '^cluster.secret' $$config ||
+          printf '\ncluster.secret = "%s"\n' "$$(head -c 33 /dev/urandom | base64)" >>$$config
     healthcheck: {disable: true}
     volumes: ["secrets:/secrets"]
 

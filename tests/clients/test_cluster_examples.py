@@ -70,29 +70,6 @@ def test_compose_gives_every_node_the_same_cluster():
     assert len(set(volumes)) == len(names)
 
 
-def test_the_stateful_set_gives_every_pod_the_same_cluster():
-    documents = list(yaml.safe_load_all((EXAMPLES / "statefulset.yaml").read_text()))
-    kinds = {(one["kind"], one["metadata"]["name"]): one for one in documents}
-    sets = kinds["StatefulSet", "mainstem"]["spec"]
-    headless = kinds["Service", sets["serviceName"]]["spec"]
-    assert headless["clusterIP"] == "None" and headless["publishNotReadyAddresses"]
-    assert sets["podManagementPolicy"] == "Parallel"
-    container = sets["template"]["spec"]["containers"][0]
-    words = container["args"][0].split()
-    assert words[:3] == ["exec", "mainstem", "serve"]
-    check_command(words)
-    seeds = words[words.index("--cluster-seeds") + 1]
-    pods = [f"mainstem-{n}.mainstem-nodes:9301" for n in range(sets["replicas"])]
-    assert seeds == ",".join(pods)
-    assert "cluster.advertise=$POD_NAME.mainstem-nodes:9301" in container["args"][0]
-    assert "MAINSTEM_CLUSTER_SECRET" in {one["name"] for one in container["env"]}
-    assert exists_in_the_environment("MAINSTEM_CLUSTER_SECRET")
-    named = {port["name"]: port["containerPort"] for port in container["ports"]}
-    for service in (headless, kinds["Service", "mainstem"]["spec"]):
-        assert service["selector"] == sets["selector"]["matchLabels"]
-        assert all(named[port["name"]] == port["port"] for port in service["ports"])
-
-
 @pytest.fixture
 def made(tmp_path):
     """scripts/cluster under way, with the output so far; ended like Ctrl-C does at the end."""

@@ -1,0 +1,60 @@
+{{/* Copies the leaves of `from` into `to` under dotted keys, since `--set config.num.partitions=6` nests them. */}}
+{{- define "mainstem.flatten" -}}
+{{- range $key, $value := .from -}}
+{{- $key = printf "%s%s" $.prefix $key -}}
+{{- if kindIs "map" $value -}}
+{{- include "mainstem.flatten" (dict "from" $value "to" $.to "prefix" (printf "%s." $key)) -}}
+{{- else if hasKey $.to $key -}}
+{{- fail (printf "config.%s is set twice, or is set by the chart" $key) -}}
+{{- else -}}
+{{- $_ := set $.to $key $value -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* mainstem.toml of all nodes. Secrets, and what differs between pods, are in the environment. */}}
+{{- define "mainstem.config" -}}
+{{- $brokers := dict "root" . "role" "broker" -}}
+{{- $seeds := list -}}
+{{- range until (int (min .Values.brokers.replicas .Values.brokers.voters)) -}}
+{{- $seeds = append $seeds (printf "%s-%d.%s:9301" (include "mainstem.set" $brokers) . (include "mainstem.podDomain" $brokers)) -}}
+{{- end -}}
+{{- /* data.dir is below the mount point: the node must own it to close it to other users. */ -}}
+{{- $keys := dict
+  "data.dir" "/data/node"
+  "cluster.listen" "0.0.0.0:9301"
+  "cluster.seeds" (join "," $seeds)
+  "kafka.listen" "0.0.0.0:9092"
+  "listener.security.protocol.map" "kafka:SASL_SSL"
+  "mqtt.listen" ""
+  "mqtt.ws.listen" ""
+  "mqtt.tls.listen" "0.0.0.0:8883"
+  "mqtt.wss.listen" "0.0.0.0:8084"
+  "admin.listen" "0.0.0.0:9404"
+  "admin.tls.enable" true
+  "mainstem.security.enable" true
+  "mainstem.bootstrap.password.file" "/secrets/admin/password"
+  "ssl.keystore.location" "/secrets/tls/tls.crt"
+  "mainstem.ssl.key.location" "/secrets/tls/tls.key"
+-}}
+{{- with .Values.tiering -}}
+{{- if .url -}}
+{{- $_ := set $keys "remote.log.storage.system.enable" true -}}
+{{- $_ = set $keys "mainstem.tier.url" .url -}}
+{{- $_ = set $keys "mainstem.tier.s3.region" .region -}}
+{{- $_ = set $keys "mainstem.tier.s3.endpoint" .endpoint -}}
+{{- $_ = set $keys "mainstem.tier.s3.credentials" (ternary "environment" "static" (empty (or .existingSecret .accessKeyId))) -}}
+{{- end -}}
+{{- end -}}
+{{- include "mainstem.flatten" (dict "from" .Values.config "to" $keys "prefix" "") -}}
+{{- range list "node.id" "broker.id" "process.roles" "broker.rack" "kafka.advertise" "cluster.advertise" "cluster.secret"
+  "mainstem.bootstrap.user" "mainstem.tier.s3.access.key.id" "mainstem.tier.s3.secret.access.key" -}}
+{{- if hasKey $keys . -}}
+{{- fail (printf "config.%s is set by the chart" .) -}}
+{{- end -}}
+{{- end -}}
+{{- /* A JSON scalar is a TOML value too. */ -}}
+{{- range $key, $value := $keys -}}
+{{ $key }} = {{ toRawJson $value }}
+{{ end -}}
+{{- end -}}

@@ -1,0 +1,92 @@
+{{/* Parts of a pod. Each takes `root`, `role`, and the `values` of that role. */}}
+
+{{- define "mainstem.placement" -}}
+{{- $selector := dict "matchLabels" (include "mainstem.selector" . | fromYaml) -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector -}}
+{{- $apart := dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $term)) -}}
+{{- if eq .values.antiAffinity "required" -}}
+{{- $apart = dict "requiredDuringSchedulingIgnoredDuringExecution" (list $term) -}}
+{{- end -}}
+{{- $zones := dict "maxSkew" 1 "topologyKey" "topology.kubernetes.io/zone" "whenUnsatisfiable" "ScheduleAnyway" "labelSelector" $selector -}}
+affinity: {{ set (deepCopy .values.affinity) "podAntiAffinity" (.values.affinity.podAntiAffinity | default $apart) | toJson }}
+topologySpreadConstraints: {{ .values.topologySpreadConstraints | default (list $zones) | toJson }}
+{{- range $key, $value := pick .values "nodeSelector" "tolerations" "priorityClassName" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{- define "mainstem.container" -}}
+{{- $all := .root.Values -}}
+{{- $repository := required "image.repository is required: build the Dockerfile, and push it to your registry" $all.image.repository -}}
+name: mainstem
+image: {{ printf "%s:%s" $repository ($all.image.tag | default .root.Chart.AppVersion) | quote }}
+imagePullPolicy: {{ $all.image.pullPolicy }}
+# A node's id comes from its pod's ordinal.
+command: [/bin/sh, -c]
+args:
+  - exec mainstem serve --config /etc/mainstem/mainstem.toml --node-id "{{ if eq .role "gateway" }}$((1000 + ${POD_NAME##*-})){{ else }}${POD_NAME##*-}{{ end }}"
+env:
+  {{- include "mainstem.environment" . | nindent 2 }}
+ports:
+  - {name: cluster, containerPort: 9301}
+  - {name: kafka, containerPort: 9092}
+  - {name: mqtts, containerPort: 8883}
+  - {name: mqtt-wss, containerPort: 8084}
+  - {name: admin, containerPort: 9404}
+readinessProbe:
+  httpGet: {path: /readyz, port: admin, scheme: HTTPS}
+  periodSeconds: 2
+  timeoutSeconds: 2
+# It answers while the node recovers its log or waits for a quorum, so there is no startup probe.
+livenessProbe:
+  httpGet: {path: /healthz, port: admin, scheme: HTTPS}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 6
+# Services send new connections to a pod for a moment after its deletion.
+lifecycle:
+  preStop:
+    exec: {command: [sleep, "5"]}
+resources: {{ toJson .values.resources }}
+securityContext: {{ toJson $all.securityContext }}
+volumeMounts:
+  - {name: data, mountPath: /data}
+  - {name: config, mountPath: /etc/mainstem, readOnly: true}
+  - {name: admin, mountPath: /secrets/admin, readOnly: true}
+  - {name: tls, mountPath: /secrets/tls, readOnly: true}
+  {{- range $all.extraVolumeMounts }}
+  - {{ toJson . }}
+  {{- end }}
+{{- end -}}
+
+{{/* Variables, unlike flags, also reach the commands of `kubectl exec`. */}}
+{{- define "mainstem.environment" -}}
+- name: POD_NAME
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+- name: MAINSTEM_KAFKA_ADVERTISE
+  value: $(POD_NAME).{{ include "mainstem.podDomain" . }}:9092
+- name: MAINSTEM_CLUSTER_ADVERTISE
+  value: $(POD_NAME).{{ include "mainstem.podDomain" . }}:9301
+{{- if eq .role "gateway" }}
+- name: MAINSTEM_PROCESS_ROLES
+  value: gateway
+{{- else if .values.rackLabel }}
+- name: MAINSTEM_BROKER_RACK
+  valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ .values.rackLabel }}']"}}
+{{- end }}
+{{- $secrets := list (list "CLUSTER_SECRET" "cluster" "secret") (list "BOOTSTRAP_USER" "admin" "username") }}
+{{- if or .root.Values.tiering.existingSecret .root.Values.tiering.accessKeyId }}
+{{- $secrets = append $secrets (list "TIER_S3_ACCESS_KEY_ID" "tiering" "access-key-id") }}
+{{- $secrets = append $secrets (list "TIER_S3_SECRET_ACCESS_KEY" "tiering" "secret-access-key") }}
+{{- end }}
+{{- range $secrets }}
+- name: MAINSTEM_{{ index . 0 }}
+  valueFrom:
+    secretKeyRef: {name: {{ include "mainstem.secret" (dict "root" $.root "section" (index . 1)) | quote }}, key: {{ index . 2 }}}
+{{- end }}
+{{- range .root.Values.extraEnv }}
+- {{ toJson . }}
+{{- end }}
+{{- end -}}

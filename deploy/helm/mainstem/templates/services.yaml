@@ -1,0 +1,36 @@
+{{- range $role := splitList " " (include "mainstem.roles" .) }}
+{{- $of := dict "root" $ "role" $role }}
+{{- $values := get $.Values (printf "%ss" $role) }}
+---
+# Gives each pod the name that it advertises. Admin HTTP is only here, so that a load balancer does not publish it.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "mainstem.metadata" (dict "root" $ "role" $role "name" (include "mainstem.set" $of)) | nindent 2 }}
+spec:
+  clusterIP: None
+  # The seeds must find each other before any of them is ready.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "mainstem.selector" $of | nindent 4 }}
+  ports:
+    - {name: cluster, port: 9301}
+    - {name: kafka, port: 9092}
+    - {name: mqtts, port: 8883}
+    - {name: admin, port: 9404}
+---
+# Any ready pod, for MQTT clients and for a Kafka client's first connection.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "mainstem.metadata" (dict "root" $ "role" $role "name" (include "mainstem.service" $of)) | nindent 2 }}
+  annotations: {{ toJson $values.service.annotations }}
+spec:
+  type: {{ $values.service.type }}
+  selector:
+    {{- include "mainstem.selector" $of | nindent 4 }}
+  ports:
+    - {name: kafka, port: 9092}
+    - {name: mqtts, port: 8883}
+    - {name: mqtt-wss, port: 8084}
+{{- end }}

@@ -1,0 +1,136 @@
+# The defaults give three brokers with TLS and login on every listener. docs/install.md has the procedures.
+
+image:
+  # Required. No image is published: build the repository's Dockerfile, and push it to your registry.
+  repository: ""
+  # Empty: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets.
+  pullSecrets: []
+
+# The prefix of every object's name, at most 43 characters. Empty: the release name, followed by "-mainstem" unless it
+# contains that.
+fullnameOverride: ""
+
+# The cluster's DNS suffix, which is part of every advertised name.
+clusterDomain: cluster.local
+
+# Keys of config/mainstem.toml for all nodes, such as `num.partitions: 6`. A change restarts the pods one by one.
+# Keys that the chart sets itself are rejected.
+config: {}
+
+brokers:
+  # Drain the last broker before you lower this.
+  replicas: 3
+  # How many of the first brokers are seeds, and so metadata voters.
+  voters: 3
+  # The pod label whose value is `broker.rack`. Kubernetes 1.35 and later copy this one from the pod's node.
+  # A pod without the label has no rack.
+  rackLabel: topology.kubernetes.io/zone
+  # Readiness does not wait for replicas to catch up, so a rolling update pauses this long after each pod.
+  minReadySeconds: 30
+  # Kubernetes rejects changes to these after the installation: resize the claims themselves.
+  persistence:
+    size: 10Gi
+    # Empty: the cluster's default class.
+    storageClass: ""
+  # One pod per Kubernetes node: `preferred` or `required`. `affinity.podAntiAffinity` replaces it.
+  antiAffinity: preferred
+  affinity: {}
+  # Empty: spread over zones where possible.
+  topologySpreadConstraints: []
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+  # For clients. Kafka clients only bootstrap here, and then need to resolve the pods' names.
+  service:
+    type: ClusterIP
+    annotations: {}
+
+# Nodes that serve clients and store nothing. Their ids begin at 1000. The keys mean the same as those of brokers.
+gateways:
+  replicas: 0
+  minReadySeconds: 5
+  antiAffinity: preferred
+  affinity: {}
+  topologySpreadConstraints: []
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+  resources:
+    requests: {cpu: 500m, memory: 512Mi}
+  service:
+    type: ClusterIP
+    annotations: {}
+
+# Each of the next three Secrets is generated unless you name one. Generated ones stay the same over upgrades, and are
+# kept by `helm uninstall`. Tools that only run `helm template`, such as Argo CD, need existing ones.
+
+# Authenticates nodes to each other. Key: `secret`, 16 to 1,024 bytes.
+cluster:
+  existingSecret: ""
+
+# The bootstrap super user. Keys: `username` and `password`.
+admin:
+  existingSecret: ""
+
+# The certificate of all listeners. Keys: `tls.crt`, `tls.key` and `ca.crt`, as cert-manager writes them.
+tls:
+  existingSecret: ""
+  # More names and addresses for the generated certificate, such as those of a load balancer.
+  extraDnsNames: []
+  extraIpAddresses: []
+
+tiering:
+  # s3://BUCKET/PREFIX switches tiered storage on.
+  url: ""
+  region: us-east-1
+  # For a store other than AWS.
+  endpoint: ""
+  # Keys: `access-key-id` and `secret-access-key`.
+  existingSecret: ""
+  # Or the chart creates that Secret from these. With neither, nodes use the service account's or instance's role.
+  accessKeyId: ""
+  secretAccessKey: ""
+
+serviceAccount:
+  annotations: {}
+
+# Allows one broker, and one gateway, to be evicted at a time.
+podDisruptionBudget:
+  enabled: true
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  # Required: the login of a user with Describe on Cluster. Keys: `username` and `password`.
+  existingSecret: ""
+  interval: 15s
+  labels: {}
+
+# 5 s for Services to drop the pod, and 35 s for the node to hand over. Raise it with `mainstem.drain.ms`.
+terminationGracePeriodSeconds: 40
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  # Otherwise every start changes the owner of every segment file.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# Added to every node, for example to mount the CA of client certificates.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

@@ -1,0 +1,113 @@
+"""examples/cluster/compose.yaml as Compose reads it, with its containers run as processes, and the image's files."""
+
+import fnmatch
+import json
+import re
+import socketserver
+import subprocess
+import threading
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler
+
+import pytest
+
+from harness.containers import ROOT, Container, deploy_tool, output, shell
+
+EXAMPLE = ROOT / "examples" / "cluster"
+
+
+class EmptyEngine(BaseHTTPRequestHandler):
+    """A Docker engine without containers, networks or volumes."""
+
+    def do_GET(self):
+        body = b"{}" if re.search(r"/(volumes|info|version)\b", self.path) else b"[]"
+        self.send_response(200)
+        self.send_header("Api-Version", "1.47")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body if self.command == "GET" else b"")
+
+    do_HEAD = do_GET
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture(scope="module")
+def compose(tmp_path_factory):
+    """Runs Compose against an EmptyEngine, with no variable that the file could use."""
+    program, home = deploy_tool("docker-compose"), tmp_path_factory.mktemp("compose")
+    environment = {"HOME": str(home), "DOCKER_HOST": f"unix://{home}/socket"}
+
+    def run(*arguments):
+        command = [program, "-f", EXAMPLE / "compose.yaml", *arguments]
+        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+
+    with socketserver.ThreadingUnixStreamServer(str(home / "socket"), EmptyEngine) as engine:
+        threading.Thread(target=engine.serve_forever).start()
+        yield run
+        engine.shutdown()
+
+
+@pytest.fixture
+def services(compose):
+    done = compose("config", "--format", "json")
+    assert (done.returncode, done.stderr) == (0, "")
+    return json.loads(done.stdout.replace("$$", "$"))["services"]
+
+
+def test_one_service_builds_the_image_and_none_pulls_it(services):
+    assert {name: one["build"]["context"] for name, one in services.items() if "build" in one} == {"init": str(ROOT)}
+    assert {(one["image"], one["pull_policy"]) for one in services.values()} == {("mainstem", "never")}
+
+
+def test_logs_down_and_exec_need_no_variable(compose):
+    for command in ("logs", "down"):
+        done = compose(command)
+        assert done.returncode == 0 and "variable" not in done.stderr, done.stderr
+    assert 'service "mainstem-1" is not running' in compose("exec", "mainstem-1", "true").stderr
+
+
+def initialised(init, directory):
+    """The files that `init` leaves in the shared volume."""
+    assert init["entrypoint"][:2] == ["/bin/sh", "-ec"]
+    assert [(one["source"], one["target"]) for one in init["volumes"]] == [("secrets", "/secrets")]
+    volume = directory / "volume"
+    output(shell(init["entrypoint"][2].replace("/secrets", str(volume)), directory))
+    return {f"/secrets/{file.name}": file.read_text().replace(str(volume), "/secrets") for file in volume.iterdir()}
+
+
+def test_init_generates_the_secret_once(services, tmp_path):
+    first, again, other = (initialised(services["init"], tmp_path / name) for name in ("a", "a", "b"))
+    assert first == again
+    secrets = [re.findall(r'cluster.secret = "(.{32,})"', files["/secrets/mainstem.toml"]) for files in (first, other)]
+    assert len(secrets[0]) == 1 and secrets[0] != secrets[1]
+
+
+def test_the_commands_of_the_readme_give_a_secured_cluster(services, tmp_path):
+    files, peers = initialised(services.pop("init"), tmp_path), {}
+    for name, service in services.items():
+        mounts = [(one["source"], one["target"], one.get("read_only")) for one in service["volumes"]]
+        assert ("secrets", "/secrets", True) in mounts
+        command = " ".join(["exec", *service["entrypoint"]])
+        peers[name] = Container(tmp_path / name, command, service["environment"], files, peers)
+    with ExitStack() as stack:
+        for container in peers.values():
+            container.start(stack)
+        for name, container in peers.items():
+            container.wait_for(" ".join(services[name]["healthcheck"]["test"][1:]))
+        commands = re.findall(r"^docker compose exec mainstem-1 (.*)", (EXAMPLE / "README.md").read_text(), re.M)
+        status, password, _rule = map(peers["mainstem-1"].run, commands)
+        assert re.search(r"brokers +1,2,3", status), status
+        peers["mainstem-3"].assert_rules_of_alice(password.strip())
+
+
+def test_the_image_build_gets_every_file_that_the_binary_embeds():
+    embedded = [*(ROOT / "console" / "dist").rglob("*")]
+    for source in (ROOT / "src").rglob("*.rs"):
+        names = re.findall(r'include_(?:str|bytes)!\(\s*"([^"]+)"', source.read_text())
+        embedded += [(source.parent / name).resolve() for name in names]
+    assert embedded
+    patterns = re.findall(r"^[^#\n].*", (ROOT / ".dockerignore").read_text(), re.M)
+    for path in (file.relative_to(ROOT) for file in embedded):
+        assert not [one for one in patterns for part in (path, *path.parents) if fnmatch.fnmatch(str(part), one)], path

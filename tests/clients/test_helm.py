@@ -1,0 +1,198 @@
+"""The Helm chart, rendered by Helm. The real binary reads each pod's configuration, and runs the pods on loopback."""
+
+import re
+import socket
+import tomllib
+from contextlib import ExitStack
+
+import pytest
+import yaml
+
+from harness import tier
+from harness.chart import CHART, EVERYTHING, NAMESPACE, Release, helm, secret
+from harness.containers import LIMIT_S, ROOT
+from harness.wait import until
+
+CONFIG = "--config /etc/mainstem/mainstem.toml"
+
+
+@pytest.fixture(scope="module")
+def everything():
+    return Release(EVERYTHING, "plant")
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as opened:
+        yield opened
+
+
+def selects(selector, labels):
+    return selector.items() <= labels.items()
+
+
+def start(release, pods, stack):
+    """Starts the pods, and waits for their probes."""
+    for pod in pods:
+        pod.start(stack)
+    (container,) = release.of_kind("StatefulSet")[0]["spec"]["template"]["spec"]["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    for pod in pods:
+        for probe in (container["livenessProbe"]["httpGet"], container["readinessProbe"]["httpGet"]):
+            pod.wait_for(f"curl -fsSk {probe['scheme']}://127.0.0.1:{ports[probe['port']]}{probe['path']}")
+
+
+def wait_for_status(pod, **wanted):
+    def status():
+        lines = pod.run(f"mainstem cluster status {CONFIG}").splitlines()
+        return dict((*line.split(maxsplit=1), "")[:2] for line in lines)
+
+    until(lambda: selects(wanted, status()), status, LIMIT_S, every_s=0.2)
+
+
+def test_the_chart_passes_lint_and_has_the_version_of_the_binary():
+    for values in ({}, EVERYTHING):
+        done = helm("lint", "--strict", CHART, values=values)
+        assert done.returncode == 0, done.stdout
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
+
+
+def test_the_binary_reads_every_value_as_it_was_given(everything, tmp_path):
+    configs = {host: pod.effective_config() for host, pod in everything.pods(tmp_path).items()}
+    hosts = list(configs)
+    assert hosts[0] == "plant-mainstem-broker-0.plant-mainstem-broker.iot.svc.k8s.example"
+    assert [config["node.id"] for config in configs.values()] == [0, 1, 2, 3, 4, 5, 1000, 1001]
+    assert [config["broker.rack"] for config in configs.values()] == [*(f"zone-{n}" for n in range(6)), "", ""]
+    for host, config in configs.items():
+        wanted = {
+            "kafka.advertise": f"{host}:9092",
+            "cluster.advertise": f"{host}:9301",
+            "cluster.seeds": ",".join(f"{seed}:9301" for seed in hosts[:5]),
+            "process.roles": "gateway" if "gateway" in host else "broker,controller",
+            "mainstem.security.enable": True,
+            "num.partitions": 6,
+            "log.retention.ms": 2_592_000_000,
+            "mqtt.client.id.pattern": '%u"<\\*',
+            "mainstem.log.format": "json",
+            "mainstem.tier.url": "s3://bucket/prefix",
+            "mainstem.tier.s3.region": "eu-west-1",
+            "mainstem.tier.s3.credentials": "static",
+        }
+        assert {key: config[key] for key in wanted} == wanted
+
+
+def test_without_keys_for_the_store_nodes_use_their_role(tmp_path):
+    # Not started: such a node would ask the cloud's metadata address.
+    pod, *_ = Release({"tiering": {"url": "s3://bucket/prefix"}}).pods(tmp_path).values()
+    assert pod.effective_config()["mainstem.tier.s3.credentials"] == "environment"
+
+
+def test_each_role_has_its_own_services_budget_and_volumes(everything):
+    for one in everything.of_kind("StatefulSet"):
+        labels, pod = one["spec"]["template"]["metadata"]["labels"], one["spec"]["template"]["spec"]
+        assert pod["enableServiceLinks"] is False and one["spec"]["podManagementPolicy"] == "Parallel"
+        assert ("volumeClaimTemplates" in one["spec"]) == (labels["app.kubernetes.io/component"] == "broker")
+        budgets = [budget["spec"] for budget in everything.of_kind("PodDisruptionBudget")]
+        assert [it["maxUnavailable"] for it in budgets if selects(it["selector"]["matchLabels"], labels)] == [1]
+        services = [service["spec"] for service in everything.of_kind("Service")]
+        headless, public = (it for it in services if selects(it["selector"], labels))
+        ports = {port["name"]: port["containerPort"] for port in pod["containers"][0]["ports"]}
+        assert all(ports[port["name"]] == port["port"] for port in headless["ports"] + public["ports"])
+        assert [port["name"] for port in public["ports"]] == ["kafka", "mqtts", "mqtt-wss"]
+
+
+def test_only_a_change_of_configuration_restarts_pods():
+    def template(values):
+        return Release(values).of_kind("StatefulSet")[0]["spec"]["template"]
+
+    assert template({}) == template({"brokers": {"replicas": 5}, "gateways": {"replicas": 1}})
+    assert template({}) != template({"config": {"num.partitions": 2}})
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"image": {}}, "image.repository is required"),
+        ({"broker": {"replicas": 1}}, "'broker' not allowed"),
+        ({"brokers": {"replicas": 0}}, "/brokers/replicas"),
+        ({"fullnameOverride": "a" * 44}, "set fullnameOverride"),
+        ({"config": {"kafka": {"listen": ":1"}}}, "config.kafka.listen is set twice, or is set by the chart"),
+        ({"config": {"cluster.secret": "in a ConfigMap"}}, "config.cluster.secret is set by the chart"),
+        ({"config": {"a = 1\nb": 2}}, "invalid propertyName"),
+        ({"tiering": {"url": "s3://b/p", "accessKeyId": "id"}}, "need each other"),
+        ({"tiering": {"existingSecret": "keys"}}, "tiering.url is required"),
+        ({"tls": {"existingSecret": "own", "extraDnsNames": ["a.example"]}}, "do not apply"),
+        ({"serviceMonitor": {"enabled": True}}, "serviceMonitor.existingSecret is required"),
+    ],
+)
+def test_bad_values_are_rejected(values, message):
+    done = helm("template", CHART, values=values)
+    assert done.returncode != 0 and message in done.stderr, done.stderr
+
+
+def test_the_pods_form_a_cluster_that_the_commands_of_the_notes_manage(stack, tmp_path):
+    values = {"gateways": {"replicas": 1}, "serviceMonitor": {"enabled": True, "existingSecret": "scraper"}}
+    release = Release(values)
+    pods = release.pods(tmp_path)
+    first, *_, gateway = pods.values()
+    start(release, pods.values(), stack)
+    wait_for_status(first, brokers="0,1,2", voters="0,1,2", live_gateways="1000")
+    commands = re.findall(rf"kubectl -n {NAMESPACE} exec mainstem-broker-0 -- (.*)", release.notes)
+    _status, password, _rule = map(first.run, commands)
+    gateway.assert_rules_of_alice(password.strip())
+
+    services = re.findall(r"(\S+):9092", release.notes)
+    assert services == [f"{name}.{release.domain}" for name in ("mainstem", "mainstem-gateways")]
+    for name in (*pods, *services, "mainstem", "mainstem.iot", "localhost"):
+        with socket.create_connection(("127.0.0.1", first.ports["9092"])) as connection:
+            first.tls_context().wrap_socket(connection, server_hostname=name).close()
+
+    # A scrape as the ServiceMonitor describes it, by the user of the manual.
+    manual = (ROOT / "docs" / "install.md").read_text()
+    password, _rule = map(first.run, re.findall(r" -- (mainstem .*prometheus[^)\n]*)", manual))
+    ((endpoint,),) = (one["spec"]["endpoints"] for one in release.of_kind("ServiceMonitor"))
+    name, ca = endpoint["tlsConfig"]["serverName"], endpoint["tlsConfig"]["ca"]["secret"]
+    (tmp_path / "ca").write_text(release.secret(ca["name"])[ca["key"]])
+    curl = f"curl -fsS --cacert {tmp_path}/ca --connect-to ::127.0.0.1:9404 -u prometheus:{password.strip()}"
+    for pod in pods.values():
+        pod.wait_for(f"{curl} {endpoint['scheme']}://{name}{endpoint['path']} | grep mainstem_uptime_seconds")
+
+
+def test_the_service_monitor_selects_one_service_of_each_role(everything):
+    (monitor,) = (one["spec"] for one in everything.of_kind("ServiceMonitor"))
+    (endpoint,) = monitor["endpoints"]
+    scraped = [
+        service["metadata"]["name"]
+        for service in everything.of_kind("Service")
+        if selects(monitor["selector"]["matchLabels"], service["metadata"]["labels"])
+        and endpoint["port"] in (port["name"] for port in service["spec"]["ports"])
+    ]
+    assert scraped == ["plant-mainstem-broker", "plant-mainstem-gateway"]
+    assert [(it["targetLabel"], it["replacement"]) for it in endpoint["relabelings"]] == [("job", "plant-mainstem")]
+
+
+def test_a_broker_with_existing_secrets_reaches_the_store_and_grows_to_three(s3_server, stack, tmp_path):
+    existing = [
+        secret("own-cluster", {"secret": "the secret of this cluster"}),
+        secret("own-admin", {"username": "root", "password": "a password"}),
+        secret("own-tls", Release({}).secret("mainstem-tls")),
+        secret("own-tiering", {"access-key-id": tier.KEY_ID, "secret-access-key": tier.SECRET}),
+    ]
+    values = {section: {"existingSecret": f"own-{section}"} for section in ("cluster", "admin", "tls", "tiering")}
+    values["tiering"] |= {"url": f"s3://{tier.BUCKET}/chart", "endpoint": s3_server.endpoint}
+    one, three = (Release({**values, "brokers": {"replicas": count}}, existing=existing) for count in (1, 3))
+    assert one.of_kind("Secret") == []
+    (single,) = one.pods(tmp_path).values()
+    start(one, [single], stack)
+    single.run("curl -fsSk -u 'root:a password' https://127.0.0.1:9404/status")
+    until(lambda: "store.json" in tier.S3Store(s3_server, "chart").objects(), "the node claims the store", LIMIT_S)
+
+    # As a StatefulSet does: the new pods first, and then the update of the old one.
+    first, *added = three.pods(tmp_path).values()
+    first.ports = single.ports
+    start(three, added, stack)
+    single.process.terminate()
+    assert single.process.wait(LIMIT_S) == 0
+    start(three, [first], stack)
+    wait_for_status(first, brokers="0,1,2", voters="0,1,2")
