@@ -1,0 +1,120 @@
+import { useEffect, useRef, useState } from "preact/hooks";
+
+import { Store, useStore } from "../lib/store";
+import { pause } from "../lib/wait";
+import { read } from "./client";
+import type { Item, Parameters, Read, ReadPath, Unreachable } from "./types";
+
+const PAGE_ITEMS = 50;
+const REFRESH_MS = 5_000;
+/** The node may return short pages while it searches. After so many, the user decides whether to go on. */
+const REQUESTS_PER_PAGE_MAX = 20;
+
+/** Counts the user's changes; each makes the page read again. */
+export const revision = new Store(0);
+
+export interface Loaded<T> {
+  data?: T;
+  error?: Error;
+  /** `data` is still that of other parameters. */
+  isLoading: boolean;
+}
+
+export const asError = (thrown: unknown) => (thrown instanceof Error ? thrown : new Error(String(thrown)));
+
+/** Runs `load` when `key` changes, then every `everyMs` unless that is 0. A failed refresh keeps the data. */
+export function useLoad<T>(key: string, load: (signal: AbortSignal) => Promise<T>, everyMs: number): Loaded<T> {
+  const [state, setState] = useState<{ key?: string; data?: T; error?: Error }>({});
+  const latest = useRef(load);
+  latest.current = load;
+  const changes = useStore(revision);
+  useEffect(() => {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const run = async () => {
+      while (!signal.aborted) {
+        const result = await latest.current(signal).then(
+          (data) => ({ data }),
+          (thrown: unknown) => ({ error: asError(thrown) }),
+        );
+        if (controller.signal.aborted) return;
+        setState((old) => ({ key, data: old.key === key ? old.data : undefined, ...result }));
+        if (everyMs === 0) return;
+        await pause(everyMs, signal);
+      }
+    };
+    void run();
+    return () => controller.abort();
+  }, [key, everyMs, changes]);
+  return { data: state.data, error: state.error, isLoading: state.key !== key };
+}
+
+export function useRead<P extends ReadPath>(path: P, parameters: Parameters<P>, everyMs = REFRESH_MS): Loaded<Read<P>> {
+  return useLoad(JSON.stringify([path, parameters]), (signal) => read(path, parameters, signal), everyMs);
+}
+
+export interface Page<T> {
+  items: T[];
+  next: string | null;
+  unreachable: Unreachable[];
+}
+
+export type PageReader<T> = (paging: { cursor?: string; limit: number }, signal: AbortSignal) => Promise<Page<T>>;
+
+export interface Paged<T> extends Loaded<Page<T>> {
+  /** From 1. */
+  number: number;
+  previous?: () => void;
+  next?: () => void;
+}
+
+/** Joins short pages into one of `limit` items. */
+export async function fill<T>(reader: PageReader<T>, cursor: string | undefined, limit: number, signal: AbortSignal) {
+  const page = await reader({ cursor, limit }, signal);
+  for (let made = 1; page.next !== null && page.items.length < limit && made < REQUESTS_PER_PAGE_MAX; made++) {
+    const more = await reader({ cursor: page.next, limit: limit - page.items.length }, signal);
+    page.items.push(...more.items);
+    page.unreachable.push(...more.unreachable.filter((one) => page.unreachable.every((it) => it.node !== one.node)));
+    if (more.next === page.next) break;
+    page.next = more.next;
+  }
+  return page;
+}
+
+/** One page at a time. Cursors only go forward, so those of earlier pages are kept. */
+export function usePages<T>(key: string, reader: PageReader<T>, everyMs = REFRESH_MS): Paged<T> {
+  const [trail, setTrail] = useState({ key, cursors: [] as string[] });
+  if (trail.key !== key) setTrail({ key, cursors: [] });
+  const cursors = trail.key === key ? trail.cursors : [];
+  const cursor = cursors.at(-1);
+  const loaded = useLoad(JSON.stringify([key, cursor]), (signal) => fill(reader, cursor, PAGE_ITEMS, signal), everyMs);
+  const next = loaded.isLoading ? null : loaded.data?.next;
+  return {
+    ...loaded,
+    number: cursors.length + 1,
+    previous: cursors.length ? () => setTrail({ key, cursors: cursors.slice(0, -1) }) : undefined,
+    next: typeof next === "string" ? () => setTrail({ key, cursors: [...cursors, next] }) : undefined,
+  };
+}
+
+type PagedPath = { [P in ReadPath]: Read<P> extends Page<unknown> ? P : never }[ReadPath];
+
+export function useListing<P extends PagedPath>(path: P, parameters: Parameters<P>): Paged<Item<P>> {
+  const reader: PageReader<Item<P>> = (paging, signal) => read(path, { ...parameters, ...paging }, signal);
+  return usePages(JSON.stringify([path, parameters]), reader);
+}
+
+/** Pages of a list that the node sends whole. */
+export function useSlices<T>(loaded: Loaded<T[]>, unreachable: Unreachable[] = []): Paged<T> {
+  const [at, setAt] = useState(1);
+  const last = Math.max(1, Math.ceil((loaded.data?.length ?? 0) / PAGE_ITEMS));
+  const number = Math.min(at, last);
+  const items = loaded.data?.slice((number - 1) * PAGE_ITEMS, number * PAGE_ITEMS);
+  return {
+    ...loaded,
+    data: items && { items, next: null, unreachable },
+    number,
+    previous: number > 1 ? () => setAt(number - 1) : undefined,
+    next: number < last ? () => setAt(number + 1) : undefined,
+  };
+}

@@ -1,0 +1,88 @@
+import { useListing, useRead } from "../../api/hooks";
+import type { Item } from "../../api/types";
+import { count } from "../../lib/format";
+import { link, type Place } from "../../lib/router";
+import { Card, Figures, Heading } from "../../ui/layout";
+import { Empty, Failure, Loading } from "../../ui/notices";
+import { Listing } from "../../ui/table";
+import { Code, Text } from "../../ui/text";
+import { TopicLink } from "../topics/list";
+import { GroupState, Lag } from "./list";
+import { Reset } from "./reset";
+
+function Offsets({ id }: { id: string }) {
+  const offsets = useListing("/groups/offsets", { id });
+  const unread = ({ topic, partition, committed, lag }: Item<"/groups/offsets">) =>
+    !!lag && <a href={link("/messages", { topic, partition, from: "offset", at: committed })}>Unread</a>;
+  return (
+    <Card title="Offsets">
+      <Listing
+        label="Offsets"
+        of={offsets}
+        id={(it) => `${it.topic}-${it.partition}`}
+        empty={<Empty title="No offsets">The group has not committed, and has no partitions assigned.</Empty>}
+        columns={[
+          ["Topic", (it) => <TopicLink name={it.topic} />],
+          ["Partition", (it) => it.partition, "number"],
+          ["Member", (it) => <Code of={it.member_id} max={32} />],
+          ["Committed", (it) => count(it.committed), "number"],
+          ["End offset", (it) => count(it.end_offset), "number"],
+          ["Lag", (it) => <Lag lag={it.lag} among={offsets.data?.items} />, "number"],
+          ["Unread messages", unread, "action"],
+        ]}
+      />
+    </Card>
+  );
+}
+
+function Members({ id }: { id: string }) {
+  const members = useListing("/groups/members", { id });
+  const assigned = ({ assignment }: Item<"/groups/members">) =>
+    Object.entries(assignment).map(([topic, partitions]) => `${topic}: ${partitions.join(", ")}`).join("; ") || null;
+  return (
+    <Card title="Members">
+      <Listing
+        label="Members"
+        of={members}
+        id={(it) => it.member_id}
+        empty={<Empty title="No members">No consumer is running, so the offsets can be reset.</Empty>}
+        columns={[
+          ["Member", (it) => <Code of={it.member_id} />],
+          ["Client id", (it) => <Text of={it.client_id} />],
+          ["Instance id", (it) => <Text of={it.instance_id} />],
+          ["Host", (it) => <Code of={it.host} />, "nowrap"],
+          ["Partitions", (it) => <Text of={assigned(it)} max={300} />],
+        ]}
+      />
+    </Card>
+  );
+}
+
+export function GroupPage({ query }: Place) {
+  const id = query.id ?? "";
+  const { data: group, error } = useRead("/groups/show", { id });
+  return (
+    <>
+      <Heading title={<Text of={id} max={200} />} parent={["Consumer groups", link("/groups")]}>
+        {group && <Reset group={group} />}
+      </Heading>
+      <Failure error={error} isStale={!!group} />
+      {!group ? !error && <Loading /> : (
+        <>
+          <Figures
+            of={[
+              ["State", <GroupState group={group} />],
+              ["Lag", count(group.lag)],
+              ["Members", count(group.members)],
+              ["Coordinator", `Node ${group.node}`],
+              ["Protocol", group.group_type],
+              ["Protocol type", <Text of={group.protocol_type || null} max={20} />],
+            ]}
+          />
+          <Offsets id={id} />
+          <Members id={id} />
+        </>
+      )}
+    </>
+  );
+}

@@ -1,0 +1,43 @@
+import { useEffect, useState } from "preact/hooks";
+
+import { basic, logIn } from "../api/client";
+import { Choice, type Fields, Input, onFields, useAction } from "../ui/form";
+import { Failure, Notice } from "../ui/notices";
+
+export function Login({ hasLapsed }: { hasLapsed: boolean }) {
+  const [method, setMethod] = useState<"password" | "token">("password");
+  const action = useAction();
+  useEffect(() => {
+    document.title = "Log in · Mainstem";
+    document.querySelector<HTMLElement>(".field input")?.focus();
+  }, []);
+  const send = async (fields: Fields) => {
+    const token = fields.text("token").trim();
+    if (/[^!-~]/.test(token)) throw new Error("A token has only ASCII characters and no spaces.");
+    await logIn(method === "token" ? `Bearer ${token}` : basic(fields.text("user"), fields.text("password")));
+  };
+  return (
+    <main class="alone">
+      <img src="console/icon.svg" alt="" width={44} height={44} />
+      <h1>Log in to Mainstem</h1>
+      <form class="card form" onSubmit={onFields((fields) => action.run(() => send(fields)))}>
+        {hasLapsed && !action.error && <Notice tone="warn">Your session has ended. Log in to go on.</Notice>}
+        <Choice label="Method" value={method} options={[["password", "Password"], ["token", "Token"]]} onChange={setMethod} />
+        {method === "password" ? (
+          <>
+            <Input label="User" name="user" autocomplete="username" required />
+            <Input label="Password" name="password" kind="password" autocomplete="current-password" required />
+          </>
+        ) : (
+          <Input key="token" label="JSON Web Token" name="token" kind="password" required />
+        )}
+        <Failure error={action.error} />
+        <button class="primary" aria-disabled={action.isBusy}>Log in</button>
+      </form>
+      <p>
+        You need Describe on Cluster. After <code>mainstem init</code> the user is <code>admin</code>, with the password
+        in <code>admin.password</code>.
+      </p>
+    </main>
+  );
+}

@@ -1,0 +1,86 @@
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import type { Binary } from "../../api/types";
+import { fromHex } from "../../lib/bytes";
+import { isJson } from "../../lib/json";
+import { Change } from "../../ui/dialog";
+import { Check, Choice, Fields, Input, Lines, Select } from "../../ui/form";
+import { Text } from "../../ui/text";
+import type { Selector } from "./records";
+
+function payloadOf(fields: Fields): Binary {
+  const [text, encoding] = [fields.text("payload"), fields.text("encoding")];
+  if (encoding === "hex") return fromHex(text);
+  if (encoding === "base64") return { base64: text.replace(/\s/g, "") };
+  if (encoding === "json" && !isJson(text)) throw new Error("The payload is not valid JSON.");
+  return { text };
+}
+
+async function publish(fields: Fields) {
+  const { topic } = await change("/mqtt/publish", {
+    topic: fields.text("mqtt-topic"),
+    payload: payloadOf(fields),
+    qos: ([0, 1, 2] as const).find((qos) => qos === fields.number("qos")),
+    retain: fields.isChecked("retain"),
+    properties: { content_type: fields.optional("content-type"), user_properties: fields.pairs("pairs") },
+  });
+  return <>Published to <Text of={topic} />.</>;
+}
+
+async function produce(fields: Fields) {
+  const key = fields.optional("key");
+  const { topic, records } = await change("/records/produce", {
+    topic: fields.text("kafka-topic"),
+    partition: fields.number("partition"),
+    records: [{
+      key: key === undefined ? null : { text: key },
+      value: fields.isChecked("tombstone") ? null : payloadOf(fields),
+      headers: fields.pairs("pairs").map(([name, text]) => [name, { text }]),
+    }],
+  });
+  return records.map(({ partition, offset }) => `Produced to ${topic}-${partition} at offset ${offset}.`);
+}
+
+/** It begins with what is being watched, and then with the last message sent. */
+export function Publish({ selector }: { selector: Selector }) {
+  const [chosen, setChosen] = useState<"mqtt" | "kafka">();
+  const [last, setLast] = useState(new Fields());
+  const protocol = chosen ?? (selector.topic === undefined ? "mqtt" : "kafka");
+  const run = async (fields: Fields) => {
+    const done = await (protocol === "mqtt" ? publish(fields) : produce(fields));
+    setLast(fields);
+    return { done };
+  };
+  const named = (name: string, fallback?: string) => ({ name, initial: last.optional(name) ?? fallback });
+  const exact = /[+#]/.test(selector.filter ?? "") ? undefined : selector.filter;
+  return (
+    <Change label="Publish" title="Publish a message" icon="send" kind="primary" run={run}>
+      <Choice label="Protocol" value={protocol} options={[["mqtt", "MQTT"], ["kafka", "Kafka"]]} onChange={setChosen} />
+      {protocol === "mqtt" ? (
+        <div class="form" key="mqtt">
+          <Input label="MQTT topic" {...named("mqtt-topic", exact)} placeholder="sensors/kitchen/temp" required />
+          <div class="fields">
+            <Select label="QoS" {...named("qos", "1")} options={["0", "1", "2"]} />
+            <Input label="Content type" {...named("content-type")} placeholder="Optional" />
+          </div>
+          <Check label="Retain" name="retain" initial={last.isChecked("retain")} />
+        </div>
+      ) : (
+        <div class="form" key="kafka">
+          <Input label="Kafka topic" {...named("kafka-topic", selector.topic)} placeholder="sensors" required />
+          <div class="fields">
+            <Input label="Key" {...named("key")} placeholder="None" hint="MQTT subscribers see topic/key." />
+            <Input label="Partition" {...named("partition")} kind="number" placeholder="By key" />
+          </div>
+          <Check label="Tombstone: a null value instead of the payload" name="tombstone" />
+        </div>
+      )}
+      <Lines label="Payload" {...named("payload")} rows={4} />
+      <div class="fields">
+        <Select label="Encoding" {...named("encoding")} options={[["text", "Text"], ["json", "JSON"], ["hex", "Hex"], ["base64", "Base64"]]} />
+        <Lines label={protocol === "mqtt" ? "User properties" : "Headers"} {...named("pairs")} rows={2} hint="One name=value per line." />
+      </div>
+    </Change>
+  );
+}

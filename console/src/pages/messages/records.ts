@@ -1,0 +1,112 @@
+// Reading records: pages, the live tail, and one record at length.
+
+import { useEffect, useRef, useState } from "preact/hooks";
+
+import { read } from "../../api/client";
+import { asError, fill, type PageReader, usePages } from "../../api/hooks";
+import type { LogRecord, Parameters, RecordPage } from "../../api/types";
+import { pause } from "../../lib/wait";
+
+export const TAIL_RECORDS_MAX = 100;
+/** What a list reads of each key, value and header. */
+const PREVIEW_BYTES = 1_024;
+const WAIT_MS = 10_000;
+const REDRAW_MS = 250;
+const FLOODED_REDRAW_MS = 1_000;
+const RETRY_MS = 2_000;
+/** With so many new records at once, rows move too fast to be picked. */
+const BUSY_RECORDS = 5;
+
+type Query = NonNullable<Parameters<"/records">>;
+export type Selector = Pick<Query, "topic" | "partition" | "filter">;
+export type Start = Pick<Query, "direction" | "offset" | "time_ms">;
+
+export const idOf = (record: LogRecord) => `${record.topic}-${record.partition}@${record.offset}`;
+
+function reader(selector: Selector, start: Start, onPage: (page: RecordPage, isFirst: boolean) => void): PageReader<LogRecord> {
+  return async ({ cursor, limit }, signal) => {
+    const from = cursor === undefined ? start : { cursor };
+    const page = await read("/records", { ...selector, ...from, limit, bytes_max: PREVIEW_BYTES }, signal);
+    onPage(page, cursor === undefined);
+    return { items: page.items, next: page.more ? page.next : null, unreachable: [] };
+  };
+}
+
+export function useBrowsing(selector: Selector, start: Start) {
+  const [unavailable, setUnavailable] = useState<RecordPage["unavailable"]>([]);
+  const pages = usePages(JSON.stringify([selector, start]), reader(selector, start, (page) => setUnavailable(page.unavailable)), 0);
+  return { pages, unavailable };
+}
+
+export interface Tail {
+  /** Newest first, without gaps. */
+  items?: LogRecord[];
+  unavailable: RecordPage["unavailable"];
+  /** Where to go on. Without one, the next step reads the newest records afresh. */
+  cursor?: string;
+  isBusy?: boolean;
+  /** Records pass that the list never has. */
+  isFlooded?: boolean;
+  error?: Error;
+}
+
+async function newest(selector: Selector, signal: AbortSignal): Promise<Tail> {
+  const tail: Tail = { unavailable: [] };
+  const backward = reader(selector, { direction: "backward" }, (page, isFirst) => {
+    if (isFirst) Object.assign(tail, { cursor: page.tail, unavailable: page.unavailable });
+  });
+  const { items } = await fill(backward, undefined, TAIL_RECORDS_MAX, signal);
+  return { ...tail, items };
+}
+
+async function step(selector: Selector, old: Tail, signal: AbortSignal): Promise<Tail> {
+  if (old.cursor === undefined) return newest(selector, signal);
+  // A busy tail does not wait, so that it notices when things calm down.
+  const paging = { cursor: old.cursor, limit: TAIL_RECORDS_MAX, wait_ms: old.isBusy ? 0 : WAIT_MS };
+  const page = await read("/records", { ...selector, ...paging, bytes_max: PREVIEW_BYTES }, signal);
+  // Reading on would fall further and further behind.
+  if (page.more && page.items.length === TAIL_RECORDS_MAX) {
+    return { ...(await newest(selector, signal)), isBusy: true, isFlooded: true };
+  }
+  const fresh = new Set(page.items.map(idOf));
+  const kept = old.items?.filter((record) => !fresh.has(idOf(record))) ?? [];
+  const items = [...page.items.toReversed(), ...kept].slice(0, TAIL_RECORDS_MAX);
+  return { items, cursor: page.next, unavailable: page.unavailable, isBusy: page.items.length >= BUSY_RECORDS };
+}
+
+/** The newest records, kept up to date. A component uses it for one selector only. */
+export function useTail(selector: Selector, isPaused: boolean): Tail {
+  const [tail, setTail] = useState<Tail>({ unavailable: [] });
+  const fixed = useRef(selector);
+  useEffect(() => {
+    if (isPaused) return;
+    const controller = new AbortController();
+    const { signal } = controller;
+    const follow = async () => {
+      let state: Tail = { unavailable: [] };
+      while (!signal.aborted) {
+        const old = state;
+        state = await step(fixed.current, old, signal).catch((thrown: unknown) => (
+          { items: old.items, unavailable: [], error: asError(thrown) }
+        ));
+        if (controller.signal.aborted) return;
+        setTail(state);
+        await pause(state.error ? RETRY_MS : state.isFlooded ? FLOODED_REDRAW_MS : REDRAW_MS, signal);
+      }
+    };
+    void follow();
+    return () => controller.abort();
+  }, [isPaused]);
+  return tail;
+}
+
+/** The record again with up to `bytesMax` of each part, or whole. */
+export async function reread(record: LogRecord, bytesMax?: number, signal?: AbortSignal): Promise<LogRecord> {
+  const { topic, partition, offset, kafka, mqtt } = record;
+  // Who may read it only by MQTT must ask by MQTT.
+  const selector = kafka || !mqtt ? { topic, partition } : { filter: mqtt.topic };
+  const { items } = await read("/records", { ...selector, offset, limit: 1, bytes_max: bytesMax }, signal);
+  const found = items.find((one) => idOf(one) === idOf(record));
+  if (!found) throw new Error("The record could not be read again. Retention or compaction may have removed it.");
+  return found;
+}

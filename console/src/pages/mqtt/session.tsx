@@ -1,0 +1,93 @@
+import { change } from "../../api/client";
+import { useListing, useRead } from "../../api/hooks";
+import type { Session } from "../../api/types";
+import { count, dateTime, duration, NONE, size, yesNo } from "../../lib/format";
+import { go, link, type Place } from "../../lib/router";
+import { Change } from "../../ui/dialog";
+import { Card, Facts, Heading } from "../../ui/layout";
+import { Empty, Failure, Loading } from "../../ui/notices";
+import { Listing } from "../../ui/table";
+import { Code, Text } from "../../ui/text";
+import { expiryOf, Kick, Presence } from "./clients";
+
+const FOREVER_SECONDS = 0xffff_ffff;
+
+function Subscriptions({ id }: { id: string }) {
+  const subscriptions = useListing("/mqtt/subscriptions", { client_id: id });
+  const watch = (filter: string) => link("/messages", { filter: filter.replace(/^(\$(share|replay)\/[^/]*\/)+/, "") });
+  return (
+    <Card title="Subscriptions">
+      <Listing
+        label="Subscriptions"
+        of={subscriptions}
+        id={(it) => it.filter}
+        empty={<Empty title="No subscriptions">This client receives nothing until it subscribes.</Empty>}
+        columns={[
+          ["Filter", (it) => <Code of={it.filter} max={300} />],
+          ["QoS", (it) => it.qos],
+          ["No local", (it) => yesNo(it.no_local)],
+          ["Retain as published", (it) => yesNo(it.retain_as_published)],
+          ["Identifier", (it) => it.subscription_id ?? NONE],
+          ["Messages", (it) => <a href={watch(it.filter)}>Messages</a>, "action"],
+        ]}
+      />
+    </Card>
+  );
+}
+
+function Details({ session }: { session: Session }) {
+  const { client, will, expiry_seconds: expiry } = session;
+  return (
+    <Card>
+      <div class="part columns">
+        <Facts
+          of={[
+            ["State", <Presence online={session.online} />],
+            ["User", <Text of={session.user} />],
+            ["Owner", `Node ${session.node}`],
+            ["Expiry interval", expiry === FOREVER_SECONDS ? "Forever" : duration(expiry)],
+            !session.online && ["Offline since", dateTime(session.offline_since_ms)],
+            !session.online && ["Expires", expiryOf(session)],
+            ["In flight", count(session.in_flight)],
+            ["Awaiting release", count(session.awaiting_release)],
+          ]}
+        />
+        <Facts
+          of={[
+            client && ["Address", <Code of={client.address} />],
+            client && ["Protocol", `MQTT ${client.protocol}, ${client.transport}`],
+            client && ["Connected", `${dateTime(client.connected_at_ms)}, to node ${client.node}`],
+            client && ["Keep alive", client.keep_alive_seconds ? duration(client.keep_alive_seconds) : "Off"],
+            client && ["Queued", count(client.queued)],
+            ["Will", <Code of={will?.topic ?? null} max={300} />],
+            will && ["Will message", `${size(will.payload_bytes)}, QoS ${will.qos}${will.retain ? ", retained" : ""}, after ${duration(will.delay_seconds)}`],
+          ]}
+        />
+      </div>
+    </Card>
+  );
+}
+
+export function SessionPage({ query }: Place) {
+  const id = query.id ?? "";
+  const { data: session, error } = useRead("/mqtt/sessions/show", { client_id: id });
+  const remove = async () => {
+    await change("/mqtt/sessions/delete", { client_id: id });
+    go("/sessions");
+    return { done: <>Deleted the session <Text of={id} />.</> };
+  };
+  return (
+    <>
+      <Heading title={<Text of={id} max={200} />} parent={["Sessions", link("/sessions")]}>
+        {session?.online && <Kick id={id} kind="danger" />}
+        {session && (
+          <Change label="Delete" title="Delete session" kind="danger" run={remove}>
+            <p>This disconnects <strong><Text of={id} /></strong>, and drops its subscriptions and the messages that wait for it.</p>
+          </Change>
+        )}
+      </Heading>
+      <Failure error={error} isStale={!!session} />
+      {session ? <><Details session={session} /><Subscriptions id={id} /></> : !error && <Loading />}
+    </>
+  );
+}

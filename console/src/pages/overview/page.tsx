@@ -1,0 +1,144 @@
+import { useRead } from "../../api/hooks";
+import type { Cluster, ClusterNode, Status } from "../../api/types";
+import { compact, count, plural, size } from "../../lib/format";
+import { link } from "../../lib/router";
+import { useStore } from "../../lib/store";
+import { Card, Facts, Figures, Heading } from "../../ui/layout";
+import { Badge, Failure, Loading, Missing, Notice } from "../../ui/notices";
+import { Table } from "../../ui/table";
+import { Code, Text } from "../../ui/text";
+import { Chart, type Line } from "./chart";
+import { latest } from "./traffic";
+
+const PROBLEMS_SHOWN_MAX = 10;
+const DECIMAL = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((step) => step * 10 ** power)).flat();
+const BINARY = Array.from({ length: 44 }, (_, power) => 2 ** power);
+
+const flows = (unit: "records" | "bytes"): Line[] => [
+  ["Kafka in", "kafka", `${unit}_in`],
+  ["MQTT in", "mqtt", `${unit}_in`],
+  ["Kafka out", "kafka", `${unit}_out`],
+  ["MQTT out", "mqtt", `${unit}_out`],
+];
+const CONNECTIONS: Line[] = [["Kafka", "kafka", "connections"], ["MQTT", "mqtt", "connections"]];
+const CHARTS = [
+  { title: "Records per second", lines: flows("records"), format: compact, steps: DECIMAL },
+  { title: "Bytes per second", lines: flows("bytes"), format: size, steps: BINARY },
+  { title: "Connections", lines: CONNECTIONS, format: count, steps: DECIMAL },
+];
+
+/** What stops clients, and what only puts them at risk. */
+function problems(status: Status, cluster: Cluster, silent: number[]) {
+  const when = (amount: number, text: string) => (amount ? [`${plural(amount, "partition")} ${text}`] : []);
+  const down = new Set([...cluster.fenced, ...cluster.gateways.filter((id) => !cluster.live_gateways.includes(id)), ...silent]);
+  const serious = [
+    ...(cluster.leader === null ? ["The metadata quorum has no leader"] : []),
+    ...status.not_ready_because.map((reason) => `Node ${status.node_id} is not ready: ${reason}`),
+    ...when(cluster.leaderless, "without a leader"),
+    ...when(cluster.under_min_isr, "below min.insync.replicas"),
+  ];
+  const minor = [
+    ...[...down].map((id) => `Node ${id} is down`),
+    ...when(cluster.under_replicated, "under-replicated"),
+    ...status.degraded,
+  ];
+  return { all: [...serious, ...minor], tone: serious.length ? ("bad" as const) : ("warn" as const) };
+}
+
+function Health({ status, cluster, silent }: { status: Status; cluster: Cluster; silent: number[] }) {
+  const { all, tone } = problems(status, cluster, silent);
+  const word = tone === "bad" ? "Impaired" : "Degraded";
+  return (
+    <>
+      <Figures
+        of={[
+          ["Health", <span class={`state ${all.length ? tone : "good"}`}>{all.length ? word : "Healthy"}</span>],
+          ["Nodes", count(new Set([...cluster.nodes, ...cluster.brokers, ...cluster.gateways]).size)],
+          ["Topics, with internal", <a href={link("/topics", { internal: true })}>{count(status.topics)}</a>],
+          ["Partitions", count(cluster.partitions)],
+          ["Under-replicated", count(cluster.under_replicated)],
+          ["Leaderless", count(cluster.leaderless)],
+        ]}
+      />
+      {all.length > 0 && (
+        <Notice tone={tone}>
+          {all.slice(0, PROBLEMS_SHOWN_MAX).map((text) => <div key={text}><Text of={text} max={300} /></div>)}
+          {all.length > PROBLEMS_SHOWN_MAX && `and ${count(all.length - PROBLEMS_SHOWN_MAX)} more`}
+        </Notice>
+      )}
+    </>
+  );
+}
+
+function NodeState({ node, isSilent }: { node: ClusterNode; isSilent: boolean }) {
+  if (node.fenced) return <Badge tone="bad">Fenced</Badge>;
+  if (isSilent) return <Badge tone="bad">Unreachable</Badge>;
+  if (node.decommissioning) return <Badge tone="warn">Decommissioning</Badge>;
+  if (node.draining) return <Badge tone="warn">Draining</Badge>;
+  // A node that only votes sends no heartbeats.
+  return node.fenced === null ? <Badge>In the quorum</Badge> : <Badge tone="good">Up</Badge>;
+}
+
+function roles(node: ClusterNode): string {
+  const vote = node.leads ? "quorum leader" : node.voter ? "voter" : node.controller && "controller";
+  return [node.broker && "broker", node.gateway && "gateway", vote].filter(Boolean).join(", ");
+}
+
+function ThisNode({ status }: { status: Status }) {
+  const { kafka_advertised, mqtt, mqtt_tls, mqtt_ws, mqtt_wss, kafka_named } = status.listeners;
+  const named = Object.entries(kafka_named).map(([name, one]) => [`Kafka, ${name}`, one.advertised] as const);
+  const listeners = [
+    ["Kafka", kafka_advertised], ...named, ["MQTT", mqtt], ["MQTT over TLS", mqtt_tls],
+    ["WebSocket", mqtt_ws], ["WebSocket over TLS", mqtt_wss],
+  ] as const;
+  return (
+    <Card title={`Connect to node ${status.node_id}`}>
+      <div class="part columns">
+        <Facts of={listeners.map(([name, address]) => address !== null && [name, <Code of={address} />])} />
+        <Facts of={[["Cluster id", <Code of={status.cluster_id} />], ["Data", <Code of={status.data_dir} />], ["Flush", status.flush]]} />
+      </div>
+    </Card>
+  );
+}
+
+export function Overview() {
+  const status = useRead("/status", undefined);
+  const cluster = useRead("/cluster/status", undefined);
+  const nodes = useRead("/cluster/nodes", undefined);
+  const traffic = useStore(latest);
+  const error = status.error ?? cluster.error ?? nodes.error ?? traffic.error;
+  const silent = traffic.data?.unreachable.map((one) => one.node) ?? [];
+  const connections = (node: ClusterNode) => {
+    const own = traffic.data?.items.find((one) => one.node === node.node);
+    return count(own ? own.kafka.connections + own.mqtt.connections : null);
+  };
+  return (
+    <>
+      <Heading title="Overview" about="The health of the cluster, and its traffic of the last five minutes." />
+      <Failure error={error} isStale={!!status.data} />
+      {!error && (status.data && cluster.data ? <Health status={status.data} cluster={cluster.data} silent={silent} /> : <Loading />)}
+      <Missing nodes={traffic.data?.unreachable} />
+      <div class="charts">{CHARTS.map((chart) => <Chart key={chart.title} of={chart} />)}</div>
+      {nodes.data && (
+        <Card title="Nodes">
+          <Table
+            label="Nodes"
+            items={nodes.data}
+            id={(node) => node.node}
+            columns={[
+              ["Node", (node) => <strong>Node {node.node}</strong>, "nowrap"],
+              ["State", (node) => <NodeState node={node} isSilent={silent.includes(node.node)} />],
+              ["Roles", roles],
+              ["Address", (node) => <Code of={node.address} />],
+              ["Rack", (node) => <Text of={node.rack} />],
+              ["Connections", connections, "number"],
+              ["Leads", (node) => count(node.leaders), "number"],
+              ["Sealed data", (node) => size(node.sealed_bytes), "number"],
+            ]}
+          />
+        </Card>
+      )}
+      {status.data && <ThisNode status={status.data} />}
+    </>
+  );
+}

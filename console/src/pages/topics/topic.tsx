@@ -1,0 +1,108 @@
+import { change } from "../../api/client";
+import { useListing, useRead } from "../../api/hooks";
+import type { Read } from "../../api/types";
+import { count, size } from "../../lib/format";
+import { go, link, type Place } from "../../lib/router";
+import { Change } from "../../ui/dialog";
+import { type Fields, Input, Search } from "../../ui/form";
+import { Card, Figures, Heading, Tabs } from "../../ui/layout";
+import { Badge, Empty, Failure, Loading, NoMatch } from "../../ui/notices";
+import { Listing, Table } from "../../ui/table";
+import { Code, Text } from "../../ui/text";
+import { TopicHealth } from "./list";
+import { Segments } from "./segments";
+
+const TABS = ["partitions", "segments", "configs"];
+
+function Partitions({ name }: { name: string }) {
+  const partitions = useListing("/topics/partitions", { name });
+  const replica = (node: number, isr: number[]) =>
+    isr.includes(node) ? <Badge key={node}>{node}</Badge> : <Badge key={node} tone="warn">{node} out of sync</Badge>;
+  return (
+    <Card>
+      <Listing
+        label="Partitions"
+        of={partitions}
+        id={(it) => it.partition}
+        empty={<Empty title="No partitions" />}
+        columns={[
+          ["Partition", (it) => <strong>{it.partition}</strong>],
+          ["Leader", (it) => (it.leader === null ? <Badge tone="bad">None</Badge> : `Node ${it.leader}`), "nowrap"],
+          ["Replicas", (it) => <div class="badges">{it.replicas.map((node) => replica(node, it.isr))}</div>],
+          ["Start offset", (it) => count(it.start_offset), "number"],
+          ["End offset", (it) => count(it.end_offset), "number"],
+          ["Segments", (it) => <a href={link("/topics/show", { name, tab: "segments", partition: it.partition })}>{count(it.segments)}</a>, "number"],
+          ["Sealed", (it) => size(it.sealed_bytes), "number"],
+          ["Tiered", (it) => size(it.tiered_bytes), "number"],
+          ["Messages", (it) => <a href={link("/messages", { topic: name, partition: it.partition })}>Messages</a>, "action"],
+        ]}
+      />
+    </Card>
+  );
+}
+
+function Configs({ configs, search = "" }: { configs: Read<"/topics/show">["configs"]; search?: string }) {
+  if (!configs) return <Card><Empty title="Denied">Configs need DescribeConfigs on the topic.</Empty></Card>;
+  const isOwn = (config: { source: string }) => config.source === "topic";
+  const found = configs.filter((it) => it.name.includes(search)).sort((a, b) => Number(isOwn(b)) - Number(isOwn(a)));
+  return (
+    <Card tools={<Search label="Search configs" />}>
+      {found.length === 0 ? <NoMatch hint="Search looks for the text anywhere in a name." /> : (
+        <Table
+          label="Configs"
+          items={found}
+          id={(it) => it.name}
+          columns={[
+            ["Name", (it) => <><Code of={it.name} /><small>{it.doc}</small></>],
+            ["Value", (it) => <Code of={it.value} max={300} />],
+            ["Source", (it) => <Badge tone={isOwn(it) ? "kafka" : "plain"}>{it.source}</Badge>],
+          ]}
+        />
+      )}
+    </Card>
+  );
+}
+
+export function TopicPage({ query }: Place) {
+  const name = query.name ?? "";
+  const { data: topic, error } = useRead("/topics/show", { name });
+  const tab = TABS.find((one) => one === query.tab) ?? "partitions";
+  const remove = async (fields: Fields) => {
+    if (fields.text("name") !== name) throw new Error("That is not the name of this topic.");
+    await change("/topics/delete", { name });
+    go("/topics");
+    return { done: <>Deleted the topic <Text of={name} />.</> };
+  };
+  return (
+    <>
+      <Heading title={<Text of={name} max={249} />} parent={["Topics", link("/topics")]}>
+        {topic && <a class="button" href={link("/messages", { topic: name })}>View messages</a>}
+        {topic && !topic.internal && (
+          <Change label="Delete" title="Delete topic" kind="danger" run={remove}>
+            <p>This deletes <strong><Text of={name} max={249} /></strong> with all its records, for Kafka and MQTT clients. It cannot be undone.</p>
+            <Input label="Type the name to confirm" name="name" required />
+          </Change>
+        )}
+      </Heading>
+      <Failure error={error} isStale={!!topic} />
+      {!topic ? !error && <Loading /> : (
+        <>
+          <Figures
+            of={[
+              ["Health", <TopicHealth topic={topic} />],
+              ["Partitions", count(topic.partitions)],
+              ["Replication factor", topic.replication_factor],
+              ["Records", count(topic.records)],
+              ["Sealed data", size(topic.sealed_bytes)],
+              ["In the object store", size(topic.tiered_bytes)],
+            ]}
+          />
+          <Tabs current={tab} names={TABS} href={(one) => link("/topics/show", { name, tab: one })} />
+          {tab === "partitions" && <Partitions name={name} />}
+          {tab === "segments" && <Segments topic={topic} partition={Number(query.partition ?? 0)} />}
+          {tab === "configs" && <Configs configs={topic.configs} search={query.search} />}
+        </>
+      )}
+    </>
+  );
+}

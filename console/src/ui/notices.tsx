@@ -1,0 +1,89 @@
+import type { ComponentChildren } from "preact";
+import { useEffect, useRef } from "preact/hooks";
+
+import { ApiError, session } from "../api/client";
+import type { Unreachable } from "../api/types";
+import { link } from "../lib/router";
+import { Store, useStore } from "../lib/store";
+import { Text } from "./text";
+
+const TOAST_MS = 6_000;
+
+export type Tone = "good" | "warn" | "bad" | "kafka" | "mqtt" | "plain";
+
+export function Badge({ tone = "plain", children }: { tone?: Tone; children: ComponentChildren }) {
+  return <span class={`badge ${tone}`}>{children}</span>;
+}
+
+export function Notice({ tone, children }: { tone: Tone; children: ComponentChildren }) {
+  return <div class={`notice ${tone}`} role={tone === "bad" ? "alert" : "status"}>{children}</div>;
+}
+
+export function Failure({ error, isStale = false }: { error?: Error; isStale?: boolean }) {
+  if (!error) return null;
+  const isDenied = error instanceof ApiError && error.status === 403;
+  return (
+    <Notice tone="bad">
+      {isDenied && <strong>Denied: </strong>}
+      <Text of={error.message} max={600} />
+      {isStale && <span> What is shown may be out of date.</span>}
+      {isDenied && session.value && <> <a href={link("/denials")}>Why was this denied?</a></>}
+    </Notice>
+  );
+}
+
+export function Missing({ nodes }: { nodes?: Unreachable[] }) {
+  if (!nodes?.length) return null;
+  return (
+    <Notice tone="warn">
+      <strong>This is incomplete.</strong>
+      {nodes.map(({ node, error }) => <div key={node}>Node {node} is unreachable: <Text of={error} max={300} /></div>)}
+    </Notice>
+  );
+}
+
+export const Loading = () => <p class="loading">Loading…</p>;
+
+/** What to try on a page that has nothing to show. */
+export function Empty({ title, command, children }: { title: string; command?: string; children?: ComponentChildren }) {
+  return (
+    <div class="empty">
+      <p class="empty-title">{title}</p>
+      {children && <p>{children}</p>}
+      {command && <Copyable text={command} />}
+    </div>
+  );
+}
+
+export const NoMatch = ({ hint }: { hint: string }) => <Empty title="Nothing matches">{hint}</Empty>;
+
+export function Copyable({ text }: { text: string }) {
+  const code = useRef<HTMLElement>(null);
+  const copy = async () => {
+    try {
+      await navigator.clipboard.writeText(text);
+      toast.set("Copied.");
+    } catch {
+      // Browsers offer the clipboard only over HTTPS and on loopback.
+      if (code.current) getSelection()?.selectAllChildren(code.current);
+      toast.set("Selected: press Ctrl+C to copy.");
+    }
+  };
+  return (
+    <div class="copyable">
+      <code ref={code}>{text}</code>
+      <button type="button" class="small" onClick={() => void copy()}>Copy</button>
+    </div>
+  );
+}
+
+export const toast = new Store<ComponentChildren>(null);
+
+export function Toast() {
+  const content = useStore(toast);
+  useEffect(() => {
+    const timer = setTimeout(() => toast.set(null), TOAST_MS);
+    return () => clearTimeout(timer);
+  }, [content]);
+  return <div class="toasts" role="status">{content && <div class="toast">{content}</div>}</div>;
+}

@@ -1,0 +1,62 @@
+import type { ComponentChildren } from "preact";
+
+import type { Paged } from "../api/hooks";
+import { Empty, Failure, Loading, Missing } from "./notices";
+
+export type Column<T> = [name: string, cell: (item: T) => ComponentChildren, kind?: "number" | "action" | "nowrap"];
+
+interface TableProps<T> {
+  label: string;
+  columns: Column<T>[];
+  /** Keeps a row's elements, and so the focus, while the list is refreshed. */
+  id: (item: T) => string | number;
+}
+
+/** In a narrow window each row becomes a block, and `data-label` names its cells. */
+export function Table<T>({ label, columns, id, items }: TableProps<T> & { items: T[] }) {
+  return (
+    <table aria-label={label}>
+      <thead>
+        <tr>{columns.map(([name, , kind]) => <th key={name} scope="col" class={kind}><span>{name}</span></th>)}</tr>
+      </thead>
+      <tbody>
+        {items.map((item) => (
+          <tr key={id(item)}>
+            {columns.map(([name, cell, kind]) => <td key={name} class={kind} data-label={name}><div>{cell(item)}</div></td>)}
+          </tr>
+        ))}
+      </tbody>
+    </table>
+  );
+}
+
+interface PagesProps<T> {
+  of: Paged<T>;
+  empty: ComponentChildren;
+  children: (items: T[]) => ComponentChildren;
+}
+
+/** A page of items with everything that can be the matter with it, and the way to the others. */
+export function Pages<T>({ of: paged, empty, children }: PagesProps<T>) {
+  const { data, error, previous, next, number } = paged;
+  const nothing = next ? <Empty title="Nothing found so far">Next searches on.</Empty> : previous ? <Empty title="No more" /> : empty;
+  return (
+    <div aria-busy={paged.isLoading}>
+      <Failure error={error} isStale={!!data} />
+      <Missing nodes={data?.unreachable} />
+      {data?.items.length ? children(data.items) : !error && (data && !paged.isLoading ? nothing : <Loading />)}
+      {(previous ?? next ?? data?.next) && (
+        <div class="pager">
+          <span role="status">Page {number}</span>
+          {/* Not `disabled`, which would drop the focus on the last page. */}
+          <button type="button" class="small" aria-disabled={!previous} onClick={previous}>Previous</button>
+          <button type="button" class="small" aria-disabled={!next} onClick={next}>Next</button>
+        </div>
+      )}
+    </div>
+  );
+}
+
+export function Listing<T>({ of, empty, ...table }: TableProps<T> & { of: Paged<T>; empty: ComponentChildren }) {
+  return <Pages of={of} empty={empty}>{(items) => <Table {...table} items={items} />}</Pages>;
+}
