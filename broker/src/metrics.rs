@@ -1,8 +1,14 @@
 //! What an operator sees of the log and of the groups: gauges that are refreshed periodically, so
 //! that a scrape never walks partitions.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
+use futures_util::{StreamExt, stream};
+use mainstem_record::{Offset, PartitionId};
 use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
 
 use crate::{core::Core, groups::Groups};
@@ -13,12 +19,20 @@ pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The most topics that get a label of their own; the rest count in the totals only.
 pub(crate) const TOPIC_LABELS_MAX: usize = 200;
 
+/// How many leaders are asked at once for the end of a partition.
+const END_REQUESTS_MAX: usize = 16;
+
+/// What each such request adds to the refresh interval of consumer lag: at most 500 are sent a
+/// second, on average.
+const END_REQUEST_PAUSE: Duration = Duration::from_millis(2);
+
 struct Gauges {
     partitions: IntGauge,
     partitions_failed: IntGauge,
     topics: IntGauge,
     log_bytes: IntGauge,
     segments: IntGauge,
+    disk: DiskGauges,
     topic_bytes: IntGaugeVec,
     group_lag: IntGaugeVec,
     groups: IntGauge,
@@ -32,6 +46,12 @@ struct Gauges {
     gateways: GatewayGauges,
 }
 
+/// The file system of the data directory.
+struct DiskGauges {
+    available: IntGauge,
+    size: IntGauge,
+}
+
 /// This node's role, and the cluster's gateways.
 struct GatewayGauges {
     is_gateway: IntGauge,
@@ -42,6 +62,13 @@ struct GatewayGauges {
 /// Registers the gauges and starts refreshing them.
 pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), prometheus::Error> {
     let gauges = Gauges::register(&core.registry)?;
+    if let Some(groups) = groups {
+        let refresh = refresh_lag(core.clone(), groups.clone(), gauges.group_lag.clone());
+        let stop = core.stop.clone();
+        core.spawn("consumer lag", async move {
+            stop.run_until_cancelled(refresh).await;
+        });
+    }
     let (task_core, groups) = (core.clone(), groups.cloned());
     core.spawn("broker gauges", async move {
         loop {
@@ -54,6 +81,63 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
         }
     });
     Ok(())
+}
+
+/// Apart from the other gauges, which must not wait for other nodes.
+async fn refresh_lag(core: Arc<Core>, groups: Groups, gauge: IntGaugeVec) {
+    loop {
+        let mut remote = groups.committed_partitions();
+        remote.retain(|id| !core.reads_here(*id));
+        let asked = u32::try_from(remote.len()).unwrap_or(u32::MAX);
+        let pause = REFRESH_INTERVAL + END_REQUEST_PAUSE * asked;
+        let mut ends = BTreeMap::new();
+        // A leader that hangs must not freeze the lag of every group.
+        let asking = Box::pin(ask_ends(&core, remote, &mut ends));
+        let _ = core.env.timeout(pause, asking).await;
+        let lags = groups.lag(&ends);
+        gauge.reset();
+        for (group, lag) in lags {
+            gauge.with_label_values(&[group.as_str()]).set(lag);
+        }
+        core.env.sleep(pause).await;
+    }
+}
+
+/// Adds to `ends` as the leaders respond, so that it can be cancelled.
+async fn ask_ends(core: &Core, ids: Vec<PartitionId>, ends: &mut BTreeMap<PartitionId, Offset>) {
+    let requests = stream::iter(ids).map(|id| async move { (id, core.leader_end(id).await) });
+    let mut responses = requests.buffer_unordered(END_REQUESTS_MAX);
+    while let Some((id, end)) = responses.next().await {
+        if let Ok(end) = end {
+            ends.insert(id, end);
+        }
+    }
+}
+
+// === impl DiskGauges ===
+
+impl DiskGauges {
+    fn register(registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
+        let gauge = |name, help| register_gauge(registry, name, help);
+        Ok(Self {
+            available: gauge(
+                "mainstem_log_disk_available_bytes",
+                "Free space that the node may use on the file system of its data directory.",
+            )?,
+            size: gauge(
+                "mainstem_log_disk_size_bytes",
+                "Size of the file system of the data directory.",
+            )?,
+        })
+    }
+
+    /// Keeps the last values if the space cannot be read; the log warns of that.
+    fn refresh(&self, core: &Core) {
+        if let Ok(space) = core.env.fs.space(&core.config.data_dir) {
+            self.available.set(count(space.available));
+            self.size.set(count(space.total));
+        }
+    }
 }
 
 // === impl GatewayGauges ===
@@ -124,6 +208,7 @@ impl Gauges {
                 "Size of all segments on this node, in bytes.",
             )?,
             segments: gauge("mainstem_log_segments", "Segments on this node.")?,
+            disk: DiskGauges::register(registry)?,
             topic_bytes: vector(
                 "mainstem_topic_size_bytes",
                 "Size of a topic's segments on this node, in bytes (the first 200 topics by name).",
@@ -171,6 +256,7 @@ impl Gauges {
         let image = core.image();
         self.topics.set(count(image.topics.len()));
         self.gateways.refresh(core, &image);
+        self.disk.refresh(core);
         self.partitions_failed.set(count(core.failed_count()));
         let labelled: HashSet<_> = image
             .topics
@@ -201,12 +287,7 @@ impl Gauges {
                     .set(count(size));
             }
         }
-        let lags = groups.map(Groups::lag).unwrap_or_default();
         self.groups.set(count(groups.map_or(0, Groups::count)));
-        self.group_lag.reset();
-        for (group, lag) in lags {
-            self.group_lag.with_label_values(&[group.as_str()]).set(lag);
-        }
         let (health, quorum) = (core.metadata.health(), core.metadata.status());
         self.metadata_leader.set(i64::from(quorum.leader.is_some()));
         let unapplied = health.committed.saturating_sub(health.applied);

@@ -1,8 +1,11 @@
 //! ListGroups, DescribeGroups, DeleteGroups, and the lag of groups.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use mainstem_record::{PartitionId, murmur2};
+use mainstem_record::{Offset, PartitionId, murmur2};
 use tokio::sync::oneshot;
 
 use super::{
@@ -147,26 +150,46 @@ impl Groups {
     }
 
     /// How many records each group has not committed yet, summed over its partitions, by metric
-    /// label. At most 1000 groups; partitions that this node cannot read do not count.
-    pub fn lag(&self) -> Vec<(String, i64)> {
-        let groups = self.coordinator.all();
+    /// label. At most 1000 groups. `remote_ends` has the ends of partitions that other nodes hold; a
+    /// partition whose end is unknown does not count.
+    pub fn lag(&self, remote_ends: &BTreeMap<PartitionId, Offset>) -> Vec<(String, i64)> {
+        let world = &self.coordinator.world;
+        let behind = |(id, committed): (PartitionId, Offset)| {
+            let end = remote_ends.get(&id).copied();
+            let end = end.or_else(|| world.readable_end(id))?;
+            Some(end.0.saturating_sub(committed.0.max(0)).max(0))
+        };
+        let lags = self.commits().map(|(group, commits)| {
+            let lags = commits.into_iter().filter_map(behind);
+            (label(&group.name), lags.fold(0, i64::saturating_add))
+        });
+        lags.collect()
+    }
+
+    /// The partitions whose ends [`Groups::lag`] needs, each once.
+    pub(crate) fn committed_partitions(&self) -> Vec<PartitionId> {
+        let commits = self.commits().flat_map(|(_, commits)| commits);
+        let ids: BTreeSet<_> = commits.map(|(id, _)| id).collect();
+        ids.into_iter().collect()
+    }
+
+    /// The first groups that have committed offsets, with those of the topics that exist.
+    fn commits(&self) -> impl Iterator<Item = (Arc<Group>, Vec<(PartitionId, Offset)>)> {
+        let groups = self.coordinator.all().into_iter();
         groups
-            .into_iter()
-            .filter_map(|group| Some((label(&group.name), self.group_lag(&group)?)))
+            .filter_map(|group| self.commits_of(&group).map(|commits| (group, commits)))
             .take(LAG_GROUPS_MAX)
-            .collect()
     }
 
     /// None for a group without commits.
-    fn group_lag(&self, group: &Group) -> Option<i64> {
-        let world = &self.coordinator.world;
+    fn commits_of(&self, group: &Group) -> Option<Vec<(PartitionId, Offset)>> {
         let inside = group.inside.lock();
         if inside.offsets.is_empty() {
             return None;
         }
-        let mut lag = 0i64;
+        let mut commits = Vec::new();
         for (topic, partitions) in inside.offsets.topics() {
-            let Some(view) = world.topic(topic) else {
+            let Some(view) = self.coordinator.world.topic(topic) else {
                 continue;
             };
             for (index, committed) in partitions {
@@ -174,13 +197,10 @@ impl Groups {
                     topic: view.id,
                     index: *index,
                 };
-                if let Some(end) = world.readable_end(partition) {
-                    let behind = end.0.saturating_sub(committed.stored.offset.0.max(0));
-                    lag = lag.saturating_add(behind.max(0));
-                }
+                commits.push((partition, committed.stored.offset));
             }
         }
-        Some(lag)
+        Some(commits)
     }
 }
 

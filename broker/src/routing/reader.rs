@@ -101,7 +101,7 @@ impl Core {
 
     /// Whether reading the replica that is here is reading the partition: it is one of the open segment,
     /// and open itself. A follower without the producer state does not know the last stable offset.
-    fn reads_here(&self, id: PartitionId) -> bool {
+    pub(crate) fn reads_here(&self, id: PartitionId) -> bool {
         let image = self.image();
         let open = image.partition(id).and_then(|record| record.active());
         let holds_open_segment = open.is_some_and(|open| {

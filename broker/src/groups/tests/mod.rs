@@ -7,7 +7,7 @@ mod ownership;
 mod transactional;
 mod world;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex, TopicId};
 use proptest::prelude::*;
@@ -523,11 +523,15 @@ async fn lag_is_what_is_not_committed_yet() {
         topic: TopicId(Uuid::from_u128(1)),
         index: PartitionIndex(0),
     };
-    assert_eq!(groups.lag(), [("g".to_owned(), 0)]);
+    let none = BTreeMap::new();
+    let remote = BTreeMap::from([(partition, Offset(50))]);
+    assert_eq!(groups.committed_partitions(), [partition]);
+    assert_eq!(groups.lag(&remote), [("g".to_owned(), 20)]);
+    assert_eq!(groups.lag(&none), [("g".to_owned(), 0)]);
     world.ends.lock().insert(partition, Offset(100));
-    assert_eq!(groups.lag(), [("g".to_owned(), 70)]);
+    assert_eq!(groups.lag(&none), [("g".to_owned(), 70)]);
     world.ends.lock().insert(partition, Offset(10));
-    assert_eq!(groups.lag(), [("g".to_owned(), 0)]);
+    assert_eq!(groups.lag(&none), [("g".to_owned(), 0)]);
 }
 
 #[tokio::test]
