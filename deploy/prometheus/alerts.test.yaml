@@ -1,0 +1,389 @@
+# Each alert fires on a fault, and is quiet on healthy series. Run: promtool test rules alerts.test.yaml
+#
+# A series has one sample a minute: `0x4` is five zeros, and `0+10x4` counts from 0 to 40.
+rule_files:
+  - alerts.yaml
+evaluation_interval: 1m
+
+tests:
+  - name: A restart is quiet, and so are other nodes and other jobs
+    interval: 1m
+    input_series:
+      - series: up{job="mainstem", instance="a"}
+        values: 1 0 1 1 1 0x5
+      - series: up{job="mainstem", instance="b"}
+        values: 1x10
+      - series: up{job="other", instance="c"}
+        values: 0x10
+    alert_rule_test:
+      - {eval_time: 2m, alertname: MainstemNodeDown, exp_alerts: []}
+      - {eval_time: 6m, alertname: MainstemNodeDown, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MainstemNodeDown
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a does not answer scrapes.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
+
+  - name: Service discovery loses every target
+    interval: 1m
+    input_series:
+      - series: up{job="mainstem", instance="a"}
+        values: 1x9 stale
+      - series: up{job="other", instance="c"}
+        values: 1x20
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemNotScraped, exp_alerts: []}
+      - eval_time: 16m
+        alertname: MainstemNotScraped
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: Prometheus has no Mainstem target.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
+
+  - name: A broker stays fenced
+    interval: 1m
+    input_series:
+      - series: mainstem_cluster_fenced_brokers{job="mainstem", instance="a"}
+        values: 0x9 1x10
+      - series: mainstem_cluster_fenced_brokers{job="mainstem", instance="b"}
+        values: 0x20
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemBrokerFenced, exp_alerts: []}
+      - {eval_time: 12m, alertname: MainstemBrokerFenced, exp_alerts: []}
+      - eval_time: 16m
+        alertname: MainstemBrokerFenced
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: Cluster mainstem has 1 fenced broker(s).
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
+
+  - name: The controller moves to another node, and then there is none
+    interval: 1m
+    input_series:
+      - series: mainstem_controller_active{job="mainstem", instance="a"}
+        values: 1x2 0x10
+      - series: mainstem_controller_active{job="mainstem", instance="b"}
+        values: 0x2 1x4 0x5
+    alert_rule_test:
+      - {eval_time: 2m, alertname: MainstemNoController, exp_alerts: []}
+      - {eval_time: 7m, alertname: MainstemNoController, exp_alerts: []}
+      - eval_time: 10m
+        alertname: MainstemNoController
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem}
+            exp_annotations:
+              summary: Cluster mainstem has no active controller.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#no-controller
+
+  - name: A fail-over is quiet, and one that does not end fires
+    interval: 1m
+    input_series:
+      - series: mainstem_cluster_leaderless_partitions{job="mainstem", instance="a"}
+        values: 0 4 0 0 2x5
+      - series: mainstem_cluster_leaderless_partitions{job="mainstem", instance="b"}
+        values: 0x9
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MainstemLeaderlessPartitions, exp_alerts: []}
+      - {eval_time: 3m, alertname: MainstemLeaderlessPartitions, exp_alerts: []}
+      - eval_time: 6m
+        alertname: MainstemLeaderlessPartitions
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem}
+            exp_annotations:
+              summary: 2 partition(s) of mainstem have no leader.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#leaderless-partitions
+
+  - name: A short dip is quiet, and a lasting one fires
+    interval: 1m
+    input_series:
+      - series: mainstem_cluster_under_min_isr_partitions{job="mainstem", instance="a"}
+        values: 0 4 0 0 2x5
+      - series: mainstem_cluster_under_min_isr_partitions{job="mainstem", instance="b"}
+        values: 0x9
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MainstemUnderMinIsrPartitions, exp_alerts: []}
+      - {eval_time: 3m, alertname: MainstemUnderMinIsrPartitions, exp_alerts: []}
+      - eval_time: 6m
+        alertname: MainstemUnderMinIsrPartitions
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem}
+            exp_annotations:
+              summary: 2 partition(s) of mainstem reject acks=all, QoS 1 and QoS 2.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
+
+  - name: A change of controller does not restart the wait
+    interval: 1m
+    input_series:
+      - series: mainstem_cluster_under_replicated_partitions{job="mainstem", instance="a"}
+        values: 0x11 3x5 0x10
+      - series: mainstem_cluster_under_replicated_partitions{job="mainstem", instance="b"}
+        values: 0x17 3x10
+    alert_rule_test:
+      - {eval_time: 11m, alertname: MainstemUnderReplicatedPartitions, exp_alerts: []}
+      - {eval_time: 20m, alertname: MainstemUnderReplicatedPartitions, exp_alerts: []}
+      - eval_time: 23m
+        alertname: MainstemUnderReplicatedPartitions
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: 3 partition(s) of mainstem are under-replicated.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
+
+  - name: Free space falls from 20% to 10%
+    interval: 1m
+    input_series:
+      - series: mainstem_log_disk_available_bytes{job="mainstem", instance="a"}
+        values: 200x9 100x10
+      - series: mainstem_log_disk_size_bytes{job="mainstem", instance="a"}
+        values: 1000x20
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemDiskLow, exp_alerts: []}
+      - eval_time: 16m
+        alertname: MainstemDiskLow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: The disk of a has 10% free.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
+
+  - name: Only a fills fast with little left; b is steady, and c is mostly empty
+    interval: 1m
+    input_series:
+      - series: mainstem_log_disk_available_bytes{job="mainstem", instance="a"}
+        values: 390x59 390-4x60
+      - series: mainstem_log_disk_size_bytes{job="mainstem", instance="a"}
+        values: 1000x120
+      - series: mainstem_log_disk_available_bytes{job="mainstem", instance="b"}
+        values: 200x120
+      - series: mainstem_log_disk_size_bytes{job="mainstem", instance="b"}
+        values: 1000x120
+      - series: mainstem_log_disk_available_bytes{job="mainstem", instance="c"}
+        values: 1000x59 1000-8x60
+      - series: mainstem_log_disk_size_bytes{job="mainstem", instance="c"}
+        values: 1000x120
+    alert_rule_test:
+      - {eval_time: 59m, alertname: MainstemDiskFillingUp, exp_alerts: []}
+      - eval_time: 110m
+        alertname: MainstemDiskFillingUp
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: At the rate of the last hour, the disk of a is full within 4 hours.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
+
+  - name: The alert holds while the gauge flaps, and ends afterwards
+    interval: 1m
+    input_series:
+      - series: mainstem_log_out_of_space{job="mainstem", instance="a"}
+        values: 0x4 1 0 1 0x10
+    alert_rule_test:
+      - {eval_time: 4m, alertname: MainstemDiskFull, exp_alerts: []}
+      - eval_time: 6m
+        alertname: MainstemDiskFull
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a rejects records because its disk is full.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#full-or-slow-disk
+      - {eval_time: 14m, alertname: MainstemDiskFull, exp_alerts: []}
+
+  - name: An fsync fails
+    interval: 1m
+    input_series:
+      - series: mainstem_log_shard_failed{job="mainstem", instance="a"}
+        values: 0x4 1x4
+    alert_rule_test:
+      - {eval_time: 4m, alertname: MainstemShardFailed, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MainstemShardFailed
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: 1 I/O shard(s) of a no longer acknowledge writes.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
+
+  - name: A repaired segment is quiet, and one that stays corrupt fires
+    interval: 1m
+    input_series:
+      - series: mainstem_log_damaged_segments{job="mainstem", instance="a"}
+        values: 0 1 1 0x6 1x10
+      - series: mainstem_partitions_failed{job="mainstem", instance="a"}
+        values: 0x20
+    alert_rule_test:
+      - {eval_time: 2m, alertname: MainstemCorruptData, exp_alerts: []}
+      - {eval_time: 9m, alertname: MainstemCorruptData, exp_alerts: []}
+      - eval_time: 16m
+        alertname: MainstemCorruptData
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a has corrupt segments or failed partitions.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
+
+  - name: A partition fails
+    interval: 1m
+    input_series:
+      - series: mainstem_log_damaged_segments{job="mainstem", instance="a"}
+        values: 0x20
+      - series: mainstem_partitions_failed{job="mainstem", instance="a"}
+        values: 0x9 1x10
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemCorruptData, exp_alerts: []}
+      - eval_time: 16m
+        alertname: MainstemCorruptData
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a has corrupt segments or failed partitions.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
+
+  - name: Only the group that stops fires, also when its coordinator moves
+    interval: 1m
+    input_series:
+      - series: mainstem_consumer_group_lag_records{job="mainstem", instance="a", group="stopped"}
+        values: 0x19 5000x9 stale
+      - series: mainstem_consumer_group_lag_records{job="mainstem", instance="b", group="stopped"}
+        values: _x30 5000x10
+      - series: mainstem_consumer_group_lag_records{job="mainstem", instance="a", group="catching-up"}
+        values: 900000-10000x40
+      - series: mainstem_consumer_group_lag_records{job="mainstem", instance="a", group="busy"}
+        values: 20000+20000x3 20000+20000x3 20000+20000x3 20000+20000x3 20000+20000x3 20000+20000x3 20000+20000x3 20000+20000x3 20000+20000x3 20000+20000x3
+      - series: mainstem_consumer_group_lag_records{job="mainstem", instance="a", group="small"}
+        values: 0+10x40
+    alert_rule_test:
+      - {eval_time: 19m, alertname: MainstemConsumerLag, exp_alerts: []}
+      - {eval_time: 30m, alertname: MainstemConsumerLag, exp_alerts: []}
+      - eval_time: 36m
+        alertname: MainstemConsumerLag
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, group: stopped}
+            exp_annotations:
+              summary: Group stopped is 5k records behind and is not catching up.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#consumer-lag
+
+  - name: One lost message fires, and expiry does not
+    interval: 1m
+    input_series:
+      - series: mainstem_mqtt_dropped_total{job="mainstem", instance="a", reason="queue_full"}
+        values: 0x9 1x20
+      - series: mainstem_mqtt_dropped_total{job="mainstem", instance="a", reason="expired"}
+        values: 0+50x30
+      - series: mainstem_mqtt_dropped_total{job="mainstem", instance="a", reason="header"}
+        values: 0+50x30
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemMqttMessagesDropped, exp_alerts: []}
+      - eval_time: 11m
+        alertname: MainstemMqttMessagesDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, reason: queue_full}
+            exp_annotations:
+              summary: Cluster mainstem drops MQTT messages (queue_full).
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#dropped-messages
+      - {eval_time: 25m, alertname: MainstemMqttMessagesDropped, exp_alerts: []}
+
+  - name: Failures add up over the nodes; a few are quiet, as are successes
+    interval: 1m
+    input_series:
+      - series: mainstem_logins_total{job="mainstem", instance="a", protocol="mqtt", result="failed"}
+        values: 0+1x14 20+6x20
+      - series: mainstem_logins_total{job="mainstem", instance="b", protocol="mqtt", result="failed"}
+        values: 0+1x14 20+6x20
+      - series: mainstem_logins_total{job="mainstem", instance="a", protocol="mqtt", result="ok"}
+        values: 0+900x35
+    alert_rule_test:
+      - {eval_time: 14m, alertname: MainstemFailedLogins, exp_alerts: []}
+      - eval_time: 32m
+        alertname: MainstemFailedLogins
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, protocol: mqtt}
+            exp_annotations:
+              summary: 12 mqtt logins a minute fail on mainstem.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#failed-logins
+
+  - name: 31, 29 and 6 days are left; the last is for the critical alert
+    interval: 1m
+    input_series:
+      - series: mainstem_certificate_expiry_seconds{job="mainstem", instance="a"}
+        values: 2678400 2505600 518400
+    alert_rule_test:
+      - {eval_time: 0m, alertname: MainstemCertificateExpiring, exp_alerts: []}
+      - eval_time: 1m
+        alertname: MainstemCertificateExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: The certificate of a expires within 30 days.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
+      - {eval_time: 2m, alertname: MainstemCertificateExpiring, exp_alerts: []}
+
+  - name: 8 days are left, then 6, and then the certificate is renewed
+    interval: 1m
+    input_series:
+      - series: mainstem_certificate_expiry_seconds{job="mainstem", instance="a"}
+        values: 691200 518400 71280000
+    alert_rule_test:
+      - {eval_time: 0m, alertname: MainstemCertificateExpiryImminent, exp_alerts: []}
+      - eval_time: 1m
+        alertname: MainstemCertificateExpiryImminent
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: The certificate of a expires within 7 days, or has expired.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
+      - {eval_time: 2m, alertname: MainstemCertificateExpiryImminent, exp_alerts: []}
+
+  - name: A short outage is quiet, and a long one fires
+    interval: 1m
+    input_series:
+      - series: mainstem_tier_up{job="mainstem", instance="a"}
+        values: 1 0 0 1x6 0x10
+    alert_rule_test:
+      - {eval_time: 2m, alertname: MainstemTierDown, exp_alerts: []}
+      - {eval_time: 9m, alertname: MainstemTierDown, exp_alerts: []}
+      - eval_time: 16m
+        alertname: MainstemTierDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a cannot use the object store.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#faults
+
+  - name: A large backlog is quiet while uploads keep up, and fires once they stop
+    interval: 1m
+    input_series:
+      - series: mainstem_tier_pending_bytes{job="mainstem", instance="a", topic="events"}
+        values: 1073741824x120
+      - series: mainstem_tier_pending_bytes{job="mainstem", instance="b", topic="events"}
+        values: 1073741824x120
+      - series: mainstem_tier_uploaded_bytes_total{job="mainstem", instance="a"}
+        values: 0+200000000x59 11800000000x60
+      - series: mainstem_tier_uploaded_bytes_total{job="mainstem", instance="b"}
+        values: 0+200000000x59 11800000000x60
+    alert_rule_test:
+      - {eval_time: 59m, alertname: MainstemTierBacklog, exp_alerts: []}
+      - eval_time: 120m
+        alertname: MainstemTierBacklog
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: 2GiB of mainstem wait for the object store.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#tier-backlog
+
+  - name: A reader finds a corrupt object
+    interval: 1m
+    input_series:
+      - series: mainstem_tier_damaged_total{job="mainstem", instance="a"}
+        values: 0x9 1x10
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemTierDamaged, exp_alerts: []}
+      - eval_time: 11m
+        alertname: MainstemTierDamaged
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem}
+            exp_annotations:
+              summary: Cluster mainstem found a corrupt or missing object in its store.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#verify

@@ -1,0 +1,202 @@
+# Alert rules for Mainstem. docs/monitoring.md explains them, and alerts.test.yaml tests them.
+#
+# A cluster is one `job`. Aggregations also keep `namespace`, which tells clusters apart on Kubernetes.
+groups:
+  - name: mainstem-cluster
+    rules:
+      - alert: MainstemNodeDown
+        expr: up{job=~".*mainstem.*"} == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} does not answer scrapes."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
+
+      - alert: MainstemNotScraped
+        expr: absent(up{job=~".*mainstem.*"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus has no Mainstem target."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
+
+      # Also covers a node that service discovery has dropped, or that only its peers cannot reach.
+      - alert: MainstemBrokerFenced
+        expr: max by (job, namespace) (mainstem_cluster_fenced_brokers) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Cluster {{ $labels.job }} has {{ $value }} fenced broker(s)."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
+
+      # Only the active controller counts unhealthy partitions, so the alerts below are silent without one.
+      - alert: MainstemNoController
+        expr: max by (job, namespace) (mainstem_controller_active) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Cluster {{ $labels.job }} has no active controller."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#no-controller
+
+      - alert: MainstemLeaderlessPartitions
+        expr: max by (job, namespace) (mainstem_cluster_leaderless_partitions) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} partition(s) of {{ $labels.job }} have no leader."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#leaderless-partitions
+
+      - alert: MainstemUnderMinIsrPartitions
+        expr: max by (job, namespace) (mainstem_cluster_under_min_isr_partitions) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} partition(s) of {{ $labels.job }} reject acks=all, QoS 1 and QoS 2."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
+
+      - alert: MainstemUnderReplicatedPartitions
+        expr: max by (job, namespace) (mainstem_cluster_under_replicated_partitions) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} partition(s) of {{ $labels.job }} are under-replicated."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
+
+  - name: mainstem-disk
+    rules:
+      - alert: MainstemDiskLow
+        expr: mainstem_log_disk_available_bytes / mainstem_log_disk_size_bytes < 0.15
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
+
+      # A mostly empty disk is left out: it fills until retention begins to delete.
+      - alert: MainstemDiskFillingUp
+        expr: |
+          mainstem_log_disk_available_bytes / mainstem_log_disk_size_bytes < 0.4
+          and predict_linear(mainstem_log_disk_available_bytes[1h], 4 * 3600) < 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "At the rate of the last hour, the disk of {{ $labels.instance }} is full within 4 hours."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
+
+      # Around the limit the gauge flaps, as retention frees space and producers take it.
+      - alert: MainstemDiskFull
+        expr: max_over_time(mainstem_log_out_of_space[5m]) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} rejects records because its disk is full."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#full-or-slow-disk
+
+      - alert: MainstemShardFailed
+        expr: mainstem_log_shard_failed > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} I/O shard(s) of {{ $labels.instance }} no longer acknowledge writes."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
+
+      # The wait gives repair the time to copy a segment from another replica.
+      - alert: MainstemCorruptData
+        expr: mainstem_log_damaged_segments + mainstem_partitions_failed > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} has corrupt segments or failed partitions."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
+
+  - name: mainstem-clients
+    rules:
+      # Comparing the lowest lag now with the highest before ignores a group that catches up, and the sawtooth
+      # that periodic commits give a busy one.
+      - alert: MainstemConsumerLag
+        expr: |
+          max by (job, namespace, group) (min_over_time(mainstem_consumer_group_lag_records[5m])) > 1000
+          >= max by (job, namespace, group) (max_over_time(mainstem_consumer_group_lag_records[5m] offset 10m))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Group {{ $labels.group }} is {{ $value | humanize }} records behind and is not catching up."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#consumer-lag
+
+      # The publisher asked for an expiry, and `header` drops only a header.
+      - alert: MainstemMqttMessagesDropped
+        expr: sum by (job, namespace, reason) (increase(mainstem_mqtt_dropped_total{reason!~"expired|header"}[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Cluster {{ $labels.job }} drops MQTT messages ({{ $labels.reason }})."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#dropped-messages
+
+  - name: mainstem-security
+    rules:
+      - alert: MainstemFailedLogins
+        expr: 60 * sum by (job, namespace, protocol) (rate(mainstem_logins_total{result="failed"}[5m])) > 10
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanize }} {{ $labels.protocol }} logins a minute fail on {{ $labels.job }}."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#failed-logins
+
+      - alert: MainstemCertificateExpiring
+        expr: mainstem_certificate_expiry_seconds < 30 * 86400 >= 7 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 30 days."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
+
+      - alert: MainstemCertificateExpiryImminent
+        expr: mainstem_certificate_expiry_seconds < 7 * 86400
+        labels:
+          severity: critical
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 7 days, or has expired."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
+
+  - name: mainstem-tiering
+    rules:
+      - alert: MainstemTierDown
+        expr: mainstem_tier_up == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot use the object store."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#faults
+
+      # Relative to the uploads, because the normal backlog grows with the throughput and the number of partitions.
+      - alert: MainstemTierBacklog
+        expr: |
+          sum by (job, namespace) (mainstem_tier_pending_bytes)
+          > sum by (job, namespace) (increase(mainstem_tier_uploaded_bytes_total[30m]))
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanize1024 }}B of {{ $labels.job }} wait for the object store."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#tier-backlog
+
+      - alert: MainstemTierDamaged
+        expr: sum by (job, namespace) (increase(mainstem_tier_damaged_total[1h])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Cluster {{ $labels.job }} found a corrupt or missing object in its store."
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#verify

@@ -1,0 +1,83 @@
+"""The dashboard and the alert rules agree with the manual, and promtool shows each alert firing."""
+
+import re
+import subprocess
+import tomllib
+
+import pytest
+
+from harness.prometheus import DEPLOY, LIMIT_S, PANELS, QUERIES, RULES, SELECTOR, read
+from released import ROOT, metrics_page
+from test_docs import anchors
+
+each_rule = pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["alert"])
+
+
+def promtool(*arguments):
+    done = subprocess.run(
+        ["promtool", *arguments], cwd=DEPLOY / "prometheus", capture_output=True, text=True, timeout=2 * LIMIT_S
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def documented():
+    """The name of each series in docs/metrics.md -> its labels."""
+    series = {}
+    for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \|(.*?)\|", metrics_page.PAGE.read_text(), re.M):
+        names = set(re.findall(r"\w+", labels))
+        if kind == "histogram":
+            series |= {f"{name}_bucket": names | {"le"}, f"{name}_sum": names, f"{name}_count": names}
+        else:
+            series[name] = names
+    return series
+
+
+def test_queries_use_only_documented_metrics_and_labels():
+    series = documented()
+    for expression in (one["expr"] for one in (*QUERIES, *RULES)):
+        names = {name for name, _ in SELECTOR.findall(expression)}
+        assert names <= series.keys(), expression
+        assert names or "up{" in expression, expression
+        known = {"job", "namespace", "instance"}.union(*(series[name] for name in names))
+        matched = re.findall(r'(\w+)[=!]~?=?"', expression)
+        grouped = re.findall(r"\w+", " ".join(re.findall(r"\bby \((.*?)\)", expression)))
+        assert {*matched, *grouped} <= known, expression
+
+
+def test_no_query_makes_up_a_value_for_a_missing_series():
+    assert [query["expr"] for query in QUERIES if re.search(r"\b(or|vector|absent)\b", query["expr"])] == []
+
+
+def test_panels_are_described_and_follow_the_variables():
+    for panel in PANELS:
+        assert panel["description"] and panel["fieldConfig"]["defaults"]["unit"], panel["title"]
+        assert panel["datasource"]["uid"] == "${datasource}", panel["title"]
+    for query in QUERIES:
+        assert all('job="$job"' in matchers for _, matchers in SELECTOR.findall(query["expr"])), query["expr"]
+
+
+@each_rule
+def test_alert_links_to_its_procedure_as_the_manual_does(rule):
+    repository = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["repository"]
+    base, _, link = rule["annotations"]["runbook_url"].partition("/blob/main/docs/")
+    page, anchor = link.split("#")
+    assert base == repository
+    assert anchor in anchors(ROOT / "docs" / page)
+    assert rule["annotations"]["summary"]
+    row = f"| [`{rule['alert']}`]({link.removeprefix('monitoring.md')}) | {rule['labels']['severity']} |"
+    assert row in (ROOT / "docs" / "monitoring.md").read_text()
+
+
+@each_rule
+def test_alert_has_a_case_that_fires_and_one_that_does_not(rule):
+    cases = [case for test in read("alerts.test.yaml")["tests"] for case in test["alert_rule_test"]]
+    assert {bool(case["exp_alerts"]) for case in cases if case["alertname"] == rule["alert"]} == {True, False}
+
+
+def test_promtool_accepts_the_rules_and_the_example_configuration():
+    promtool("check", "rules", "alerts.yaml")
+    promtool("check", "config", "--syntax-only", "prometheus.yaml")
+
+
+def test_promtool_passes_the_rule_tests():
+    promtool("test", "rules", "alerts.test.yaml")
