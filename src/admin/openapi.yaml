@@ -244,6 +244,7 @@ paths:
         default from the earliest record; backward reads what is before it, by default from the latest. `cursor`
         replaces these three and `direction`, and needs the same topic, partition or filter. A forward read at the end
         waits up to `wait_ms` for a record. Keys, values and headers are cut to `bytes_max`.
+        `until` is for a forward read without `wait_ms`.
       x-needs: describe
       x-also-needs: Read on the topic; by filter, the rights of a subscriber
       parameters:
@@ -255,6 +256,7 @@ paths:
         - {name: offset, in: query, schema: {type: integer, minimum: 0}}
         - {name: time_ms, in: query, schema: {type: integer, minimum: 0}}
         - {name: cursor, in: query, schema: {type: string}, description: '`next` or `tail` of a page.'}
+        - {name: until, in: query, schema: {type: string}, description: '`tail` of a page, at which the read ends.'}
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
         - {name: wait_ms, in: query, schema: {type: integer, minimum: 0, maximum: 30000, default: 0}}
         - {name: bytes_max, in: query, schema: {type: integer, minimum: 0}}
@@ -268,7 +270,8 @@ paths:
       operationId: produceRecords
       summary: Append records as a Kafka producer with acks=all
       description: >-
-        The body may have 64 MiB. The topic is created if `auto.create.topics.enable` and the ACLs allow it.
+        The body may have 64 MiB. The topic is created if `auto.create.topics.enable` and the ACLs allow it. After a
+        503 some records may be stored; after any other error none is.
       x-needs: alter
       x-also-needs: Write on the topic
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Produce'}}}}
@@ -791,12 +794,12 @@ components:
       description: |
         | Status | Cause |
         |---|---|
-        | 400 | An invalid parameter or body |
+        | 400 | An invalid parameter, body or record |
         | 401 | Missing, wrong or lapsed credentials |
         | 403 | A missing right, a ban, or a browser's request from another site |
         | 404 | No such route or resource |
         | 405, 415 | Another method; a body that is not `application/json` |
-        | 408, 413 | A body that takes over 60 s; a body or record that is too large |
+        | 408, 413 | A body that takes over 60 s; one that is too large |
         | 409 | A conflict with the present state, security is off, or the node is only a controller |
         | 429 | A limit is reached |
         | 500 | An internal error |
@@ -871,8 +874,9 @@ components:
     FailedShard: {type: object, required: [shard, reason], properties: {shard: {type: integer}, reason: {type: string}}}
     MetadataHealth:
       type: object
+      description: '`leader` is whether this node leads the metadata quorum.'
       required: [leader, term, applied, committed]
-      properties: {leader: {type: [integer, 'null']}, term: {type: integer}, applied: {type: integer},
+      properties: {leader: {type: boolean}, term: {type: integer}, applied: {type: integer},
         committed: {type: integer}}
     ClusterStatus:
       type: object
@@ -940,7 +944,7 @@ components:
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Denial'}},
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
     Denial:
-      description: A denied operation with its repeats. `resource` is as in the audit log, such as `topic:orders`.
+      description: A denied operation with its repeats. `resource` is as in the audit log, such as `topic orders` or `mqtt:a/b`.
       type: object
       required: [time_ms, node, principal, host, client_id, protocol, operation, resource, count]
       properties: {time_ms: {type: integer}, node: {type: integer}, principal: {type: string}, host: {type: string},
