@@ -8,7 +8,9 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mainstem_config::TopicConfig;
 use mainstem_log::{CompactError, CompactOptions, Compaction, Partition, Replacement, SegmentInfo};
-use mainstem_metadata::{Command, PartitionRecord, ProposeError, ReplacementSegment};
+use mainstem_metadata::{
+    Command, FeatureLevel, Image, PartitionRecord, ProposeError, ReplacementSegment,
+};
 use mainstem_record::{Member, Offset, PartitionId};
 
 use super::{age_ms, dated, metrics::CleanerMetrics};
@@ -220,12 +222,19 @@ impl Cleaner {
         };
         let mut compaction: Compaction = partition.compact(options).await?;
         let (mut bytes_in, mut bytes_out) = (0, 0);
-        while let Some(replacement) = compaction.next(self.core.new_segment_id()).await? {
+        loop {
+            let before = self.core.image();
+            let Some(replacement) = compaction.next(self.core.new_segment_id()).await? else {
+                break;
+            };
             bytes_in += replacement.old_bytes;
             bytes_out += replacement.bytes;
             self.metrics.bytes_in.inc_by(replacement.old_bytes);
             self.metrics.bytes_out.inc_by(replacement.bytes);
-            if !self.core.commit_replacement(partition, &replacement).await {
+            let committed = self
+                .core
+                .commit_replacement(partition, &replacement, &before);
+            if !committed.await {
                 return Ok(false);
             }
         }
@@ -307,12 +316,22 @@ pub(super) fn first_dirty(record: &PartitionRecord) -> Option<Offset> {
 impl Core {
     /// Has enough replicas copy a compacted segment, metadata decide on it, and puts it into its place
     /// here. If not, the chain has changed, or too few have it: this compaction must end.
-    async fn commit_replacement(&self, partition: &Partition, done: &Replacement) -> bool {
+    ///
+    /// `before` is an image from before it was written.
+    async fn commit_replacement(
+        &self,
+        partition: &Partition,
+        done: &Replacement,
+        before: &Image,
+    ) -> bool {
         let (id, new) = (partition.id(), done.new);
-        let committed = match self.replication.spread(id, done).await {
-            Ok(complete) => self.propose_replacement(id, done, complete).await,
-            Err(too_few) => Err(too_few.to_string()),
+        let committed = async {
+            let observed = self.observed(before, id, done)?;
+            let complete = self.replication.spread(id, done).await;
+            let complete = complete.map_err(|too_few| too_few.to_string())?;
+            self.propose_replacement(id, done, complete, observed).await
         };
+        let committed = committed.await;
         if let Err(reason) = committed {
             tracing::info!(partition = %self.partition_name(id), reason, "compaction aborted");
             partition.discard_replacement(new).await;
@@ -332,6 +351,27 @@ impl Core {
         }
     }
 
+    /// What the commit is conditioned on (R35).
+    fn observed(
+        &self,
+        before: &Image,
+        id: PartitionId,
+        done: &Replacement,
+    ) -> Result<Option<u64>, String> {
+        if before.feature_level < FeatureLevel::V2 {
+            return Ok(None);
+        }
+        let chain = before.partition(id).into_iter().flat_map(|it| &it.segments);
+        let mut held: Vec<_> = chain.filter(|it| done.old.contains(&it.id)).collect();
+        held.retain(|it| it.complete.iter().any(|copy| copy.member() == self.me()));
+        match held.len() == done.old.len() {
+            true => Ok(Some(ReplacementSegment::versions_of(held.into_iter()))),
+            false => {
+                Err("this node is not a complete replica of the compacted segments".to_owned())
+            }
+        }
+    }
+
     /// Asks metadata until it has answered: others keep what they have copied for as long as it may be
     /// named, and so does this node.
     async fn propose_replacement(
@@ -339,6 +379,7 @@ impl Core {
         partition: PartitionId,
         done: &Replacement,
         complete: Vec<Member>,
+        observed: Option<u64>,
     ) -> Result<(), String> {
         let new = done.new;
         let command = Command::ReplaceSegments {
@@ -354,6 +395,7 @@ impl Core {
                 max_timestamp: done.max_timestamp,
                 digest: Some(done.digest.to_be_bytes()),
                 complete,
+                observed,
             },
         };
         loop {

@@ -166,6 +166,7 @@ async fn replacement_is_in_place_once_metadata_has_it_whoever_has_asked() {
             max_timestamp: done.max_timestamp,
             digest: Some(done.digest.to_be_bytes()),
             complete: vec![],
+            observed: None,
         },
     };
     core.metadata.propose(command).await.expect("applied");

@@ -87,6 +87,11 @@ pub(super) fn replace(
     {
         return Err(ApplyError::SegmentIdTaken { id: new.id });
     }
+    let versions = ReplacementSegment::versions_of(replaced.clone());
+    if new.observed.is_some_and(|observed| observed != versions) {
+        let current = last.version;
+        return Err(ApplyError::StaleVersion { current });
+    }
     let complete = merged_copies(replaced.clone(), last, &new.complete)?;
     let compaction = Compaction {
         clean_end: new.clean_end,

@@ -223,6 +223,7 @@ fn replacement(log: &mut Log, id: PartitionId, from: usize, count: usize) -> Com
             max_timestamp: TimestampMs(2),
             digest: None,
             complete: vec![],
+            observed: None,
         },
     }
 }

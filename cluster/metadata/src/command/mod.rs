@@ -429,6 +429,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::ReplaceSegments { new, .. } if new.observed.is_some() => FeatureLevel::V2,
             Self::AddComplete { copies } | Self::MarkDurable { copies }
                 if copies.iter().any(|copy| copy.observed.is_some()) =>
             {

@@ -267,6 +267,18 @@ pub struct ReplacementSegment {
     /// one replica that the replaced segments have.
     #[serde(default)]
     pub complete: Vec<Member>,
+    /// [`ReplacementSegment::versions_of`] the replaced segments, before it was written. A broker that
+    /// was released from them since has deleted it, even if it holds them again (R35). `None` below
+    /// feature level 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed: Option<u64>,
+}
+
+impl ReplacementSegment {
+    /// A number that changes with the version of any of `segments`, since versions only grow.
+    pub fn versions_of<'a>(segments: impl Iterator<Item = &'a crate::SegmentRecord>) -> u64 {
+        segments.map(|segment| u64::from(segment.version)).sum()
+    }
 }
 
 /// What a command of format 1 means, which says nothing of it.

@@ -315,11 +315,19 @@ impl RaftLog {
         &self,
         change: ChangeMembers<NodeId, QuorumNode>,
     ) -> Result<(), String> {
-        // A voter that is removed does not stay as a learner: its address and directory are free again.
-        let changed = self
-            .raft()
-            .call(|raft| raft.change_membership(change, false));
-        match self.env.timeout(CHANGE_MAX, changed).await {
+        let changed = async {
+            // A leader that has removed itself leads a little longer, and Raft must not be given a
+            // change then: neither a new one, nor a second step that another call has done already.
+            let _changing = self.changing.lock().await;
+            self.known_as()?;
+            // A voter that is removed does not stay as a learner: its address and directory are free again.
+            let changed = self
+                .raft()
+                .call(|raft| raft.change_membership(change, false));
+            Some(changed.await)
+        };
+        let changed = self.env.timeout(CHANGE_MAX, changed).await.transpose();
+        match changed.ok_or("this node has left the metadata quorum")? {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),

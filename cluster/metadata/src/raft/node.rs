@@ -107,6 +107,8 @@ pub(crate) struct RaftLog {
     pub(super) published: Arc<Published>,
     /// Held while a node is admitted or the feature level is raised: each depends on the other.
     pub(super) admission: tokio::sync::Mutex<()>,
+    /// Held through both steps of a change of the membership.
+    pub(super) changing: tokio::sync::Mutex<()>,
     pub(super) closing: AtomicBool,
     committed: Arc<AtomicU64>,
 }
@@ -198,6 +200,7 @@ impl RaftLog {
             leadership: watch::Sender::new(Leadership::default()),
             published,
             admission: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
             closing: AtomicBool::new(false),
             committed,
         }))

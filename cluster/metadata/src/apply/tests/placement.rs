@@ -4,7 +4,9 @@ use super::{
     cluster::{Cluster, ID, Restart, id},
     *,
 };
-use crate::{AssignmentAction, AssignmentChange, FeatureLevel, SegmentCopy, SurplusCopy};
+use crate::{
+    AssignmentAction, AssignmentChange, FeatureLevel, ReplacementSegment, SegmentCopy, SurplusCopy,
+};
 
 /// A sealed segment that is durable on 1, 2 and 3, and an open one on `next`.
 fn rolled<const N: usize>(next: [i32; N]) -> Cluster {
@@ -138,6 +140,33 @@ fn a_late_add_complete_does_not_count_a_released_copy() {
     let rejected = add(&mut cluster, late);
     assert!(matches!(rejected, Err(ApplyError::StaleVersion { .. })));
     assert_eq!(cluster.complete(), [1, 2, 3]);
+}
+
+#[test]
+fn a_late_compaction_does_not_count_a_broker_that_was_released_and_came_back() {
+    let mut cluster = rolled([1, 2, 4]);
+    let compaction = |cluster: &mut Cluster| {
+        let mut command = crate::apply::tests::replacement(&mut cluster.log, ID, 0, 1);
+        if let Command::ReplaceSegments { new, .. } = &mut command {
+            new.complete = vec![cluster.now(4), cluster.now(1)];
+            new.observed = Some(ReplacementSegment::versions_of(
+                [cluster.sealed()].into_iter(),
+            ));
+        }
+        command
+    };
+    let copy = copy_of(&cluster, 4);
+    assert_eq!(add(&mut cluster, copy), Ok(()));
+    let late = compaction(&mut cluster);
+    roll(&mut cluster, 10, [1, 2, 3]);
+    assert_eq!(release(&mut cluster, 4), Ok(()));
+    roll(&mut cluster, 10, [1, 2, 4]);
+    let copy = copy_of(&cluster, 4);
+    assert_eq!(add(&mut cluster, copy), Ok(()));
+    let rejected = cluster.log.apply(&late);
+    assert!(matches!(rejected, Err(ApplyError::StaleVersion { .. })));
+    let fresh = compaction(&mut cluster);
+    assert_eq!(cluster.log.apply(&fresh), Ok(Applied::SegmentsReplaced));
 }
 
 #[test]

@@ -173,6 +173,7 @@ fn command(new: &Replacement, complete: Vec<Member>) -> Command {
             max_timestamp: new.max_timestamp,
             digest: Some(new.digest.to_be_bytes()),
             complete,
+            observed: None,
         },
     }
 }
