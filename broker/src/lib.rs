@@ -24,6 +24,7 @@ mod gateway;
 mod groups;
 mod metrics;
 mod mqtt;
+mod operator;
 mod partition;
 mod routing;
 pub mod security;
@@ -54,6 +55,7 @@ pub use crate::{
     },
     groups::*,
     mqtt::*,
+    operator::{Operator, api as operator_api},
     partition::{
         fetch::{FetchError, FetchPartition, Isolation},
         offsets::{FoundOffset, OffsetQuery},

@@ -62,6 +62,10 @@ section! {
         /// The address of the admin HTTP listener, which serves metrics, health checks and status.
         "admin.listen" => admin_listen: Option<SocketAddr> = Some(loopback(9404)), String,
             LISTEN;
+        /// The host names by which browsers may reach the admin listener without security, besides
+        /// `localhost` and IP addresses. Another site could point any other name at the node.
+        "admin.allowed.hosts" => admin_allowed_hosts: Vec<String> = Vec::new(), List,
+            Allowed::Matching(are_host_names, "host names without a port, separated by commas, or empty");
         /// Allows listeners on non-loopback addresses without both security and TLS. It turns no
         /// authentication or ACL off.
         "insecure" => insecure: bool = false, Boolean, BOOLEAN;
@@ -115,4 +119,10 @@ impl Config {
         self.topic.index_interval_bytes = self.storage.index_interval_bytes;
         self.topic.file_delete_delay_ms = self.storage.file_delete_delay_ms;
     }
+}
+
+fn are_host_names(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(is_allowed);
+    text.is_empty() || text.split(',').map(str::trim).all(is_name)
 }

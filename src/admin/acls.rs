@@ -18,6 +18,7 @@ use super::{
         self, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery, RulesRemoved,
     },
     call::{Call, LIST_BODY_BYTES_MAX},
+    query::{SearchQuery, paging},
     reply::{Rejection, Reply, as_json},
 };
 
@@ -30,6 +31,26 @@ pub(super) async fn list(call: Call) -> Reply {
     };
     call.blocking(move || as_json(&rules(&security.authorizer().acls(&filter))))
         .await
+}
+
+pub(super) async fn page(mut call: Call) -> Reply {
+    let security = call.security()?;
+    let query: SearchQuery = call.parameters().await?;
+    let (search, paging) = (query.search, paging(query.limit, query.cursor)?);
+    let page = move || {
+        let acls = security.authorizer().acls(&AclFilter::default());
+        let has_text =
+            |acl: &&Arc<Acl>| acl.principal.contains(&search) || acl.name.contains(&search);
+        let page = paging.page(acls.iter().filter(has_text), |acl| Acl::clone(acl))?;
+        Ok(as_json(&page.filter_map(|acl| Some(Rule::from(&**acl)))))
+    };
+    call.blocking(page).await?
+}
+
+pub(super) async fn denials(call: Call) -> Reply {
+    call.security()?;
+    let operator = call.operator()?;
+    Ok(as_json(&operator.denials().await))
 }
 
 pub(super) async fn add(mut call: Call) -> Reply {

@@ -28,6 +28,7 @@ pub(crate) struct Failure {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct UsersQuery {
+    pub(crate) prefix: Option<String>,
     pub(crate) after: Option<String>,
     pub(crate) limit: Option<String>,
 }

@@ -5,11 +5,20 @@ use std::{sync::Arc, time::Duration};
 use axum::http::{Method, request::Parts};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
-use mainstem_broker::{Caller, Mqtt, security::Security};
+use mainstem_broker::{
+    Caller, Mqtt, Operator,
+    security::{Login, Security},
+};
 use mainstem_env::Env;
 use serde::de::DeserializeOwned;
 
-use super::{Admin, connection::Session, login::Grant, query, reply::Rejection};
+use super::{
+    Admin,
+    connection::Session,
+    login::{self, Grant},
+    query,
+    reply::Rejection,
+};
 
 /// The maximum size of a body about one user, quota, ban or client.
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
@@ -70,6 +79,44 @@ impl Call {
         broker.ok_or(Rejection::NotBroker)
     }
 
+    pub(super) fn operator(&self) -> Result<Operator, Rejection> {
+        let operator = self.admin().node()?.operator.clone();
+        operator.ok_or(Rejection::NotBroker)
+    }
+
+    pub(super) fn is_secured(&self) -> bool {
+        self.session.is_secured
+    }
+
+    pub(super) fn login(&self) -> Option<Login> {
+        self.grant.as_ref().map(|grant| grant.login.clone())
+    }
+
+    /// Waits, and checks the caller again. `false`: the node is stopping.
+    pub(super) async fn pause(&self, duration: Duration) -> Result<bool, Rejection> {
+        let slept = self.env().sleep(duration);
+        let slept = self.session.drain.run_until_cancelled(slept).await;
+        self.check_grant()?;
+        Ok(slept.is_some())
+    }
+
+    fn check_grant(&self) -> Result<(), Rejection> {
+        let Some(grant) = &self.grant else {
+            return Ok(());
+        };
+        let (security, now_ms) = (self.security()?, self.env().wall_ms());
+        let has_lapsed = |token: String| {
+            self.admin()
+                .tokens
+                .find(&token, &security, now_ms)
+                .is_none()
+        };
+        if login::session_token(&self.head.headers).is_some_and(has_lapsed) {
+            return Err(Rejection::Lapsed);
+        }
+        grant.check(&self.caller, now_ms)
+    }
+
     /// Records a change in the audit log, if there is one.
     pub(super) fn audit(&self, operation: &'static str, resource: &str) {
         if let Ok(security) = self.security() {
@@ -119,9 +166,7 @@ impl Call {
         let parsed = self.blocking(move || serde_json::from_slice::<T>(&bytes));
         let invalid = |error| Rejection::Invalid(format!("invalid body: {error}"));
         let parsed = parsed.await?;
-        if let Some(grant) = &self.grant {
-            grant.check(&self.caller, env.wall_ms())?;
-        }
+        self.check_grant()?;
         parsed.map_err(invalid)
     }
 

@@ -10,7 +10,7 @@ use mainstem_net::{Connection, Handler, PendingLogin};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{Admin, routes};
+use super::{Admin, dispatch};
 
 /// The maximum size of a request line with its headers, and of the connection's read buffer.
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -27,6 +27,10 @@ pub(super) struct Session {
     pub(super) peer: SocketAddr,
     /// From the configuration, so that it is known while the node starts.
     pub(super) is_secured: bool,
+    /// `admin.allowed.hosts`.
+    pub(super) allowed_hosts: Arc<[String]>,
+    /// Cancelled when the node stops.
+    pub(super) drain: CancellationToken,
     /// Held until the first authorized request.
     pending: Mutex<Option<PendingLogin>>,
     /// When the connection is closed, by [`Env::now`].
@@ -37,6 +41,7 @@ pub(super) struct Session {
 pub(crate) fn handler(env: &Env, config: &Config, admin: Arc<Admin>) -> Handler {
     let env = env.clone();
     let is_secured = config.security.enable;
+    let allowed_hosts = Arc::<[String]>::from(config.admin_allowed_hosts.clone());
     let login_timeout = Duration::from_millis(config.security.login_timeout_ms);
     Arc::new(move |connection: Connection| {
         let time_left = login_timeout.saturating_sub(connection.pending.elapsed);
@@ -45,6 +50,8 @@ pub(crate) fn handler(env: &Env, config: &Config, admin: Arc<Admin>) -> Handler 
             admin: admin.clone(),
             peer: connection.peer,
             is_secured,
+            allowed_hosts: allowed_hosts.clone(),
+            drain: connection.drain.clone(),
             pending: Mutex::new(Some(connection.pending)),
             deadline: Mutex::new(env.now() + time_left),
         });
@@ -77,7 +84,7 @@ async fn serve_requests(
     let shared = session.clone();
     let service = service_fn(move |request| {
         let session = shared.clone();
-        async move { Ok::<_, Infallible>(routes::respond(session, request).await) }
+        async move { Ok::<_, Infallible>(dispatch::respond(session, request).await) }
     });
     let mut builder = http1::Builder::new();
     builder.max_buf_size(HEAD_BYTES_MAX);

@@ -1,10 +1,10 @@
-//! Who sends a request, and whether they may: HTTP Basic or Bearer, then the ACLs on Cluster.
+//! Who sends a request, and whether they may: HTTP Basic, Bearer or a session, then the ACLs on Cluster.
 
 use axum::http::{HeaderMap, header};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mainstem_broker::{
     Caller,
-    security::{Admitted, LoginError, Operation, Resource, Security},
+    security::{Admitted, Login, LoginError, Operation, Resource, Security},
 };
 
 use super::{connection::Session, reply::Rejection};
@@ -17,18 +17,20 @@ enum Credentials {
         password: Vec<u8>,
     },
     Bearer(String),
+    /// A token of [`super::tokens`].
+    Session(String),
 }
 
 /// What let a request in. It can lapse while the body arrives.
 pub(super) struct Grant {
     security: Security,
     admitted: Admitted,
-    expires_at_ms: Option<i64>,
+    pub(super) login: Login,
     operation: Operation,
 }
 
 /// Logs the anonymous `caller` in, which sets its principal, and checks its right to `operation`.
-/// Nothing is kept between requests, so a removal, a ban or a changed rule holds for the next one.
+/// No decision is kept between requests, so a removal, a ban or a changed rule holds for the next one.
 pub(super) async fn authorize(
     session: &Session,
     caller: &mut Caller,
@@ -49,6 +51,14 @@ pub(super) async fn authorize(
             authenticator.password(caller, name, &password).await?
         }
         Some(Credentials::Bearer(token)) => authenticator.token(caller, token.as_bytes()).await?,
+        Some(Credentials::Session(token)) => {
+            let (tokens, now_ms) = (&session.admin.tokens, session.env.wall_ms());
+            let Some(login) = tokens.find(&token, security, now_ms) else {
+                authenticator.reject(caller, "unknown session", began).await;
+                return Err(Rejection::Lapsed);
+            };
+            login
+        }
         None => {
             let reason = "malformed credentials";
             authenticator.reject(caller, reason, began).await;
@@ -66,11 +76,19 @@ pub(super) async fn authorize(
     let grant = Grant {
         security: security.clone(),
         admitted,
-        expires_at_ms: login.expires_at_ms,
+        login,
         operation,
     };
     grant.check(caller, session.env.wall_ms())?;
     Ok(grant)
+}
+
+/// The token of a request that comes with a session.
+pub(super) fn session_token(headers: &HeaderMap) -> Option<String> {
+    match Credentials::parse(headers.get(header::AUTHORIZATION)?.to_str().ok()?)? {
+        Credentials::Session(token) => Some(token),
+        Credentials::Basic { .. } | Credentials::Bearer(_) => None,
+    }
 }
 
 // === impl Grant ===
@@ -78,7 +96,7 @@ pub(super) async fn authorize(
 impl Grant {
     /// Whether the login and the right still hold.
     pub(super) fn check(&self, caller: &Caller, now_ms: i64) -> Result<(), Rejection> {
-        let is_expired = self.expires_at_ms.is_some_and(|end_ms| end_ms < now_ms);
+        let is_expired = self.login.expires_at_ms.is_some_and(|end| end < now_ms);
         if is_expired || self.admitted.check().is_some() {
             return Err(LoginError::BadCredentials.into());
         }
@@ -100,6 +118,9 @@ impl Credentials {
         if scheme.eq_ignore_ascii_case("Bearer") {
             return Some(Self::Bearer(value.to_owned()));
         }
+        if scheme.eq_ignore_ascii_case("Session") {
+            return Some(Self::Session(value.to_owned()));
+        }
         if !scheme.eq_ignore_ascii_case("Basic") {
             return None;
         }
@@ -119,7 +140,7 @@ mod tests {
     fn basic(pair: &[u8]) -> Option<(Option<String>, Vec<u8>)> {
         match Credentials::parse(&format!("basic  {}", STANDARD.encode(pair)))? {
             Credentials::Basic { name, password } => Some((name, password)),
-            Credentials::Bearer(_) => None,
+            Credentials::Bearer(_) | Credentials::Session(_) => None,
         }
     }
 

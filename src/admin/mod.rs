@@ -1,36 +1,44 @@
-//! Admin HTTP: health, metrics and status, and the administration of users, ACLs, quotas, bans
-//! and MQTT. It is served before anything else: a node may wait long for others, and must say so.
+//! Admin HTTP: health, metrics and status, the admin API and the web console. It is served before
+//! anything else: a node may wait long for others, and must say so.
 //!
 //! ```text
-//! connection ─► routes ─► login ─► status, users, acls, quotas, bans, mqtt, tier
-//! (time, size)  (table)   (401, 403)
+//! connection ─► browser ─► routes ─► login ─► status, topics, records, groups, mqtt, users, …
+//! (time, size)  (403)      (table)   (401, 403)
 //! ```
 //!
-//! Every request passes [`routes::respond`], which checks the caller before it calls a handler or
-//! reads a body. [`api`] holds the JSON bodies, which the command line shares.
+//! Every request passes [`dispatch::respond`], which checks the caller before it calls a handler or
+//! reads a body. [`api`] holds the JSON bodies, which the command line shares. `openapi.yaml` describes
+//! the routes, and a test compares it with them.
 
 mod acls;
 pub(crate) mod api;
 pub(crate) mod backup;
 mod bans;
+mod browser;
 mod call;
 pub(crate) mod cluster;
 mod connection;
+mod console;
+mod dispatch;
+mod groups;
 mod login;
 pub(crate) mod mqtt;
 pub(crate) mod query;
 mod quotas;
+mod records;
 mod reply;
 mod routes;
 mod status;
 pub(crate) mod tier;
+mod tokens;
+mod topics;
 mod users;
 
 use std::sync::{Arc, OnceLock};
 
 use mainstem::Node;
 use mainstem_broker::{
-    Core,
+    Core, Operator,
     security::{Quotas, Security},
 };
 use mainstem_config::Config;
@@ -40,7 +48,7 @@ use parking_lot::Mutex;
 use prometheus::Registry;
 
 pub(crate) use self::connection::handler;
-use self::reply::Rejection;
+use self::{reply::Rejection, tokens::Tokens};
 use crate::{banner::Addresses, process::ProcessMetrics};
 
 /// What the routes look at.
@@ -49,6 +57,7 @@ pub(crate) struct Admin {
     /// The step that the node's start has reached.
     step: Mutex<&'static str>,
     node: OnceLock<Started>,
+    tokens: Tokens,
 }
 
 /// A node that has started.
@@ -64,6 +73,8 @@ pub(crate) struct Started {
     quotas: Option<Quotas>,
     /// `None` on a node that is not a broker.
     broker: Option<mainstem_broker::Broker>,
+    /// `None` on a node that is not a broker.
+    operator: Option<Operator>,
 }
 
 // === impl Admin ===
@@ -74,6 +85,7 @@ impl Admin {
             registry,
             step: Mutex::new("opening listeners"),
             node: OnceLock::new(),
+            tokens: Tokens::default(),
         }
     }
 
@@ -108,6 +120,7 @@ impl Started {
             security: node.security.clone(),
             quotas: node.broker.as_ref().map(|broker| broker.quotas().clone()),
             broker: node.broker.clone(),
+            operator: node.operator.clone(),
         }
     }
 }

@@ -1,10 +1,39 @@
 //! Query strings (`application/x-www-form-urlencoded`), to and from structs of text fields.
 
+use std::{fmt::Display, str::FromStr};
+
+use mainstem_broker::mqtt_api::{PAGE_ITEMS_DEFAULT, Paging};
 use serde::{
-    Serialize,
+    Deserialize, Serialize,
     de::{DeserializeOwned, Error as _},
 };
 use serde_json::{Map, Value};
+
+use super::reply::Rejection;
+
+/// The parameters of a listing with a search.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SearchQuery {
+    #[serde(default)]
+    pub(super) search: String,
+    pub(super) limit: Option<String>,
+    pub(super) cursor: Option<String>,
+}
+
+/// The value of the parameter `name`, if it is given.
+pub(super) fn parsed<T>(name: &str, text: Option<String>) -> Result<Option<T>, Rejection>
+where
+    T: FromStr<Err: Display>,
+{
+    let value = text.map(|text| text.parse()).transpose();
+    value.map_err(|error| Rejection::Invalid(format!("invalid {name}: {error}")))
+}
+
+pub(super) fn paging(limit: Option<String>, cursor: Option<String>) -> Result<Paging, Rejection> {
+    let limit = parsed("limit", limit)?.unwrap_or(PAGE_ITEMS_DEFAULT);
+    Ok(Paging { cursor, limit })
+}
 
 /// The fields that are set, as `name=value&…`.
 pub(crate) fn encode(parameters: &impl Serialize) -> Result<String, serde_json::Error> {

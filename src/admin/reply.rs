@@ -30,11 +30,19 @@ pub(super) enum Rejection {
     Stopping,
     #[error("login required")]
     NoCredentials,
+    #[error("the session has ended, or began at another node: log in again")]
+    Lapsed,
+    #[error("requests from pages of other sites are not allowed")]
+    OtherSite,
+    #[error(
+        "without security, browsers must use an IP address, localhost or a name in admin.allowed.hosts"
+    )]
+    UnknownHost,
     #[error(transparent)]
     Login(#[from] LoginError),
     #[error("{} is not allowed to {} the cluster", .0, .1.name())]
     Denied(Principal, Operation),
-    #[error("no such route; GET / lists them")]
+    #[error("no such route; GET /api/v1 lists them")]
     NoRoute,
     #[error("this route takes {0}")]
     Method(&'static str),
@@ -56,7 +64,7 @@ pub(super) enum Rejection {
     #[error("{}", .0.message)]
     Broker(#[from] AdminError),
     #[error(transparent)]
-    Mqtt(#[from] mqtt_api::Error),
+    Operator(#[from] mqtt_api::Error),
     /// That of the item at this index of the request's list.
     #[error("{1}")]
     Item(usize, Box<Rejection>),
@@ -98,8 +106,11 @@ impl Rejection {
             Self::Starting(_) | Self::Stopping | Self::Login(LoginError::Busy) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Self::Login(LoginError::Banned) | Self::Denied(..) => StatusCode::FORBIDDEN,
-            Self::NoCredentials | Self::Login(_) => StatusCode::UNAUTHORIZED,
+            Self::Login(LoginError::Banned)
+            | Self::Denied(..)
+            | Self::OtherSite
+            | Self::UnknownHost => StatusCode::FORBIDDEN,
+            Self::NoCredentials | Self::Lapsed | Self::Login(_) => StatusCode::UNAUTHORIZED,
             Self::NoRoute | Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -108,10 +119,11 @@ impl Rejection {
             Self::Invalid(_) => StatusCode::BAD_REQUEST,
             Self::SecurityDisabled | Self::NotBroker => StatusCode::CONFLICT,
             Self::Broker(error) => status_of(error.code),
-            Self::Mqtt(error) => match error {
+            Self::Operator(error) => match error {
                 mqtt_api::Error::Invalid(_) => StatusCode::BAD_REQUEST,
                 mqtt_api::Error::Denied(_) => StatusCode::FORBIDDEN,
                 mqtt_api::Error::NotFound(_) => StatusCode::NOT_FOUND,
+                mqtt_api::Error::Conflict(_) => StatusCode::CONFLICT,
                 mqtt_api::Error::Exhausted(_) => StatusCode::TOO_MANY_REQUESTS,
                 mqtt_api::Error::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             },

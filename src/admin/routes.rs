@@ -1,13 +1,9 @@
-//! The table of routes, and the one path from a request to a handler.
+//! The table of routes.
 
-use std::{future::ready, sync::Arc};
+use std::future::ready;
 
-use axum::{
-    http::{HeaderMap, HeaderValue, Method, Request, header},
-    response::{IntoResponse, Response},
-};
-use hyper::body::Incoming;
-use mainstem_broker::{Caller, Protocol, security::Operation};
+use axum::response::IntoResponse as _;
+use mainstem_broker::security::Operation;
 use mainstem_env::BoxFuture;
 use serde_json::json;
 
@@ -15,18 +11,61 @@ use super::{
     acls, backup, bans,
     call::Call,
     cluster,
-    connection::Session,
-    login,
+    console::{self, File},
+    groups,
     mqtt::{self, act, inspect},
-    quotas,
-    reply::{Rejection, Reply, as_json},
-    status, tier, users,
+    quotas, records,
+    reply::{Reply, as_json},
+    status, tier, tokens, topics, users,
 };
 
-const ROUTES: &[Route] = &[
+/// What the paths of the API begin with.
+const PREFIX: &str = "/api/v1";
+
+/// Served without the prefix.
+const PAGES: &[Route] = &[
+    open("/", |call| file(&call, &console::PAGE)),
+    open("/console/app.js", |call| file(&call, &console::SCRIPT)),
+    open("/console/app.css", |call| file(&call, &console::STYLE)),
+    open("/console/icon.svg", |call| file(&call, &console::ICON)),
+];
+
+/// Served at the prefix, and at `/` to a caller that asks for JSON.
+const INDEX: Route = read("/", |_| now(index()));
+
+/// Served with the prefix.
+const VERSIONED: &[Route] = &[
+    open("/openapi.yaml", |call| file(&call, &console::OPENAPI)),
+    open("/info", |call| now(tokens::info(&call))),
+    session("/login", |call| Box::pin(tokens::log_in(call))),
+    session("/logout", |call| Box::pin(tokens::log_out(call))),
+    read("/traffic", |call| Box::pin(status::traffic(call))),
+    read("/denials", |call| Box::pin(acls::denials(call))),
+    lookup("/acls/page", |call| Box::pin(acls::page(call))),
+    lookup("/topics", |call| Box::pin(topics::list(call))),
+    lookup("/topics/show", |call| Box::pin(topics::show(call))),
+    lookup("/topics/partitions", |call| {
+        Box::pin(topics::partitions(call))
+    }),
+    lookup("/topics/segments", |call| Box::pin(topics::segments(call))),
+    change("/topics/create", |call| Box::pin(topics::create(call))),
+    change("/topics/delete", |call| Box::pin(topics::delete(call))),
+    lookup("/records", |call| Box::pin(records::read(call))),
+    change("/records/produce", |call| Box::pin(records::produce(call))),
+    lookup("/groups", |call| Box::pin(groups::list(call))),
+    lookup("/groups/show", |call| Box::pin(groups::show(call))),
+    lookup("/groups/members", |call| Box::pin(groups::members(call))),
+    lookup("/groups/offsets", |call| Box::pin(groups::offsets(call))),
+    change("/groups/reset", |call| Box::pin(groups::reset(call))),
+    lookup("/mqtt/retained/tree", |call| {
+        Box::pin(inspect::retained_tree(call))
+    }),
+];
+
+/// Served with and without the prefix.
+const ALIASED: &[Route] = &[
     open("/healthz", |_| now(Ok("ok\n".into_response()))),
     open("/readyz", |call| now(status::readyz(call.admin()))),
-    read("/", |_| now(Ok(index()))),
     read("/metrics", |call| {
         now(Ok(status::metrics(call.admin(), &call.head.headers)))
     }),
@@ -99,19 +138,21 @@ const ROUTES: &[Route] = &[
 
 type RouteHandler = fn(Call) -> BoxFuture<'static, Reply>;
 
-struct Route {
+pub(super) struct Route {
     path: &'static str,
-    access: Access,
-    handler: RouteHandler,
+    pub(super) access: Access,
+    pub(super) handler: RouteHandler,
 }
 
 /// What a route does, which decides both its method and the right that it needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Access {
+pub(super) enum Access {
     Open,
     Read,
     /// A read that also takes POST, for parameters that are too long for a URL.
     Lookup,
+    /// Changes only the caller's own login.
+    Session,
     Change,
 }
 
@@ -127,6 +168,10 @@ const fn lookup(path: &'static str, handler: RouteHandler) -> Route {
     Route::new(path, Access::Lookup, handler)
 }
 
+const fn session(path: &'static str, handler: RouteHandler) -> Route {
+    Route::new(path, Access::Session, handler)
+}
+
 const fn change(path: &'static str, handler: RouteHandler) -> Route {
     Route::new(path, Access::Change, handler)
 }
@@ -135,56 +180,30 @@ fn now(reply: Reply) -> BoxFuture<'static, Reply> {
     Box::pin(ready(reply))
 }
 
-/// Checks the caller, and only then serves the request.
-pub(super) async fn respond(session: Arc<Session>, request: Request<Incoming>) -> Response {
-    let (head, body) = request.into_parts();
-    let route = ROUTES.iter().find(|route| route.path == head.uri.path());
-    // An unknown path is protected too.
-    let needs = route.map_or(Access::Read, |route| route.access).needs();
-    let mut caller = Caller::anonymous(Protocol::Admin, session.peer, "");
-    let mut grant = None;
-    if let Some(operation) = needs.filter(|_| session.is_secured) {
-        grant = match login::authorize(&session, &mut caller, &head.headers, operation).await {
-            Ok(grant) => Some(grant),
-            Err(rejection) => return closing(rejection.into_response()),
-        };
-    }
-    let is_authorized = needs.is_some() || !session.is_secured;
-    if is_authorized {
-        session.note_authorized();
-    }
-    let response = match route {
-        Some(route) => {
-            let call = Call::new(session, caller, grant, head, body);
-            route.serve(call).await.into_response()
-        }
-        None => Rejection::NoRoute.into_response(),
+fn file(call: &Call, file: &File) -> BoxFuture<'static, Reply> {
+    now(Ok(file.serve(&call.head.headers)))
+}
+
+/// The route of a path, and that path without the prefix.
+pub(super) fn find(path: &str, wants_json: bool) -> (Option<&'static Route>, &str) {
+    let (own, path, is_index) = match path.strip_prefix(PREFIX) {
+        Some(rest) => (VERSIONED, rest, matches!(rest, "" | "/")),
+        None => (PAGES, path, path == "/" && wants_json),
     };
-    match is_authorized {
-        true => response,
-        false => closing(response),
-    }
+    let found = own.iter().chain(ALIASED).find(|route| route.path == path);
+    (if is_index { Some(&INDEX) } else { found }, path)
 }
 
-/// Only an authorized caller keeps its connection.
-fn closing(mut response: Response) -> Response {
-    let close = HeaderValue::from_static("close");
-    response.headers_mut().insert(header::CONNECTION, close);
-    response
-}
-
-fn index() -> Response {
-    let routes = ROUTES.iter().map(|route| {
-        let needs = route.access.needs().map(Operation::name);
-        json!({ "method": route.access.method(), "path": route.path, "needs": needs })
-    });
-    as_json(&routes.collect::<Vec<_>>())
-}
-
-fn is_json(headers: &HeaderMap) -> bool {
-    let content_type = headers.get(header::CONTENT_TYPE);
-    let media_type = content_type.and_then(|value| value.to_str().ok()?.split(';').next());
-    media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
+fn index() -> Reply {
+    let routes = [&INDEX]
+        .into_iter()
+        .chain(VERSIONED)
+        .chain(ALIASED)
+        .map(|route| {
+            let needs = route.access.needs().map(Operation::name);
+            json!({ "method": route.access.method(), "path": route.path, "needs": needs })
+        });
+    Ok(as_json(&routes.collect::<Vec<_>>()))
 }
 
 // === impl Route ===
@@ -197,45 +216,23 @@ impl Route {
             handler,
         }
     }
-
-    async fn serve(&self, call: Call) -> Reply {
-        let method = match call.head.method == Method::HEAD {
-            true => "GET",
-            false => call.head.method.as_str(),
-        };
-        let is_long_lookup = self.access == Access::Lookup && method == "POST";
-        if method != self.access.method() && !is_long_lookup {
-            return Err(Rejection::Method(self.access.method()));
-        }
-        if self.access != Access::Change {
-            return (self.handler)(call).await;
-        }
-        // A page of another origin can make a browser send a form, but not this type.
-        if !is_json(&call.head.headers) {
-            return Err(Rejection::NotJson);
-        }
-        // A task of its own: a client that disconnects must not part a change from its audit event.
-        let env = call.env().clone();
-        let changed = env.start("admin-change", (self.handler)(call));
-        changed.await.unwrap_or(Err(Rejection::Stopping))
-    }
 }
 
 // === impl Access ===
 
 impl Access {
-    fn method(self) -> &'static str {
+    pub(super) fn method(self) -> &'static str {
         match self {
             Self::Open | Self::Read | Self::Lookup => "GET",
-            Self::Change => "POST",
+            Self::Session | Self::Change => "POST",
         }
     }
 
     /// The operation on Cluster that the caller must be allowed.
-    fn needs(self) -> Option<Operation> {
+    pub(super) fn needs(self) -> Option<Operation> {
         match self {
             Self::Open => None,
-            Self::Read | Self::Lookup => Some(Operation::Describe),
+            Self::Read | Self::Lookup | Self::Session => Some(Operation::Describe),
             Self::Change => Some(Operation::Alter),
         }
     }

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::{
     Admin,
+    call::Call,
     reply::{Reply, as_json},
 };
 use crate::{banner, cluster_status, openmetrics};
@@ -110,6 +111,11 @@ pub(super) fn status(admin: &Admin) -> Reply {
         },
     });
     Ok(as_json(&body))
+}
+
+pub(super) async fn traffic(call: Call) -> Reply {
+    let operator = call.operator()?;
+    Ok(as_json(&operator.traffic().await))
 }
 
 pub(super) fn cluster_of(admin: &Admin) -> Reply {

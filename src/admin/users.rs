@@ -21,13 +21,17 @@ const USERS_PAGE_DEFAULT: usize = 1000;
 pub(super) async fn list(call: Call) -> Reply {
     let security = call.security()?;
     security.users().check_held()?;
-    let UsersQuery { after, limit } = call.query()?;
+    let UsersQuery {
+        prefix,
+        after,
+        limit,
+    } = call.query()?;
     let limit = limit.map_or(Some(USERS_PAGE_DEFAULT), |text| text.parse().ok());
     let limit = limit.filter(|limit| (1..=USERS_PAGE_MAX).contains(limit));
     let invalid = || Rejection::Invalid(format!("limit must be from 1 to {USERS_PAGE_MAX}"));
     let limit = limit.ok_or_else(invalid)?;
     let page = move || {
-        let mut users = security.users().list(after.as_deref(), limit + 1);
+        let mut users = starting_with(&security, &prefix.unwrap_or_default(), after, limit + 1);
         let has_more = users.len() > limit;
         users.truncate(limit);
         let last = users.last().filter(|_| has_more);
@@ -36,6 +40,24 @@ pub(super) async fn list(call: Call) -> Reply {
         as_json(&UsersPage { users, next })
     };
     call.blocking(page).await
+}
+
+/// As [`mainstem_broker::security::Users::list`], of the names that start with `prefix`.
+fn starting_with(
+    security: &Security,
+    prefix: &str,
+    after: Option<String>,
+    limit: usize,
+) -> Vec<UserInfo> {
+    let after = after.filter(|after| after.as_str() >= prefix);
+    let exact = security.users().get(prefix).filter(|_| after.is_none());
+    let longer = security
+        .users()
+        .list(Some(after.as_deref().unwrap_or(prefix)), limit);
+    let users = exact.into_iter().chain(longer);
+    users
+        .take_while(|user| user.name.starts_with(prefix))
+        .collect()
 }
 
 pub(super) async fn add(mut call: Call) -> Reply {

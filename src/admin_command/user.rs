@@ -91,6 +91,7 @@ fn remove(options: &ConnectionOptions, name: &str) -> Result<ExitCode, CommandEr
 fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
     let mut query = UsersQuery {
+        prefix: None,
         after: None,
         limit: Some(USERS_PAGE_MAX.to_string()),
     };
@@ -161,7 +162,7 @@ fn send(
 
 /// Names the line of the user that the node has rejected.
 fn with_line(error: CommandError, path: &Path, batch: &[PasswordLine<'_>]) -> CommandError {
-    if let CommandError::Rejected { reason, index } = &error
+    if let CommandError::Rejected { reason, index, .. } = &error
         && let Some(user) = index.and_then(|index| batch.get(index))
     {
         let (line, text) = (user.line, reason.clone());

@@ -114,6 +114,8 @@ pub struct Node {
     pub core: Arc<Core>,
     /// `None` if it only votes on metadata.
     pub broker: Option<Broker>,
+    /// Answers the admin API of this node and of others; `None` as `broker`.
+    pub operator: Option<mainstem_broker::Operator>,
     /// `None` without `mainstem.security.enable`.
     pub security: Option<Security>,
     cluster: Option<Cluster>,
@@ -209,6 +211,7 @@ impl Node {
             metadata,
             log,
             core,
+            operator: broker.clone().map(mainstem_broker::Operator::start),
             broker,
             security,
             cluster,

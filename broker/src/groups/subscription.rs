@@ -15,7 +15,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use mainstem_record::PartitionIndex;
 
-use super::consumer::TopicAssignment;
+use super::{
+    DescribedGroup, DescribedMember, consumer::TopicAssignment, machine::CONSUMER_PROTOCOL_TYPE,
+};
 use crate::coordinator::wire::{FormatError, Reader, Writer};
 
 /// The newest version of both. Later ones only add fields.
@@ -57,6 +59,18 @@ pub(super) fn parse_assignment(assignment: &[u8]) -> Option<(NamedPartitions, By
     let mut reader = Reader::new(assignment);
     reader.i16().ok().filter(|version| *version >= 0)?;
     Some((partitions(&mut reader)?, reader.bytes().ok()?))
+}
+
+impl DescribedGroup {
+    /// What is assigned to a member; nothing unless the group is one of consumers.
+    pub(crate) fn partitions_of(
+        &self,
+        member: &DescribedMember,
+    ) -> Vec<(String, Vec<PartitionIndex>)> {
+        let is_consumer = self.protocol_type == CONSUMER_PROTOCOL_TYPE;
+        let parsed = is_consumer.then(|| parse_assignment(&member.assignment));
+        parsed.flatten().unwrap_or_default().0
+    }
 }
 
 /// An assignment in the version of the member's `subscription`.

@@ -62,6 +62,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub(crate) use admin::Lens;
 pub use admin::{MqttAdmin, Traced, Tracer, api as mqtt_api};
 pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_MAX};
 pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};

@@ -105,6 +105,8 @@ impl Service {
     pub const TIER_CHECK: Self = Self(DATA_FIRST + 19);
     /// Notices to the leader of a tiered partition: a corrupt object, a disk that is low on space.
     pub const TIER_UPLOAD: Self = Self(DATA_FIRST + 20);
+    /// Requests of operators about partitions, groups and traffic.
+    pub const OPERATOR: Self = Self(DATA_FIRST + 21);
 
     /// The lane that carries it.
     pub const fn lane(self) -> Lane {

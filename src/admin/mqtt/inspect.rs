@@ -1,12 +1,13 @@
 //! The routes that read clients, sessions, subscriptions, retained messages and traces.
 
-use mainstem_broker::mqtt_api::{PAGE_ITEMS_DEFAULT, Paging, Selection};
+use mainstem_broker::mqtt_api::{Paging, Selection};
 
 use super::requests::{
-    EventsQuery, OfClient, OfTopic, RetainedQuery, SessionsQuery, SubscriptionsQuery,
+    EventsQuery, OfClient, OfTopic, RetainedQuery, SessionsQuery, SubscriptionsQuery, TreeQuery,
 };
 use crate::admin::{
     call::Call,
+    query::paging,
     reply::{Rejection, Reply, as_json},
 };
 
@@ -43,6 +44,13 @@ pub(in crate::admin) async fn retained(mut call: Call) -> Reply {
     Ok(as_json(&mqtt.admin().retained(filter, &paging).await?))
 }
 
+pub(in crate::admin) async fn retained_tree(mut call: Call) -> Reply {
+    let query: TreeQuery = call.parameters().await?;
+    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let page = mqtt.admin().retained_tree(query.parent.as_deref(), &paging);
+    Ok(as_json(&page.await?))
+}
+
 pub(in crate::admin) async fn retained_message(mut call: Call) -> Reply {
     let OfTopic { topic } = call.parameters().await?;
     let mqtt = call.mqtt()?;
@@ -65,10 +73,4 @@ fn selection(query: SessionsQuery) -> Result<(Selection, Paging), Rejection> {
         user: query.user,
     };
     Ok((selection, paging(query.limit, query.cursor)?))
-}
-
-fn paging(limit: Option<String>, cursor: Option<String>) -> Result<Paging, Rejection> {
-    let limit = limit.map_or(Ok(PAGE_ITEMS_DEFAULT), |limit| limit.parse());
-    let limit = limit.map_err(|error| Rejection::Invalid(format!("invalid limit: {error}")))?;
-    Ok(Paging { cursor, limit })
 }

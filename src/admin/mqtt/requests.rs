@@ -32,6 +32,15 @@ pub(crate) struct RetainedQuery {
     pub(crate) cursor: Option<String>,
 }
 
+/// The parameters of `/mqtt/retained/tree`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TreeQuery {
+    pub(crate) parent: Option<String>,
+    pub(crate) limit: Option<String>,
+    pub(crate) cursor: Option<String>,
+}
+
 /// Names a client or its session.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

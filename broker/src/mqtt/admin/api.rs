@@ -4,66 +4,17 @@
 
 use std::net::SocketAddr;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 
-/// The number of items in a page unless the caller asks for another.
-pub const PAGE_ITEMS_DEFAULT: usize = 100;
-/// The maximum number of items in a page.
-pub const PAGE_ITEMS_MAX: usize = 10_000;
+use crate::mqtt::MessageProperties;
+pub use crate::operator::common::{
+    Binary, Error, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Paging, Unreachable,
+};
+
 /// The duration of a trace unless the caller asks for another, in seconds.
 pub const TRACE_SECONDS_DEFAULT: u32 = 60;
 /// The maximum duration of a trace, in seconds.
 pub const TRACE_SECONDS_MAX: u32 = 3_600;
-
-/// Why an operator's request fails. The text is for the operator.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Error {
-    /// The request is wrong.
-    #[error("{0}")]
-    Invalid(String),
-    /// The ACLs or `mqtt.access` do not allow it.
-    #[error("{0}")]
-    Denied(String),
-    /// What it names does not exist.
-    #[error("{0}")]
-    NotFound(String),
-    /// A limit is reached.
-    #[error("{0}")]
-    Exhausted(String),
-    /// It may succeed later.
-    #[error("{0}")]
-    Unavailable(String),
-}
-
-/// Which page is wanted.
-#[derive(Debug, Clone)]
-pub struct Paging {
-    /// [`Page::next`] of the page before.
-    pub cursor: Option<String>,
-    /// From 1 to [`PAGE_ITEMS_MAX`].
-    pub limit: usize,
-}
-
-/// Part of a listing. It may be short or empty although more follows.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Page<T> {
-    /// In ascending order.
-    pub items: Vec<T>,
-    /// The cursor of the next page; `None` on the last.
-    pub next: Option<String>,
-    /// The nodes whose items are missing.
-    pub unreachable: Vec<Unreachable>,
-}
-
-/// A node that has not contributed to a result.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Unreachable {
-    /// Its id.
-    pub node: i32,
-    /// Why not.
-    pub error: String,
-}
 
 /// Which clients or sessions are listed.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -179,6 +130,17 @@ pub struct Retained {
     pub expires_at_ms: Option<i64>,
 }
 
+/// A topic that has a retained message, or has some below it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Branch {
+    /// The whole topic name.
+    pub topic: String,
+    /// Whether there are retained messages below it.
+    pub has_children: bool,
+    /// Its own.
+    pub retained: Option<Retained>,
+}
+
 /// A message with its content: one to publish, or a retained one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -214,16 +176,6 @@ pub struct Properties {
     pub correlation_data: Option<Binary>,
     /// Names and values, in order.
     pub user_properties: Vec<(String, String)>,
-}
-
-/// Bytes in JSON: `{"text": "…"}` or `{"base64": "…"}`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Binary {
-    /// UTF-8.
-    Text(String),
-    /// Any bytes, in the standard alphabet with padding.
-    Base64(String),
 }
 
 /// A message that is stored durably.
@@ -313,23 +265,15 @@ pub struct TracedMessage {
     pub properties: Vec<(String, String)>,
 }
 
-// === impl Binary ===
-
-impl Binary {
-    /// As text if it is UTF-8 with no control characters but white space, which JSON would inflate.
-    pub fn of(bytes: &[u8]) -> Self {
-        let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
-        match std::str::from_utf8(bytes) {
-            Ok(text) if text.chars().all(is_plain) => Self::Text(text.to_owned()),
-            _ => Self::Base64(STANDARD.encode(bytes)),
-        }
-    }
-
-    /// The bytes; `None` if the base64 is invalid.
-    pub fn into_bytes(self) -> Option<Vec<u8>> {
-        match self {
-            Self::Text(text) => Some(text.into_bytes()),
-            Self::Base64(text) => STANDARD.decode(text).ok(),
+impl From<MessageProperties> for Properties {
+    fn from(properties: MessageProperties) -> Self {
+        Self {
+            payload_format: properties.payload_format,
+            expiry_seconds: properties.expiry_s,
+            content_type: properties.content_type,
+            response_topic: properties.response_topic,
+            correlation_data: properties.correlation_data.as_deref().map(Binary::of),
+            user_properties: properties.user,
         }
     }
 }

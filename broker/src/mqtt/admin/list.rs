@@ -4,13 +4,14 @@ use std::{ops::Bound, sync::Arc, vec};
 
 use super::{
     api::{Selection, Session, Subscription},
-    page::{Collector, Item, Range, Scan, split_subscription_key, subscription_key},
+    keys::{split_subscription_key, subscription_key},
 };
 use crate::mqtt::{
     hub::Hub,
     session::describe::{self, Scope, View},
     topic,
 };
+use crate::operator::page::{Collector, Item, Range, Scan};
 
 /// The subscriptions that are read under a lock at once. Other tasks run in between.
 const STEP: usize = 256;

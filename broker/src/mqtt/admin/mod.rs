@@ -6,16 +6,19 @@
 //! HTTP; its rights to topics are checked here.
 
 pub mod api;
+mod keys;
+mod lens;
 mod list;
-mod page;
 mod publish;
 mod retained;
 mod rpc;
 mod trace;
 mod tracer;
+mod tree;
 
 use std::sync::Arc;
 
+pub(crate) use self::lens::Lens;
 pub use self::tracer::{Traced, Tracer};
 use self::{
     api::{Client, Ended, Error, Page, Paging, Selection, Session, Subscription},
@@ -26,7 +29,11 @@ use super::{
     session::describe::{self, Scope, View},
     topic,
 };
-use crate::{caller::Caller, security::Security};
+use crate::{
+    caller::Caller,
+    operator::{fanout, page},
+    security::Security,
+};
 
 /// The longest client identifier or string property: MQTT's strings carry a 16-bit length.
 const STRING_BYTES_MAX: usize = 65_535;
@@ -59,6 +66,15 @@ fn check_topic(name: &str) -> Result<(), Error> {
     }
 }
 
+fn check_filter(filter: &str) -> Result<(), Error> {
+    let text = "invalid topic filter: + fills a level, # the last one, and $share is only for \
+                subscribers";
+    match topic::parse_filter(filter) {
+        Some(topic::ParsedFilter::Plain(_)) => Ok(()),
+        _ => Err(Error::Invalid(text.to_owned())),
+    }
+}
+
 // === impl MqttAdmin ===
 
 impl MqttAdmin {
@@ -70,7 +86,7 @@ impl MqttAdmin {
             security,
             tracer,
         }));
-        admin.serve_nodes();
+        fanout::serve(&admin.0);
         admin
     }
 

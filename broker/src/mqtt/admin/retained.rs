@@ -7,24 +7,42 @@ use bytes::Bytes;
 use super::{
     MqttAdmin,
     api::{Binary, Error, Message, Page, Paging, Properties, Published, Retained, Unreachable},
-    check_topic,
-    page::{self, Collector, EXAMINED_MAX},
-    rpc::Answers,
+    check_filter, check_topic,
 };
 use crate::{
     caller::Caller,
     mqtt::{
-        MessageProperties, Publish, PublishError, QoS,
-        limits::RETAINED_SCAN_STEP,
+        MessageProperties, Publish, PublishError, QoS, hub::Hub, limits::RETAINED_SCAN_STEP,
         retained::RetainedEntry,
-        topic::{self, ParsedFilter},
+    },
+    operator::{
+        fanout::Answers,
+        page::{self, Collector, EXAMINED_MAX},
     },
 };
 
 const INCOMPLETE: &str = "some retained messages are not loaded";
 
-fn unreadable(error: PublishError) -> Error {
+pub(super) fn unreadable(error: PublishError) -> Error {
     Error::Unavailable(format!("failed to read retained messages: {error}"))
+}
+
+/// Names this node unless it has loaded all retained messages.
+pub(super) fn incomplete(hub: &Hub, is_complete: bool) -> Vec<Unreachable> {
+    let (node, error) = (hub.core.node_id().0, INCOMPLETE.to_owned());
+    Vec::from_iter((!is_complete).then_some(Unreachable { node, error }))
+}
+
+impl From<&RetainedEntry> for Retained {
+    fn from(entry: &RetainedEntry) -> Self {
+        Self {
+            topic: entry.topic.to_string(),
+            qos: entry.message.qos as u8,
+            payload_bytes: entry.message.payload.len(),
+            published_at_ms: entry.timestamp.0,
+            expires_at_ms: entry.message.deadline_ms,
+        }
+    }
 }
 
 impl MqttAdmin {
@@ -33,11 +51,7 @@ impl MqttAdmin {
     /// # Errors
     /// [`Error::Invalid`] for a bad filter, limit or cursor.
     pub async fn retained(&self, filter: &str, paging: &Paging) -> Result<Page<Retained>, Error> {
-        if !matches!(topic::parse_filter(filter), Some(ParsedFilter::Plain(_))) {
-            let text = "invalid topic filter: + fills a level, # the last one, and $share is not for \
-                        retained messages";
-            return Err(Error::Invalid(text.to_owned()));
-        }
+        check_filter(filter)?;
         let (hub, range) = (&self.0.hub, paging.range()?);
         let is_complete = self.load_retained(filter).await;
         let mut collector = Collector::new(range.limit);
@@ -46,17 +60,8 @@ impl MqttAdmin {
             // One more than fits tells the collector that another page follows.
             let found = hub.retained.page(filter, after.as_deref(), range.limit + 1);
             let found = found.await.map_err(unreadable)?;
-            let has_room = found.entries.iter().all(|entry| {
-                collector.examine(&entry.topic, || {
-                    Some(Retained {
-                        topic: entry.topic.to_string(),
-                        qos: entry.message.qos as u8,
-                        payload_bytes: entry.message.payload.len(),
-                        published_at_ms: entry.timestamp.0,
-                        expires_at_ms: entry.message.deadline_ms,
-                    })
-                })
-            });
+            let mut entries = found.entries.iter();
+            let has_room = entries.all(|it| collector.examine(&it.topic, || Some(it.into())));
             let Some(next) = found.next.filter(|_| has_room) else {
                 break;
             };
@@ -67,11 +72,9 @@ impl MqttAdmin {
             after = Some(next);
             tokio::task::yield_now().await;
         }
-        let node = hub.core.node_id().0;
-        let error = INCOMPLETE.to_owned();
         let answers = Answers {
-            answered: vec![(node, collector.finish())],
-            unreachable: Vec::from_iter((!is_complete).then_some(Unreachable { node, error })),
+            answered: vec![(hub.core.node_id().0, collector.finish())],
+            unreachable: incomplete(hub, is_complete),
         };
         Ok(page::merge(answers, range.limit))
     }
@@ -90,19 +93,14 @@ impl MqttAdmin {
             let text = format!("{} is not allowed to read this topic", caller.principal);
             return Err(Error::Denied(text));
         }
-        let properties = message.properties.clone();
         Ok(Message {
             topic: message.topic.clone(),
             payload: Binary::of(&message.payload),
             qos: message.qos as u8,
             retain: true,
             properties: Properties {
-                payload_format: properties.payload_format,
                 expiry_seconds: message.expiry_remaining_s(hub.core.env.wall_ms()),
-                content_type: properties.content_type,
-                response_topic: properties.response_topic,
-                correlation_data: properties.correlation_data.as_deref().map(Binary::of),
-                user_properties: properties.user,
+                ..message.properties.clone().into()
             },
         })
     }
@@ -139,7 +137,7 @@ impl MqttAdmin {
     }
 
     /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
-    async fn load_retained(&self, filter: &str) -> bool {
+    pub(super) async fn load_retained(&self, filter: &str) -> bool {
         let hub = &self.0.hub;
         let (retained, image) = (&hub.retained, hub.core.image());
         let is_relevant = |topic: &_| hub.is_relevant(&image, filter, topic);

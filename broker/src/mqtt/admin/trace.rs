@@ -8,10 +8,10 @@ use super::{
     MqttAdmin,
     api::{Error, Event, Page, TRACE_SECONDS_MAX, Trace, TracePage},
     check_client_id,
-    page::{decode_cursor, encode_cursor},
     rpc::{Answer, Request},
     tracer::{Cursor, Definition},
 };
+use crate::operator::page::{decode_cursor, encode_cursor};
 use crate::{caller::Caller, mqtt::topic};
 
 const UNKNOWN: &str = "no such trace: it was stopped, or was not read in time";

@@ -98,6 +98,25 @@ impl Retained {
         (found.into_iter().map(|(topic, _)| topic).collect(), next)
     }
 
+    /// The first topic after `after` that starts with `prefix`. Without one, where to go on if the
+    /// search has stopped early.
+    pub(crate) fn first_under(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+    ) -> (Option<Arc<str>>, Option<Arc<str>>) {
+        let budget = Budget {
+            topics: RETAINED_SCAN_STEP,
+            messages: 1,
+            bytes: usize::MAX,
+        };
+        let is_live = self.liveness();
+        let index = self.index.read();
+        let Selection { found, next } =
+            index.search(prefix, after, budget, |_, slot| is_live(slot));
+        (found.into_iter().next().map(|(topic, _)| topic), next)
+    }
+
     /// The retained message of a topic, if it is still that of the record at `offset`.
     pub(crate) async fn message(
         &self,

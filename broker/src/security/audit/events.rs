@@ -63,6 +63,10 @@ struct Line<'a> {
     count: u64,
 }
 
+pub(super) fn bounded(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+}
+
 // === impl Event ===
 
 impl Event {
@@ -72,7 +76,6 @@ impl Event {
         operation: &'static str,
         resource: &dyn Display,
     ) -> Self {
-        let bounded = |text: &str| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned();
         let resource = resource.to_string();
         Self {
             kind,

@@ -4,6 +4,7 @@
 //! then written by one task.
 
 mod events;
+mod recent;
 
 use std::{
     fmt::Display,
@@ -19,11 +20,15 @@ use prometheus::{IntCounter, IntCounterVec, Opts};
 use tokio::sync::Notify;
 
 pub use self::events::rfc3339;
-use self::events::{Event, Kind, Pending};
+use self::{
+    events::{Event, Kind, Pending},
+    recent::Recent,
+};
 use super::SecurityError;
 use crate::{
     caller::{Caller, Protocol},
     core::{BrokerError, Core},
+    operator::api::Denial,
 };
 
 /// The `tracing` target of events that go to the node's log. Their message is the JSON line.
@@ -39,6 +44,7 @@ pub struct Audit(Arc<Shared>);
 struct Shared {
     env: Env,
     pending: Mutex<Pending>,
+    recent: Mutex<Recent>,
     recorded: Notify,
     logins: IntCounterVec,
     denied: IntCounterVec,
@@ -78,6 +84,7 @@ impl Audit {
         let audit = Self(Arc::new(Shared {
             env: core.env.clone(),
             pending: Mutex::default(),
+            recent: Mutex::new(Recent::new(core.node_id().0)),
             recorded: Notify::new(),
             skipped_deliveries: denied.with_label_values(&[Protocol::Mqtt.name(), "deliver"]),
             logins,
@@ -105,7 +112,15 @@ impl Audit {
     pub fn denied(&self, caller: &Caller, operation: &'static str, resource: &dyn Display) {
         let labels = [caller.protocol.name(), operation];
         self.0.denied.with_label_values(&labels).inc();
-        self.record(Event::new(Kind::Denied, caller, operation, resource));
+        let (resource, now_ms) = (resource.to_string(), self.0.env.wall_ms());
+        let recent = &self.0.recent;
+        recent.lock().add(caller, operation, &resource, now_ms);
+        self.record(Event::new(Kind::Denied, caller, operation, &resource));
+    }
+
+    /// The last denials, newest first.
+    pub(crate) fn recent_denials(&self) -> Vec<Denial> {
+        self.0.recent.lock().list()
     }
 
     /// Counts MQTT deliveries that were withheld. They are no events: the subscriber did nothing.

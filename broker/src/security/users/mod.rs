@@ -162,6 +162,11 @@ impl Users {
             .unwrap_or_default()
     }
 
+    /// Differs after every change of a stored user.
+    pub fn revision(&self, name: &str) -> Option<Offset> {
+        Some(self.stored(name)?.offset)
+    }
+
     /// `None` for one that is not stored.
     pub fn id_of(&self, name: &str) -> Option<UserId> {
         self.0.local.table.id_of(name)

@@ -8,17 +8,17 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    api::{Client, Error, PAGE_ITEMS_MAX, Page, Paging, Retained, Session, Subscription},
-    rpc::Answers,
+    common::{Error, PAGE_ITEMS_MAX, Page, Paging},
+    fanout::Answers,
 };
 
 /// The entries that one node examines for one page, whether they are selected or not.
-pub(super) const EXAMINED_MAX: usize = 50_000;
+pub(crate) const EXAMINED_MAX: usize = 50_000;
 /// A page ends with the item that takes its JSON beyond this.
-const PAGE_BYTES_MAX: usize = 4 << 20;
+pub(crate) const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// An item of a listing.
-pub(super) trait Item: Serialize {
+pub(crate) trait Item: Serialize {
     /// Its place in the listing.
     fn key(&self) -> String;
 
@@ -30,21 +30,21 @@ pub(super) trait Item: Serialize {
 
 /// The part of a listing that is wanted.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Range {
-    pub(super) after: Option<String>,
-    pub(super) limit: usize,
+pub(crate) struct Range {
+    pub(crate) after: Option<String>,
+    pub(crate) limit: usize,
 }
 
 /// What one node has found.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Scan<T> {
+pub(crate) struct Scan<T> {
     items: Vec<T>,
     /// The last key that it examined, if more follow.
     stopped_at: Option<String>,
 }
 
 /// Builds a [`Scan`] within the bounds of a page.
-pub(super) struct Collector<T> {
+pub(crate) struct Collector<T> {
     items: Vec<T>,
     limit: usize,
     bytes: usize,
@@ -54,28 +54,18 @@ pub(super) struct Collector<T> {
 }
 
 /// The opaque form of a position.
-pub(super) fn encode_cursor(position: &impl Serialize) -> String {
+pub(crate) fn encode_cursor(position: &impl Serialize) -> String {
     URL_SAFE_NO_PAD.encode(serde_json::to_vec(position).unwrap_or_default())
 }
 
-pub(super) fn decode_cursor<T: DeserializeOwned>(cursor: &str) -> Result<T, Error> {
+pub(crate) fn decode_cursor<T: DeserializeOwned>(cursor: &str) -> Result<T, Error> {
     let bytes = URL_SAFE_NO_PAD.decode(cursor).ok();
     let position = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     position.ok_or_else(|| Error::Invalid("the cursor is not the `next` of a page".to_owned()))
 }
 
-/// The key of a subscription. No client id has the separator, and nothing sorts before it.
-pub(super) fn subscription_key(client_id: &str, filter: &str) -> String {
-    format!("{client_id}\0{filter}")
-}
-
-/// The client id and the filter of a [`subscription_key`].
-pub(super) fn split_subscription_key(key: &str) -> (&str, &str) {
-    key.split_once('\0').unwrap_or((key, ""))
-}
-
 /// One page of what the nodes have found.
-pub(super) fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
+pub(crate) fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
     let stops = answers.answered.iter();
     let horizon = stops.filter_map(|(_, scan)| scan.stopped_at.clone()).min();
     let scans = answers.answered.into_iter();
@@ -101,22 +91,42 @@ pub(super) fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T>
 // === impl Paging ===
 
 impl Paging {
-    pub(super) fn range(&self) -> Result<Range, Error> {
+    pub(crate) fn range(&self) -> Result<Range, Error> {
+        let (after, limit) = (self.after()?, self.limit);
+        Ok(Range { after, limit })
+    }
+
+    /// The wanted page of a listing that is at hand, in ascending order of `key`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad limit or cursor.
+    pub fn page<T, K: Ord + Serialize + DeserializeOwned>(
+        &self,
+        all: impl IntoIterator<Item = T>,
+        key: impl Fn(&T) -> K,
+    ) -> Result<Page<T>, Error> {
+        let after = self.after::<K>()?;
+        let is_listed = |item: &T| after.as_ref().is_some_and(|after| key(item) <= *after);
+        let mut rest = all.into_iter().skip_while(is_listed);
+        let items: Vec<_> = rest.by_ref().take(self.limit).collect();
+        let last = rest.next().and_then(|_| items.last());
+        let next = last.map(|last| encode_cursor(&key(last)));
+        Ok(Page::of(items, next))
+    }
+
+    fn after<K: DeserializeOwned>(&self) -> Result<Option<K>, Error> {
         if !(1..=PAGE_ITEMS_MAX).contains(&self.limit) {
             let text = format!("the limit must be from 1 to {PAGE_ITEMS_MAX}");
             return Err(Error::Invalid(text));
         }
-        Ok(Range {
-            after: self.cursor.as_deref().map(decode_cursor).transpose()?,
-            limit: self.limit,
-        })
+        self.cursor.as_deref().map(decode_cursor).transpose()
     }
 }
 
 // === impl Collector ===
 
 impl<T: Item> Collector<T> {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self {
             items: Vec::new(),
             limit,
@@ -128,7 +138,7 @@ impl<T: Item> Collector<T> {
     }
 
     /// Takes the next entry, which `select` may make an item of. `false`: the page ended before it.
-    pub(super) fn examine(&mut self, key: &str, select: impl FnOnce() -> Option<T>) -> bool {
+    pub(crate) fn examine(&mut self, key: &str, select: impl FnOnce() -> Option<T>) -> bool {
         self.is_stopped |= self.items.len() >= self.limit
             || self.bytes >= PAGE_BYTES_MAX
             || self.examined >= EXAMINED_MAX;
@@ -145,55 +155,21 @@ impl<T: Item> Collector<T> {
     }
 
     /// Counts further work, in entries.
-    pub(super) fn charge(&mut self, entries: usize) {
+    pub(crate) fn charge(&mut self, entries: usize) {
         self.examined += entries;
     }
 
     /// Ends the page behind `key`, up to which all entries were examined.
-    pub(super) fn stop_at(&mut self, key: &str) {
+    pub(crate) fn stop_at(&mut self, key: &str) {
         key.clone_into(&mut self.last);
         self.is_stopped = true;
     }
 
-    pub(super) fn finish(self) -> Scan<T> {
+    pub(crate) fn finish(self) -> Scan<T> {
         Scan {
             items: self.items,
             stopped_at: self.is_stopped.then_some(self.last),
         }
-    }
-}
-
-// === impl Item ===
-
-impl Item for Client {
-    fn key(&self) -> String {
-        self.client_id.clone()
-    }
-}
-
-impl Item for Session {
-    fn key(&self) -> String {
-        self.client_id.clone()
-    }
-
-    fn is_stale(&self) -> bool {
-        !self.online
-    }
-}
-
-impl Item for Subscription {
-    fn key(&self) -> String {
-        subscription_key(&self.client_id, &self.filter)
-    }
-
-    fn is_stale(&self) -> bool {
-        !self.online
-    }
-}
-
-impl Item for Retained {
-    fn key(&self) -> String {
-        self.topic.clone()
     }
 }
 

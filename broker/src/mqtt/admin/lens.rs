@@ -1,0 +1,101 @@
+//! Records of the log as a subscriber with an operator's rights would get them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{PartitionId, RecordView};
+
+use super::{MqttAdmin, api::Error, check_filter};
+use crate::{
+    caller::Caller,
+    mqtt::{
+        hub::Hub,
+        mapping::{self, Source, TopicOf, View},
+    },
+    operator::api::MqttView,
+    security::MqttRights,
+};
+
+/// The routes and a caller's rights at one moment.
+pub(crate) struct Lens {
+    hub: Arc<Hub>,
+    image: Arc<Image>,
+    /// `None` without security.
+    rights: Option<MqttRights>,
+}
+
+impl MqttAdmin {
+    pub(crate) fn lens(&self, caller: &Caller) -> Lens {
+        let hub = self.0.hub.clone();
+        Lens {
+            image: hub.core.image(),
+            rights: hub.rules.as_ref().map(|rules| rules.compile(caller)),
+            hub,
+        }
+    }
+}
+
+impl Lens {
+    /// The Kafka topics that may hold what `caller` gets by `filter`, by name.
+    pub(crate) fn topics(&self, caller: &Caller, filter: &str) -> Result<Vec<Arc<Topic>>, Error> {
+        check_filter(filter)?;
+        let rights = self.rights.as_ref();
+        let allowed = rights.map_or_else(|| vec![filter.to_owned()], |it| it.narrow(filter));
+        if let Some(rules) = self.hub.rules.as_ref().filter(|_| allowed.is_empty()) {
+            rules.audit_denial(caller, "read", filter);
+            let principal = &caller.principal;
+            let text = format!("{principal} is not allowed to subscribe to this filter");
+            return Err(Error::Denied(text));
+        }
+        let (hub, image) = (&self.hub, &self.image);
+        let topics = image
+            .topics
+            .values()
+            .filter_map(|id| image.topic_by_id(*id));
+        let topics = topics.filter(|topic| {
+            allowed.iter().any(|it| hub.is_relevant(image, it, topic)) && self.shows(topic)
+        });
+        Ok(topics.cloned().collect())
+    }
+
+    /// Whether subscribers get records of a topic.
+    pub(crate) fn shows(&self, topic: &Topic) -> bool {
+        self.hub.is_readable(topic)
+    }
+
+    /// Writes the MQTT topic of a record to `name`; `false` if no subscriber gets it.
+    pub(crate) fn name(
+        &self,
+        topic: &Topic,
+        partition: PartitionId,
+        record: &RecordView<'_>,
+        is_mqtt: bool,
+        name: &mut String,
+    ) -> bool {
+        let topic_of = TopicOf {
+            kafka_topic: &topic.name,
+            partition,
+            image: &self.image,
+            is_mqtt,
+        };
+        topic_of.write(record, name)
+            && !(self.rights.is_some() && mapping::is_misrouted(&self.image, name, &topic.name))
+    }
+
+    pub(crate) fn may_read(&self, name: &str, topic: &Topic) -> bool {
+        let rights = self.rights.as_ref();
+        rights.is_none_or(|rights| rights.may_read(name, Some(&topic.name)))
+    }
+
+    pub(crate) fn view(record: &RecordView<'_>, is_mqtt: bool, name: &str) -> MqttView {
+        let batch = &Bytes::new();
+        let (message, _) = View::new(record, is_mqtt).message(name, &Source { batch });
+        MqttView {
+            qos: message.qos as u8,
+            retain: message.retain,
+            properties: message.properties.into(),
+            topic: message.topic,
+        }
+    }
+}

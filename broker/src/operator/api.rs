@@ -1,0 +1,479 @@
+//! What operators get and send about topics, records, groups and traffic. The conventions are those
+//! of [`crate::mqtt_api`]: every key of a response is present, and times are milliseconds since the
+//! Unix epoch.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::mqtt_api::{Binary, Properties, Unreachable};
+
+/// The maximum number of records in a page.
+pub const RECORDS_PAGE_MAX: usize = 1_000;
+/// The maximum number of records in one [`Produce`].
+pub const PRODUCE_RECORDS_MAX: usize = 10_000;
+/// How long a read may wait for a record, in milliseconds.
+pub const WAIT_MS_MAX: u64 = 30_000;
+
+/// A topic.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Topic {
+    /// Its name.
+    pub name: String,
+    /// Its id, as a UUID.
+    pub id: String,
+    /// Whether the broker uses it itself.
+    pub internal: bool,
+    /// The number of its partitions.
+    pub partitions: usize,
+    /// How many replicas each segment is meant to have.
+    pub replication_factor: i16,
+    /// Partitions without a leader.
+    pub leaderless: usize,
+    /// Partitions with fewer in-sync replicas than the replication factor.
+    pub under_replicated: usize,
+    /// The offsets between start and end, summed over its partitions: transaction markers and
+    /// compacted records count. `None` if a leader has not answered.
+    pub records: Option<i64>,
+    /// The size of one copy of its sealed segments on brokers.
+    pub sealed_bytes: u64,
+    /// Its size in the object store; `None` if it is not tiered.
+    pub tiered_bytes: Option<u64>,
+}
+
+/// A topic with its configs.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TopicDetails {
+    /// What a listing has.
+    #[serde(flatten)]
+    pub topic: Topic,
+    /// By name; `None` without DescribeConfigs on the topic.
+    pub configs: Option<Vec<Config>>,
+}
+
+/// A config in force.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Config {
+    /// Kafka's key.
+    pub name: String,
+    /// The value.
+    pub value: Option<String>,
+    /// `topic`, `broker`, `cluster`, `file` or `default`.
+    pub source: String,
+    /// One line of documentation.
+    pub doc: String,
+}
+
+/// A topic to create. What is absent has the broker's default.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewTopic {
+    /// Its name.
+    pub name: String,
+    /// The number of its partitions.
+    pub partitions: Option<i32>,
+    /// The number of its replicas.
+    pub replication_factor: Option<i16>,
+    /// By Kafka's keys.
+    #[serde(default)]
+    pub configs: BTreeMap<String, String>,
+}
+
+/// A partition.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Partition {
+    /// Its index.
+    pub partition: i32,
+    /// The leader of its active segment.
+    pub leader: Option<i32>,
+    /// The replicas of its newest segment.
+    pub replicas: Vec<i32>,
+    /// Those of them that are in sync.
+    pub isr: Vec<i32>,
+    /// The log start offset.
+    pub start_offset: i64,
+    /// The high watermark; `None` if the leader has not answered.
+    pub end_offset: Option<i64>,
+    /// The segments on brokers, with the active one.
+    pub segments: usize,
+    /// The size of one copy of the sealed ones.
+    pub sealed_bytes: u64,
+    /// Its size in the object store; `None` if nothing was uploaded.
+    pub tiered_bytes: Option<u64>,
+}
+
+/// A segment, or all the history that only the object store has.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Segment {
+    /// Where it is in its life.
+    pub state: SegmentState,
+    /// The offset of its first record.
+    pub base_offset: i64,
+    /// The offset after its last record; `None` until it is sealed.
+    pub end_offset: Option<i64>,
+    /// Its leader epoch; `None` for [`SegmentState::Tiered`].
+    pub epoch: Option<i32>,
+    /// The broker that writes it; `None` once it is sealed.
+    pub leader: Option<i32>,
+    /// Its size; `None` until it is sealed.
+    pub bytes: Option<u64>,
+    /// Its highest timestamp, if it is sealed and has one.
+    pub max_timestamp_ms: Option<i64>,
+    /// Its copies on brokers.
+    pub copies: Vec<Replica>,
+    /// Whether the object store has it.
+    pub in_store: bool,
+}
+
+/// The state of a [`Segment`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SegmentState {
+    /// It takes appends.
+    Active,
+    /// Its end is being decided.
+    Sealing,
+    /// It is immutable.
+    Sealed,
+    /// Only the object store has it.
+    Tiered,
+}
+
+/// A broker's copy of a [`Segment`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Replica {
+    /// The broker.
+    pub node: i32,
+    /// Whether it is in the ISR, or has all of a sealed segment.
+    pub complete: bool,
+    /// Whether the broker is up.
+    pub live: bool,
+}
+
+/// Where a read begins, or where a group's offsets are put: `earliest`, `latest`, `{"offset": N}`
+/// or `{"time_ms": N}`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// The log start.
+    Earliest,
+    /// The end.
+    Latest,
+    /// This offset, or the nearest that the partition has.
+    Offset(i64),
+    /// The first record of this time or later.
+    TimeMs(i64),
+}
+
+/// Which records are read.
+#[derive(Debug, Clone)]
+pub enum Selector {
+    /// Those of a Kafka topic, or of one of its partitions.
+    Topic(String, Option<i32>),
+    /// Those that an MQTT topic filter matches.
+    Filter(String),
+}
+
+/// Where a page of records begins.
+#[derive(Debug, Clone)]
+pub enum Start {
+    /// Oldest first, from there on.
+    Forward(Origin),
+    /// Newest first, from before there.
+    Backward(Origin),
+    /// `next` or `tail` of a page with the same selector.
+    Cursor(String),
+}
+
+/// A request for a page of records.
+#[derive(Debug, Clone)]
+pub struct ReadRecords {
+    /// Which.
+    pub selector: Selector,
+    /// From where.
+    pub start: Start,
+    /// The `tail` of an earlier page, at which a forward read ends.
+    pub until: Option<String>,
+    /// From 1 to [`RECORDS_PAGE_MAX`].
+    pub limit: usize,
+    /// Keys, values and headers are cut to this size.
+    pub bytes_max: usize,
+}
+
+/// Committed records: in offset order within a partition, and merged by timestamp. It may be short
+/// or empty although more follows.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RecordPage {
+    /// The records.
+    pub items: Vec<Record>,
+    /// The cursor that goes on in the same direction.
+    pub next: String,
+    /// Whether `next` has more to read now.
+    pub more: bool,
+    /// The cursor that reads forward from the present end.
+    pub tail: String,
+    /// The partitions that could not be read, at most 100. `next` tries them again.
+    pub unavailable: Vec<Unavailable>,
+}
+
+/// A partition that could not be read.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Unavailable {
+    /// Its topic.
+    pub topic: String,
+    /// Its index.
+    pub partition: i32,
+    /// Why not.
+    pub error: String,
+}
+
+/// A record as both protocols see it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Record {
+    /// The Kafka topic.
+    pub topic: String,
+    /// The partition.
+    pub partition: i32,
+    /// The offset.
+    pub offset: i64,
+    /// The timestamp; -1 if it has none.
+    pub timestamp_ms: i64,
+    /// What it was written with: `kafka` or `mqtt`.
+    pub source: String,
+    /// The value, which is the MQTT payload; `None` for a tombstone.
+    pub value: Option<Excerpt>,
+    /// `None` if the caller may read it only by MQTT.
+    pub kafka: Option<KafkaView>,
+    /// `None` if MQTT subscribers do not get it.
+    pub mqtt: Option<MqttView>,
+}
+
+/// Bytes, or their start.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Excerpt {
+    /// `text` or `base64`.
+    #[serde(flatten)]
+    pub content: Binary,
+    /// The size of the whole.
+    pub bytes: usize,
+    /// Whether `content` is only the start.
+    pub truncated: bool,
+}
+
+/// What a Kafka consumer gets besides the value.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KafkaView {
+    /// The key.
+    pub key: Option<Excerpt>,
+    /// Names and values: the first 1,000.
+    pub headers: Vec<(Excerpt, Option<Excerpt>)>,
+    /// The number of all headers.
+    pub header_count: usize,
+}
+
+/// What an MQTT subscriber gets besides the payload.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MqttView {
+    /// The topic name.
+    pub topic: String,
+    /// 0, 1 or 2.
+    pub qos: u8,
+    /// The RETAIN flag, as published.
+    pub retain: bool,
+    /// Its MQTT 5 properties, as published.
+    pub properties: Properties,
+}
+
+/// Records to append as a Kafka producer with `acks=all` would.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Produce {
+    /// The Kafka topic.
+    pub topic: String,
+    /// Absent: by Kafka's partitioner. Records without a key all go to one partition.
+    pub partition: Option<i32>,
+    /// From 1 to [`PRODUCE_RECORDS_MAX`].
+    pub records: Vec<NewRecord>,
+}
+
+/// A record to append.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct NewRecord {
+    /// The key.
+    pub key: Option<Binary>,
+    /// The value; `None` for a tombstone.
+    pub value: Option<Binary>,
+    /// Names and values, in order.
+    pub headers: Vec<(String, Option<Binary>)>,
+}
+
+/// Records that are stored.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Produced {
+    /// The Kafka topic.
+    pub topic: String,
+    /// In the order of the request.
+    pub records: Vec<Position>,
+}
+
+/// Where a record is.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Position {
+    /// The partition.
+    pub partition: i32,
+    /// The offset.
+    pub offset: i64,
+}
+
+/// A consumer group.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Group {
+    /// The group id.
+    pub id: String,
+    /// Its coordinator.
+    pub node: i32,
+    /// In Kafka's words: `Empty`, `Stable`, `PreparingRebalance`, …
+    pub state: String,
+    /// `classic` or `consumer`.
+    pub group_type: String,
+    /// `consumer`, `connect`, …; empty if it only holds offsets.
+    pub protocol_type: String,
+    /// The number of its members.
+    pub members: usize,
+    /// The sum over its [`GroupOffset`]s; `None` without commits, or if a leader has not answered.
+    pub lag: Option<i64>,
+}
+
+/// A member of a group.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Member {
+    /// The member id.
+    pub member_id: String,
+    /// Its `group.instance.id`.
+    pub instance_id: Option<String>,
+    /// Its client's name.
+    pub client_id: String,
+    /// Its client's address.
+    pub host: String,
+    /// Partitions by topic.
+    pub assignment: BTreeMap<String, Vec<i32>>,
+}
+
+/// A partition that a group has committed in or is assigned.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GroupOffset {
+    /// The topic.
+    pub topic: String,
+    /// The partition.
+    pub partition: i32,
+    /// The committed offset.
+    pub committed: Option<i64>,
+    /// The high watermark; `None` if the leader has not answered.
+    pub end_offset: Option<i64>,
+    /// Their difference, or 0 if the commit is beyond the end.
+    pub lag: Option<i64>,
+    /// The member that it is assigned to.
+    pub member_id: Option<String>,
+}
+
+/// Moves the offsets of a group without members.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ResetGroup {
+    /// The group id. With `topic`, the group need not exist.
+    pub id: String,
+    /// Absent: every partition that the group has committed in.
+    pub topic: Option<String>,
+    /// One partition of `topic`.
+    pub partition: Option<i32>,
+    /// Where to.
+    pub to: Origin,
+    /// Checks the request and changes nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// What a [`ResetGroup`] has done, or would do.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GroupReset {
+    /// The group id.
+    pub id: String,
+    /// Whether nothing was changed.
+    pub dry_run: bool,
+    /// By topic and partition.
+    pub offsets: Vec<MovedOffset>,
+}
+
+/// One partition of a [`GroupReset`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MovedOffset {
+    /// The topic.
+    pub topic: String,
+    /// The partition.
+    pub partition: i32,
+    /// The offset that was committed before.
+    pub previous: Option<i64>,
+    /// The new one.
+    pub offset: i64,
+}
+
+/// Something that each node reports.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Reports<T> {
+    /// What the nodes have answered.
+    pub items: Vec<T>,
+    /// The nodes whose items are missing.
+    pub unreachable: Vec<Unreachable>,
+}
+
+/// The clients of one node. Counters begin at 0 when the node starts.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeTraffic {
+    /// The node.
+    pub node: i32,
+    /// When it was counted, by the node's clock.
+    pub time_ms: i64,
+    /// Kafka clients.
+    pub kafka: Traffic,
+    /// MQTT clients.
+    pub mqtt: Traffic,
+}
+
+/// The clients of one protocol.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Traffic {
+    /// Open connections.
+    pub connections: u64,
+    /// Records produced or published.
+    pub records_in: u64,
+    /// Records fetched or delivered.
+    pub records_out: u64,
+    /// Bytes read from connections.
+    pub bytes_in: u64,
+    /// Bytes written to connections.
+    pub bytes_out: u64,
+}
+
+/// An operation that the ACLs have denied, with its repeats.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Denial {
+    /// The time of the last one.
+    pub time_ms: i64,
+    /// The node that decided.
+    pub node: i32,
+    /// Who asked.
+    pub principal: String,
+    /// From which IP address.
+    pub host: String,
+    /// With which client id; empty if it had none.
+    pub client_id: String,
+    /// `kafka`, `mqtt` or `admin`.
+    pub protocol: String,
+    /// As in the audit log.
+    pub operation: String,
+    /// As in the audit log, such as `topic orders` or `mqtt:sensors/a`.
+    pub resource: String,
+    /// How often.
+    pub count: u64,
+}

@@ -1,0 +1,100 @@
+//! The ends of many partitions, with one request to each leader.
+
+use std::collections::BTreeMap;
+
+use mainstem_record::{BrokerId, Offset, PartitionId, TimestampMs};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Operator,
+    api::Origin,
+    fanout,
+    rpc::{Answer, Request},
+};
+use crate::leader_of;
+
+/// The partitions in one request, whose answer must fit a call between nodes.
+const REQUEST_PARTITIONS_MAX: usize = 50_000;
+
+/// The offsets of a partition, as its leader knows them.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Bounds {
+    pub(super) start: Offset,
+    /// The last stable offset.
+    pub(super) stable: Offset,
+    /// The high watermark.
+    pub(super) end: Offset,
+}
+
+/// A partition is missing if it has no leader, or that has not answered.
+pub(super) type Ends = BTreeMap<PartitionId, Bounds>;
+
+impl Bounds {
+    /// Where `origin` is for a reader that stops at `end`; `None` for a time, which needs a search.
+    pub(super) fn place(&self, origin: Origin, end: Offset) -> Option<Offset> {
+        match origin {
+            Origin::Earliest => Some(self.start),
+            Origin::Latest => Some(end),
+            Origin::Offset(offset) => Some(Offset(offset).min(end).max(self.start)),
+            Origin::TimeMs(_) => None,
+        }
+    }
+}
+
+impl Operator {
+    pub(super) async fn ends(&self, partitions: Vec<PartitionId>) -> Ends {
+        let image = self.core().image();
+        let mut by_leader = BTreeMap::<BrokerId, Vec<PartitionId>>::new();
+        for id in partitions {
+            let record = image.partition(id);
+            if let Some(leader) = record.and_then(|record| leader_of(&image, record)) {
+                by_leader.entry(leader).or_default().push(id);
+            }
+        }
+        let mut requests = Vec::new();
+        for (leader, led) in by_leader {
+            for part in led.chunks(REQUEST_PARTITIONS_MAX) {
+                requests.push((leader, Request::Ends(part.to_vec())));
+            }
+        }
+        let answers = fanout::ask_each(&self.0, requests).await.answered;
+        let found = answers.into_iter().flat_map(|(_, answer)| match answer {
+            Answer::Ends(ends) => ends,
+            _ => Vec::new(),
+        });
+        found.collect()
+    }
+
+    /// As [`Bounds::place`], also for a time; `None` if the search fails.
+    pub(super) async fn locate(
+        &self,
+        id: PartitionId,
+        bounds: Bounds,
+        origin: Origin,
+        end: Offset,
+    ) -> Option<Offset> {
+        let Origin::TimeMs(time_ms) = origin else {
+            return bounds.place(origin, end);
+        };
+        if bounds.start >= end {
+            return Some(end);
+        }
+        let found = self.core().offset_at(id, TimestampMs(time_ms));
+        bounds.place(Origin::Offset(Box::pin(found).await?.0), end)
+    }
+
+    pub(super) fn led_ends(&self, partitions: Vec<PartitionId>) -> Vec<(PartitionId, Bounds)> {
+        let (core, image) = (self.core(), self.core().image());
+        let bounds = |id| {
+            let ends = core.led(id).ok()?.ends();
+            let start = ends.log_start.max(image.partition(id)?.log_start);
+            let bounds = Bounds {
+                start,
+                stable: ends.stable_end.max(start),
+                end: ends.committed_end.max(start),
+            };
+            Some((id, bounds))
+        };
+        partitions.into_iter().filter_map(bounds).collect()
+    }
+}

@@ -1,0 +1,210 @@
+//! A coordinator's part of an operator's requests about groups.
+
+use std::collections::BTreeMap;
+
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Caller, CommitPartition, CommitRequest, CommitTopic, ErrorCode,
+    operator::{
+        Operator,
+        api::{Group, Member},
+        common::Error,
+        page::{Collector, Item, Range, Scan},
+    },
+};
+
+/// A group without its lag, which needs the leaders.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Snapshot {
+    pub(super) group: Group,
+    /// Left out of a listing.
+    pub(super) members: Vec<Member>,
+    pub(super) commits: Vec<Commit>,
+}
+
+/// The committed offset of a partition.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Commit {
+    pub(super) topic: String,
+    pub(super) partition: i32,
+    pub(super) offset: i64,
+}
+
+impl Item for Snapshot {
+    fn key(&self) -> String {
+        self.group.id.clone()
+    }
+}
+
+pub(super) fn error_of(code: ErrorCode) -> Error {
+    match code {
+        ErrorCode::GroupIdNotFound => Error::NotFound("no group has this id".to_owned()),
+        // What a commit from outside gets while there are members.
+        ErrorCode::UnknownMemberId
+        | ErrorCode::IllegalGeneration
+        | ErrorCode::RebalanceInProgress => in_use(),
+        _ if code.is_retriable() => Error::Unavailable(code.text().to_owned()),
+        _ => Error::Invalid(code.text().to_owned()),
+    }
+}
+
+pub(super) fn in_use() -> Error {
+    let text = "the group has members: stop its consumers, then reset its offsets";
+    Error::Conflict(text.to_owned())
+}
+
+fn assignment(
+    topics: impl IntoIterator<Item = (String, Vec<PartitionIndex>)>,
+) -> BTreeMap<String, Vec<i32>> {
+    let numbers = |partitions: Vec<PartitionIndex>| partitions.iter().map(|it| it.0).collect();
+    let topics = topics.into_iter();
+    topics.map(|(name, all)| (name, numbers(all))).collect()
+}
+
+impl Operator {
+    pub(in crate::operator) async fn coordinated(
+        &self,
+        caller: &Caller,
+        search: String,
+        range: Range,
+    ) -> Result<Scan<Snapshot>, Error> {
+        let (groups, asker) = (self.0.groups().clone(), caller.clone());
+        let list = move || {
+            let mut listed = groups.list(&asker, &[], &[])?;
+            listed.retain(|it| {
+                let is_left = range.after.as_ref().is_none_or(|after| it.group > *after);
+                is_left && it.group.contains(&search)
+            });
+            listed.sort_unstable_by(|one, other| one.group.cmp(&other.group));
+            Ok(listed)
+        };
+        let listed = self.core().env.blocking("list groups", list).await;
+        let listed = listed.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable));
+        let mut collector = Collector::new(range.limit);
+        for one in listed.map_err(error_of)? {
+            let snapshot = match self.snapshot(caller, &one.group).await {
+                Err(Error::NotFound(_)) => None,
+                found => Some(Snapshot {
+                    members: Vec::new(),
+                    ..found?
+                }),
+            };
+            if !collector.examine(&one.group, || snapshot) {
+                break;
+            }
+        }
+        Ok(collector.finish())
+    }
+
+    pub(in crate::operator) async fn snapshot(
+        &self,
+        caller: &Caller,
+        id: &str,
+    ) -> Result<Snapshot, Error> {
+        let (group, members) = self.membership(caller, id).await.map_err(error_of)?;
+        let topics = self.0.groups().fetch_offsets(caller, id, None, None, false);
+        let mut commits = Vec::new();
+        for topic in topics.await.map_err(error_of)? {
+            let committed = topic.partitions.iter().filter(|it| it.offset.0 >= 0);
+            commits.extend(committed.map(|it| Commit {
+                topic: topic.name.clone(),
+                partition: it.index.0,
+                offset: it.offset.0,
+            }));
+        }
+        Ok(Snapshot {
+            group,
+            members,
+            commits,
+        })
+    }
+
+    async fn membership(
+        &self,
+        caller: &Caller,
+        id: &str,
+    ) -> Result<(Group, Vec<Member>), ErrorCode> {
+        let groups = self.0.groups();
+        let group = |state: &str, group_type: &str, protocol_type: &str, members| Group {
+            id: id.to_owned(),
+            node: self.core().node_id().0,
+            state: state.to_owned(),
+            group_type: group_type.to_owned(),
+            protocol_type: protocol_type.to_owned(),
+            members,
+            lag: None,
+        };
+        let classic = groups.describe(caller, id);
+        if classic.error != ErrorCode::None {
+            return Err(classic.error);
+        }
+        if classic.exists {
+            let (protocol_type, count) = (&classic.protocol_type, classic.members.len());
+            let members = classic.members.iter().map(|member| Member {
+                member_id: member.member_id.clone(),
+                instance_id: member.instance_id.clone(),
+                client_id: member.client_id.clone(),
+                host: member.client_host.trim_start_matches('/').to_owned(),
+                assignment: assignment(classic.partitions_of(member)),
+            });
+            let group = group(classic.state, "classic", protocol_type, count);
+            return Ok((group, members.collect()));
+        }
+        let is_supported = groups.check_consumer_protocol();
+        is_supported.map_err(|_| ErrorCode::GroupIdNotFound)?;
+        let described = groups.describe_consumer_group(caller, id).await;
+        let described = described.map_err(|error| error.code)?;
+        let group = group(
+            described.state,
+            "consumer",
+            "consumer",
+            described.members.len(),
+        );
+        let members = described.members.into_iter().map(|member| Member {
+            member_id: member.member_id,
+            instance_id: member.instance_id,
+            client_id: member.client_id,
+            host: member.client_host.trim_start_matches('/').to_owned(),
+            assignment: assignment(
+                member
+                    .assignment
+                    .into_iter()
+                    .map(|it| (it.name, it.partitions)),
+            ),
+        });
+        Ok((group, members.collect()))
+    }
+
+    /// Commits from outside the group, as AlterConsumerGroupOffsets does.
+    pub(in crate::operator) async fn commit(
+        &self,
+        caller: &Caller,
+        id: String,
+        commits: Vec<Commit>,
+    ) -> Result<(), Error> {
+        let partition = |commit: &Commit| CommitPartition {
+            index: PartitionIndex(commit.partition),
+            offset: Offset(commit.offset),
+            leader_epoch: LeaderEpoch::NONE,
+            metadata: None,
+        };
+        let by_topic = commits.chunk_by(|one, other| one.topic == other.topic);
+        let topics = by_topic.map(|commits| CommitTopic {
+            name: commits[0].topic.clone(),
+            partitions: commits.iter().map(partition).collect(),
+        });
+        let request = CommitRequest {
+            group: id,
+            generation: -1,
+            member_id: String::new(),
+            instance_id: None,
+            topics: topics.collect(),
+        };
+        let answers = self.0.groups().commit(caller, request).await;
+        let mut codes = answers.iter().flat_map(|topic| &topic.partitions);
+        let failed = codes.find(|(_, code)| *code != ErrorCode::None);
+        failed.map_or(Ok(()), |(_, code)| Err(error_of(*code)))
+    }
+}

@@ -1,0 +1,272 @@
+//! Consumer groups and their lag. Topics that the caller may not describe are left out of both.
+
+mod coordinator;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mainstem_metadata::Image;
+use mainstem_record::{PartitionId, PartitionIndex};
+
+pub(crate) use self::coordinator::{Commit, Snapshot};
+use self::coordinator::{error_of, in_use};
+use super::{
+    Operator,
+    api::{Group, GroupOffset, GroupReset, Member, MovedOffset, ResetGroup},
+    common::{Error, Page, Paging},
+    ends::Ends,
+    fanout, page, partitions_of,
+    rpc::{Answer, Request, unexpected},
+};
+use crate::{
+    Caller,
+    security::{Operation, Resource},
+};
+
+fn id_of(image: &Image, topic: &str, partition: i32) -> Option<PartitionId> {
+    Some(PartitionId {
+        topic: image.topic(topic)?.id,
+        index: PartitionIndex(partition),
+    })
+}
+
+fn end_of(image: &Image, ends: &Ends, topic: &str, partition: i32) -> Option<i64> {
+    Some(ends.get(&id_of(image, topic, partition)?)?.end.0)
+}
+
+fn lag(committed: i64, end: i64) -> i64 {
+    end.saturating_sub(committed).max(0)
+}
+
+impl Operator {
+    /// The groups that `caller` may describe and whose id has `search`, by id.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad limit or cursor.
+    pub async fn groups(
+        &self,
+        caller: &Caller,
+        search: &str,
+        paging: &Paging,
+    ) -> Result<Page<Group>, Error> {
+        let range = paging.range()?;
+        let request = Request::Groups(search.to_owned(), range.clone());
+        let answers = fanout::ask_all(&self.0, request).await;
+        let scans = answers.of(|answer| match answer {
+            Answer::Groups(scan) => Some(scan),
+            _ => None,
+        });
+        let page = page::merge(scans, range.limit).filter_map(|snapshot| {
+            let resource = Resource::Group(&snapshot.group.id);
+            let is_allowed = self.allows(caller, Operation::Describe, resource);
+            is_allowed.then(|| self.restricted(caller, snapshot))
+        });
+        Ok(Page {
+            items: self.with_lag(page.items).await,
+            next: page.next,
+            unreachable: page.unreachable,
+        })
+    }
+
+    /// One group.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Unavailable`] without its coordinator.
+    pub async fn group(&self, caller: &Caller, id: &str) -> Result<Group, Error> {
+        let snapshot = self.find_group(caller, id).await?;
+        let mut groups = self.with_lag(vec![snapshot]).await;
+        groups.pop().ok_or_else(unexpected)
+    }
+
+    /// The members of a group, by member id.
+    ///
+    /// # Errors
+    /// As [`Operator::group`], or [`Error::Invalid`] for a bad limit or cursor.
+    pub async fn members(
+        &self,
+        caller: &Caller,
+        id: &str,
+        paging: &Paging,
+    ) -> Result<Page<Member>, Error> {
+        let mut members = self.find_group(caller, id).await?.members;
+        members.sort_unstable_by(|one, other| one.member_id.cmp(&other.member_id));
+        paging.page(members, |member| member.member_id.clone())
+    }
+
+    /// The offsets of a group, by topic and partition.
+    ///
+    /// # Errors
+    /// As [`Operator::members`].
+    pub async fn offsets(
+        &self,
+        caller: &Caller,
+        id: &str,
+        paging: &Paging,
+    ) -> Result<Page<GroupOffset>, Error> {
+        let snapshot = self.find_group(caller, id).await?;
+        let mut rows = BTreeMap::<(String, i32), (Option<i64>, Option<String>)>::new();
+        for commit in snapshot.commits {
+            rows.insert(
+                (commit.topic, commit.partition),
+                (Some(commit.offset), None),
+            );
+        }
+        for member in snapshot.members {
+            for (topic, partitions) in member.assignment {
+                for partition in partitions {
+                    let row = rows.entry((topic.clone(), partition)).or_default();
+                    row.1 = Some(member.member_id.clone());
+                }
+            }
+        }
+        let (page, image) = (
+            paging.page(rows, |(key, _)| key.clone())?,
+            self.core().image(),
+        );
+        let keys = page.items.iter().map(|(key, _)| key);
+        let ids = keys.filter_map(|(topic, partition)| id_of(&image, topic, *partition));
+        let ids = ids.collect();
+        let ends = self.ends(ids).await;
+        Ok(
+            page.filter_map(|((topic, partition), (committed, member_id))| {
+                let end_offset = end_of(&image, &ends, &topic, partition);
+                Some(GroupOffset {
+                    lag: committed.zip(end_offset).map(|(at, end)| lag(at, end)),
+                    topic,
+                    partition,
+                    committed,
+                    end_offset,
+                    member_id,
+                })
+            }),
+        )
+    }
+
+    /// Moves the offsets of a group. As a commit does, it needs Read on the group and its topics.
+    ///
+    /// # Errors
+    /// As [`Operator::group`], or [`Error::Conflict`] while the group has members.
+    pub async fn reset_group(
+        &self,
+        caller: &Caller,
+        reset: ResetGroup,
+    ) -> Result<GroupReset, Error> {
+        let group = Resource::Group(&reset.id);
+        self.authorize(caller, Operation::Read, group)?;
+        let commits = match self.find_group(caller, &reset.id).await {
+            Ok(snapshot) if snapshot.group.members > 0 => return Err(in_use()),
+            Ok(snapshot) => snapshot.commits,
+            Err(Error::NotFound(_)) if reset.topic.is_some() => Vec::new(),
+            Err(error) => return Err(error),
+        };
+        let targets = self.targets(caller, &reset, commits).await?;
+        let ids = targets.values().map(|(id, _)| *id).collect();
+        let ends = self.ends(ids).await;
+        let mut offsets = Vec::with_capacity(targets.len());
+        for ((topic, partition), (id, previous)) in targets {
+            let text = "is not available; no offset was changed";
+            let unavailable =
+                || Error::Unavailable(format!("partition {topic}-{partition} {text}"));
+            let bounds = *ends.get(&id).ok_or_else(unavailable)?;
+            let offset = self.locate(id, bounds, reset.to, bounds.end).await;
+            let offset = offset.ok_or_else(unavailable)?.0;
+            offsets.push(MovedOffset {
+                topic,
+                partition,
+                previous,
+                offset,
+            });
+        }
+        if !reset.dry_run {
+            let commits = offsets.iter().map(|moved| Commit {
+                topic: moved.topic.clone(),
+                partition: moved.partition,
+                offset: moved.offset,
+            });
+            let request = Request::Commit(reset.id.clone(), commits.collect());
+            self.ask_coordinator(&reset.id, request).await?;
+            self.audit(caller, "reset-group", group);
+        }
+        Ok(GroupReset {
+            id: reset.id,
+            dry_run: reset.dry_run,
+            offsets,
+        })
+    }
+
+    /// The partitions of a reset by topic and index, each with its present commit.
+    async fn targets(
+        &self,
+        caller: &Caller,
+        reset: &ResetGroup,
+        commits: Vec<Commit>,
+    ) -> Result<BTreeMap<(String, i32), (PartitionId, Option<i64>)>, Error> {
+        let mut targets = BTreeMap::new();
+        if let Some(name) = &reset.topic {
+            let topic = self.find_topic(caller, Operation::Read, name).await?;
+            for id in partitions_of(&topic, reset.partition)? {
+                targets.insert((name.clone(), id.index.0), (id, None));
+            }
+        } else if reset.partition.is_some() {
+            return Err(Error::Invalid("a partition needs its topic".to_owned()));
+        }
+        let image = self.core().image();
+        for commit in commits {
+            let id = id_of(&image, &commit.topic, commit.partition);
+            let key = (commit.topic, commit.partition);
+            if let Some(id) = id.filter(|_| reset.topic.is_none() || targets.contains_key(&key)) {
+                self.authorize(caller, Operation::Read, Resource::Topic(&key.0))?;
+                targets.insert(key, (id, Some(commit.offset)));
+            }
+        }
+        if targets.is_empty() {
+            let text = "the group has no committed offsets: name a topic";
+            return Err(Error::Invalid(text.to_owned()));
+        }
+        Ok(targets)
+    }
+
+    async fn find_group(&self, caller: &Caller, id: &str) -> Result<Snapshot, Error> {
+        self.authorize(caller, Operation::Describe, Resource::Group(id))?;
+        match self
+            .ask_coordinator(id, Request::Group(id.to_owned()))
+            .await?
+        {
+            Answer::Group(snapshot) => Ok(self.restricted(caller, *snapshot)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn ask_coordinator(&self, id: &str, request: Request) -> Result<Answer, Error> {
+        let coordinator = self.0.groups().coordinator_of(id).map_err(error_of)?;
+        fanout::ask(&self.0, coordinator, request).await
+    }
+
+    fn restricted(&self, caller: &Caller, mut snapshot: Snapshot) -> Snapshot {
+        let is_shown =
+            |topic: &str| self.allows(caller, Operation::Describe, Resource::Topic(topic));
+        snapshot.commits.retain(|commit| is_shown(&commit.topic));
+        for member in &mut snapshot.members {
+            member.assignment.retain(|topic, _| is_shown(topic));
+        }
+        snapshot
+    }
+
+    async fn with_lag(&self, snapshots: Vec<Snapshot>) -> Vec<Group> {
+        let image = self.core().image();
+        let commits = snapshots.iter().flat_map(|snapshot| &snapshot.commits);
+        let ids = commits.filter_map(|it| id_of(&image, &it.topic, it.partition));
+        let ids = Vec::from_iter(ids.collect::<BTreeSet<_>>());
+        let ends = self.ends(ids).await;
+        let groups = snapshots
+            .into_iter()
+            .map(|Snapshot { group, commits, .. }| {
+                let total = commits.iter().try_fold(0_i64, |total, it| {
+                    let end = end_of(&image, &ends, &it.topic, it.partition)?;
+                    Some(total.saturating_add(lag(it.offset, end)))
+                });
+                let lag = total.filter(|_| !commits.is_empty());
+                Group { lag, ..group }
+            });
+        groups.collect()
+    }
+}

@@ -1,0 +1,133 @@
+//! What operators see and do about topics, records and groups, from any node.
+//!
+//! Ends of partitions are known to their leaders and groups to their coordinators, so the node that is
+//! asked sends them a request ([`fanout`], [`rpc`]) and keeps nothing between two pages ([`page`]). The
+//! caller's right to the cluster is checked by admin HTTP. Its rights to topics and groups are checked
+//! here, as for the Kafka request that does the same.
+
+pub mod api;
+pub(crate) mod common;
+mod ends;
+pub(crate) mod fanout;
+mod groups;
+pub(crate) mod page;
+mod produce;
+mod records;
+mod rpc;
+mod topics;
+mod traffic;
+
+use std::sync::Arc;
+
+use mainstem_metadata::Topic;
+use mainstem_record::{PartitionId, PartitionIndex};
+
+use self::common::Error;
+use crate::{
+    Broker, Caller, Core, ErrorCode, TopicError, TopicRef,
+    security::{Operation, Resource, is_protected_topic},
+};
+
+/// The operator's side of topics, records and groups. Cheap to clone.
+#[derive(Clone)]
+pub struct Operator(Arc<Broker>);
+
+/// The partitions of a topic: the one with the index `only`, or all.
+fn partitions_of(topic: &Topic, only: Option<i32>) -> Result<Vec<PartitionId>, Error> {
+    let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
+    let indexes = match only {
+        None => 0..count,
+        Some(index) if (0..count).contains(&index) => index..index + 1,
+        Some(index) => {
+            let (name, last) = (&topic.name, count - 1);
+            let text = format!("topic '{name}' has no partition {index}, only 0 to {last}");
+            return Err(Error::NotFound(text));
+        }
+    };
+    let id = |index| PartitionId {
+        topic: topic.id,
+        index: PartitionIndex(index),
+    };
+    Ok(indexes.map(id).collect())
+}
+
+impl From<TopicError> for Error {
+    fn from(TopicError { code, message }: TopicError) -> Self {
+        match code {
+            ErrorCode::UnknownTopicOrPartition => Self::NotFound(message),
+            ErrorCode::TopicAlreadyExists => Self::Conflict(message),
+            _ if code.is_retriable() => Self::Unavailable(message),
+            _ => Self::Invalid(message),
+        }
+    }
+}
+
+// === impl Operator ===
+
+impl Operator {
+    /// Answers other nodes for as long as it lives.
+    pub fn start(broker: Broker) -> Self {
+        let broker = Arc::new(broker);
+        fanout::serve(&broker);
+        Self(broker)
+    }
+
+    fn core(&self) -> &Arc<Core> {
+        self.0.core()
+    }
+
+    /// Without audit, for lists.
+    fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
+        let security = self.0.security();
+        security.is_none_or(|it| it.authorizer().allows(caller, operation, resource))
+    }
+
+    fn authorize(
+        &self,
+        caller: &Caller,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> Result<(), Error> {
+        let security = self.0.security();
+        if security.is_none_or(|it| it.authorizer().authorize(caller, operation, resource)) {
+            return Ok(());
+        }
+        let (principal, operation) = (&caller.principal, operation.name());
+        let text = format!("{principal} is not allowed to {operation} {resource}");
+        Err(Error::Denied(text))
+    }
+
+    /// As in Kafka, the right to the cluster will do for creating or deleting a topic.
+    fn authorize_on_cluster_or_topic(
+        &self,
+        caller: &Caller,
+        operation: Operation,
+        name: &str,
+    ) -> Result<(), Error> {
+        match !is_protected_topic(name) && self.allows(caller, operation, Resource::Cluster) {
+            true => Ok(()),
+            false => self.authorize(caller, operation, Resource::Topic(name)),
+        }
+    }
+
+    /// The right is checked first, so that a denial does not reveal whether the topic exists.
+    async fn find_topic(
+        &self,
+        caller: &Caller,
+        operation: Operation,
+        name: &str,
+    ) -> Result<Arc<Topic>, Error> {
+        self.authorize(caller, operation, Resource::Topic(name))?;
+        // It also finds a topic that was just created at another node.
+        let topic = TopicRef::Name(name);
+        let found = self.core().topic_to_produce(&topic, PartitionIndex(0));
+        let missing = |_| Error::NotFound(format!("topic '{name}' does not exist"));
+        found.await.map_err(missing)
+    }
+
+    fn audit(&self, caller: &Caller, operation: &'static str, resource: Resource<'_>) {
+        if let Some(security) = self.0.security() {
+            security.audit().changed(caller, operation, &resource);
+        }
+    }
+}

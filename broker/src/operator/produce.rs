@@ -1,0 +1,269 @@
+//! An operator's records. Each batch goes to its leader, which takes it as a Produce with `acks=all`.
+//! It has no producer id, so it is sent again only if it is known not to be stored.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use mainstem_metadata::Topic;
+use mainstem_record::{
+    BatchBuilder, BatchOptions, EncodedRecord, Offset, PartitionId, TimestampMs, partition_for_key,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Operator,
+    api::{NewRecord, PRODUCE_RECORDS_MAX, Position, Produce, Produced},
+    common::{Binary, Error},
+    fanout, partitions_of,
+    rpc::{Answer, Request, unexpected},
+};
+use crate::{
+    Acks, Caller, ErrorCode, ProduceError, TopicRef, leader_of,
+    security::{Operation, Resource},
+};
+
+/// The size of a batch of several records, unless `max.message.bytes` is less.
+const BATCH_BYTES: usize = 1 << 20;
+/// What a record's length, timestamp and offset add to a batch, at most.
+const RECORD_FRAME_BYTES: usize = 16;
+/// The partitions that are appended to at a time.
+const CONCURRENCY: usize = 16;
+/// How long a batch is sent again.
+const RETRY_WAIT: Duration = Duration::from_secs(15);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// What a leader has done with a batch.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Appended {
+    At(Offset),
+    /// Nothing is stored, for a reason that may pass.
+    NotYet(String),
+}
+
+struct Batch {
+    bytes: Bytes,
+    /// The places of its records in the request.
+    places: Vec<usize>,
+}
+
+/// What became of the batches of a partition, up to the first that failed.
+#[derive(Default)]
+struct Outcome {
+    stored: Vec<(usize, Position)>,
+    error: Option<Error>,
+}
+
+fn text_of(error: &ProduceError) -> String {
+    let of_record = error.record_errors.first().map(|(_, reason)| *reason);
+    let text = of_record.or(error.message.as_deref());
+    text.unwrap_or_else(|| error.code.text()).to_owned()
+}
+
+/// The record, and its key.
+fn encode(record: NewRecord) -> Option<(EncodedRecord, Option<Vec<u8>>)> {
+    let bytes = |field: Option<Binary>| field.map_or(Some(None), |it| it.into_bytes().map(Some));
+    let (key, value) = (bytes(record.key)?, bytes(record.value)?);
+    let headers = record.headers.into_iter();
+    let headers = headers.map(|(name, value)| Some((name, bytes(value)?)));
+    let headers = headers.collect::<Option<Vec<_>>>()?;
+    let headers = headers.iter();
+    let headers = headers.map(|(name, value)| (name.as_bytes(), value.as_deref()));
+    let encoded = EncodedRecord::new(key.as_deref(), value.as_deref(), headers);
+    Some((encoded, key))
+}
+
+fn batches(
+    records: Vec<(usize, EncodedRecord)>,
+    bytes_max: usize,
+    timestamp: TimestampMs,
+) -> Result<Vec<Batch>, Error> {
+    let mut open: Vec<(BatchBuilder, Vec<usize>)> = Vec::new();
+    for (place, record) in records {
+        let bytes = record.size_bytes() + RECORD_FRAME_BYTES;
+        let is_full = |(last, _): &(BatchBuilder, _)| last.size_bytes() + bytes > bytes_max;
+        if open.last().is_none_or(is_full) {
+            open.push((BatchBuilder::new(BatchOptions::default()), Vec::new()));
+        }
+        if let Some((builder, places)) = open.last_mut() {
+            builder.push(0, timestamp, &record);
+            places.push(place);
+        }
+    }
+    let finished = open.into_iter().map(|(builder, places)| {
+        let bytes = builder.finish();
+        let bytes = bytes.map_err(|error| Error::Invalid(error.to_string()))?;
+        let bytes = bytes.freeze();
+        Ok(Batch { bytes, places })
+    });
+    finished.collect()
+}
+
+impl Operator {
+    /// Appends records, in their order within each partition, and returns when all are committed.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] says how many are stored. After any other, none is.
+    pub async fn produce(&self, caller: &Caller, request: Produce) -> Result<Produced, Error> {
+        let count = request.records.len();
+        if !(1..=PRODUCE_RECORDS_MAX).contains(&count) {
+            let text = format!("a request has 1 to {PRODUCE_RECORDS_MAX} records");
+            return Err(Error::Invalid(text));
+        }
+        let topic = self.topic_to_write(caller, &request.topic).await?;
+        let plan = self.plan(&topic, request).await?;
+        let appends = plan.into_iter().map(|(id, batches)| {
+            let operator = self.clone();
+            async move { operator.append_all(id, batches).await }
+        });
+        let appends = stream::iter(appends.collect::<Vec<_>>()).buffered(CONCURRENCY);
+        let (mut stored, mut failure) = (Vec::new(), None);
+        for outcome in appends.collect::<Vec<_>>().await {
+            stored.extend(outcome.stored);
+            failure = failure.or(outcome.error);
+        }
+        if !stored.is_empty() {
+            self.audit(caller, "produce", Resource::Topic(&topic.name));
+        }
+        match failure {
+            Some(error @ Error::Invalid(_)) if stored.is_empty() => return Err(error),
+            Some(error) => {
+                let text = format!(
+                    "{error}; {} of {count} are known to be stored",
+                    stored.len()
+                );
+                return Err(Error::Unavailable(text));
+            }
+            None => stored.sort_unstable_by_key(|(place, _)| *place),
+        }
+        Ok(Produced {
+            topic: topic.name.clone(),
+            records: stored.into_iter().map(|(_, position)| position).collect(),
+        })
+    }
+
+    /// Creates a missing topic as a producer's Metadata request would.
+    async fn topic_to_write(&self, caller: &Caller, name: &str) -> Result<Arc<Topic>, Error> {
+        let topic = match self.find_topic(caller, Operation::Write, name).await {
+            Err(Error::NotFound(missing)) => {
+                let may_create =
+                    self.authorize_on_cluster_or_topic(caller, Operation::Create, name);
+                may_create.map_err(|denied| Error::NotFound(format!("{missing}, and {denied}")))?;
+                let mut created = self.0.auto_create_topics(caller, &[name.to_owned()]).await;
+                created.pop().ok_or_else(unexpected)??
+            }
+            found => found?,
+        };
+        if topic.internal {
+            let text = format!("cannot produce to internal topic '{name}'");
+            return Err(Error::Invalid(text));
+        }
+        Ok(topic)
+    }
+
+    /// The batches of each partition. All are checked before any is sent.
+    async fn plan(
+        &self,
+        topic: &Topic,
+        request: Produce,
+    ) -> Result<Vec<(PartitionId, Vec<Batch>)>, Error> {
+        let (core, ids) = (self.core(), partitions_of(topic, request.partition)?);
+        let config = core.topic_config(topic);
+        let count = i32::try_from(ids.len()).unwrap_or(i32::MAX);
+        let any = partition_for_key(&core.env.random_u64().to_le_bytes(), count);
+        let mut records = BTreeMap::<_, Vec<_>>::new();
+        for (place, record) in request.records.into_iter().enumerate() {
+            let invalid = || Error::Invalid(format!("record {place} has invalid base64"));
+            let (record, key) = encode(record).ok_or_else(invalid)?;
+            let index = key.map_or(any, |key| partition_for_key(&key, count));
+            let id = ids[index.0.unsigned_abs() as usize];
+            records.entry(id).or_default().push((place, record));
+        }
+        let bytes_max = config.batch_bytes_max().min(BATCH_BYTES);
+        let mut plan = Vec::with_capacity(records.len());
+        for (id, records) in records {
+            let batches = batches(records, bytes_max, TimestampMs(core.env.wall_ms()))?;
+            for batch in &batches {
+                let checked = core.checked_batch(batch.bytes.clone(), &config).await;
+                checked.map_err(|error| Error::Invalid(text_of(&error)))?;
+            }
+            plan.push((id, batches));
+        }
+        Ok(plan)
+    }
+
+    async fn append_all(&self, id: PartitionId, batches: Vec<Batch>) -> Outcome {
+        let mut outcome = Outcome::default();
+        for batch in batches {
+            let base = match self.append(id, &batch.bytes).await {
+                Ok(base) => base,
+                Err(error) => {
+                    outcome.error = Some(error);
+                    break;
+                }
+            };
+            let partition = id.index.0;
+            let positions = (base.0..).map(|offset| Position { partition, offset });
+            outcome
+                .stored
+                .extend(batch.places.into_iter().zip(positions));
+        }
+        outcome
+    }
+
+    async fn append(&self, id: PartitionId, batch: &Bytes) -> Result<Offset, Error> {
+        let core = self.core();
+        let (name, retry_until) = (core.partition_name(id), core.env.now() + RETRY_WAIT);
+        loop {
+            let image = core.image();
+            let reason = match image.partition(id).and_then(|it| leader_of(&image, it)) {
+                None => "it has no leader".to_owned(),
+                Some(leader) => {
+                    let request = Request::Produce(id, Binary::base64(batch));
+                    match fanout::ask(&self.0, leader, request).await {
+                        Ok(Answer::Appended(Appended::At(base))) => return Ok(base),
+                        Ok(Answer::Appended(Appended::NotYet(reason))) => reason,
+                        Ok(_) => return Err(unexpected()),
+                        Err(Error::Unavailable(text)) => {
+                            let text = format!("{name}: {text}; records may still be stored");
+                            return Err(Error::Unavailable(text));
+                        }
+                        Err(error) => return Err(error),
+                    }
+                }
+            };
+            if core.env.now() >= retry_until || core.stop.is_cancelled() {
+                return Err(Error::Unavailable(format!("{name}: {reason}")));
+            }
+            core.env.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    pub(super) async fn append_led(
+        &self,
+        caller: &Caller,
+        id: PartitionId,
+        batch: Binary,
+    ) -> Result<Appended, Error> {
+        let batch = Bytes::from(batch.into_bytes().ok_or_else(unexpected)?);
+        let topic = TopicRef::Id(id.topic);
+        let ticket = match self
+            .0
+            .produce(caller, &topic, id.index, batch, Acks::All)
+            .await
+        {
+            Ok(ticket) => ticket,
+            Err(error) if error.code.is_retriable() => {
+                return Ok(Appended::NotYet(text_of(&error)));
+            }
+            Err(error) => return Err(Error::Invalid(text_of(&error))),
+        };
+        match ticket.await {
+            Ok(produced) => Ok(Appended::At(produced.base_offset)),
+            Err(error) if error.code == ErrorCode::MessageTooLarge => {
+                Err(Error::Invalid(text_of(&error)))
+            }
+            Err(error) => Err(Error::Unavailable(text_of(&error))),
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Where a reader is in each partition. Pure. The caller keeps it, so any node serves the next page.
+
+use std::collections::BTreeMap;
+
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use serde::{Deserialize, Serialize};
+
+use crate::operator::{
+    api::Origin,
+    common::Error,
+    ends::{Bounds, Ends},
+    page::{decode_cursor, encode_cursor},
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Direction {
+    /// A position is the next offset to read.
+    Forward,
+    /// A position is the offset after the next one to read.
+    Backward,
+}
+
+pub(super) struct Cursor {
+    pub(super) direction: Direction,
+    pub(super) origin: Origin,
+    /// Counts the partitions that were read, so that all get their turn.
+    pub(super) turn: usize,
+    /// `None`: at the origin, which is not located yet. A partition without an entry is younger than
+    /// the cursor.
+    positions: BTreeMap<PartitionId, Option<Offset>>,
+}
+
+/// The indexes and positions of a topic.
+type Positions = Vec<(PartitionIndex, Option<Offset>)>;
+
+#[derive(Serialize, Deserialize)]
+struct Encoded(Direction, Origin, usize, Vec<(TopicId, Positions)>);
+
+impl Cursor {
+    pub(super) fn new(direction: Direction, origin: Origin, partitions: &[PartitionId]) -> Self {
+        Self {
+            direction,
+            origin,
+            turn: 0,
+            positions: partitions.iter().map(|id| (*id, None)).collect(),
+        }
+    }
+
+    pub(super) fn decode(text: &str) -> Result<Self, Error> {
+        let Encoded(direction, origin, turn, topics) = decode_cursor(text)?;
+        let positions = topics.into_iter().flat_map(|(topic, positions)| {
+            let positions = positions.into_iter();
+            positions.map(move |(index, position)| (PartitionId { topic, index }, position))
+        });
+        Ok(Self {
+            direction,
+            origin,
+            turn,
+            positions: positions.collect(),
+        })
+    }
+
+    pub(super) fn encode(&self) -> String {
+        let mut topics: Vec<(TopicId, Positions)> = Vec::new();
+        for (id, position) in &self.positions {
+            match topics.last_mut().filter(|(topic, _)| *topic == id.topic) {
+                Some((_, positions)) => positions.push((id.index, *position)),
+                None => topics.push((id.topic, vec![(id.index, *position)])),
+            }
+        }
+        encode_cursor(&Encoded(self.direction, self.origin, self.turn, topics))
+    }
+
+    /// Keeps exactly `partitions`, and brings each position within the bounds that are known.
+    pub(super) fn follow(&mut self, partitions: &[PartitionId], ends: &Ends) {
+        let position = |id: &PartitionId| {
+            // Forward that is all of a new partition, and backward none of it.
+            let known = self.positions.get(id).copied();
+            let known = known.unwrap_or(Some(Offset::ZERO));
+            let Some(bounds) = ends.get(id) else {
+                return known;
+            };
+            let is_empty = bounds.start >= bounds.stable;
+            let placed = || bounds.place(self.origin, bounds.stable);
+            let position = known.or_else(placed).or(is_empty.then_some(bounds.start))?;
+            Some(match self.direction {
+                Direction::Forward => position.max(bounds.start),
+                Direction::Backward => position.min(bounds.stable),
+            })
+        };
+        self.positions = partitions.iter().map(|id| (*id, position(id))).collect();
+    }
+
+    /// Makes this cursor the end of each partition in which it has a position.
+    pub(super) fn cap(&self, ends: &mut Ends) {
+        for (id, bounds) in ends {
+            let position = self.positions.get(id).unwrap_or(&Some(Offset::ZERO));
+            let end = position.unwrap_or(bounds.stable);
+            bounds.stable = bounds.stable.min(end).max(bounds.start);
+        }
+    }
+
+    pub(super) fn position(&self, id: PartitionId) -> Option<Offset> {
+        self.positions.get(&id).copied().flatten()
+    }
+
+    pub(super) fn advance(&mut self, id: PartitionId, position: Offset) {
+        self.positions.insert(id, Some(position));
+    }
+
+    /// Whether a partition may have more to read.
+    pub(super) fn has_more(&self, id: PartitionId, bounds: &Bounds) -> bool {
+        let is_left = |position| self.direction.is_before(position, bounds);
+        self.position(id).is_none_or(is_left)
+    }
+}
+
+impl Direction {
+    /// Whether a reader at `position` has not reached its end of `bounds`.
+    pub(super) fn is_before(self, position: Offset, bounds: &Bounds) -> bool {
+        match self {
+            Self::Forward => position < bounds.stable,
+            Self::Backward => position > bounds.start,
+        }
+    }
+
+    /// The position from which the record at `offset` is read next.
+    pub(super) fn at(self, offset: Offset) -> Offset {
+        match self {
+            Self::Forward => offset,
+            Self::Backward => offset.next(),
+        }
+    }
+
+    /// The position after the record at `offset` was read.
+    pub(super) fn past(self, offset: Offset) -> Offset {
+        match self {
+            Self::Forward => offset.next(),
+            Self::Backward => offset,
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Reads the committed records of a Kafka topic or of an MQTT topic filter, in either direction.
+//!
+//! A page asks the leaders for their ends, scans the partitions that have more ([`scan`]), and merges
+//! what they found by timestamp. Its cursor moves only past records that are in the page or were not
+//! selected, so following it gives each record once.
+
+mod cursor;
+mod scan;
+mod view;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BinaryHeap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{StreamExt as _, stream};
+use mainstem_record::{Offset, PartitionId};
+
+use self::{
+    cursor::{Cursor, Direction},
+    scan::{Budget, Scan},
+    view::Viewer,
+};
+use super::{
+    Operator,
+    api::{
+        Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, Selector, Start, Unavailable,
+    },
+    common::Error,
+    ends::{Bounds, Ends},
+    partitions_of,
+};
+use crate::{
+    Caller,
+    security::{Operation, Resource},
+};
+
+/// The partitions of one selector. Their cursor must fit the body of a request.
+const PARTITIONS_MAX: usize = 10_000;
+/// The partitions that one page scans.
+const SCANS_MAX: usize = 256;
+/// Those of them that are scanned at a time.
+const CONCURRENCY: usize = 8;
+/// The bytes that the scans of a page share, and the least and the most of one.
+const SCANNED_BYTES: usize = 32 << 20;
+const SCAN_BYTES: (usize, usize) = (128 << 10, 8 << 20);
+/// The records that a scan may keep however many share the page.
+const SCAN_RECORDS_MIN: usize = 50;
+/// A page ends with the record that takes it beyond this.
+const PAGE_BYTES_MAX: usize = 4 << 20;
+/// How long the scans of a page may take.
+const SCAN_WAIT: Duration = Duration::from_secs(10);
+/// The partitions that a page names as unavailable.
+const UNAVAILABLE_MAX: usize = 100;
+
+/// By partition, why it was not read.
+type Failures = BTreeMap<PartitionId, String>;
+
+/// Takes the earliest or the latest of the scans' next records until the page is full. It also ends
+/// where an unfinished scan has stopped, since that partition's next record may come first.
+fn merge(scans: &mut [Scan], direction: Direction, limit: usize) -> Vec<Record> {
+    let key = |scan: &Scan| {
+        let time_ms = match scan.found.front() {
+            Some(next) => next.record.timestamp_ms,
+            None => scan.reached_ms.filter(|_| !scan.is_finished())?,
+        };
+        let time = match direction {
+            Direction::Forward => time_ms,
+            Direction::Backward => time_ms.saturating_neg(),
+        };
+        Some((time, scan.found.is_empty()))
+    };
+    let heads = scans.iter().enumerate();
+    let heads = heads.filter_map(|(place, scan)| Some(Reverse((key(scan)?, place))));
+    let mut heads: BinaryHeap<_> = heads.collect();
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    while records.len() < limit
+        && bytes < PAGE_BYTES_MAX
+        && let Some(Reverse((_, place))) = heads.pop()
+        && let Some(shown) = scans[place].found.pop_front()
+    {
+        bytes += shown.bytes;
+        records.push(shown.record);
+        heads.extend(key(&scans[place]).map(|key| Reverse((key, place))));
+    }
+    records
+}
+
+impl Start {
+    /// Whether it reads newest first.
+    pub fn is_backward(&self) -> bool {
+        match self {
+            Self::Forward(_) => false,
+            Self::Backward(_) => true,
+            Self::Cursor(text) => {
+                Cursor::decode(text).is_ok_and(|it| it.direction == Direction::Backward)
+            }
+        }
+    }
+}
+
+impl Operator {
+    /// One page of records.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], [`Error::NotFound`] for a topic or partition, or [`Error::Invalid`].
+    pub async fn records(&self, caller: &Caller, read: &ReadRecords) -> Result<RecordPage, Error> {
+        if !(1..=RECORDS_PAGE_MAX).contains(&read.limit) {
+            let text = format!("the limit must be from 1 to {RECORDS_PAGE_MAX}");
+            return Err(Error::Invalid(text));
+        }
+        let viewers = self.viewers(caller, read).await?;
+        let ids: Vec<_> = viewers.iter().map(|viewer| viewer.id).collect();
+        let mut cursor = match &read.start {
+            Start::Forward(origin) => Cursor::new(Direction::Forward, *origin, &ids),
+            Start::Backward(origin) => Cursor::new(Direction::Backward, *origin, &ids),
+            Start::Cursor(text) => Cursor::decode(text)?,
+        };
+        let until = read.until.as_deref().map(Cursor::decode).transpose()?;
+        let mut ends = self.ends(ids.clone()).await;
+        cursor.follow(&ids, &ends);
+        let mut tail = Cursor::new(Direction::Forward, Origin::Latest, &ids);
+        tail.follow(&ids, &ends);
+        if let Some(until) = until {
+            until.cap(&mut ends);
+        }
+
+        let leaderless = ids.iter().filter(|id| !ends.contains_key(id));
+        let reason = "it has no leader that answers";
+        let mut failures: Failures = leaderless.map(|id| (*id, reason.to_owned())).collect();
+        let scanned = self.scan(&viewers, &mut cursor, &ends, read.limit, &mut failures);
+        let mut scans = scanned.await;
+        let items = merge(&mut scans, cursor.direction, read.limit);
+        for scan in &scans {
+            let next = scan.found.front().map(|it| Offset(it.record.offset));
+            let position = next.map_or(scan.position, |next| cursor.direction.at(next));
+            cursor.advance(scan.viewer.id, position);
+        }
+        let mut readable = ends.iter().filter(|(id, _)| !failures.contains_key(id));
+        let more = readable.any(|(id, bounds)| cursor.has_more(*id, bounds));
+        let unavailable = viewers.iter().filter_map(|viewer| {
+            Some(Unavailable {
+                error: failures.remove(&viewer.id)?,
+                topic: viewer.topic.name.clone(),
+                partition: viewer.id.index.0,
+            })
+        });
+        Ok(RecordPage {
+            items,
+            next: cursor.encode(),
+            more,
+            tail: tail.encode(),
+            unavailable: unavailable.take(UNAVAILABLE_MAX).collect(),
+        })
+    }
+
+    /// One for each partition that the selector covers.
+    async fn viewers(&self, caller: &Caller, read: &ReadRecords) -> Result<Vec<Viewer>, Error> {
+        let lens = || Arc::new(self.0.mqtt().admin().lens(caller));
+        let (topics, only, filter, lens) = match &read.selector {
+            Selector::Topic(name, only) => {
+                let topic = self.find_topic(caller, Operation::Read, name).await?;
+                (vec![topic], *only, None, lens())
+            }
+            Selector::Filter(filter) => {
+                let lens = lens();
+                let topics = lens.topics(caller, filter)?;
+                (topics, None, Some(Arc::from(filter.as_str())), lens)
+            }
+        };
+        let mut viewers = Vec::new();
+        for topic in topics {
+            let ids = partitions_of(&topic, only)?;
+            if viewers.len() + ids.len() > PARTITIONS_MAX {
+                return Err(Error::Invalid(format!(
+                    "a read covers at most {PARTITIONS_MAX} partitions: name a partition, or the \
+                     first level of the filter"
+                )));
+            }
+            let has_mqtt = lens.shows(&topic);
+            let has_kafka = self.allows(caller, Operation::Read, Resource::Topic(&topic.name));
+            viewers.extend(ids.into_iter().map(|id| Viewer {
+                id,
+                topic: topic.clone(),
+                lens: lens.clone(),
+                filter: filter.clone(),
+                has_mqtt,
+                has_kafka,
+                bytes_max: read.bytes_max,
+            }));
+        }
+        Ok(viewers)
+    }
+
+    /// Scans the partitions whose turn it is.
+    async fn scan(
+        &self,
+        viewers: &[Viewer],
+        cursor: &mut Cursor,
+        ends: &Ends,
+        limit: usize,
+        failures: &mut Failures,
+    ) -> Vec<Scan> {
+        let due = viewers.iter().filter_map(|viewer| {
+            let bounds = ends.get(&viewer.id)?;
+            cursor
+                .has_more(viewer.id, bounds)
+                .then_some((viewer, *bounds))
+        });
+        let mut due: Vec<_> = due.collect();
+        let first = cursor.turn % due.len().max(1);
+        due.rotate_left(first);
+        due.truncate(SCANS_MAX);
+        let shares = due.len().max(1);
+        let budget = Budget {
+            records: (4 * limit / shares).max(SCAN_RECORDS_MIN).min(limit),
+            bytes: (SCANNED_BYTES / shares).clamp(SCAN_BYTES.0, SCAN_BYTES.1),
+        };
+        let deadline = self.core().env.now() + SCAN_WAIT;
+        let mut work = Vec::with_capacity(due.len());
+        for (viewer, bounds) in due {
+            let (operator, id) = (self.clone(), viewer.id);
+            let from = (cursor.direction, cursor.origin, cursor.position(id));
+            let viewer = viewer.clone();
+            work.push(async move {
+                let env = &operator.core().env;
+                let scan = Box::pin(operator.scan_one(viewer, bounds, from, budget));
+                let scan = env.timeout(deadline.saturating_sub(env.now()), scan).await;
+                (
+                    id,
+                    scan.unwrap_or_else(|_| Err("read timed out".to_owned())),
+                )
+            });
+        }
+        let mut results = stream::iter(work).buffer_unordered(CONCURRENCY);
+        let (mut scans, mut bytes) = (Vec::new(), 0);
+        // Each scan keeps at least one record, however large.
+        while bytes < 2 * SCANNED_BYTES
+            && let Some((id, result)) = results.next().await
+        {
+            cursor.turn = cursor.turn.wrapping_add(1);
+            match result {
+                Ok(scan) => {
+                    bytes += scan.found.iter().map(|it| it.bytes).sum::<usize>();
+                    scans.push(scan);
+                }
+                Err(error) => drop(failures.insert(id, error)),
+            }
+        }
+        scans.sort_unstable_by_key(|scan| scan.viewer.id);
+        scans
+    }
+
+    async fn scan_one(
+        &self,
+        viewer: Viewer,
+        bounds: Bounds,
+        (direction, origin, position): (Direction, Origin, Option<Offset>),
+        budget: Budget,
+    ) -> Result<Scan, String> {
+        let position = match position {
+            Some(position) => position,
+            None => {
+                let located = self.locate(viewer.id, bounds, origin, bounds.stable).await;
+                located.ok_or("failed to find the offset of that time")?
+            }
+        };
+        let scan = Scan {
+            viewer,
+            direction,
+            bounds,
+            budget,
+            found: VecDeque::new(),
+            position,
+            reached_ms: None,
+        };
+        let scan = scan.run(self.core()).await;
+        scan.map_err(|error| error.to_string())
+    }
+}

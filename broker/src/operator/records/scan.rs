@@ -1,0 +1,204 @@
+//! One partition's part of a page.
+//!
+//! The log is read only forward. To go backward, a scan reads a window of offsets that ends at its
+//! position. It doubles a window that held too little, which crosses holes and gaps in few reads, and
+//! halves one that a single read does not cover.
+
+use std::{collections::VecDeque, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_log::{Chunk, Read, ReadError};
+use mainstem_record::{BatchError, BatchHeader, Batches, Offset, records};
+use tokio::sync::Notify;
+
+use super::{
+    cursor::Direction,
+    view::{Shown, Viewer},
+};
+use crate::{Core, ErrorCode, Isolation, operator::ends::Bounds, routing::Reader};
+
+/// The size of one read.
+const READ_BYTES_MAX: usize = 1 << 20;
+
+/// Why a partition cannot be read now.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScanError {
+    #[error("{}", .0.text())]
+    Open(ErrorCode),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error("unreadable batch: {0}")]
+    Batch(#[from] BatchError),
+}
+
+/// When a scan stops. It always finishes the batch or the record that exceeds a size.
+#[derive(Clone, Copy)]
+pub(super) struct Budget {
+    pub(super) records: usize,
+    /// Of batches, decompressed, and of the records that are kept.
+    pub(super) bytes: usize,
+}
+
+pub(super) struct Scan {
+    pub(super) viewer: Viewer,
+    pub(super) direction: Direction,
+    pub(super) bounds: Bounds,
+    /// What is left.
+    pub(super) budget: Budget,
+    /// In the order of the direction.
+    pub(super) found: VecDeque<Shown>,
+    /// Everything up to it was examined.
+    pub(super) position: Offset,
+    /// The timestamp at that position.
+    pub(super) reached_ms: Option<i64>,
+}
+
+/// A reader that has everything below `end`: a replica may be behind the leader that has reported it.
+async fn open(core: &Arc<Core>, scan: &Scan, end: Offset) -> Result<Reader, ScanError> {
+    loop {
+        let reader = core.reader_when_open(scan.viewer.id).await;
+        let reader = reader.map_err(ScanError::Open)?;
+        let notify = Arc::new(Notify::new());
+        let _subscription = reader.subscribe(&notify);
+        loop {
+            if reader.ends().stable_end >= end {
+                return Ok(reader);
+            }
+            if !reader.more(&notify).await {
+                break;
+            }
+        }
+        if core.stop.is_cancelled() {
+            return Err(ScanError::Open(ErrorCode::LeaderNotAvailable));
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+impl Scan {
+    pub(super) fn is_finished(&self) -> bool {
+        !self.direction.is_before(self.position, &self.bounds)
+    }
+
+    fn is_spent(&self) -> bool {
+        self.budget.records == 0 || self.budget.bytes == 0
+    }
+
+    /// Reads until the end or the budget is reached.
+    pub(super) async fn run(mut self, core: &Arc<Core>) -> Result<Self, ScanError> {
+        if self.is_finished() {
+            return Ok(self);
+        }
+        let (Bounds { start, stable, .. }, from) = (self.bounds, self.position);
+        let is_forward = self.direction == Direction::Forward;
+        let reader = open(core, &self, if is_forward { stable } else { from }).await?;
+        let bytes_max = self.budget.bytes.min(READ_BYTES_MAX);
+        let mut width = i64::try_from(self.budget.records).unwrap_or(1);
+        while !self.is_finished() && !self.is_spent() {
+            let mut window = match is_forward {
+                true => self.position..stable,
+                false => Offset(self.position.0.saturating_sub(width)).max(start)..self.position,
+            };
+            let read = Read {
+                from: window.start,
+                bytes_max,
+                at_least_one_batch: true,
+                end: window.end,
+            };
+            let chunk = Box::pin(reader.read_isolated(read, Isolation::ReadCommitted)).await?;
+            // A read that does not advance has found no batch in the window.
+            let is_partial = window.start < chunk.next && chunk.next < window.end;
+            if is_partial && !is_forward {
+                let half = (window.end.0 - window.start.0) / 2;
+                width = half.min(window.end.0 - chunk.next.0);
+                continue;
+            }
+            if is_partial {
+                window.end = chunk.next;
+            }
+            width = width.saturating_mul(2);
+            let limit = core.config.storage.decompressed_batch_bytes_max;
+            let examine = move || self.examine(&chunk, &window, limit).map(|()| self);
+            let examined = core.env.blocking("read records", examine).await;
+            self = examined.ok_or(ScanError::Open(ErrorCode::LeaderNotAvailable))??;
+        }
+        Ok(self)
+    }
+
+    /// Goes through `window`, all of whose batches are in `chunk`.
+    fn examine(
+        &mut self,
+        chunk: &Chunk,
+        window: &Range<Offset>,
+        decompressed_bytes_max: usize,
+    ) -> Result<(), BatchError> {
+        let runs = chunk.batches.iter().cloned();
+        let mut batches = runs.flat_map(Batches::new).collect::<Result<Vec<_>, _>>()?;
+        batches.retain(|(it, _)| it.base_offset < window.end && it.next_offset() > window.start);
+        if self.direction == Direction::Backward {
+            batches.reverse();
+        }
+        for (header, bytes) in &batches {
+            if self.is_spent() {
+                return Ok(());
+            }
+            let mut cost = bytes.len();
+            if !header.attributes.is_control() && !chunk.is_aborted(header) {
+                match self.take(header, bytes, window, decompressed_bytes_max)? {
+                    Some(body_bytes) => cost = cost.max(body_bytes),
+                    None => return Ok(()),
+                }
+            }
+            self.budget.bytes = self.budget.bytes.saturating_sub(cost);
+            self.reached_ms = Some(header.max_timestamp.0);
+            self.position = match self.direction {
+                Direction::Forward => header.next_offset().min(window.end),
+                Direction::Backward => header.base_offset.max(window.start),
+            };
+        }
+        self.position = match self.direction {
+            Direction::Forward => window.end,
+            Direction::Backward => window.start,
+        };
+        Ok(())
+    }
+
+    /// Takes the selected records of a batch. Returns its decompressed size, or `None` if the budget
+    /// ended inside it.
+    fn take(
+        &mut self,
+        header: &BatchHeader,
+        bytes: &Bytes,
+        window: &Range<Offset>,
+        decompressed_bytes_max: usize,
+    ) -> Result<Option<usize>, BatchError> {
+        let opened = records(bytes, decompressed_bytes_max)?;
+        let (is_mqtt, mut name) = (header.attributes.is_mqtt(), String::new());
+        let mut selected = VecDeque::new();
+        for record in opened.iter() {
+            let record = record?;
+            if !window.contains(&record.offset) || !self.viewer.selects(&record, is_mqtt, &mut name)
+            {
+                continue;
+            }
+            match self.direction {
+                Direction::Forward if selected.len() == self.budget.records => break,
+                Direction::Forward => selected.push_back(record),
+                Direction::Backward => selected.push_front(record),
+            }
+            selected.truncate(self.budget.records);
+        }
+        for record in &selected {
+            let shown = self.viewer.show(record, is_mqtt);
+            self.budget.records -= 1;
+            self.budget.bytes = self.budget.bytes.saturating_sub(shown.bytes);
+            self.found.push_back(shown);
+            if self.is_spent() {
+                self.position = self.direction.past(record.offset);
+                self.reached_ms = Some(record.timestamp.0);
+                return Ok(None);
+            }
+        }
+        Ok(Some(opened.body_bytes()))
+    }
+}

@@ -1,0 +1,131 @@
+//! A record as both protocols see it.
+
+use std::sync::Arc;
+
+use mainstem_metadata::Topic;
+use mainstem_record::{PartitionId, RecordView};
+
+use crate::{
+    mqtt::{Lens, topic},
+    operator::{
+        api::{Excerpt, KafkaView, Record},
+        common::Binary,
+    },
+};
+
+/// The headers that are shown of one record.
+const HEADERS_MAX: usize = 1_000;
+/// What a record or a header costs in a page besides its bytes.
+const OVERHEAD_BYTES: usize = 256;
+
+/// Selects and shows the records of one partition.
+#[derive(Clone)]
+pub(super) struct Viewer {
+    pub(super) id: PartitionId,
+    pub(super) topic: Arc<Topic>,
+    pub(super) lens: Arc<Lens>,
+    /// With it, only what a subscriber of this filter would get is selected.
+    pub(super) filter: Option<Arc<str>>,
+    /// Whether MQTT subscribers get records of the topic.
+    pub(super) has_mqtt: bool,
+    /// Whether the caller may read the topic over Kafka.
+    pub(super) has_kafka: bool,
+    pub(super) bytes_max: usize,
+}
+
+/// A record, and about how large its JSON is.
+pub(super) struct Shown {
+    pub(super) record: Record,
+    pub(super) bytes: usize,
+}
+
+fn excerpt(whole: &[u8], bytes_max: usize) -> Excerpt {
+    let mut start = &whole[..whole.len().min(bytes_max)];
+    let truncated = start.len() < whole.len();
+    // Text stays text if the cut falls inside a character.
+    if truncated
+        && let Err(error) = std::str::from_utf8(start)
+        && error.error_len().is_none()
+    {
+        start = &start[..error.valid_up_to()];
+    }
+    Excerpt {
+        content: Binary::of(start),
+        bytes: whole.len(),
+        truncated,
+    }
+}
+
+impl Viewer {
+    /// Whether a record is wanted. `name` is working memory.
+    pub(super) fn selects(
+        &self,
+        record: &RecordView<'_>,
+        is_mqtt: bool,
+        name: &mut String,
+    ) -> bool {
+        self.filter.as_ref().is_none_or(|filter| {
+            self.lens.name(&self.topic, self.id, record, is_mqtt, name)
+                && topic::matches(filter, name)
+                && self.lens.may_read(name, &self.topic)
+        })
+    }
+
+    pub(super) fn show(&self, record: &RecordView<'_>, is_mqtt: bool) -> Shown {
+        let mut bytes = OVERHEAD_BYTES;
+        let mut cut = |whole: &[u8]| {
+            bytes += whole.len().min(self.bytes_max);
+            excerpt(whole, self.bytes_max)
+        };
+        let value = record.value.map(&mut cut);
+        let kafka = self.has_kafka.then(|| {
+            let key = record.key.map(&mut cut);
+            let headers = record.headers.iter().take(HEADERS_MAX);
+            let headers = headers.map(|(name, value)| (cut(name), value.map(&mut cut)));
+            KafkaView {
+                key,
+                headers: headers.collect(),
+                header_count: record.headers.len(),
+            }
+        });
+        let mut name = String::new();
+        let is_named = self.has_mqtt
+            && self
+                .lens
+                .name(&self.topic, self.id, record, is_mqtt, &mut name);
+        bytes += name.len() + record.headers.len().min(HEADERS_MAX) * OVERHEAD_BYTES;
+        if is_named {
+            // Properties are not cut.
+            let values = record.headers.iter().filter_map(|(_, value)| value);
+            bytes += values.map(<[u8]>::len).sum::<usize>();
+        }
+        let record = Record {
+            topic: self.topic.name.clone(),
+            partition: self.id.index.0,
+            offset: record.offset.0,
+            timestamp_ms: record.timestamp.0,
+            source: if is_mqtt { "mqtt" } else { "kafka" }.to_owned(),
+            value,
+            kafka,
+            mqtt: is_named.then(|| Lens::view(record, is_mqtt, &name)),
+        };
+        Shown { record, bytes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cut_keeps_text_text_and_bytes_bytes() {
+        let cut = excerpt("aé".as_bytes(), 2);
+        assert_eq!(cut.content, Binary::Text("a".to_owned()));
+        assert_eq!((cut.bytes, cut.truncated), (3, true));
+        let whole = excerpt(b"a\xc3", 2);
+        assert_eq!(whole.content.into_bytes(), Some(b"a\xc3".to_vec()));
+        assert!(!whole.truncated);
+        let binary = excerpt(b"\xff\x00\xc3\xa9", 3);
+        assert_eq!(binary.content.into_bytes(), Some(b"\xff\x00\xc3".to_vec()));
+    }
+}

@@ -1,0 +1,83 @@
+//! What an [`Operator`] asks of leaders and coordinators: the bodies of the service `OPERATOR`.
+
+use std::sync::Arc;
+
+use mainstem_env::BoxFuture;
+use mainstem_peers::Service;
+use mainstem_record::PartitionId;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Operator,
+    api::{Denial, NodeTraffic},
+    common::{Binary, Error},
+    ends::Bounds,
+    fanout::Responder,
+    groups::{Commit, Snapshot},
+    page::{Range, Scan},
+    produce::Appended,
+};
+use crate::{Broker, Caller, Core, Protocol};
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Request {
+    Ends(Vec<PartitionId>),
+    Produce(PartitionId, Binary),
+    /// The groups whose id has this text.
+    Groups(String, Range),
+    Group(String),
+    Commit(String, Vec<Commit>),
+    Traffic,
+    Denials,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Answer {
+    /// Of those partitions that the node leads.
+    Ends(Vec<(PartitionId, Bounds)>),
+    Appended(Appended),
+    Groups(Scan<Snapshot>),
+    Group(Box<Snapshot>),
+    Done,
+    Traffic(NodeTraffic),
+    Denials(Vec<Denial>),
+}
+
+/// The error for an answer of another kind than the request.
+pub(super) fn unexpected() -> Error {
+    Error::Unavailable("unexpected response from another node".to_owned())
+}
+
+impl Responder for Broker {
+    const SERVICE: Service = Service::OPERATOR;
+    type Request = Request;
+    type Answer = Answer;
+
+    fn core(&self) -> &Arc<Core> {
+        Broker::core(self)
+    }
+
+    fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {
+        let here = Operator(self);
+        // The node that asks has checked the operator's rights.
+        let caller = Caller::anonymous(Protocol::Admin, ([0, 0, 0, 0], 0).into(), "");
+        Box::pin(async move {
+            Ok(match request {
+                Request::Ends(partitions) => Answer::Ends(here.led_ends(partitions)),
+                Request::Produce(id, batch) => {
+                    Answer::Appended(Box::pin(here.append_led(&caller, id, batch)).await?)
+                }
+                Request::Groups(search, range) => {
+                    Answer::Groups(here.coordinated(&caller, search, range).await?)
+                }
+                Request::Group(id) => Answer::Group(Box::new(here.snapshot(&caller, &id).await?)),
+                Request::Commit(id, offsets) => {
+                    here.commit(&caller, id, offsets).await?;
+                    Answer::Done
+                }
+                Request::Traffic => Answer::Traffic(here.own_traffic()),
+                Request::Denials => Answer::Denials(here.own_denials()),
+            })
+        })
+    }
+}

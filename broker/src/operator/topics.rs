@@ -1,0 +1,284 @@
+//! Topics, their partitions and their segments.
+
+use std::{ops::Bound, sync::Arc};
+
+use mainstem_metadata::{self as metadata, Image, PartitionRecord, SegmentRecord};
+use mainstem_record::{BrokerId, PartitionId};
+
+use super::{
+    Operator,
+    api::{Config, NewTopic, Partition, Replica, Segment, SegmentState, Topic, TopicDetails},
+    common::{Error, Page, Paging},
+    ends::Ends,
+    page::{self, EXAMINED_MAX},
+    partitions_of,
+    rpc::unexpected,
+};
+use crate::{
+    Caller, ConfigEntry, ConfigResource, ConfigSource, NewTopicRequest, TopicRef, leader_of,
+    security::{Operation, Resource},
+};
+
+fn sealed_bytes(record: &PartitionRecord) -> u64 {
+    record.segments.iter().map(|segment| segment.bytes).sum()
+}
+
+fn tiered_bytes(record: &PartitionRecord) -> Option<u64> {
+    record.tier.as_ref().map(|tier| tier.bytes)
+}
+
+fn summary(image: &Image, topic: &metadata::Topic, ends: &Ends) -> Topic {
+    let records = || topic.partitions.iter().map(|record| &**record);
+    let is_short = |record: &&PartitionRecord| {
+        let wanted = record.replication_factor(topic);
+        record.active().is_some_and(|open| open.isr.len() < wanted)
+    };
+    let ids = partitions_of(topic, None).unwrap_or_default();
+    let size = |id| ends.get(id).map(|bounds| bounds.end.0 - bounds.start.0);
+    Topic {
+        name: topic.name.clone(),
+        id: topic.id.0.to_string(),
+        internal: topic.internal,
+        partitions: topic.partitions.len(),
+        replication_factor: topic.replication_factor,
+        leaderless: records()
+            .filter(|it| leader_of(image, it).is_none())
+            .count(),
+        under_replicated: records().filter(is_short).count(),
+        records: ids.iter().map(size).sum(),
+        sealed_bytes: records().map(sealed_bytes).sum(),
+        tiered_bytes: topic
+            .is_tiered()
+            .then(|| records().filter_map(tiered_bytes).sum()),
+    }
+}
+
+fn config(entry: ConfigEntry) -> Config {
+    let source = match entry.source {
+        ConfigSource::DynamicTopic | ConfigSource::DynamicGroup => "topic",
+        ConfigSource::DynamicBroker | ConfigSource::DynamicBrokerLogger => "broker",
+        ConfigSource::DynamicDefaultBroker => "cluster",
+        ConfigSource::StaticBroker => "file",
+        ConfigSource::Default => "default",
+    };
+    Config {
+        name: entry.name,
+        value: entry.value,
+        source: source.to_owned(),
+        doc: entry.doc.to_owned(),
+    }
+}
+
+fn partition(image: &Image, id: PartitionId, ends: &Ends) -> Option<Partition> {
+    let (record, bounds) = (image.partition(id)?, ends.get(&id));
+    let newest = record.segments.last()?;
+    Some(Partition {
+        partition: id.index.0,
+        leader: leader_of(image, record).map(|leader| leader.0),
+        replicas: newest.replicas.iter().map(|broker| broker.0).collect(),
+        isr: image.current(&newest.isr).map(|it| it.broker.0).collect(),
+        start_offset: bounds.map_or(record.log_start, |bounds| bounds.start).0,
+        end_offset: bounds.map(|bounds| bounds.end.0),
+        segments: record.segments.len(),
+        sealed_bytes: sealed_bytes(record),
+        tiered_bytes: tiered_bytes(record),
+    })
+}
+
+/// `None` for one that is being deleted.
+fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> Option<Segment> {
+    let state = match segment.state {
+        metadata::SegmentState::Active => SegmentState::Active,
+        metadata::SegmentState::Sealing => SegmentState::Sealing,
+        metadata::SegmentState::Sealed => SegmentState::Sealed,
+        metadata::SegmentState::Deleting => return None,
+    };
+    let is_open = segment.state.is_open();
+    let copy = |node: &BrokerId| {
+        let broker = image.brokers.get(node);
+        let is_current = |incarnation| broker.is_some_and(|it| it.incarnation == incarnation);
+        let mut complete = segment.complete.iter();
+        Replica {
+            node: node.0,
+            complete: match is_open {
+                true => image.current(&segment.isr).any(|it| it.broker == *node),
+                false => complete.any(|it| it.broker == *node && is_current(it.incarnation)),
+            },
+            live: broker.is_some_and(|it| !it.fenced),
+        }
+    };
+    Some(Segment {
+        state,
+        base_offset: segment.base.0,
+        end_offset: segment.end.map(|end| end.0),
+        epoch: Some(segment.epoch.0),
+        leader: is_open.then_some(segment.leader.0),
+        bytes: (!is_open).then_some(segment.bytes),
+        max_timestamp_ms: Some(segment.max_timestamp.0).filter(|time| !is_open && *time >= 0),
+        copies: segment.replicas.iter().map(copy).collect(),
+        in_store: record.is_tiered(segment),
+    })
+}
+
+/// What lies below the chain. Its segments are listed by the manifest alone, which is in the store.
+fn history(record: &PartitionRecord) -> Option<Segment> {
+    let (tier, end) = (record.tier.as_ref()?, record.local_start());
+    let also_local = record.segments.iter().filter(|it| record.is_tiered(it));
+    let also_local: u64 = also_local.map(|segment| segment.bytes).sum();
+    (record.log_start < end && record.tiered_range().is_some()).then(|| Segment {
+        state: SegmentState::Tiered,
+        base_offset: record.log_start.0,
+        end_offset: Some(end.min(tier.end).0),
+        epoch: None,
+        leader: None,
+        bytes: Some(tier.bytes.saturating_sub(also_local)),
+        max_timestamp_ms: None,
+        copies: Vec::new(),
+        in_store: true,
+    })
+}
+
+impl Operator {
+    /// The topics that `caller` may describe and whose name has `search`, by name.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad limit or cursor.
+    pub async fn topics(
+        &self,
+        caller: &Caller,
+        search: &str,
+        with_internal: bool,
+        paging: &Paging,
+    ) -> Result<Page<Topic>, Error> {
+        let (image, range) = (self.core().image(), paging.range()?);
+        let from = range.after.map_or(Bound::Unbounded, Bound::Excluded);
+        let is_wanted = |topic: &&Arc<metadata::Topic>| {
+            (with_internal || !topic.internal)
+                && topic.name.contains(search)
+                && self.allows(caller, Operation::Describe, Resource::Topic(&topic.name))
+        };
+        let (mut found, mut partitions) = (Vec::new(), Vec::new());
+        let (mut last, mut next) = (None, None);
+        for (examined, (name, id)) in image.topics.range((from, Bound::Unbounded)).enumerate() {
+            if found.len() >= range.limit || examined + partitions.len() >= EXAMINED_MAX {
+                next = last.map(page::encode_cursor);
+                break;
+            }
+            last = Some(name);
+            if let Some(topic) = image.topic_by_id(*id).filter(is_wanted) {
+                partitions.extend(partitions_of(topic, None)?);
+                found.push(topic);
+            }
+        }
+        let ends = self.ends(partitions).await;
+        let items = found.into_iter().map(|topic| summary(&image, topic, &ends));
+        Ok(Page::of(items.collect(), next))
+    }
+
+    /// One topic with its configs.
+    ///
+    /// # Errors
+    /// [`Error::Denied`] or [`Error::NotFound`].
+    pub async fn topic(&self, caller: &Caller, name: &str) -> Result<TopicDetails, Error> {
+        let topic = self.find_topic(caller, Operation::Describe, name).await?;
+        self.details(caller, &topic).await
+    }
+
+    async fn details(
+        &self,
+        caller: &Caller,
+        topic: &metadata::Topic,
+    ) -> Result<TopicDetails, Error> {
+        let ends = self.ends(partitions_of(topic, None)?).await;
+        let mut configs = None;
+        let resource = Resource::Topic(&topic.name);
+        if self.allows(caller, Operation::DescribeConfigs, resource) {
+            let resource = ConfigResource::Topic(topic.name.clone());
+            let mut entries = self.0.describe_configs(caller, &resource, None)?;
+            entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+            configs = Some(entries.into_iter().map(config).collect());
+        }
+        let topic = summary(&self.core().image(), topic, &ends);
+        Ok(TopicDetails { topic, configs })
+    }
+
+    /// The partitions of a topic, by index.
+    ///
+    /// # Errors
+    /// As [`Operator::topic`], or [`Error::Invalid`] for a bad limit or cursor.
+    pub async fn partitions(
+        &self,
+        caller: &Caller,
+        name: &str,
+        paging: &Paging,
+    ) -> Result<Page<Partition>, Error> {
+        let topic = self.find_topic(caller, Operation::Describe, name).await?;
+        let ids = paging.page(partitions_of(&topic, None)?, |id| id.index.0)?;
+        let ends = self.ends(ids.items.clone()).await;
+        let image = self.core().image();
+        Ok(ids.filter_map(|id| partition(&image, id, &ends)))
+    }
+
+    /// The segments of a partition, newest first.
+    ///
+    /// # Errors
+    /// As [`Operator::partitions`].
+    pub async fn segments(
+        &self,
+        caller: &Caller,
+        name: &str,
+        partition: i32,
+        paging: &Paging,
+    ) -> Result<Page<Segment>, Error> {
+        let topic = self.find_topic(caller, Operation::Describe, name).await?;
+        let ids = partitions_of(&topic, Some(partition))?;
+        let image = self.core().image();
+        let record = ids.first().and_then(|id| image.partition(*id));
+        let record = record.ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
+        let chain = record.segments.iter().rev();
+        let chain = chain.filter_map(|one| segment(&image, record, one));
+        // An empty segment has the base offset of the next.
+        let newest_first = |it: &Segment| (-it.base_offset, -it.epoch.unwrap_or(-1));
+        paging.page(chain.chain(history(record)), newest_first)
+    }
+
+    /// Creates a topic as CreateTopics does.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if it exists.
+    pub async fn create_topic(
+        &self,
+        caller: &Caller,
+        new: NewTopic,
+    ) -> Result<TopicDetails, Error> {
+        self.authorize_on_cluster_or_topic(caller, Operation::Create, &new.name)?;
+        let configs = new.configs.into_iter();
+        let request = NewTopicRequest {
+            name: new.name.clone(),
+            partitions: new.partitions.unwrap_or(-1),
+            replication_factor: new.replication_factor.unwrap_or(-1),
+            assignments: Vec::new(),
+            configs: configs.map(|(name, value)| (name, Some(value))).collect(),
+        };
+        let mut results = self.0.create_topics(caller, vec![request], false).await;
+        let id = results.pop().ok_or_else(unexpected)??.id;
+        self.audit(caller, "create-topic", Resource::Topic(&new.name));
+        let topic = self.core().image().topic_by_id(id).cloned();
+        let topic = topic.ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
+        self.details(caller, &topic).await
+    }
+
+    /// Deletes a topic as DeleteTopics does.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Invalid`] for an internal one.
+    pub async fn delete_topic(&self, caller: &Caller, name: &str) -> Result<(), Error> {
+        self.authorize_on_cluster_or_topic(caller, Operation::Delete, name)?;
+        let id = self.find_topic(caller, Operation::Describe, name).await?.id;
+        let topics = vec![Ok(TopicRef::Id(id))];
+        let mut results = self.0.delete_topics(caller, topics, &()).await;
+        results.pop().ok_or_else(unexpected)??;
+        self.audit(caller, "delete-topic", Resource::Topic(name));
+        Ok(())
+    }
+}

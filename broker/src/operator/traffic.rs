@@ -1,0 +1,86 @@
+//! What each node has seen of its clients: their traffic, and what they were denied.
+
+use std::cmp::Reverse;
+
+use super::{
+    Operator,
+    api::{Denial, NodeTraffic, Reports, Traffic},
+    fanout,
+    rpc::{Answer, Request},
+};
+
+/// The values of the labels `listener` and `protocol` that stand for MQTT. All others are Kafka's.
+const MQTT_LABELS: [&str; 4] = ["mqtt", "mqtt-ws", "mqtt-tls", "mqtt-wss"];
+
+fn field_of<'a>(metric: &str, traffic: &'a mut Traffic) -> Option<&'a mut u64> {
+    Some(match metric {
+        "mainstem_connections" => &mut traffic.connections,
+        "mainstem_produced_records_total" => &mut traffic.records_in,
+        "mainstem_fetched_records_total" => &mut traffic.records_out,
+        "mainstem_received_bytes_total" => &mut traffic.bytes_in,
+        "mainstem_sent_bytes_total" => &mut traffic.bytes_out,
+        _ => return None,
+    })
+}
+
+impl Operator {
+    /// The counters of every broker and gateway, by node.
+    pub async fn traffic(&self) -> Reports<NodeTraffic> {
+        let ask = |answer| match answer {
+            Answer::Traffic(traffic) => Some(vec![traffic]),
+            _ => None,
+        };
+        self.reports(Request::Traffic, ask).await
+    }
+
+    /// The last denials of every broker and gateway, newest first.
+    pub async fn denials(&self) -> Reports<Denial> {
+        let ask = |answer| match answer {
+            Answer::Denials(denials) => Some(denials),
+            _ => None,
+        };
+        let mut reports = self.reports(Request::Denials, ask).await;
+        reports.items.sort_by_key(|denial| Reverse(denial.time_ms));
+        reports
+    }
+
+    async fn reports<T>(
+        &self,
+        request: Request,
+        items: fn(Answer) -> Option<Vec<T>>,
+    ) -> Reports<T> {
+        let answers = fanout::ask_all(&self.0, request).await.of(items);
+        let answered = answers.answered.into_iter();
+        Reports {
+            items: answered.flat_map(|(_, items)| items).collect(),
+            unreachable: answers.unreachable,
+        }
+    }
+
+    /// Read from the metrics, so that the console and Prometheus agree.
+    pub(super) fn own_traffic(&self) -> NodeTraffic {
+        let (mut kafka, mut mqtt) = (Traffic::default(), Traffic::default());
+        for family in self.core().registry.gather() {
+            for metric in family.get_metric() {
+                let mut labels = metric.get_label().iter();
+                let is_mqtt = labels.any(|label| MQTT_LABELS.contains(&label.value()));
+                let traffic = if is_mqtt { &mut mqtt } else { &mut kafka };
+                if let Some(field) = field_of(family.name(), traffic) {
+                    let value = metric.get_counter().get_value() + metric.get_gauge().get_value();
+                    *field += value as u64;
+                }
+            }
+        }
+        NodeTraffic {
+            node: self.core().node_id().0,
+            time_ms: self.core().env.wall_ms(),
+            kafka,
+            mqtt,
+        }
+    }
+
+    pub(super) fn own_denials(&self) -> Vec<Denial> {
+        let security = self.0.security();
+        security.map_or_else(Vec::new, |it| it.audit().recent_denials())
+    }
+}

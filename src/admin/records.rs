@@ -1,0 +1,126 @@
+//! The routes under `/records`.
+
+use std::time::Duration;
+
+use mainstem_broker::{
+    mqtt_api::PAGE_ITEMS_DEFAULT,
+    operator_api::{Origin, ReadRecords, Selector, Start, WAIT_MS_MAX},
+};
+use serde::Deserialize;
+
+use super::{
+    call::{Call, LIST_BODY_BYTES_MAX},
+    query::parsed,
+    reply::{Rejection, Reply, as_json},
+};
+
+/// The shortest pause between two looks at the ends, while a read waits.
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+/// The pause is also this many times as long as a look, so that a wide filter takes little of a core.
+const REST_FACTOR: u32 = 4;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Query {
+    topic: Option<String>,
+    partition: Option<String>,
+    filter: Option<String>,
+    direction: Option<String>,
+    from: Option<String>,
+    offset: Option<String>,
+    time_ms: Option<String>,
+    cursor: Option<String>,
+    until: Option<String>,
+    limit: Option<String>,
+    wait_ms: Option<String>,
+    bytes_max: Option<String>,
+}
+
+fn invalid<T>(text: &str) -> Result<T, Rejection> {
+    Err(Rejection::Invalid(text.to_owned()))
+}
+
+impl Query {
+    fn start(&mut self) -> Result<Start, Rejection> {
+        let number = |name, text| match parsed::<i64>(name, text)? {
+            Some(..0) => invalid(&format!("{name} must not be negative")),
+            number => Ok(number),
+        };
+        let offset = number("offset", self.offset.take())?;
+        let time_ms = number("time_ms", self.time_ms.take())?;
+        let origin = match (self.from.as_deref(), offset, time_ms) {
+            (None, None, None) => None,
+            (Some("earliest"), None, None) => Some(Origin::Earliest),
+            (Some("latest"), None, None) => Some(Origin::Latest),
+            (Some(_), None, None) => return invalid("from must be earliest or latest"),
+            (None, Some(offset), None) => Some(Origin::Offset(offset)),
+            (None, None, Some(time_ms)) => Some(Origin::TimeMs(time_ms)),
+            _ => return invalid("give only one of from, offset and time_ms"),
+        };
+        match (self.cursor.take(), self.direction.as_deref()) {
+            (Some(cursor), None) if origin.is_none() => Ok(Start::Cursor(cursor)),
+            (Some(_), _) => invalid("a cursor takes no direction, from, offset or time_ms"),
+            (None, None | Some("forward")) => {
+                Ok(Start::Forward(origin.unwrap_or(Origin::Earliest)))
+            }
+            (None, Some("backward")) => Ok(Start::Backward(origin.unwrap_or(Origin::Latest))),
+            (None, Some(_)) => invalid("direction must be forward or backward"),
+        }
+    }
+
+    fn into_read(mut self) -> Result<(ReadRecords, Duration), Rejection> {
+        let start = self.start()?;
+        let selector = match (
+            self.topic,
+            parsed("partition", self.partition)?,
+            self.filter,
+        ) {
+            (Some(topic), partition, None) => Selector::Topic(topic, partition),
+            (None, None, Some(filter)) => Selector::Filter(filter),
+            (None, Some(_), Some(_)) => return invalid("a partition needs a topic, not a filter"),
+            _ => return invalid("give either a topic or a filter"),
+        };
+        let wait_ms = parsed("wait_ms", self.wait_ms)?.unwrap_or(0);
+        if wait_ms > WAIT_MS_MAX {
+            return invalid(&format!("wait_ms must be at most {WAIT_MS_MAX}"));
+        }
+        let read = ReadRecords {
+            selector,
+            start,
+            until: self.until,
+            limit: parsed("limit", self.limit)?.unwrap_or(PAGE_ITEMS_DEFAULT),
+            bytes_max: parsed("bytes_max", self.bytes_max)?.unwrap_or(usize::MAX),
+        };
+        if (wait_ms > 0 || read.until.is_some()) && read.start.is_backward() {
+            return invalid("only a forward read takes wait_ms or until");
+        }
+        if wait_ms > 0 && read.until.is_some() {
+            return invalid("give only one of wait_ms and until");
+        }
+        Ok((read, Duration::from_millis(wait_ms)))
+    }
+}
+
+pub(super) async fn read(mut call: Call) -> Reply {
+    let (mut read, wait) = call.parameters::<Query>().await?.into_read()?;
+    let (operator, env) = (call.operator()?, call.env().clone());
+    let deadline = env.now() + wait;
+    loop {
+        let began = env.now();
+        let page = Box::pin(operator.records(&call.caller, &read)).await?;
+        let left = deadline.saturating_sub(env.now());
+        let pause = POLL_PAUSE.max((env.now() - began) * REST_FACTOR).min(left);
+        let is_idle = page.items.is_empty() && !page.more && !left.is_zero();
+        if !is_idle || !call.pause(pause).await? {
+            return call.blocking(move || as_json(&page)).await;
+        }
+        read.start = Start::Cursor(page.next);
+    }
+}
+
+pub(super) async fn produce(mut call: Call) -> Reply {
+    let operator = call.operator()?;
+    let request = call.json(LIST_BODY_BYTES_MAX).await?;
+    let produced = Box::pin(operator.produce(&call.caller, request));
+    Ok(as_json(&produced.await?))
+}

@@ -1,0 +1,146 @@
+//! Login sessions, so that a browser keeps a token instead of a password. They are in this node's
+//! memory: a restart ends them, and other nodes do not know them.
+
+use std::collections::HashMap;
+
+use mainstem_broker::{
+    Principal,
+    security::{Login, Operation, Resource, Security, generate_password},
+};
+use mainstem_record::Offset;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{
+    call::{BODY_BYTES_MAX, Call},
+    login,
+    reply::{Rejection, Reply, as_json},
+};
+
+/// How long a session lasts, unless its JWT expires before.
+const LIFETIME_MS: i64 = 12 * 3_600_000;
+/// The sessions of one principal, and of all. A further one ends the oldest.
+const PER_PRINCIPAL_MAX: usize = 100;
+const TOTAL_MAX: usize = 10_000;
+
+/// The sessions, by token.
+#[derive(Default)]
+pub(super) struct Tokens(Mutex<HashMap<String, Entry>>);
+
+struct Entry {
+    /// With the end of the session as its expiry.
+    login: Login,
+    /// Of its user: a new password or other roles end the session.
+    revision: Option<Offset>,
+    began_ms: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Empty {}
+
+pub(super) fn info(call: &Call) -> Reply {
+    Ok(as_json(&json!({ "security": call.is_secured() })))
+}
+
+pub(super) async fn log_in(mut call: Call) -> Reply {
+    let security = call.security()?;
+    let Empty {} = call.json(BODY_BYTES_MAX).await?;
+    if login::session_token(&call.head.headers).is_some() {
+        let text = "a session does not renew itself: log in with a password or a JWT";
+        return Err(Rejection::Invalid(text.to_owned()));
+    }
+    let mut login = call.login().ok_or(Rejection::NoCredentials)?;
+    let began_ms = call.env().wall_ms();
+    let expires_at_ms = login.expires_at_ms.unwrap_or(i64::MAX);
+    let expires_at_ms = expires_at_ms.min(began_ms + LIFETIME_MS);
+    login.expires_at_ms = Some(expires_at_ms);
+    let token = generate_password(&*call.env().random);
+    let entry = Entry {
+        revision: security.users().revision(login.principal.name()),
+        login,
+        began_ms,
+    };
+    call.admin().tokens.insert(token.clone(), entry);
+    let authorizer = security.authorizer();
+    Ok(as_json(&json!({
+        "token": token,
+        "principal": &*call.caller.principal.0,
+        "expires_at_ms": expires_at_ms,
+        "may_alter": authorizer.allows(&call.caller, Operation::Alter, Resource::Cluster),
+    })))
+}
+
+pub(super) async fn log_out(mut call: Call) -> Reply {
+    call.security()?;
+    let Empty {} = call.json(BODY_BYTES_MAX).await?;
+    if let Some(token) = login::session_token(&call.head.headers) {
+        call.admin().tokens.0.lock().remove(&token);
+    }
+    Ok(as_json(&json!({})))
+}
+
+impl Tokens {
+    /// The login of a session that has not lapsed.
+    pub(super) fn find(&self, token: &str, security: &Security, now_ms: i64) -> Option<Login> {
+        let sessions = self.0.lock();
+        let entry = sessions.get(token).filter(|it| it.is_live(now_ms))?;
+        let revision = security.users().revision(entry.login.principal.name());
+        (revision == entry.revision).then(|| entry.login.clone())
+    }
+
+    fn insert(&self, token: String, new: Entry) {
+        let mut sessions = self.0.lock();
+        sessions.retain(|_, entry| entry.is_live(new.began_ms));
+        let mut make_room = |of: Option<&Principal>, count_max| {
+            let is_counted = |entry: &Entry| of.is_none_or(|of| entry.login.principal == *of);
+            let counted = || sessions.iter().filter(|(_, entry)| is_counted(entry));
+            let oldest = counted().min_by_key(|(_, entry)| entry.began_ms);
+            let oldest = oldest.filter(|_| counted().count() >= count_max);
+            if let Some(oldest) = oldest.map(|(token, _)| token.clone()) {
+                sessions.remove(&oldest);
+            }
+        };
+        make_room(Some(&new.login.principal), PER_PRINCIPAL_MAX);
+        make_room(None, TOTAL_MAX);
+        sessions.insert(token, new);
+    }
+}
+
+impl Entry {
+    fn is_live(&self, now_ms: i64) -> bool {
+        self.login.expires_at_ms.is_some_and(|end| now_ms <= end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(user: &str, began_ms: i64) -> Entry {
+        let login = Login {
+            principal: Principal::user(user),
+            user_id: None,
+            expires_at_ms: Some(began_ms + LIFETIME_MS),
+        };
+        Entry {
+            login,
+            revision: None,
+            began_ms,
+        }
+    }
+
+    #[test]
+    fn a_user_displaces_only_its_own_sessions_and_expired_ones_go() {
+        let tokens = Tokens::default();
+        tokens.insert("other".to_owned(), entry("bob", 0));
+        for number in 1..=101 {
+            tokens.insert(number.to_string(), entry("eve", number));
+        }
+        let has = |token: &str| tokens.0.lock().contains_key(token);
+        assert_eq!([has("other"), has("1"), has("2")], [true, false, true]);
+        tokens.insert("late".to_owned(), entry("bob", LIFETIME_MS + 102));
+        assert_eq!(tokens.0.lock().len(), 1);
+    }
+}
