@@ -7,6 +7,7 @@ export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem/targe
 export BROKER_CLIENTS ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem/clients
 BINARY := $(CARGO_TARGET_DIR)/release/mainstem
 TEST_BINARY := $(CARGO_TARGET_DIR)/debug/mainstem
+STATIC := $(CARGO_TARGET_DIR)-static
 CARGO ?= ./scripts/cargo
 
 # Selects the tests of one crate without changing the features of any dependency.
@@ -16,7 +17,7 @@ NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help run cluster build build-static print-binary tools test test-long test-binary unit clients \
+.PHONY: help run cluster build build-static package package-test print-binary tools test test-long test-binary unit clients \
 	clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt
 
 help: ## list the targets
@@ -33,8 +34,15 @@ build: tools ## build the optimised binary
 
 build-static: tools ## build it for packages, with RocksDB compiled from source and linked statically
 	@directory=$$(./scripts/rocksdb --static) && ROCKSDB_LIB_DIR="$$directory" \
-		CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)-static" $(CARGO) build --release --locked
-	@echo "$(CARGO_TARGET_DIR)-static/release/mainstem"
+		CARGO_TARGET_DIR="$(STATIC)" $(CARGO) build --release --locked
+	@echo "$(STATIC)/release/mainstem"
+
+package: build-static ## a .deb, a tarball and their checksums, from one static binary
+	@BROKER_BINARY="$(STATIC)/release/mainstem" ./scripts/package "$(STATIC)/packages"
+
+package-test: package clients-install ## install the .deb, the tarball and `cargo install` in a private root (as root); the chart on an API server
+	@BROKER_BINARY="$(STATIC)/release/mainstem" BROKER_PACKAGES="$(STATIC)/packages" BROKER_INSTALL_TARGET="$(STATIC)" \
+		./scripts/client-tests test_packages.py test_helm_api_server.py
 
 print-binary: ## print the path of the binary that `make build` makes
 	@echo "$(BINARY)"
@@ -105,12 +113,13 @@ bench-log: tools ## docs/benchmarks.md: the log beside the disk by itself (12 mi
 bench-cluster: build clients-install ## docs/benchmarks.md: three nodes beside three Kafka brokers (30 minutes)
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench-cluster
 
-lint: tools ## rustfmt, clippy, licences and bans, dependency arrows; ruff and mypy on new Python files
+lint: tools ## rustfmt, clippy, licences and bans, dependency arrows; ruff and mypy on new Python files; tsc and eslint on the console
 	@cargo fmt --all --check
 	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@$(CARGO) deny --log-level error check bans licenses sources
 	@$(NEXTEST) $(call only,tests) --status-level fail arrows::
 	@./scripts/lint-python
+	@./scripts/console check
 
 fmt: ## format everything
 	@cargo fmt --all

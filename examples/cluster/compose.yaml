@@ -33,6 +33,8 @@ services:
     build: ../..
     image: mainstem
     pull_policy: never
+    # Optional: a secret of your own, which is kept for later starts.
+    environment: {CLUSTER_SECRET: "${CLUSTER_SECRET:-}"}
     entrypoint:
       - /bin/sh
       - -ec
@@ -40,8 +42,9 @@ services:
         config=/secrets/mainstem.toml
         test -e $$config || mainstem init /secrets --host 127.0.0.1
         chmod 600 $$config
-        grep -q '^cluster.secret' $$config ||
-          printf '\ncluster.secret = "%s"\n' "$$(head -c 33 /dev/urandom | base64)" >>$$config
+        test -z "$$CLUSTER_SECRET" || sed -i '/^cluster.secret/d' $$config
+        secret=$$(printf %s "$${CLUSTER_SECRET:-$$(head -c 33 /dev/urandom | base64)}" | sed 's/["\\]/\\&/g')
+        grep -q '^cluster.secret' $$config || printf 'cluster.secret = "%s"\n' "$$secret" >>$$config
     healthcheck: {disable: true}
     volumes: ["secrets:/secrets"]
 

@@ -3,9 +3,11 @@
 import fnmatch
 import json
 import re
+import shlex
 import socketserver
 import subprocess
 import threading
+import tomllib
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler
 
@@ -68,12 +70,14 @@ def test_logs_down_and_exec_need_no_variable(compose):
     assert 'service "mainstem-1" is not running' in compose("exec", "mainstem-1", "true").stderr
 
 
-def initialised(init, directory):
+def initialised(init, directory, secret=""):
     """The files that `init` leaves in the shared volume."""
     assert init["entrypoint"][:2] == ["/bin/sh", "-ec"]
     assert [(one["source"], one["target"]) for one in init["volumes"]] == [("secrets", "/secrets")]
     volume = directory / "volume"
-    output(shell(init["entrypoint"][2].replace("/secrets", str(volume)), directory))
+    assert init["environment"] == {"CLUSTER_SECRET": ""}
+    script = init["entrypoint"][2].replace("/secrets", str(volume))
+    output(shell(f"CLUSTER_SECRET={shlex.quote(secret)}\n{script}", directory))
     return {f"/secrets/{file.name}": file.read_text().replace(str(volume), "/secrets") for file in volume.iterdir()}
 
 
@@ -82,6 +86,12 @@ def test_init_generates_the_secret_once(services, tmp_path):
     assert first == again
     secrets = [re.findall(r'cluster.secret = "(.{32,})"', files["/secrets/mainstem.toml"]) for files in (first, other)]
     assert len(secrets[0]) == 1 and secrets[0] != secrets[1]
+
+
+def test_a_secret_from_the_environment_replaces_the_generated_one_and_is_kept(services, tmp_path):
+    chosen = 'sixteen "bytes" \\ or $more'
+    *_, kept = (initialised(services["init"], tmp_path, secret) for secret in ("", chosen, ""))
+    assert tomllib.loads(kept["/secrets/mainstem.toml"])["cluster"]["secret"] == chosen
 
 
 def test_the_commands_of_the_readme_give_a_secured_cluster(services, tmp_path):
