@@ -65,6 +65,11 @@ def post(node, path, body):
     return status, json.loads(answer)
 
 
+def routes_of(node):
+    routes = json.loads(node.get("/", {"Accept": "application/json"})[2])
+    return [{**route, "path": f"/api/v1{route['path']}"} for route in routes]
+
+
 def as_user(node, directory, name, password):
     """The connection options of a user other than the bootstrap user."""
     (directory / name).write_text(f"{password}\r\nsecond line")
@@ -86,9 +91,10 @@ def head(method, path, headers):
 
 
 def test_no_route_serves_a_caller_without_login_or_rights(secured):
-    routes = json.loads(secured.get("/")[2])
-    assert {route["path"] for route in routes if route["needs"] is None} == {"/healthz", "/readyz"}
-    assert {"/metrics", "/status", "/cluster/nodes", "/users/import"} <= {route["path"] for route in routes}
+    routes = routes_of(secured)
+    needs = {route["path"].removeprefix("/api/v1"): route["needs"] for route in routes}
+    assert {path for path in needs if needs[path] is None} == {"/healthz", "/readyz", "/info", "/openapi.yaml"}
+    assert {"/metrics", "/status", "/cluster/nodes", "/users/import"} <= needs.keys()
     nobody, reader = (basic(name, secured.add_user(name)) for name in ("walk-nobody", "walk-reader"))
     for resource in ("--topic", "--group", "--transactional-id"):
         secured.allow("User:walk-nobody", "all", resource, "*")
@@ -108,14 +114,19 @@ def test_no_route_serves_a_caller_without_login_or_rights(secured):
 
     for route in (route for route in routes if route["needs"]):
         method, path = route["method"], route["path"]
-        assert route["needs"] == {"GET": "describe", "POST": "alter"}[method], route
+        is_change = method == "POST" and path not in ("/api/v1/login", "/api/v1/logout")
+        assert route["needs"] == ("alter" if is_change else "describe"), route
         assert {status(method, path, stranger) for stranger in strangers} == {401}, route
         assert status(method, path, nobody) == 403, route
         # No restore has run.
-        served = (404,) if path == "/tier/restore/status" else (200, 400)
-        assert status(method, path, reader) in ((403,) if method == "POST" else served), route
+        served = (404,) if path.endswith("/tier/restore/status") else (200, 400)
+        assert status(method, path, reader) in ((403,) if is_change else served), route
         assert status(method, path, basic(ADMIN, secured.admin_password)) in served, route
         assert {status(other, path, {}) for other in ("HEAD", "GET", "POST", "DELETE")} == {401}, route
+        # Without the prefix, `/` is the console.
+        if (alias := path.removeprefix("/api/v1")) != "/":
+            assert status(method, alias, {}) == 401, route
+            assert status(method, alias, reader if is_change else nobody) in (403, 404), route
     for path in ("/absent", "/healthz/", "/healthz/../status", "//status", "/%73tatus"):
         assert [status("GET", path, one) for one in ({}, nobody, reader)] == [401, 403, 404], path
     assert state(secured) == before
@@ -136,10 +147,10 @@ def test_starting_node_serves_nothing_protected(secured, tmp_path):
     node.launch()
     try:
         until(lambda: "waiting for metadata" in node.cli("cluster", "status", code=FAILED).stderr, "the admin listener")
-        for route in json.loads(secured.get("/")[2]):
+        for route in routes_of(secured):
             for credentials in ({}, basic(ADMIN, node.admin_password)):
                 status = node.request(route["method"], route["path"], {**credentials, **JSON})[0]
-                assert status == (200 if route["path"] == "/healthz" else 503), route
+                assert status == (200 if route["path"].endswith(("/healthz", "/info", "/openapi.yaml")) else 503), route
     finally:
         node.kill()
 
@@ -147,7 +158,7 @@ def test_starting_node_serves_nothing_protected(secured, tmp_path):
 def test_changes_take_only_json_by_post(secured):
     login = basic(ADMIN, secured.admin_password)
     body = json.dumps({"name": "from-a-form"}).encode()
-    for route in json.loads(secured.get("/")[2]):
+    for route in routes_of(secured):
         if route["method"] == "POST":
             for media_type in ("text/plain", "application/x-www-form-urlencoded", "text/plain; application/json"):
                 assert secured.request("POST", route["path"], {**login, "Content-Type": media_type}, body)[0] == 415

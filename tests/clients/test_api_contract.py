@@ -1,0 +1,176 @@
+"""The OpenAPI file says what the node does. `harness.api` checks every exchange of the other files against it too."""
+
+import base64
+import hashlib
+import json
+import re
+import subprocess
+from contextlib import closing
+
+import pytest
+from openapi_spec_validator import OpenAPIV31SpecValidator
+
+from harness import openapi, tier
+from harness.api import Api
+from harness.ruled import RuledClient
+from harness.secured import ADMIN
+from harness.wait import until
+
+PATHS = openapi.document()["paths"]
+# It needs a cluster: test_api_cluster.py calls it.
+NOT_WALKED = {"/cluster/remove"}
+
+
+def test_the_file_is_valid_openapi():
+    OpenAPIV31SpecValidator(openapi.document()).validate()
+
+
+def test_the_node_serves_the_file_and_has_exactly_its_routes(broker):
+    api = Api(broker)
+    assert api.get("/openapi.yaml") == openapi.FILE.read_text()
+    described = set()
+    for path, methods in PATHS.items():
+        method = "get" if "get" in methods else "post"
+        described.add((method.upper(), path, methods[method]["x-needs"]))
+    routes = json.loads(broker.get("/api/v1")[2])
+    assert {(one["method"], one["path"], one["needs"]) for one in routes} == described
+    assert api.get("/") == routes
+    for path, methods in PATHS.items():
+        for method in ("get", "post"):
+            status = api.exchange(method.upper(), f"/api/v1{path}", b"[1, 2" if method == "post" else None)[0]
+            assert (status != 405) == (method in methods), (method, path, status)
+
+
+def test_unversioned_routes_answer_alike(broker):
+    for path in ("/healthz", "/cluster/nodes", "/quotas", "/mqtt/routes", "/mqtt/clients", "/users"):
+        assert broker.get(path)[::2] == broker.get(f"/api/v1{path}")[::2], path
+    assert [broker.get(path)[0] for path in ("/topics", "/api/v2/status", "/api/v1status")] == [404] * 3
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"extra": 1}, {"next": 5}, {"items": [{"topic": "a", "has_children": True}]}],
+    ids=["undocumented", "mistyped", "missing"],
+)
+def test_the_check_finds_a_wrong_key(change):
+    page = {"items": [{"topic": "a", "has_children": True, "retained": None}], "next": None, "unreachable": []}
+    openapi.check_response("GET", "/mqtt/retained/tree", 200, openapi.JSON, page)
+    with pytest.raises(AssertionError, match="differs from the OpenAPI file"):
+        openapi.check_response("GET", "/mqtt/retained/tree", 200, openapi.JSON, page | change)
+
+
+def test_unknown_parameters_and_bad_pages_are_rejected(secured):
+    api = Api(secured)
+    api.post("/topics/create", name="known")
+    api.post("/groups/reset", id="known", topic="known", to="latest")
+    for path, methods in PATHS.items():
+        if len(methods) == 1:
+            continue
+        parameters = openapi.operation("GET", path)["parameters"]
+        needed = {one["name"]: 0 if one["name"] == "partition" else "known" for one in parameters if "required" in one}
+        needed |= {"topic": "known"} if path == "/records" else {}
+        assert api.get_status(path, **needed, unknown="1") == 400, path
+        assert api.post_status(path, **{name: str(value) for name, value in needed.items()}, unknown="1") == 400, path
+        for name in needed:
+            assert api.get_status(path, **{**needed, name: None}) == 400, (path, name)
+        for limit in (one["schema"]["maximum"] for one in parameters if one["name"] == "limit"):
+            assert api.get_status(path, **needed, limit=limit) == 200, path
+            for bad in ({"limit": 0}, {"limit": limit + 1}, {"limit": "-1"}, {"limit": "x"}, {"cursor": "%junk"}):
+                assert api.get_status(path, **needed, **bad) == 400, (path, bad)
+
+
+def walk_security(api):
+    salt = b"0123456789ab"
+    hashed = b"$".join(map(base64.b64encode, (salt, hashlib.sha512(b"secret" + salt).digest()))).decode()
+    assert api.post("/users/add", name="ann", roles=["staff"])["password"]
+    api.post("/users/passwd", name="ann", password="chosen")
+    api.post("/users/import", users=[{"name": "bob", "hash": f"$6${hashed}"}])
+    assert len(api.get("/users")["users"]) == 2
+    api.post("/users/remove", name="bob")
+    rule = {"principal": "User:ann", "permission": "deny", "operation": "read", "resource": "topic", "name": "mqtt:t/a"}
+    assert api.post("/acls/add", acls=[rule])["closed_topics"]
+    assert api.get("/acls") == api.items("/acls/page") != []
+    assert api.get("/acls/check", principal="User:ann", operation="read", resource="mqtt", name="t/a")["acl"]
+    api.post("/acls/remove", acls=[rule])
+    api.post("/quotas/set", entity={"user": "ann", "client-id": None}, quotas={"mqtt_message_rate": 2.5})
+    assert api.get("/quotas")
+    api.post("/quotas/remove", entity={"user": "ann", "client-id": None}, keys=["mqtt_message_rate"])
+    api.post("/bans/add", kind="user", value="ann", seconds=60)
+    assert api.get("/bans")
+    api.post("/bans/remove", kind="user", value="ann")
+    api.post("/login")
+    api.post("/logout")
+
+
+def walk_mqtt(api):
+    api.post("/mqtt/routes/add", filter="site/{s}/#", topic="sites", key="{s}", partitions=2)
+    assert api.get("/mqtt/routes") == [api.get("/mqtt/routes/test", topic="site/a/b")["route"]]
+    api.post("/mqtt/routes/remove", filter="site/{s}/#")
+    trace = api.post("/mqtt/traces/start", client_id="pump", seconds=60)["id"]
+    login = (ADMIN, api.node.admin_password)
+    with closing(RuledClient(api.node, "pump", login, clean=False, will=("pumps/gone", 60))) as client:
+        client.subscribe_as(7, "pumps/set")
+        client.store("pumps/1", "on")
+        properties = {"expiry_seconds": 60, "correlation_data": {"base64": "AAE="}, "user_properties": [["by", "ann"]]}
+        api.post("/mqtt/publish", topic="pumps/2", payload={"text": "off"}, qos=1, retain=True, properties=properties)
+        for listing in ("clients", "sessions", "subscriptions", "retained", "retained/tree"):
+            assert api.items(f"/mqtt/{listing}")
+        assert api.get("/mqtt/sessions/show", client_id="pump")["will"]
+        api.get("/mqtt/retained/show", topic="pumps/2")
+        api.post("/mqtt/retained/delete", topic="pumps/2")
+        api.post("/mqtt/clients/kick", client_id="pump")
+    assert any(event["message"] for event in api.get("/mqtt/traces/events", id=trace)["items"])
+    api.post("/mqtt/traces/stop", id=trace)
+    api.post("/mqtt/sessions/delete", client_id="pump")
+
+
+def walk_kafka(api):
+    api.post("/topics/create", name="kept", configs=tier.KEPT_TOPIC)
+    for _ in range(3):
+        api.post("/records/produce", topic="kept", records=[{"value": {"text": "x" * 10_000}}])
+    tier.wait_tiered(api.node, "kept")
+    assert api.get("/tier/status") and api.items("/topics") and api.records(topic="kept")
+    api.get("/topics/show", name="kept")
+    api.get("/topics/partitions", name="kept")
+    api.get("/topics/segments", name="kept", partition=0)
+    api.post("/groups/reset", id="readers", topic="kept", to={"offset": 1})
+    assert api.items("/groups")
+    for part in ("show", "members", "offsets"):
+        api.get(f"/groups/{part}", id="readers")
+    api.post("/topics/delete", name="pumps")
+
+
+def walk_restore(api, catalog):
+    api.post("/tier/restore", topics=[])
+    until(lambda: api.get("/tier/restore/status")["step"] is None, "the end of the restore")
+    assert [one["topic"] for one in api.get("/tier/restore/status")["topics"]] == ["kept"]
+    run = api.post("/restore/catalog", catalog=catalog, resume=False, without_tier=True)["run"]
+    api.post("/restore/records", run=run)
+
+
+def test_every_route_answers_as_described(make_secured, make_store):
+    settings = make_store("api-walk").settings()
+    api = Api(make_secured("api-walk", settings))
+    for path in ("", "openapi.yaml", "info", "healthz", "readyz", "metrics", "status", "traffic", "denials"):
+        api.get(f"/{path}")
+    for path in ("status", "nodes"):
+        api.get(f"/cluster/{path}")
+    api.post("/cluster/drain", node=1, cancel=True)
+    api.get("/cluster/drain/status", node=1)
+    walk_security(api)
+    walk_mqtt(api)
+    walk_kafka(api)
+    assert api.post("/backup/records", store="users", partition=0, **{"from": 0})["entries"]
+    catalog = api.post("/backup/catalog")
+    api.node.stop()
+    successor = Api(make_secured("api-walk-restored", settings))
+    walk_restore(successor, catalog)
+    assert PATHS.keys() - api.served - successor.served == NOT_WALKED
+
+
+def test_the_examples_of_the_manual_run_as_written(broker):
+    script = re.search(r"```sh\n(.*?)```", (openapi.FILE.parents[2] / "docs" / "api.md").read_text(), re.S)[1]
+    script = script.replace("9404", str(broker.ports["admin"])).replace("curl ", "curl -sS --noproxy '*' --fail ")
+    done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count('"paid"') == 2 and re.search(r'"lag": ?1\b', done.stdout), done.stdout
