@@ -21,7 +21,12 @@ export function App() {
     if (isSecured === false) session.set(null);
   }, [isSecured]);
   if (isSecured === undefined) {
-    return <main class="alone"><h1>Mainstem</h1>{info.error ? <Failure error={info.error} /> : <Loading />}</main>;
+    return (
+      <main class="alone">
+        <h1>Mainstem</h1>
+        {info.error ? <Failure error={info.error} /> : <Loading />}
+      </main>
+    );
   }
   if (isSecured && !login) return <Login hasLapsed={hasLapsed} />;
   return <Shell isSecured={isSecured} />;

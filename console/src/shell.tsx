@@ -42,14 +42,29 @@ const SECURITY: Entry[] = [
 ];
 
 const SECTIONS: [string, Entry[]][] = [
-  ["", [["/", "Overview", "overview", Overview], ["/messages", "Messages", "messages", Messages]]],
-  ["Kafka", [["/topics", "Topics", "topics", Topics, TopicPage], ["/groups", "Consumer groups", "groups", Groups, GroupPage]]],
-  ["MQTT", [
-    ["/clients", "Clients", "clients", Clients],
-    ["/sessions", "Sessions", "sessions", Sessions, SessionPage],
-    ["/retained", "Retained", "retained", RetainedPage],
-    ["/routes", "Routes", "routes", Routes],
-  ]],
+  [
+    "",
+    [
+      ["/", "Overview", "overview", Overview],
+      ["/messages", "Messages", "messages", Messages],
+    ],
+  ],
+  [
+    "Kafka",
+    [
+      ["/topics", "Topics", "topics", Topics, TopicPage],
+      ["/groups", "Consumer groups", "groups", Groups, GroupPage],
+    ],
+  ],
+  [
+    "MQTT",
+    [
+      ["/clients", "Clients", "clients", Clients],
+      ["/sessions", "Sessions", "sessions", Sessions, SessionPage],
+      ["/retained", "Retained", "retained", RetainedPage],
+      ["/routes", "Routes", "routes", Routes],
+    ],
+  ],
   ["Security", SECURITY],
 ];
 
@@ -58,8 +73,22 @@ function Content({ at, entry, isSecured }: { at: Place; entry?: Entry; isSecured
   // The commands of empty pages name its listeners.
   useStore(node);
   const Shown = entry?.[at.path === entry[0] ? 3 : 4];
-  if (thrown) return <><Heading title="This page has failed" /><Failure error={asError(thrown)} /></>;
-  if (!entry || !Shown) return <><Heading title="No such page" /><p><a href={link("/")}>Go to the overview</a></p></>;
+  if (thrown)
+    return (
+      <>
+        <Heading title="This page has failed" />
+        <Failure error={asError(thrown)} />
+      </>
+    );
+  if (!entry || !Shown)
+    return (
+      <>
+        <Heading title="No such page" />
+        <p>
+          <a href={link("/")}>Go to the overview</a>
+        </p>
+      </>
+    );
   if (isSecured || !SECURITY.includes(entry)) return <Shown {...at} />;
   return (
     <>
@@ -81,14 +110,33 @@ function Account() {
     <div class="account">
       {login ? (
         <div class="who">
-          <span><Text of={login.principal.replace(/^User:/, "")} max={40} /> {!login.may_alter && <Badge>Read-only</Badge>}</span>
-          <button type="button" class="small" onClick={() => void logOut()}>Log out</button>
+          <span>
+            <Text of={login.principal.replace(/^User:/, "")} max={40} /> {!login.may_alter && <Badge>Read-only</Badge>}
+          </span>
+          <button type="button" class="small" onClick={() => void logOut()}>
+            Log out
+          </button>
         </div>
       ) : (
-        <div><Badge tone="warn">Security is off</Badge></div>
+        <div>
+          <Badge tone="warn">Security is off</Badge>
+        </div>
       )}
-      <Choice label="Theme" value={scheme} options={[["auto", "Auto"], ["light", "Light"], ["dark", "Dark"]]} onChange={(it) => theme.set(it)} />
-      {status && <p>Node {status.node_id} · version {status.version}</p>}
+      <Choice
+        label="Theme"
+        value={scheme}
+        options={[
+          ["auto", "Auto"],
+          ["light", "Light"],
+          ["dark", "Dark"],
+        ]}
+        onChange={(it) => theme.set(it)}
+      />
+      {status && (
+        <p>
+          Node {status.node_id} · version {status.version}
+        </p>
+      )}
     </div>
   );
 }
@@ -114,23 +162,38 @@ export function Shell({ isSecured }: { isSecured: boolean }) {
   useEffect(() => setMenuOpen(false), [at]);
   return (
     <div class="shell">
-      <button type="button" class="skip" onClick={focusHeading}>Skip to content</button>
+      <button type="button" class="skip" onClick={focusHeading}>
+        Skip to content
+      </button>
       <header class={isMenuOpen ? "side open" : "side"}>
         <div class="brand">
-          <a href={link("/")}><img src="console/icon.svg" alt="" width={26} height={26} />Mainstem</a>
-          <button type="button" aria-expanded={isMenuOpen} onClick={() => setMenuOpen(!isMenuOpen)}><Icon name="menu" />Menu</button>
+          <a href={link("/")}>
+            <img src="console/icon.svg" alt="" width={26} height={26} />
+            Mainstem
+          </a>
+          <button type="button" aria-expanded={isMenuOpen} onClick={() => setMenuOpen(!isMenuOpen)}>
+            <Icon name="menu" />
+            Menu
+          </button>
         </div>
         <nav aria-label="Pages">
           {SECTIONS.map(([section, entries]) => (
             <div key={section}>
               {section && <p>{section}</p>}
-              {entries.map((one) => <a key={one[0]} href={link(one[0])} aria-current={one === entry && "page"}><Icon name={one[2]} />{one[1]}</a>)}
+              {entries.map((one) => (
+                <a key={one[0]} href={link(one[0])} aria-current={one === entry && "page"}>
+                  <Icon name={one[2]} />
+                  {one[1]}
+                </a>
+              ))}
             </div>
           ))}
         </nav>
         <Account />
       </header>
-      <main><Content key={identity} at={at} entry={entry} isSecured={isSecured} /></main>
+      <main>
+        <Content key={identity} at={at} entry={entry} isSecured={isSecured} />
+      </main>
       <Toast />
     </div>
   );

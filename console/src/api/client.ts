@@ -17,7 +17,10 @@ export const lapsed = new Store(false);
 
 export class ApiError extends Error {
   /** `status` is 0 if there was no response. */
-  constructor(readonly status: number, message: string) {
+  constructor(
+    readonly status: number,
+    message: string,
+  ) {
     super(message);
   }
 }
@@ -41,8 +44,8 @@ function reasonOf(text: string, status: number): string {
 async function send<T>(path: string, { body, signal, authorization }: Options): Promise<T> {
   const used = session.value;
   const headers = present({
-    "Accept": "application/json",
-    "Authorization": authorization ?? (used && `Session ${used.token}`),
+    Accept: "application/json",
+    Authorization: authorization ?? (used && `Session ${used.token}`),
     "Content-Type": body === undefined ? null : "application/json",
   });
   const timeout = AbortSignal.timeout(TIMEOUT_MS);

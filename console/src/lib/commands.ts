@@ -1,4 +1,4 @@
-// The commands that empty pages suggest. They never include text that a client chose.
+// The commands that empty pages suggest. Callers pass only words that need no quoting.
 
 import { session } from "../api/client";
 import type { Status } from "../api/types";

@@ -17,7 +17,11 @@ export function size(bytes: number | null): string {
 }
 
 export function duration(seconds: number): string {
-  const units = [[86_400, "d"], [3_600, "h"], [60, "min"]] as const;
+  const units = [
+    [86_400, "d"],
+    [3_600, "h"],
+    [60, "min"],
+  ] as const;
   const [length, name] = units.find(([length]) => seconds >= length) ?? [1, "s"];
   return `${Number((seconds / length).toFixed(1))} ${name}`;
 }

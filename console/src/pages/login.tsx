@@ -22,7 +22,15 @@ export function Login({ hasLapsed }: { hasLapsed: boolean }) {
       <h1>Log in to Mainstem</h1>
       <form class="card form" onSubmit={onFields((fields) => action.run(() => send(fields)))}>
         {hasLapsed && !action.error && <Notice tone="warn">Your session has ended. Log in to go on.</Notice>}
-        <Choice label="Method" value={method} options={[["password", "Password"], ["token", "Token"]]} onChange={setMethod} />
+        <Choice
+          label="Method"
+          value={method}
+          options={[
+            ["password", "Password"],
+            ["token", "Token"],
+          ]}
+          onChange={setMethod}
+        />
         {method === "password" ? (
           <>
             <Input label="User" name="user" autocomplete="username" required />
@@ -32,7 +40,9 @@ export function Login({ hasLapsed }: { hasLapsed: boolean }) {
           <Input key="token" label="JSON Web Token" name="token" kind="password" required />
         )}
         <Failure error={action.error} />
-        <button class="primary" aria-disabled={action.isBusy}>Log in</button>
+        <button class="primary" aria-disabled={action.isBusy}>
+          Log in
+        </button>
       </form>
       <p>
         You need Describe on Cluster. After <code>mainstem init</code> the user is <code>admin</code>, with the password

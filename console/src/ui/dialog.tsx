@@ -10,7 +10,15 @@ import { Failure, Notice, toast } from "./notices";
 export const focusHeading = () => document.querySelector("h1")?.focus();
 
 /** Modal while it is rendered. The browser keeps the focus inside, and Escape closes it. */
-export function Dialog({ title, onClose, children }: { title: string; onClose: () => void; children: ComponentChildren }) {
+export function Dialog({
+  title,
+  onClose,
+  children,
+}: {
+  title: string;
+  onClose: () => void;
+  children: ComponentChildren;
+}) {
   const element = useRef<HTMLDialogElement>(null);
   const id = useId();
   useLayoutEffect(() => {
@@ -20,10 +28,12 @@ export function Dialog({ title, onClose, children }: { title: string; onClose: (
     return () => dialog?.close();
   }, []);
   return (
-    <dialog ref={element} aria-labelledby={id} onClose={onClose}>
+    <dialog ref={element} aria-labelledby={id} onClose={(event) => event.currentTarget.isConnected && onClose()}>
       <div class="dialog-head">
         <h2 id={id}>{title}</h2>
-        <button type="button" class="quiet" aria-label="Close" onClick={onClose}><Icon name="close" /></button>
+        <button type="button" class="quiet" aria-label="Close" onClick={onClose}>
+          <Icon name="close" />
+        </button>
       </div>
       {children}
     </dialog>
@@ -67,7 +77,11 @@ function ChangeForm({ submit, label, kind, run, close, children }: ChangeProps &
     return (
       <div class="form">
         {shown}
-        <div class="actions"><button type="button" class="primary" ref={(it) => it?.focus()} onClick={close}>Done</button></div>
+        <div class="actions">
+          <button type="button" class="primary" ref={(it) => it?.focus()} onClick={close}>
+            Done
+          </button>
+        </div>
       </div>
     );
   }
@@ -79,8 +93,12 @@ function ChangeForm({ submit, label, kind, run, close, children }: ChangeProps &
       {children}
       <Failure error={action.error} />
       <div class="actions">
-        <button type="button" class="cancel" onClick={close}>Cancel</button>
-        <button class={isDangerous ? "destructive" : "primary"} aria-disabled={action.isBusy}>{submit ?? label}</button>
+        <button type="button" class="cancel" onClick={close}>
+          Cancel
+        </button>
+        <button class={isDangerous ? "destructive" : "primary"} aria-disabled={action.isBusy}>
+          {submit ?? label}
+        </button>
       </div>
     </form>
   );
@@ -100,7 +118,11 @@ export function Change(props: ChangeProps) {
         {props.icon && <Icon name={props.icon} />}
         {props.label}
       </button>
-      {isOpen && <Dialog title={props.title ?? props.label} onClose={close}><ChangeForm {...props} close={close} /></Dialog>}
+      {isOpen && (
+        <Dialog title={props.title ?? props.label} onClose={close}>
+          <ChangeForm {...props} close={close} />
+        </Dialog>
+      )}
     </>
   );
 }

@@ -31,11 +31,14 @@ export class Fields {
 
   /** Lines of `name=value`. */
   pairs(name: string): [string, string][] {
-    return this.text(name).split("\n").filter((line) => line.trim()).map((line) => {
-      const at = line.indexOf("=");
-      if (at < 0) throw new Error(`Expected name=value, found: ${line}`);
-      return [line.slice(0, at).trim(), line.slice(at + 1)];
-    });
+    return this.text(name)
+      .split("\n")
+      .filter((line) => line.trim())
+      .map((line) => {
+        const at = line.indexOf("=");
+        if (at < 0) throw new Error(`Expected name=value, found: ${line}`);
+        return [line.slice(0, at).trim(), line.slice(at + 1)];
+      });
   }
 }
 
@@ -52,7 +55,10 @@ export function useAction() {
   const run = (action: () => Promise<void>) => {
     if (state.isBusy) return;
     setState({ isBusy: true });
-    action().then(() => setState({}), (thrown: unknown) => setState({ error: asError(thrown) }));
+    action().then(
+      () => setState({}),
+      (thrown: unknown) => setState({ error: asError(thrown) }),
+    );
   };
   return { ...state, run };
 }
@@ -108,7 +114,13 @@ export function Input(props: InputProps) {
         spellcheck={false}
         onInput={(event) => props.onInput?.(event.currentTarget.value)}
       />
-      {list && <datalist id={list}>{props.suggestions?.map((value) => <option key={value} value={value} />)}</datalist>}
+      {list && (
+        <datalist id={list}>
+          {props.suggestions?.map((value) => (
+            <option key={value} value={value} />
+          ))}
+        </datalist>
+      )}
     </>,
   );
 }
@@ -120,7 +132,9 @@ export function Lines(props: FieldProps & { rows: number }) {
 }
 
 /** `options` are values, or values with their labels. */
-export function Select(props: FieldProps & { options: (string | [string, string])[]; onChange?: (value: string) => void }) {
+export function Select(
+  props: FieldProps & { options: (string | [string, string])[]; onChange?: (value: string) => void },
+) {
   const { wrap, shared } = useField(props);
   const options = props.options.map((option) => (typeof option === "string" ? [option, option] : option));
   const [chosen, setChosen] = useState(props.initial);
@@ -131,7 +145,11 @@ export function Select(props: FieldProps & { options: (string | [string, string]
   const [value] = options.find(([one]) => one === chosen) ?? options[0] ?? [];
   return wrap(
     <select {...shared} value={value} onChange={(event) => choose(event.currentTarget.value)}>
-      {options.map(([one, label]) => <option key={one} value={one}>{label}</option>)}
+      {options.map(([one, label]) => (
+        <option key={one} value={one}>
+          {label}
+        </option>
+      ))}
     </select>,
   );
 }
@@ -140,7 +158,12 @@ export function Check(props: { label: string; name: string; initial?: boolean; o
   const { label, name, initial, onChange } = props;
   return (
     <label class="check">
-      <input type="checkbox" name={name} defaultChecked={initial} onChange={(event) => onChange?.(event.currentTarget.checked)} />
+      <input
+        type="checkbox"
+        name={name}
+        defaultChecked={initial}
+        onChange={(event) => onChange?.(event.currentTarget.checked)}
+      />
       {label}
     </label>
   );

@@ -15,7 +15,11 @@ export function Heading({ title, about, parent, children }: HeadingProps) {
   return (
     <header class="heading">
       <div>
-        {parent && <a class="parent" href={parent[1]}>{parent[0]}</a>}
+        {parent && (
+          <a class="parent" href={parent[1]}>
+            {parent[0]}
+          </a>
+        )}
         <h1 tabIndex={-1}>{title}</h1>
         {about && <p>{about}</p>}
       </div>
@@ -24,10 +28,23 @@ export function Heading({ title, about, parent, children }: HeadingProps) {
   );
 }
 
-export function Card({ title, tools, children }: { title?: string; tools?: ComponentChildren; children: ComponentChildren }) {
+export function Card({
+  title,
+  tools,
+  children,
+}: {
+  title?: string;
+  tools?: ComponentChildren;
+  children: ComponentChildren;
+}) {
   return (
     <section class="card">
-      {(title ?? tools) && <div class="card-head">{title && <h2>{title}</h2>}{tools}</div>}
+      {(title ?? tools) && (
+        <div class="card-head">
+          {title && <h2>{title}</h2>}
+          {tools}
+        </div>
+      )}
       {children}
     </section>
   );
@@ -37,7 +54,16 @@ export type Pair = [name: ComponentChildren, value: ComponentChildren];
 
 function Pairs({ kind, of }: { kind: string; of: (Pair | false | null)[] }) {
   const pairs = of.filter((pair) => !!pair);
-  return <dl class={kind}>{pairs.map(([name, value], index) => <div key={index}><dt>{name}</dt><dd>{value}</dd></div>)}</dl>;
+  return (
+    <dl class={kind}>
+      {pairs.map(([name, value], index) => (
+        <div key={index}>
+          <dt>{name}</dt>
+          <dd>{value}</dd>
+        </div>
+      ))}
+    </dl>
+  );
 }
 
 export const Facts = ({ of }: { of: (Pair | false | null)[] }) => <Pairs kind="facts" of={of} />;
@@ -46,7 +72,11 @@ export const Figures = ({ of }: { of: (Pair | false | null)[] }) => <Pairs kind=
 export function Tabs({ current, names, href }: { current: string; names: string[]; href: (name: string) => string }) {
   return (
     <nav class="tabs" aria-label="Sections">
-      {names.map((name) => <a key={name} href={href(name)} aria-current={name === current && "page"}>{name}</a>)}
+      {names.map((name) => (
+        <a key={name} href={href(name)} aria-current={name === current && "page"}>
+          {name}
+        </a>
+      ))}
     </nav>
   );
 }
@@ -73,8 +103,16 @@ export function Split({ title, detail, isOpen, onClose, children }: SplitProps) 
   return (
     <div class={isWide && detail ? "split" : undefined}>
       {children}
-      {isWide && detail && <section class="card detail" aria-label={title} tabIndex={0}>{detail}</section>}
-      {!isWide && isOpen && <Dialog title={title} onClose={onClose}>{detail}</Dialog>}
+      {isWide && detail && (
+        <section class="card detail" aria-label={title} tabIndex={0}>
+          {detail}
+        </section>
+      )}
+      {!isWide && isOpen && (
+        <Dialog title={title} onClose={onClose}>
+          {detail}
+        </Dialog>
+      )}
     </div>
   );
 }

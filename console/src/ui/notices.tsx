@@ -16,7 +16,11 @@ export function Badge({ tone = "plain", children }: { tone?: Tone; children: Com
 }
 
 export function Notice({ tone, children }: { tone: Tone; children: ComponentChildren }) {
-  return <div class={`notice ${tone}`} role={tone === "bad" ? "alert" : "status"}>{children}</div>;
+  return (
+    <div class={`notice ${tone}`} role={tone === "bad" ? "alert" : "status"}>
+      {children}
+    </div>
+  );
 }
 
 export function Failure({ error, isStale = false }: { error?: Error; isStale?: boolean }) {
@@ -27,7 +31,12 @@ export function Failure({ error, isStale = false }: { error?: Error; isStale?: b
       {isDenied && <strong>Denied: </strong>}
       <Text of={error.message} max={600} />
       {isStale && <span> What is shown may be out of date.</span>}
-      {isDenied && session.value && <> <a href={link("/denials")}>Why was this denied?</a></>}
+      {isDenied && session.value && (
+        <>
+          {" "}
+          <a href={link("/denials")}>Why was this denied?</a>
+        </>
+      )}
     </Notice>
   );
 }
@@ -37,7 +46,11 @@ export function Missing({ nodes }: { nodes?: Unreachable[] }) {
   return (
     <Notice tone="warn">
       <strong>This is incomplete.</strong>
-      {nodes.map(({ node, error }) => <div key={node}>Node {node} is unreachable: <Text of={error} max={300} /></div>)}
+      {nodes.map(({ node, error }) => (
+        <div key={node}>
+          Node {node} is unreachable: <Text of={error} max={300} />
+        </div>
+      ))}
     </Notice>
   );
 }
@@ -72,7 +85,9 @@ export function Copyable({ text }: { text: string }) {
   return (
     <div class="copyable">
       <code ref={code}>{text}</code>
-      <button type="button" class="small" onClick={() => void copy()}>Copy</button>
+      <button type="button" class="small" onClick={() => void copy()}>
+        Copy
+      </button>
     </div>
   );
 }
@@ -85,5 +100,9 @@ export function Toast() {
     const timer = setTimeout(() => toast.set(null), TOAST_MS);
     return () => clearTimeout(timer);
   }, [content]);
-  return <div class="toasts" role="status">{content && <div class="toast">{content}</div>}</div>;
+  return (
+    <div class="toasts" role="status">
+      {content && <div class="toast">{content}</div>}
+    </div>
+  );
 }

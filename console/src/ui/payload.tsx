@@ -28,7 +28,9 @@ interface PayloadProps {
 function formatted(format: Format, bytes: Uint8Array, text: string) {
   if (format === "hex") return hexDump(bytes);
   if (format === "text") return escaped(text, true);
-  return indent(text).map((token) => (token.kind ? <span class={`json-${token.kind}`}>{escaped(token.text)}</span> : token.text));
+  return indent(text).map((token) =>
+    token.kind ? <span class={`json-${token.kind}`}>{escaped(token.text)}</span> : token.text,
+  );
 }
 
 export function Payload({ content, bytes: wholeBytes, file, whole }: PayloadProps) {
@@ -39,7 +41,11 @@ export function Payload({ content, bytes: wholeBytes, file, whole }: PayloadProp
     const [bytes, total] = [all.subarray(0, SHOWN_BYTES_MAX), wholeBytes ?? all.length];
     const text = decode(bytes, bytes.length < total);
     const hasJson = bytes.length === total && isText(text) && isJson(text);
-    const formats: [Format, string][] = [["text", "Text"], ["json", "JSON"], ["hex", "Hex"]];
+    const formats: [Format, string][] = [
+      ["text", "Text"],
+      ["json", "JSON"],
+      ["hex", "Hex"],
+    ];
     const best = hasJson ? "json" : isText(text) ? "text" : "hex";
     const format = chosen && (chosen !== "json" || hasJson) ? chosen : best;
     const offered = formats.filter(([one]) => one !== "json" || hasJson);
@@ -49,13 +55,19 @@ export function Payload({ content, bytes: wholeBytes, file, whole }: PayloadProp
   return (
     <section class="part" aria-label="Payload">
       <div class="part-head">
-        <h3>Payload <span class="faint">{size(total)}</span></h3>
+        <h3>
+          Payload <span class="faint">{size(total)}</span>
+        </h3>
         <Choice label="Format" value={format} options={formats} onChange={setChosen} />
       </div>
-      <pre class={`payload ${format}`} tabIndex={0}>{total ? body : <span class="faint">(empty)</span>}</pre>
+      <pre class={`payload ${format}`} tabIndex={0}>
+        {total ? body : <span class="faint">(empty)</span>}
+      </pre>
       <p class="part-foot">
         <span>{shown < total && `Cut: the first ${size(shown)} of ${size(total)}.`}</span>
-        <button type="button" class="link" onClick={save}>Download</button>
+        <button type="button" class="link" onClick={save}>
+          Download
+        </button>
       </p>
       <Failure error={action.error} />
     </section>
@@ -63,19 +75,33 @@ export function Payload({ content, bytes: wholeBytes, file, whole }: PayloadProp
 }
 
 /** Headers or user properties. `total` counts those that the node has left out too. */
-export function NamedValues<T>({ title, of, total, pair }: { title: string; of: T[]; total: number; pair: (item: T) => Pair }) {
+export function NamedValues<T>({
+  title,
+  of,
+  total,
+  pair,
+}: {
+  title: string;
+  of: T[];
+  total: number;
+  pair: (item: T) => Pair;
+}) {
   if (total === 0) return null;
   const shown = of.slice(0, SHOWN_PAIRS_MAX);
   return (
     <div class="named">
-      <h4>{title}{shown.length < total && `: the first ${shown.length} of ${total}`}</h4>
+      <p>
+        {title}
+        {shown.length < total && `: the first ${shown.length} of ${total}`}
+      </p>
       <Facts of={shown.map(pair)} />
     </div>
   );
 }
 
 export function MqttFacts({ of: { topic, qos, retain, properties } }: { of: Omit<Message, "payload"> }) {
-  const { content_type, response_topic, correlation_data, expiry_seconds, payload_format, user_properties } = properties;
+  const { content_type, response_topic, correlation_data, expiry_seconds, payload_format, user_properties } =
+    properties;
   return (
     <>
       <Facts

@@ -1,4 +1,5 @@
 import type { ComponentChildren } from "preact";
+import { useRef } from "preact/hooks";
 
 import type { Paged } from "../api/hooks";
 import { Empty, Failure, Loading, Missing } from "./notices";
@@ -17,12 +18,22 @@ export function Table<T>({ label, columns, id, items }: TableProps<T> & { items:
   return (
     <table aria-label={label}>
       <thead>
-        <tr>{columns.map(([name, , kind]) => <th key={name} scope="col" class={kind}><span>{name}</span></th>)}</tr>
+        <tr>
+          {columns.map(([name, , kind]) => (
+            <th key={name} scope="col" class={kind}>
+              <span>{name}</span>
+            </th>
+          ))}
+        </tr>
       </thead>
       <tbody>
         {items.map((item) => (
           <tr key={id(item)}>
-            {columns.map(([name, cell, kind]) => <td key={name} class={kind} data-label={name}><div>{cell(item)}</div></td>)}
+            {columns.map(([name, cell, kind]) => (
+              <td key={name} class={kind} data-label={name}>
+                <div>{cell(item)}</div>
+              </td>
+            ))}
           </tr>
         ))}
       </tbody>
@@ -39,9 +50,22 @@ interface PagesProps<T> {
 /** A page of items with everything that can be the matter with it, and the way to the others. */
 export function Pages<T>({ of: paged, empty, children }: PagesProps<T>) {
   const { data, error, previous, next, number } = paged;
-  const nothing = next ? <Empty title="Nothing found so far">Next searches on.</Empty> : previous ? <Empty title="No more" /> : empty;
+  const nothing = next ? (
+    <Empty title="Nothing found so far">Next searches on.</Empty>
+  ) : previous ? (
+    <Empty title="No more" />
+  ) : (
+    empty
+  );
+  const element = useRef<HTMLDivElement>(null);
+  // After a click the new page is read from its top. With the keyboard, the focused button stays in view.
+  const turn = (to?: () => void) => (event: MouseEvent) => {
+    to?.();
+    if (to && event.detail > 0 && element.current && element.current.getBoundingClientRect().top < 0)
+      element.current.scrollIntoView();
+  };
   return (
-    <div aria-busy={paged.isLoading}>
+    <div ref={element} aria-busy={paged.isLoading}>
       <Failure error={error} isStale={!!data} />
       <Missing nodes={data?.unreachable} />
       {data?.items.length ? children(data.items) : !error && (data && !paged.isLoading ? nothing : <Loading />)}
@@ -49,8 +73,12 @@ export function Pages<T>({ of: paged, empty, children }: PagesProps<T>) {
         <div class="pager">
           <span role="status">Page {number}</span>
           {/* Not `disabled`, which would drop the focus on the last page. */}
-          <button type="button" class="small" aria-disabled={!previous} onClick={previous}>Previous</button>
-          <button type="button" class="small" aria-disabled={!next} onClick={next}>Next</button>
+          <button type="button" class="small" aria-disabled={!previous} onClick={turn(previous)}>
+            Previous
+          </button>
+          <button type="button" class="small" aria-disabled={!next} onClick={turn(next)}>
+            Next
+          </button>
         </div>
       )}
     </div>
@@ -58,5 +86,9 @@ export function Pages<T>({ of: paged, empty, children }: PagesProps<T>) {
 }
 
 export function Listing<T>({ of, empty, ...table }: TableProps<T> & { of: Paged<T>; empty: ComponentChildren }) {
-  return <Pages of={of} empty={empty}>{(items) => <Table {...table} items={items} />}</Pages>;
+  return (
+    <Pages of={of} empty={empty}>
+      {(items) => <Table {...table} items={items} />}
+    </Pages>
+  );
 }

@@ -19,7 +19,9 @@ function escape(character: string): string {
 /** Marks escapes, so that they differ from a backslash in the text. A block keeps its lines and tabs. */
 export function escaped(text: string, isBlock = false): ComponentChildren[] {
   const parts = text.split(isBlock ? HIDDEN_IN_BLOCK : HIDDEN);
-  return parts.map((part, index) => (index % 2 ? <span class="escape">{Array.from(part, escape).join("")}</span> : part));
+  return parts.map((part, index) =>
+    index % 2 ? <span class="escape">{Array.from(part, escape).join("")}</span> : part,
+  );
 }
 
 export function Text({ of, max = 120 }: { of: string | null; max?: number }) {
@@ -27,11 +29,20 @@ export function Text({ of, max = 120 }: { of: string | null; max?: number }) {
   if (of === "") return <span class="faint">(empty)</span>;
   const isCut = of.length > max;
   const shown = isCut ? of.slice(0, max).replace(/[\ud800-\udbff]$/, "") : of;
-  return <bdi dir="ltr" class="text">{escaped(shown)}{isCut && "…"}</bdi>;
+  return (
+    <bdi dir="ltr" class="text">
+      {escaped(shown)}
+      {isCut && "…"}
+    </bdi>
+  );
 }
 
 export function Code(props: { of: string | null; max?: number }) {
-  return <span class="mono"><Text {...props} /></span>;
+  return (
+    <span class="mono">
+      <Text {...props} />
+    </span>
+  );
 }
 
 /** A key, header or value on one line: text if it is that, else hex. */
@@ -43,5 +54,9 @@ export function Bytes({ of, max = 120 }: { of: (Binary & { truncated?: boolean }
   const bytes = bytesOf(of);
   const text = decode(bytes, isCut);
   if (isText(text)) return <Code of={text + more} max={max} />;
-  return <><span class="escape">hex</span> <Code of={hex(bytes.subarray(0, max)) + more} max={max} /></>;
+  return (
+    <>
+      <span class="escape">hex</span> <Code of={hex(bytes.subarray(0, max)) + more} max={max} />
+    </>
+  );
 }

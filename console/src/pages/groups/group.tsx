@@ -23,7 +23,7 @@ function Offsets({ id }: { id: string }) {
         empty={<Empty title="No offsets">The group has not committed, and has no partitions assigned.</Empty>}
         columns={[
           ["Topic", (it) => <TopicLink name={it.topic} />],
-          ["Partition", (it) => it.partition, "number"],
+          ["Partition", (it) => it.partition],
           ["Member", (it) => <Code of={it.member_id} max={32} />],
           ["Committed", (it) => count(it.committed), "number"],
           ["End offset", (it) => count(it.end_offset), "number"],
@@ -38,7 +38,9 @@ function Offsets({ id }: { id: string }) {
 function Members({ id }: { id: string }) {
   const members = useListing("/groups/members", { id });
   const assigned = ({ assignment }: Item<"/groups/members">) =>
-    Object.entries(assignment).map(([topic, partitions]) => `${topic}: ${partitions.join(", ")}`).join("; ") || null;
+    Object.entries(assignment)
+      .map(([topic, partitions]) => `${topic}: ${partitions.join(", ")}`)
+      .join("; ") || null;
   return (
     <Card title="Members">
       <Listing
@@ -67,7 +69,9 @@ export function GroupPage({ query }: Place) {
         {group && <Reset group={group} />}
       </Heading>
       <Failure error={error} isStale={!!group} />
-      {!group ? !error && <Loading /> : (
+      {!group ? (
+        !error && <Loading />
+      ) : (
         <>
           <Figures
             of={[

@@ -16,7 +16,12 @@ export function GroupState({ group: { state } }: { group: Group }) {
 /** The bar compares a row with the others of its page. */
 export function Lag({ lag, among = [] }: { lag: number | null; among?: { lag: number | null }[] }) {
   const max = Math.max(1, ...among.map((one) => one.lag ?? 0));
-  return <span class="lag">{count(lag)}<progress value={lag ?? 0} max={max} aria-hidden="true" /></span>;
+  return (
+    <span class="lag">
+      {count(lag)}
+      <progress value={lag ?? 0} max={max} aria-hidden="true" />
+    </span>
+  );
 }
 
 export function Groups({ query }: Place) {
@@ -28,7 +33,10 @@ export function Groups({ query }: Place) {
   );
   return (
     <>
-      <Heading title="Consumer groups" about="Lag is the number of offsets between a group's commits and the end of the log." />
+      <Heading
+        title="Consumer groups"
+        about="Lag is the number of offsets between a group's commits and the end of the log."
+      />
       <Card tools={<Search label="Search groups" />}>
         <Listing
           label="Consumer groups"
@@ -36,7 +44,14 @@ export function Groups({ query }: Place) {
           id={(group) => `${group.node}/${group.id}`}
           empty={query.search ? <NoMatch hint="Search looks for the text anywhere in a group id." /> : none}
           columns={[
-            ["Group", (group) => <a href={link("/groups/show", { id: group.id })}><Text of={group.id} /></a>],
+            [
+              "Group",
+              (group) => (
+                <a href={link("/groups/show", { id: group.id })}>
+                  <Text of={group.id} />
+                </a>
+              ),
+            ],
             ["State", (group) => <GroupState group={group} />],
             ["Protocol", (group) => group.group_type],
             ["Coordinator", (group) => `Node ${group.node}`, "nowrap"],

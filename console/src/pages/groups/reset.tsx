@@ -9,14 +9,21 @@ import { Notice } from "../../ui/notices";
 import { Table } from "../../ui/table";
 
 const PREVIEW_ROWS_MAX = 20;
-const TARGETS: [string, string][] = [["earliest", "The start"], ["latest", "The end"], ["time", "A time"], ["offset", "An offset"]];
+const TARGETS: [string, string][] = [
+  ["earliest", "The start"],
+  ["latest", "The end"],
+  ["time", "A time"],
+  ["offset", "An offset"],
+];
 
 type Moved = Changed<"/groups/reset">["offsets"];
 
 function targetOf(fields: Fields): Body<"/groups/reset">["to"] {
   const to = fields.text("to");
   if (to === "earliest" || to === "latest") return to;
-  return to === "time" ? { time_ms: new Date(fields.text("time")).getTime() } : { offset: Number(fields.text("offset")) };
+  return to === "time"
+    ? { time_ms: new Date(fields.text("time")).getTime() }
+    : { offset: Number(fields.text("offset")) };
 }
 
 function Preview({ offsets }: { offsets: Moved }) {
@@ -52,7 +59,9 @@ export function Reset({ group: { id, members } }: { group: Group }) {
   const forget = () => setPreview(undefined);
   return (
     <Change label="Reset offsets" submit={preview ? "Reset" : "Preview"} run={run} onOpen={forget}>
-      {members > 0 && <Notice tone="warn">Stop the group's consumers first: it has {plural(members, "member")}.</Notice>}
+      {members > 0 && (
+        <Notice tone="warn">Stop the group's consumers first: it has {plural(members, "member")}.</Notice>
+      )}
       <div class="form" onInput={forget}>
         <div class="fields">
           <Select label="Move to" name="to" initial={to} options={TARGETS} onChange={setTo} />

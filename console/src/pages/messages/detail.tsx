@@ -14,7 +14,12 @@ function KafkaView({ record: { topic, partition, offset, kafka } }: { record: Lo
     <>
       <Facts
         of={[
-          ["Topic", <span class="mono"><TopicLink name={topic} /></span>],
+          [
+            "Topic",
+            <span class="mono">
+              <TopicLink name={topic} />
+            </span>,
+          ],
           ["Key", <Bytes of={kafka.key} max={500} />],
           ["Partition", partition],
           ["Offset", offset],

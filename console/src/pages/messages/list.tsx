@@ -19,7 +19,12 @@ interface ListProps {
 function moveFocus(event: TargetedKeyboardEvent<HTMLElement>) {
   const buttons = [...event.currentTarget.querySelectorAll("button")];
   const at = buttons.findIndex((button) => button === event.target);
-  const targets: Partial<Record<string, number>> = { ArrowDown: at + 1, ArrowUp: at - 1, Home: 0, End: buttons.length - 1 };
+  const targets: Partial<Record<string, number>> = {
+    ArrowDown: at + 1,
+    ArrowUp: at - 1,
+    Home: 0,
+    End: buttons.length - 1,
+  };
   const target = targets[event.key];
   if (target === undefined) return;
   event.preventDefault();
@@ -32,19 +37,36 @@ export function RecordList({ items, selected, onSelect, onApproach }: ListProps)
   return (
     <table class="records" aria-label="Records">
       <thead>
-        <tr><th scope="col">Time</th><th scope="col">MQTT topic</th><th scope="col">Kafka record</th><th scope="col">Payload</th></tr>
+        <tr>
+          <th scope="col">Time</th>
+          <th scope="col">MQTT topic</th>
+          <th scope="col">Kafka record</th>
+          <th scope="col">Payload</th>
+        </tr>
       </thead>
       <tbody onKeyDown={moveFocus} onFocusIn={onApproach} onPointerDown={onApproach}>
         {items.map((record, index) => (
           <tr key={idOf(record)} aria-current={index === chosen} onClick={() => onSelect(record)}>
             <td data-label="Time">
-              <button type="button" class="link" tabIndex={index === Math.max(chosen, 0) ? 0 : -1}>{recent(record.timestamp_ms)}</button>
+              <button type="button" class="link" tabIndex={index === Math.max(chosen, 0) ? 0 : -1}>
+                {recent(record.timestamp_ms)}
+              </button>
             </td>
-            <td data-label="MQTT"><div class="as-mqtt"><Code of={record.mqtt?.topic ?? null} max={80} /></div></td>
+            <td data-label="MQTT">
+              <div class="as-mqtt">
+                <Code of={record.mqtt?.topic ?? null} max={80} />
+              </div>
+            </td>
             <td data-label="Kafka">
-              <div class="as-kafka mono">{record.topic}-{record.partition} <span class="faint">@{record.offset}</span></div>
+              <div class="as-kafka mono">
+                {record.topic}-{record.partition} <span class="faint">@{record.offset}</span>
+              </div>
             </td>
-            <td data-label="Payload"><div><Bytes of={record.value} max={100} /></div></td>
+            <td data-label="Payload">
+              <div>
+                <Bytes of={record.value} max={100} />
+              </div>
+            </td>
           </tr>
         ))}
       </tbody>
@@ -58,7 +80,9 @@ export function Unavailable({ partitions }: { partitions: RecordPage["unavailabl
     <Notice tone="warn">
       <strong>Some partitions cannot be read.</strong>
       {partitions.slice(0, UNAVAILABLE_SHOWN_MAX).map(({ topic, partition, error }) => (
-        <div key={`${topic}-${partition}`}><Text of={`${topic}-${partition}: ${error}`} max={400} /></div>
+        <div key={`${topic}-${partition}`}>
+          <Text of={`${topic}-${partition}: ${error}`} max={400} />
+        </div>
       ))}
       {partitions.length > UNAVAILABLE_SHOWN_MAX && "and more"}
     </Notice>

@@ -24,7 +24,13 @@ interface ViewerProps {
 function Viewer({ first, children }: ViewerProps) {
   const [picked, setPicked] = useState<LogRecord>();
   const selected = picked ?? first;
-  const detail = selected && <RecordDetail record={selected} isPicked={!!picked} />;
+  // Using the detail picks its record, or the next arrival would replace it.
+  const keep = () => setPicked(selected);
+  const detail = selected && (
+    <div onFocusIn={keep} onPointerDown={keep}>
+      <RecordDetail record={selected} isPicked={!!picked} />
+    </div>
+  );
   return (
     <Split title="Record" detail={detail} isOpen={!!picked} onClose={() => setPicked(undefined)}>
       {children({ selected, onSelect: setPicked })}
@@ -32,27 +38,44 @@ function Viewer({ first, children }: ViewerProps) {
   );
 }
 
-function Nothing({ title }: { title: string }) {
+/** An MQTT topic that the selector finds by the default mapping, if it is safe in a shell. */
+function exampleOf({ topic, filter = `${topic ?? ""}/#` }: Selector): string {
+  const example = filter
+    .replace(/^[+#]/, (it) => (it === "#" ? "sensors/#" : "sensors"))
+    .replace("#", "kitchen/temp")
+    .replaceAll("+", "kitchen");
+  return /^[\w./-]{1,100}$/.test(example) ? example : "sensors/kitchen/temp";
+}
+
+function Nothing({ title, selector }: { title: string; selector: Selector }) {
+  const command = mosquitto("pub", `-q 1 -t ${exampleOf(selector)} -m 21.5`);
   return (
-    <Empty title={title} command={mosquitto("pub", "-q 1 -t sensors/kitchen/temp -m 21.5")}>
-      Use Publish above, or any client. This message matches the filter sensors/# and is a record of the topic sensors:
+    <Empty title={title} command={command}>
+      Send one with Publish above, or with any client:
     </Empty>
   );
 }
 
 function Live({ selector }: { selector: Selector }) {
   const [isPaused, setPaused] = useState(false);
-  const { items, unavailable, error, isBusy, isFlooded } = useTail(selector, isPaused);
-  const [tone, word] = isPaused ? ["plain", "Paused"] : error ? ["bad", "Retrying"] : ["good", "Live"];
+  const { items, unavailable, error, isBusy, isFlooded, hasStopped } = useTail(selector, isPaused);
+  const [tone, word] = isPaused
+    ? ["plain", "Paused"]
+    : error
+      ? ["bad", hasStopped ? "Stopped" : "Retrying"]
+      : ["good", "Live"];
   const tools = (
     <>
       <p class="tail" role="status">
         <span class={`state ${tone}`}>{word}</span>
         {isFlooded && !isPaused && <span class="faint">Too fast to list every record: skipping to the newest.</span>}
       </p>
-      <button type="button" class="small" onClick={() => setPaused(!isPaused)}>
-        <Icon name={isPaused ? "play" : "pause"} />{isPaused ? "Resume" : "Pause"}
-      </button>
+      {!hasStopped && (
+        <button type="button" class="small" onClick={() => setPaused(!isPaused)}>
+          <Icon name={isPaused ? "play" : "pause"} />
+          {isPaused ? "Resume" : "Pause"}
+        </button>
+      )}
     </>
   );
   return (
@@ -61,7 +84,11 @@ function Live({ selector }: { selector: Selector }) {
         <Card tools={tools}>
           <Failure error={error} />
           <Unavailable partitions={unavailable} />
-          {!items ? !error && <Loading /> : items.length === 0 ? <Nothing title="Waiting for messages" /> : (
+          {!items ? (
+            !error && <Loading />
+          ) : items.length === 0 ? (
+            <Nothing title="Waiting for messages" selector={selector} />
+          ) : (
             <RecordList items={items} {...picking} onApproach={isBusy ? () => setPaused(true) : undefined} />
           )}
           {items?.length === TAIL_RECORDS_MAX && (
@@ -83,7 +110,9 @@ function Browse({ selector, start }: { selector: Selector; start: Start }) {
       {(picking) => (
         <Card>
           <Unavailable partitions={unavailable} />
-          <Pages of={pages} empty={<Nothing title="No messages here" />}>{(items) => <RecordList items={items} {...picking} />}</Pages>
+          <Pages of={pages} empty={<Nothing title="No messages here" selector={selector} />}>
+            {(items) => <RecordList items={items} {...picking} />}
+          </Pages>
         </Card>
       )}
     </Viewer>

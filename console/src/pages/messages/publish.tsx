@@ -25,7 +25,11 @@ async function publish(fields: Fields) {
     retain: fields.isChecked("retain"),
     properties: { content_type: fields.optional("content-type"), user_properties: fields.pairs("pairs") },
   });
-  return <>Published to <Text of={topic} />.</>;
+  return (
+    <>
+      Published to <Text of={topic} />.
+    </>
+  );
 }
 
 async function produce(fields: Fields) {
@@ -33,11 +37,13 @@ async function produce(fields: Fields) {
   const { topic, records } = await change("/records/produce", {
     topic: fields.text("kafka-topic"),
     partition: fields.number("partition"),
-    records: [{
-      key: key === undefined ? null : { text: key },
-      value: fields.isChecked("tombstone") ? null : payloadOf(fields),
-      headers: fields.pairs("pairs").map(([name, text]) => [name, { text }]),
-    }],
+    records: [
+      {
+        key: key === undefined ? null : { text: key },
+        value: fields.isChecked("tombstone") ? null : payloadOf(fields),
+        headers: fields.pairs("pairs").map(([name, text]) => [name, { text }]),
+      },
+    ],
   });
   return records.map(({ partition, offset }) => `Produced to ${topic}-${partition} at offset ${offset}.`);
 }
@@ -56,7 +62,15 @@ export function Publish({ selector }: { selector: Selector }) {
   const exact = /[+#]/.test(selector.filter ?? "") ? undefined : selector.filter;
   return (
     <Change label="Publish" title="Publish a message" icon="send" kind="primary" run={run}>
-      <Choice label="Protocol" value={protocol} options={[["mqtt", "MQTT"], ["kafka", "Kafka"]]} onChange={setChosen} />
+      <Choice
+        label="Protocol"
+        value={protocol}
+        options={[
+          ["mqtt", "MQTT"],
+          ["kafka", "Kafka"],
+        ]}
+        onChange={setChosen}
+      />
       {protocol === "mqtt" ? (
         <div class="form" key="mqtt">
           <Input label="MQTT topic" {...named("mqtt-topic", exact)} placeholder="sensors/kitchen/temp" required />
@@ -78,8 +92,22 @@ export function Publish({ selector }: { selector: Selector }) {
       )}
       <Lines label="Payload" {...named("payload")} rows={4} />
       <div class="fields">
-        <Select label="Encoding" {...named("encoding")} options={[["text", "Text"], ["json", "JSON"], ["hex", "Hex"], ["base64", "Base64"]]} />
-        <Lines label={protocol === "mqtt" ? "User properties" : "Headers"} {...named("pairs")} rows={2} hint="One name=value per line." />
+        <Select
+          label="Encoding"
+          {...named("encoding")}
+          options={[
+            ["text", "Text"],
+            ["json", "JSON"],
+            ["hex", "Hex"],
+            ["base64", "Base64"],
+          ]}
+        />
+        <Lines
+          label={protocol === "mqtt" ? "User properties" : "Headers"}
+          {...named("pairs")}
+          rows={2}
+          hint="One name=value per line."
+        />
       </div>
     </Change>
   );

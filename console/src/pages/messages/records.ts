@@ -2,7 +2,7 @@
 
 import { useEffect, useRef, useState } from "preact/hooks";
 
-import { read } from "../../api/client";
+import { ApiError, read } from "../../api/client";
 import { asError, fill, type PageReader, usePages } from "../../api/hooks";
 import type { LogRecord, Parameters, RecordPage } from "../../api/types";
 import { pause } from "../../lib/wait";
@@ -23,7 +23,11 @@ export type Start = Pick<Query, "direction" | "offset" | "time_ms">;
 
 export const idOf = (record: LogRecord) => `${record.topic}-${record.partition}@${record.offset}`;
 
-function reader(selector: Selector, start: Start, onPage: (page: RecordPage, isFirst: boolean) => void): PageReader<LogRecord> {
+function reader(
+  selector: Selector,
+  start: Start,
+  onPage: (page: RecordPage, isFirst: boolean) => void,
+): PageReader<LogRecord> {
   return async ({ cursor, limit }, signal) => {
     const from = cursor === undefined ? start : { cursor };
     const page = await read("/records", { ...selector, ...from, limit, bytes_max: PREVIEW_BYTES }, signal);
@@ -34,7 +38,11 @@ function reader(selector: Selector, start: Start, onPage: (page: RecordPage, isF
 
 export function useBrowsing(selector: Selector, start: Start) {
   const [unavailable, setUnavailable] = useState<RecordPage["unavailable"]>([]);
-  const pages = usePages(JSON.stringify([selector, start]), reader(selector, start, (page) => setUnavailable(page.unavailable)), 0);
+  const pages = usePages(
+    JSON.stringify([selector, start]),
+    reader(selector, start, (page) => setUnavailable(page.unavailable)),
+    0,
+  );
   return { pages, unavailable };
 }
 
@@ -48,6 +56,8 @@ export interface Tail {
   /** Records pass that the list never has. */
   isFlooded?: boolean;
   error?: Error;
+  /** The request is invalid or denied: repeating it would only fill the audit log. */
+  hasStopped?: boolean;
 }
 
 async function newest(selector: Selector, signal: AbortSignal): Promise<Tail> {
@@ -84,11 +94,18 @@ export function useTail(selector: Selector, isPaused: boolean): Tail {
     const { signal } = controller;
     const follow = async () => {
       let state: Tail = { unavailable: [] };
-      while (!signal.aborted) {
+      while (!signal.aborted && !state.hasStopped) {
         const old = state;
-        state = await step(fixed.current, old, signal).catch((thrown: unknown) => (
-          { items: old.items, unavailable: [], error: asError(thrown) }
-        ));
+        state = await step(fixed.current, old, signal).catch((thrown: unknown) => {
+          const hasStopped = thrown instanceof ApiError && [400, 403].includes(thrown.status);
+          // A cursor may have become invalid although the selector is not.
+          return {
+            items: old.items,
+            unavailable: [],
+            error: asError(thrown),
+            hasStopped: hasStopped && old.cursor === undefined,
+          };
+        });
         if (controller.signal.aborted) return;
         setTail(state);
         await pause(state.error ? RETRY_MS : state.isFlooded ? FLOODED_REDRAW_MS : REDRAW_MS, signal);

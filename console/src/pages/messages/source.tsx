@@ -10,10 +10,17 @@ import type { Selector, Start } from "./records";
 
 const SUGGESTIONS_MAX = 20;
 const DEFAULT_AGE_MS = 15 * 60_000;
-const STARTS: [string, string][] = [["live", "Live"], ["newest", "Newest first"], ["oldest", "Oldest first"], ["time", "From a time"]];
+const STARTS: [string, string][] = [
+  ["live", "Live"],
+  ["newest", "Newest first"],
+  ["oldest", "Oldest first"],
+  ["time", "From a time"],
+];
 
 export function selectorOf({ topic, partition, filter }: Place["query"]): Selector {
-  return topic === undefined ? { filter: filter ?? "#" } : { topic, partition: partition ? Number(partition) : undefined };
+  return topic === undefined
+    ? { filter: filter ?? "#" }
+    : { topic, partition: partition ? Number(partition) : undefined };
 }
 
 /** Nothing for the live tail. */
@@ -30,7 +37,9 @@ export function startOf({ from, at }: Place["query"]): Start | undefined {
 function TopicInput({ initial }: { initial?: string }) {
   const [search, setSearch] = useState<string>();
   const suggestions = useRead("/topics", { search, limit: SUGGESTIONS_MAX }, 0).data?.items.map((topic) => topic.name);
-  return <Input label="Topic" name="topic" initial={initial} suggestions={suggestions ?? []} onInput={setSearch} required />;
+  return (
+    <Input label="Topic" name="topic" initial={initial} suggestions={suggestions ?? []} onInput={setSearch} required />
+  );
 }
 
 function show(fields: Fields) {
@@ -55,10 +64,23 @@ export function SourceForm({ query, onShow }: { query: Place["query"]; onShow: (
   };
   return (
     <form class="card inline source" aria-label="Which messages" onSubmit={onFields(submit)}>
-      <Select label="Read by" name="by" initial={by} options={[["mqtt", "MQTT filter"], ["kafka", "Kafka topic"]]} onChange={setBy} />
-      {by === "mqtt" && <Input label="Filter" name="filter" initial={query.filter ?? "#"} placeholder="sensors/+/temp" required />}
+      <Select
+        label="Read by"
+        name="by"
+        initial={by}
+        options={[
+          ["mqtt", "MQTT filter"],
+          ["kafka", "Kafka topic"],
+        ]}
+        onChange={setBy}
+      />
+      {by === "mqtt" && (
+        <Input label="Filter" name="filter" initial={query.filter ?? "#"} placeholder="sensors/+/temp" required />
+      )}
       {by === "kafka" && <TopicInput initial={query.topic} />}
-      {by === "kafka" && <Input label="Partition" name="partition" kind="number" initial={query.partition} placeholder="All" />}
+      {by === "kafka" && (
+        <Input label="Partition" name="partition" kind="number" initial={query.partition} placeholder="All" />
+      )}
       <Select label="Start" name="from" initial={from} options={starts} onChange={setFrom} />
       {from === "time" && <Input label="Time" name="time" kind="time" initial={time.replace(" ", "T")} required />}
       {from === "offset" && by === "kafka" && (

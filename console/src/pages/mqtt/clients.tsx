@@ -15,10 +15,20 @@ import { Code, Text } from "../../ui/text";
 
 const SEARCH_HINT = "Search looks at the start of a client id, and at the whole user name.";
 
-const SessionLink = ({ id }: { id: string }) => <a href={link("/sessions/show", { id })}><Text of={id} /></a>;
-const Searches = () => <><Search label="Client id starts with" name="prefix" /><Search label="User" name="user" /></>;
+const SessionLink = ({ id }: { id: string }) => (
+  <a href={link("/sessions/show", { id })}>
+    <Text of={id} />
+  </a>
+);
+const Searches = () => (
+  <>
+    <Search label="Client id starts with" name="prefix" />
+    <Search label="User" name="user" />
+  </>
+);
 
-export const Presence = ({ online }: { online: boolean }) => (online ? <Badge tone="good">Online</Badge> : <Badge>Offline</Badge>);
+export const Presence = ({ online }: { online: boolean }) =>
+  online ? <Badge tone="good">Online</Badge> : <Badge>Offline</Badge>;
 
 export function expiryOf({ online, expires_at_ms }: Session): string {
   return online ? NONE : expires_at_ms === null ? "Never" : dateTime(expires_at_ms);
@@ -27,18 +37,34 @@ export function expiryOf({ online, expires_at_ms }: Session): string {
 export function Kick({ id, kind }: { id: string; kind: "row" | "danger" }) {
   const kick = async () => {
     await change("/mqtt/clients/kick", { client_id: id });
-    return { done: <>Disconnected <Text of={id} />.</> };
+    return {
+      done: (
+        <>
+          Disconnected <Text of={id} />.
+        </>
+      ),
+    };
   };
   return (
     <Change label="Kick" title="Kick client" kind={kind} run={kick}>
-      <p>This disconnects <strong><Text of={id} /></strong>. A persistent session stays, and the client may connect again.</p>
+      <p>
+        This disconnects{" "}
+        <strong>
+          <Text of={id} />
+        </strong>
+        . A persistent session stays, and the client may connect again.
+      </p>
     </Change>
   );
 }
 
 export function Clients({ query: { prefix, user } }: Place) {
   const clients = useListing("/mqtt/clients", { prefix, user });
-  const none = <Empty title="No MQTT client is connected" command={mosquitto("sub", "-i dev1 -t 'sensors/#' -v")}>Connect one:</Empty>;
+  const none = (
+    <Empty title="No MQTT client is connected" command={mosquitto("sub", "-i dev1 -t 'sensors/#' -v")}>
+      Connect one:
+    </Empty>
+  );
   return (
     <>
       <Heading title="Clients" about="MQTT connections to all nodes." />
@@ -52,7 +78,7 @@ export function Clients({ query: { prefix, user } }: Place) {
             ["Client id", (it) => <SessionLink id={it.client_id} />],
             ["User", (it) => <Text of={it.user} max={40} />],
             ["Address", (it) => <Code of={it.address} />, "nowrap"],
-            ["Protocol", (it) => `${it.protocol}, ${it.transport}`, "nowrap"],
+            ["Protocol", (it) => `MQTT ${it.protocol}, ${it.transport}`, "nowrap"],
             ["Connected", (it) => dateTime(it.connected_at_ms)],
             ["Node", (it) => it.node, "number"],
             ["In flight", (it) => count(it.in_flight), "number"],

@@ -24,9 +24,16 @@ interface Picking {
 
 function Leaf({ name, retained, selected }: Picking & { name: string; retained: Retained }) {
   return (
-    <button type="button" class="leaf" aria-current={retained.topic === selected} onClick={() => amend({ topic: retained.topic })}>
+    <button
+      type="button"
+      class="leaf"
+      aria-current={retained.topic === selected}
+      onClick={() => amend({ topic: retained.topic })}
+    >
       <Code of={name} />
-      <span class="faint">{size(retained.payload_bytes)} · {dateTime(retained.published_at_ms)}</span>
+      <span class="faint">
+        {size(retained.payload_bytes)} · {dateTime(retained.published_at_ms)}
+      </span>
     </button>
   );
 }
@@ -39,11 +46,17 @@ function Branch({ node, selected }: Picking & { node: Item<"/mqtt/retained/tree"
       {node.retained && <Leaf name={name} retained={node.retained} selected={selected} />}
       {node.has_children && (
         <button type="button" aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
-          <Icon name="chevron" /><span><Code of={name} /><span class="faint mono">/</span></span>
+          <Icon name="chevron" />
+          <span>
+            <Code of={name} />
+            <span class="faint mono">/</span>
+          </span>
         </button>
       )}
       {node.has_children && isOpen && (
-        <div class={node.topic.split("/").length <= INDENT_MAX ? "level" : undefined}><Level parent={node.topic} selected={selected} /></div>
+        <div class={node.topic.split("/").length <= INDENT_MAX ? "level" : undefined}>
+          <Level parent={node.topic} selected={selected} />
+        </div>
       )}
     </li>
   );
@@ -58,7 +71,13 @@ function Level({ parent, selected }: Picking & { parent?: string }) {
   );
   return (
     <Pages of={level} empty={parent === undefined && none}>
-      {(nodes) => <ul class="tree">{nodes.map((node) => <Branch key={node.topic} node={node} selected={selected} />)}</ul>}
+      {(nodes) => (
+        <ul class="tree">
+          {nodes.map((node) => (
+            <Branch key={node.topic} node={node} selected={selected} />
+          ))}
+        </ul>
+      )}
     </Pages>
   );
 }
@@ -68,7 +87,15 @@ function Found({ search, selected }: Picking & { search: string }) {
   const found = useListing("/mqtt/retained", { filter });
   return (
     <Pages of={found} empty={<NoMatch hint="Search by whole levels, such as sensors/kitchen or +/+/temp." />}>
-      {(items) => <ul class="tree">{items.map((it) => <li key={it.topic}><Leaf name={it.topic} retained={it} selected={selected} /></li>)}</ul>}
+      {(items) => (
+        <ul class="tree">
+          {items.map((it) => (
+            <li key={it.topic}>
+              <Leaf name={it.topic} retained={it} selected={selected} />
+            </li>
+          ))}
+        </ul>
+      )}
     </Pages>
   );
 }
@@ -78,17 +105,34 @@ function Detail({ topic }: { topic: string }) {
   const remove = async () => {
     await change("/mqtt/retained/delete", { topic });
     amend({ topic: undefined });
-    return { done: <>Deleted the retained message of <Text of={topic} />.</> };
+    return {
+      done: (
+        <>
+          Deleted the retained message of <Text of={topic} />.
+        </>
+      ),
+    };
   };
   if (!message) return error ? <Failure error={error} /> : <Loading />;
   return (
     <>
-      <section class="part"><h2 class="view mqtt">Retained message</h2><MqttFacts of={message} /></section>
+      <section class="part">
+        <h2 class="view mqtt">As new subscribers get it</h2>
+        <MqttFacts of={message} />
+      </section>
       <Payload content={message.payload} file="retained.bin" whole={() => Promise.resolve(message.payload)} />
       <div class="part actions">
-        <a class="button" href={link("/messages", { filter: topic })}>View history</a>
+        <a class="button" href={link("/messages", { filter: topic })}>
+          View history
+        </a>
         <Change label="Delete" title="Delete retained message" kind="danger" run={remove}>
-          <p>New subscribers of <strong><Text of={topic} /></strong> will no longer get this message.</p>
+          <p>
+            New subscribers of{" "}
+            <strong>
+              <Text of={topic} />
+            </strong>{" "}
+            will no longer get this message.
+          </p>
         </Change>
       </div>
     </>
@@ -99,8 +143,16 @@ export function RetainedPage({ query: { search, topic } }: Place) {
   const detail = topic !== undefined && <Detail key={topic} topic={topic} />;
   return (
     <>
-      <Heading title="Retained" about="The last retained message of each MQTT topic, which new subscribers get first." />
-      <Split title="Retained message" detail={detail} isOpen={topic !== undefined} onClose={() => amend({ topic: undefined })}>
+      <Heading
+        title="Retained"
+        about="The last retained message of each MQTT topic, which new subscribers get first."
+      />
+      <Split
+        title="Retained message"
+        detail={detail}
+        isOpen={topic !== undefined}
+        onClose={() => amend({ topic: undefined })}
+      >
         <Card tools={<Search label="Topic or filter" />}>
           {search ? <Found search={search} selected={topic} /> : <Level selected={topic} />}
         </Card>

@@ -19,17 +19,35 @@ async function add(fields: Fields) {
     partitions: fields.number("partitions"),
     from_now: fields.isChecked("from-now"),
   });
-  return { done: <>Added the route <Text of={filter} />.</> };
+  return {
+    done: (
+      <>
+        Added the route <Text of={filter} />.
+      </>
+    ),
+  };
 }
 
 function Remove({ filter }: { filter: string }) {
   const remove = async () => {
     await change("/mqtt/routes/remove", { filter });
-    return { done: <>Removed the route <Text of={filter} />.</> };
+    return {
+      done: (
+        <>
+          Removed the route <Text of={filter} />.
+        </>
+      ),
+    };
   };
   return (
     <Change label="Remove" title="Remove route" kind="row" run={remove}>
-      <p>New messages that match <strong><Text of={filter} /></strong> will follow the next route, or the default rule. Stored records stay.</p>
+      <p>
+        New messages that match{" "}
+        <strong>
+          <Text of={filter} />
+        </strong>{" "}
+        will follow the next route, or the default rule. Stored records stay.
+      </p>
     </Change>
   );
 }
@@ -45,7 +63,12 @@ function Tested({ topic }: { topic: string }) {
           ["Kafka topic", <Code of={data.topic} max={249} />],
           ["Key", <Code of={data.key} max={300} />],
           ["Partition", data.partition],
-          ["Rule", <><Badge tone={data.route ? "mqtt" : "plain"}>{data.rule}</Badge> <Text of={data.reason} max={600} /></>],
+          [
+            "Rule",
+            <>
+              <Badge tone={data.route ? "mqtt" : "plain"}>{data.rule}</Badge> <Text of={data.reason} max={600} />
+            </>,
+          ],
         ]}
       />
     </div>
@@ -56,7 +79,10 @@ export function Routes({ query: { test } }: Place) {
   const loaded = useRead("/mqtt/routes", undefined);
   const routes = useSlices(loaded);
   const none = (
-    <Empty title="No routes" command={mainstem("mqtt route add --filter 'site/{s}/device/{d}/#' --topic telemetry --key '{d}'")}>
+    <Empty
+      title="No routes"
+      command={mainstem("mqtt route add --filter 'site/{s}/device/{d}/#' --topic telemetry --key '{d}'")}
+    >
       By default the first level of an MQTT topic is the Kafka topic, and the rest is the key. For another layout:
     </Empty>
   );
@@ -64,7 +90,13 @@ export function Routes({ query: { test } }: Place) {
     <>
       <Heading title="Routes" about="Which Kafka topic and key an MQTT topic gets. The first route that matches wins.">
         <Change label="Add route" submit="Add" icon="plus" kind="primary" run={add}>
-          <Input label="MQTT filter" name="filter" placeholder="site/{s}/device/{d}/#" hint="{name} or + is one level; {name...} or # is the rest." required />
+          <Input
+            label="MQTT filter"
+            name="filter"
+            placeholder="site/{s}/device/{d}/#"
+            hint="{name} or + is one level; {name...} or # is the rest."
+            required
+          />
           <Input label="Kafka topic" name="topic" placeholder="telemetry" hint="Created if it is missing." required />
           <div class="fields">
             <Input label="Key" name="key" placeholder="{d}" hint="By default the whole MQTT topic." />
@@ -90,7 +122,13 @@ export function Routes({ query: { test } }: Place) {
       </Card>
       <Card title="Where does a topic go?">
         <form class="part inline source" onSubmit={onFields((fields) => amend({ test: fields.text("topic") }))}>
-          <Input label="MQTT topic to test" name="topic" initial={test} placeholder="site/berlin/device/pump/temp" required />
+          <Input
+            label="MQTT topic to test"
+            name="topic"
+            initial={test}
+            placeholder="site/berlin/device/pump/temp"
+            required
+          />
           <button>Test</button>
         </form>
         {test !== undefined && <Tested topic={test} />}

@@ -60,7 +60,10 @@ function Details({ session }: { session: Session }) {
             client && ["Keep alive", client.keep_alive_seconds ? duration(client.keep_alive_seconds) : "Off"],
             client && ["Queued", count(client.queued)],
             ["Will", <Code of={will?.topic ?? null} max={300} />],
-            will && ["Will message", `${size(will.payload_bytes)}, QoS ${will.qos}${will.retain ? ", retained" : ""}, after ${duration(will.delay_seconds)}`],
+            will && [
+              "Will message",
+              `${size(will.payload_bytes)}, QoS ${will.qos}${will.retain ? ", retained" : ""}, after ${duration(will.delay_seconds)}`,
+            ],
           ]}
         />
       </div>
@@ -74,7 +77,13 @@ export function SessionPage({ query }: Place) {
   const remove = async () => {
     await change("/mqtt/sessions/delete", { client_id: id });
     go("/sessions");
-    return { done: <>Deleted the session <Text of={id} />.</> };
+    return {
+      done: (
+        <>
+          Deleted the session <Text of={id} />.
+        </>
+      ),
+    };
   };
   return (
     <>
@@ -82,12 +91,25 @@ export function SessionPage({ query }: Place) {
         {session?.online && <Kick id={id} kind="danger" />}
         {session && (
           <Change label="Delete" title="Delete session" kind="danger" run={remove}>
-            <p>This disconnects <strong><Text of={id} /></strong>, and drops its subscriptions and the messages that wait for it.</p>
+            <p>
+              This disconnects{" "}
+              <strong>
+                <Text of={id} />
+              </strong>
+              , and drops its subscriptions and the messages that wait for it.
+            </p>
           </Change>
         )}
       </Heading>
       <Failure error={error} isStale={!!session} />
-      {session ? <><Details session={session} /><Subscriptions id={id} /></> : !error && <Loading />}
+      {session ? (
+        <>
+          <Details session={session} />
+          <Subscriptions id={id} />
+        </>
+      ) : (
+        !error && <Loading />
+      )}
     </>
   );
 }

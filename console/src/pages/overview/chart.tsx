@@ -21,7 +21,11 @@ interface ChartProps {
 const isOut = (measure: Measure) => measure.endsWith("_out");
 const timeOfDay = (seconds: number) => instant(Math.round(seconds * 1_000)).slice(11, 19);
 
-function options({ lines, format, steps }: ChartProps, host: HTMLElement, onPoint: (index?: number) => void): uPlot.Options {
+function options(
+  { lines, format, steps }: ChartProps,
+  host: HTMLElement,
+  onPoint: (index?: number) => void,
+): uPlot.Options {
   // Functions, so that the next drawing follows the theme.
   const colour = (name: string) => () => getComputedStyle(host).getPropertyValue(`--${name}`);
   const axis = { stroke: colour("muted"), font: `11px ${getComputedStyle(host).fontFamily}`, ticks: { show: false } };
@@ -43,7 +47,13 @@ function options({ lines, format, steps }: ChartProps, host: HTMLElement, onPoin
     },
     axes: [
       { ...axis, size: 28, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map(timeOfDay) },
-      { ...axis, size: 62, incrs: steps, grid: { stroke: colour("line"), width: 1 }, values: (_, ticks) => ticks.map(format) },
+      {
+        ...axis,
+        size: 62,
+        incrs: steps,
+        grid: { stroke: colour("line"), width: 1 },
+        values: (_, ticks) => ticks.map(format),
+      },
     ],
     series: [{}, ...series],
     hooks: { setCursor: [(plot) => onPoint(plot.cursor.idx ?? undefined)] },
@@ -74,7 +84,9 @@ export function Chart({ of: props }: { of: ChartProps }) {
   const shown = history.at(pointed ?? -1);
   return (
     <section class="card chart" aria-label={props.title}>
-      <h2>{props.title} {pointed !== undefined && shown && <span class="faint">at {timeOfDay(shown.seconds)}</span>}</h2>
+      <h2>
+        {props.title} {pointed !== undefined && shown && <span class="faint">at {timeOfDay(shown.seconds)}</span>}
+      </h2>
       <div class="plot" ref={host} aria-hidden="true" />
       <dl class="legend">
         {props.lines.map(([label, protocol, measure]) => {

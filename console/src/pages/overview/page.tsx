@@ -20,7 +20,10 @@ const flows = (unit: "records" | "bytes"): Line[] => [
   ["Kafka out", "kafka", `${unit}_out`],
   ["MQTT out", "mqtt", `${unit}_out`],
 ];
-const CONNECTIONS: Line[] = [["Kafka", "kafka", "connections"], ["MQTT", "mqtt", "connections"]];
+const CONNECTIONS: Line[] = [
+  ["Kafka", "kafka", "connections"],
+  ["MQTT", "mqtt", "connections"],
+];
 const CHARTS = [
   { title: "Records per second", lines: flows("records"), format: compact, steps: DECIMAL },
   { title: "Bytes per second", lines: flows("bytes"), format: size, steps: BINARY },
@@ -30,7 +33,11 @@ const CHARTS = [
 /** What stops clients, and what only puts them at risk. */
 function problems(status: Status, cluster: Cluster, silent: number[]) {
   const when = (amount: number, text: string) => (amount ? [`${plural(amount, "partition")} ${text}`] : []);
-  const down = new Set([...cluster.fenced, ...cluster.gateways.filter((id) => !cluster.live_gateways.includes(id)), ...silent]);
+  const down = new Set([
+    ...cluster.fenced,
+    ...cluster.gateways.filter((id) => !cluster.live_gateways.includes(id)),
+    ...silent,
+  ]);
   const serious = [
     ...(cluster.leader === null ? ["The metadata quorum has no leader"] : []),
     ...status.not_ready_because.map((reason) => `Node ${status.node_id} is not ready: ${reason}`),
@@ -62,7 +69,11 @@ function Health({ status, cluster, silent }: { status: Status; cluster: Cluster;
       />
       {all.length > 0 && (
         <Notice tone={tone}>
-          {all.slice(0, PROBLEMS_SHOWN_MAX).map((text) => <div key={text}><Text of={text} max={300} /></div>)}
+          {all.slice(0, PROBLEMS_SHOWN_MAX).map((text) => (
+            <div key={text}>
+              <Text of={text} max={300} />
+            </div>
+          ))}
           {all.length > PROBLEMS_SHOWN_MAX && `and ${count(all.length - PROBLEMS_SHOWN_MAX)} more`}
         </Notice>
       )}
@@ -88,14 +99,24 @@ function ThisNode({ status }: { status: Status }) {
   const { kafka_advertised, mqtt, mqtt_tls, mqtt_ws, mqtt_wss, kafka_named } = status.listeners;
   const named = Object.entries(kafka_named).map(([name, one]) => [`Kafka, ${name}`, one.advertised] as const);
   const listeners = [
-    ["Kafka", kafka_advertised], ...named, ["MQTT", mqtt], ["MQTT over TLS", mqtt_tls],
-    ["WebSocket", mqtt_ws], ["WebSocket over TLS", mqtt_wss],
+    ["Kafka", kafka_advertised],
+    ...named,
+    ["MQTT", mqtt],
+    ["MQTT over TLS", mqtt_tls],
+    ["WebSocket", mqtt_ws],
+    ["WebSocket over TLS", mqtt_wss],
   ] as const;
   return (
     <Card title={`Connect to node ${status.node_id}`}>
       <div class="part columns">
         <Facts of={listeners.map(([name, address]) => address !== null && [name, <Code of={address} />])} />
-        <Facts of={[["Cluster id", <Code of={status.cluster_id} />], ["Data", <Code of={status.data_dir} />], ["Flush", status.flush]]} />
+        <Facts
+          of={[
+            ["Cluster id", <Code of={status.cluster_id} />],
+            ["Data", <Code of={status.data_dir} />],
+            ["Flush", status.flush],
+          ]}
+        />
       </div>
     </Card>
   );
@@ -116,9 +137,18 @@ export function Overview() {
     <>
       <Heading title="Overview" about="The health of the cluster, and its traffic of the last five minutes." />
       <Failure error={error} isStale={!!status.data} />
-      {!error && (status.data && cluster.data ? <Health status={status.data} cluster={cluster.data} silent={silent} /> : <Loading />)}
+      {!error &&
+        (status.data && cluster.data ? (
+          <Health status={status.data} cluster={cluster.data} silent={silent} />
+        ) : (
+          <Loading />
+        ))}
       <Missing nodes={traffic.data?.unreachable} />
-      <div class="charts">{CHARTS.map((chart) => <Chart key={chart.title} of={chart} />)}</div>
+      <div class="charts">
+        {CHARTS.map((chart) => (
+          <Chart key={chart.title} of={chart} />
+        ))}
+      </div>
       {nodes.data && (
         <Card title="Nodes">
           <Table

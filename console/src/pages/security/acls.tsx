@@ -17,26 +17,51 @@ const MQTT_PREFIX = "mqtt:";
 const CLUSTER_NAME = "kafka-cluster";
 
 export const OPERATIONS = [
-  "read", "write", "create", "delete", "alter", "describe", "describe-configs", "alter-configs", "idempotent-write", "cluster-action",
+  "read",
+  "write",
+  "create",
+  "delete",
+  "alter",
+  "describe",
+  "describe-configs",
+  "alter-configs",
+  "idempotent-write",
+  "cluster-action",
 ] as const;
 export const RESOURCES: [string, string][] = [
-  ["topic", "Kafka topic"], ["mqtt", "MQTT topic or filter"], ["group", "Group"], ["transactional-id", "Transactional id"], ["cluster", "Cluster"],
+  ["topic", "Kafka topic"],
+  ["mqtt", "MQTT topic or filter"],
+  ["group", "Group"],
+  ["transactional-id", "Transactional id"],
+  ["cluster", "Cluster"],
 ];
 
 function Resource({ rule: { resource, name, pattern } }: { rule: Rule }) {
   if (resource === "topic" && name.startsWith(MQTT_PREFIX)) {
-    return <><Badge tone="mqtt">mqtt</Badge> <Code of={name.slice(MQTT_PREFIX.length)} /></>;
+    return (
+      <>
+        <Badge tone="mqtt">mqtt</Badge> <Code of={name.slice(MQTT_PREFIX.length)} />
+      </>
+    );
   }
   return (
     <>
-      <Badge tone={resource === "topic" ? "kafka" : "plain"}>{resource}</Badge> {resource !== "cluster" && <Code of={name} />}
+      <Badge tone={resource === "topic" ? "kafka" : "plain"}>{resource}</Badge>{" "}
+      {resource !== "cluster" && <Code of={name} />}
       {pattern !== "literal" && <span class="faint"> ({pattern})</span>}
     </>
   );
 }
 
 export const RULE_COLUMNS: Column<Rule>[] = [
-  ["Principal", (rule) => <strong><Text of={rule.principal} /></strong>],
+  [
+    "Principal",
+    (rule) => (
+      <strong>
+        <Text of={rule.principal} />
+      </strong>
+    ),
+  ],
   ["Permission", (rule) => <Badge tone={rule.permission === "allow" ? "good" : "bad"}>{rule.permission}</Badge>],
   ["Operation", (rule) => rule.operation, "nowrap"],
   ["Resource", (rule) => <Resource rule={rule} />],
@@ -55,9 +80,17 @@ async function add(fields: Fields) {
     host: fields.optional("host") ?? "*",
   } as Rule;
   const { added, closed_topics } = await change("/acls/add", { acls: [rule] });
-  const closed = Object.values(closed_topics).flat().map((topic) => (topic === "*" ? "all topics" : topic));
+  const closed = Object.values(closed_topics)
+    .flat()
+    .map((topic) => (topic === "*" ? "all topics" : topic));
   if (closed.length === 0) return { done: added ? "Added the ACL." : "That ACL exists already." };
-  return { show: <p>Added. Kafka batches are not filtered, so over Kafka this also closes: <Text of={closed.join(", ")} max={600} /></p> };
+  return {
+    show: (
+      <p>
+        Added. Kafka batches are not filtered, so over Kafka this also closes: <Text of={closed.join(", ")} max={600} />
+      </p>
+    ),
+  };
 }
 
 function Add() {
@@ -65,14 +98,22 @@ function Add() {
   const operations = resource === "mqtt" ? ["read", "write", "all"] : [...OPERATIONS, "all"];
   return (
     <Change label="Add ACL" submit="Add" icon="plus" kind="primary" run={add}>
-      <Input label="Principal" name="principal" placeholder="User:alice" hint="User:NAME, User:* or Role:NAME." required />
+      <Input
+        label="Principal"
+        name="principal"
+        placeholder="User:alice"
+        hint="User:NAME, User:* or Role:NAME."
+        required
+      />
       <div class="fields">
         <Select label="Permission" name="permission" options={["allow", "deny"]} />
         <Select label="Operation" name="operation" options={operations} />
       </div>
       <div class="fields">
         <Select label="Resource" name="resource" initial={resource} options={RESOURCES} onChange={setResource} />
-        {resource !== "cluster" && <Input label="Name" name="name" placeholder={resource === "mqtt" ? "sensors/%u/#" : "sensors"} required />}
+        {resource !== "cluster" && (
+          <Input label="Name" name="name" placeholder={resource === "mqtt" ? "sensors/%u/#" : "sensors"} required />
+        )}
       </div>
       {resource !== "cluster" && resource !== "mqtt" && <Check label="The name is a prefix" name="prefixed" />}
       <Input label="Host" name="host" placeholder="Any" hint="An IP address." />
@@ -87,7 +128,12 @@ function Remove({ rule }: { rule: Rule }) {
   };
   return (
     <Change label="Remove" title="Remove ACL" kind="row" run={remove}>
-      <p><strong><Text of={rule.principal} /></strong>: {rule.permission} {rule.operation} on <Resource rule={rule} /></p>
+      <p>
+        <strong>
+          <Text of={rule.principal} />
+        </strong>
+        : {rule.permission} {rule.operation} on <Resource rule={rule} />
+      </p>
       <p>The change applies to open connections too.</p>
     </Change>
   );
@@ -96,14 +142,19 @@ function Remove({ rule }: { rule: Rule }) {
 export function Acls({ query: { search } }: Place) {
   const rules = useListing("/acls/page", { search });
   const none = (
-    <Empty title="No ACLs yet" command={mainstem("acl add --principal User:alice --allow read,write --mqtt 'sensors/#'")}>
+    <Empty
+      title="No ACLs yet"
+      command={mainstem("acl add --principal User:alice --allow read,write --mqtt 'sensors/#'")}
+    >
       Give a user the first rights:
     </Empty>
   );
   return (
     <>
       <Heading title="ACLs" about="One set of rules for both protocols. A deny beats every allow.">
-        <a class="button" href={link("/denials")}>Why was this denied?</a>
+        <a class="button" href={link("/denials")}>
+          Why was this denied?
+        </a>
         <Add />
       </Heading>
       <Card tools={<Search label="Search principals and names" />}>

@@ -18,7 +18,10 @@ type Question = NonNullable<Parameters<"/acls/check">>;
 
 /** Denials that no ACL decides, by the kind of their resource. */
 const FIXED_RULES = new Map([
-  ["mqtt-session", "The session with this client id belongs to another user. Use another client id, or delete the session."],
+  [
+    "mqtt-session",
+    "The session with this client id belongs to another user. Use another client id, or delete the session.",
+  ],
   ["user", "Only a super user may change a super user."],
   ["replica", "Replicas do not use the Kafka protocol, so no client may fetch as one."],
 ]);
@@ -30,9 +33,21 @@ function Verdict({ question }: { question: Question }) {
   const { allowed, reason, acl } = data;
   return (
     <div class="form">
-      <Notice tone={allowed ? "good" : "bad"}><strong>{allowed ? "Allowed now" : "Denied"}: </strong><Text of={reason} max={1_000} /></Notice>
-      {acl && <div><h3>The deciding ACL</h3><Facts of={RULE_COLUMNS.map(([name, cell]) => [name, cell(acl)])} /></div>}
-      <p><a href={link("/acls", { search: acl?.principal ?? question.principal })}>ACLs of <Text of={acl?.principal ?? question.principal} /></a></p>
+      <Notice tone={allowed ? "good" : "bad"}>
+        <strong>{allowed ? "Allowed now" : "Denied"}: </strong>
+        <Text of={reason} max={1_000} />
+      </Notice>
+      {acl && (
+        <div>
+          <h3>The deciding ACL</h3>
+          <Facts of={RULE_COLUMNS.map(([name, cell]) => [name, cell(acl)])} />
+        </div>
+      )}
+      <p>
+        <a href={link("/acls", { search: acl?.principal ?? question.principal })}>
+          ACLs of <Text of={acl?.principal ?? question.principal} />
+        </a>
+      </p>
     </div>
   );
 }
@@ -78,15 +93,25 @@ function Checker() {
       <form class="part form" onSubmit={onFields(ask)}>
         <div class="fields">
           <Input label="Principal" name="principal" placeholder="User:alice" required />
-          <Select label="Operation" name="operation" options={OPERATIONS.slice(0, resource === "mqtt" ? 3 : undefined)} />
+          <Select
+            label="Operation"
+            name="operation"
+            options={OPERATIONS.slice(0, resource === "mqtt" ? 3 : undefined)}
+          />
           <Select label="Resource" name="resource" options={RESOURCES} onChange={setResource} />
           {resource !== "cluster" && <Input label="Name" name="name" required />}
           <Input label="Host" name="host" placeholder="Optional" />
           <Input label="Client id" name="client" placeholder="Optional" />
         </div>
-        <div><button class="primary">Check</button></div>
+        <div>
+          <button class="primary">Check</button>
+        </div>
       </form>
-      {asked && <div class="part"><Verdict key={asked.number} question={asked.question} /></div>}
+      {asked && (
+        <div class="part">
+          <Verdict key={asked.number} question={asked.question} />
+        </div>
+      )}
     </Card>
   );
 }
@@ -97,26 +122,61 @@ export function Denials() {
   const [explained, setExplained] = useState<Denial>();
   return (
     <>
-      <Heading title="Denials" about="Why was this denied? Pick a recent denial, or check any operation against the present ACLs." />
+      <Heading
+        title="Denials"
+        about="Why was this denied? Pick a recent denial, or check any operation against the present ACLs."
+      />
       <Checker />
       <Card title="Recent denials">
         <Listing
           label="Recent denials"
           of={denials}
-          id={(it) => JSON.stringify([it.node, it.principal, it.host, it.client_id, it.protocol, it.operation, it.resource])}
-          empty={<Empty title="Nothing was denied">Each node keeps its last 100 denials until it restarts. Failed logins are in the audit log.</Empty>}
+          id={(it) =>
+            JSON.stringify([it.node, it.principal, it.host, it.client_id, it.protocol, it.operation, it.resource])
+          }
+          empty={
+            <Empty title="Nothing was denied">
+              Each node keeps its last 100 denials until it restarts. Failed logins are in the audit log.
+            </Empty>
+          }
           columns={[
             ["Last", (it) => dateTime(it.time_ms)],
-            ["Principal", (it) => <strong><Text of={it.principal} max={60} /></strong>],
-            ["Protocol", (it) => <Badge tone={it.protocol === "kafka" || it.protocol === "mqtt" ? it.protocol : "plain"}>{it.protocol}</Badge>],
+            [
+              "Principal",
+              (it) => (
+                <strong>
+                  <Text of={it.principal} max={60} />
+                </strong>
+              ),
+            ],
+            [
+              "Protocol",
+              (it) => (
+                <Badge tone={it.protocol === "kafka" || it.protocol === "mqtt" ? it.protocol : "plain"}>
+                  {it.protocol}
+                </Badge>
+              ),
+            ],
             ["Operation", (it) => it.operation, "nowrap"],
             ["Resource", (it) => <Code of={it.resource} />],
             ["Times", (it) => count(it.count), "number"],
-            ["Explanation", (it) => <button type="button" class="small" aria-haspopup="dialog" onClick={() => setExplained(it)}>Why?</button>, "action"],
+            [
+              "Explanation",
+              (it) => (
+                <button type="button" class="small" aria-haspopup="dialog" onClick={() => setExplained(it)}>
+                  Why?
+                </button>
+              ),
+              "action",
+            ],
           ]}
         />
       </Card>
-      {explained && <Dialog title="Why was this denied?" onClose={() => setExplained(undefined)}><Explanation denial={explained} /></Dialog>}
+      {explained && (
+        <Dialog title="Why was this denied?" onClose={() => setExplained(undefined)}>
+          <Explanation denial={explained} />
+        </Dialog>
+      )}
     </>
   );
 }

@@ -13,20 +13,56 @@ async function add(fields: Fields) {
   const { name, password } = await change("/users/add", {
     name: fields.text("name"),
     password: fields.optional("password"),
-    roles: fields.text("roles").split(",").map((role) => role.trim()).filter(Boolean),
+    roles: fields
+      .text("roles")
+      .split(",")
+      .map((role) => role.trim())
+      .filter(Boolean),
   });
-  if (!password) return { done: <>Added the user <Text of={name} />.</> };
-  return { show: <><p>This is the password of <strong><Text of={name} /></strong>. It is shown only once.</p><Copyable text={password} /></> };
+  if (!password)
+    return {
+      done: (
+        <>
+          Added the user <Text of={name} />.
+        </>
+      ),
+    };
+  return {
+    show: (
+      <>
+        <p>
+          This is the password of{" "}
+          <strong>
+            <Text of={name} />
+          </strong>
+          . It is shown only once.
+        </p>
+        <Copyable text={password} />
+      </>
+    ),
+  };
 }
 
 function Remove({ name }: { name: string }) {
   const remove = async () => {
     await change("/users/remove", { name });
-    return { done: <>Removed the user <Text of={name} />.</> };
+    return {
+      done: (
+        <>
+          Removed the user <Text of={name} />.
+        </>
+      ),
+    };
   };
   return (
     <Change label="Remove" title="Remove user" kind="row" run={remove}>
-      <p>This removes <strong><Text of={name} /></strong> and closes the user's connections.</p>
+      <p>
+        This removes{" "}
+        <strong>
+          <Text of={name} />
+        </strong>{" "}
+        and closes the user's connections.
+      </p>
     </Change>
   );
 }
@@ -34,7 +70,17 @@ function Remove({ name }: { name: string }) {
 function Roles({ roles }: { roles: string[] }) {
   if (roles.length === 0) return <Text of={null} />;
   const rules = (role: string) => link("/acls", { search: `Role:${role}` });
-  return <div class="badges">{roles.map((role) => <Badge key={role}><a href={rules(role)}><Text of={role} max={30} /></a></Badge>)}</div>;
+  return (
+    <div class="badges">
+      {roles.map((role) => (
+        <Badge key={role}>
+          <a href={rules(role)}>
+            <Text of={role} max={30} />
+          </a>
+        </Badge>
+      ))}
+    </div>
+  );
 }
 
 export function Users({ query: { prefix } }: Place) {
@@ -42,13 +88,23 @@ export function Users({ query: { prefix } }: Place) {
     const page = await read("/users", { prefix, after: cursor, limit }, signal);
     return { items: page.users, next: page.next, unreachable: [] };
   });
-  const none = <Empty title="No users yet" command={mainstem("user add alice")}>Add one; the command prints a password:</Empty>;
+  const none = (
+    <Empty title="No users yet" command={mainstem("user add alice")}>
+      Add one; the command prints a password:
+    </Empty>
+  );
   return (
     <>
       <Heading title="Users" about="One login for MQTT, Kafka and this console. ACLs say what a user may do.">
         <Change label="Add user" submit="Add" icon="plus" kind="primary" run={add}>
           <Input label="Name" name="name" required />
-          <Input label="Password" name="password" kind="password" autocomplete="new-password" hint="Leave it empty to have one generated." />
+          <Input
+            label="Password"
+            name="password"
+            kind="password"
+            autocomplete="new-password"
+            hint="Leave it empty to have one generated."
+          />
           <Input label="Roles" name="roles" hint="Separated by commas." />
         </Change>
       </Heading>
@@ -59,10 +115,25 @@ export function Users({ query: { prefix } }: Place) {
           id={(user) => user.name}
           empty={prefix ? <NoMatch hint="Search looks at the start of a name." /> : none}
           columns={[
-            ["Name", (user) => <strong><Text of={user.name} /></strong>],
+            [
+              "Name",
+              (user) => (
+                <strong>
+                  <Text of={user.name} />
+                </strong>
+              ),
+            ],
             ["Roles", (user) => <Roles roles={user.roles} />],
             ["Credentials", (user) => user.credentials.join(", ") || "No password"],
-            ["Actions", (user) => <><a href={link("/acls", { search: `User:${user.name}` })}>ACLs</a> <Remove name={user.name} /></>, "action"],
+            [
+              "Actions",
+              (user) => (
+                <>
+                  <a href={link("/acls", { search: `User:${user.name}` })}>ACLs</a> <Remove name={user.name} />
+                </>
+              ),
+              "action",
+            ],
           ]}
         />
       </Card>

@@ -11,7 +11,11 @@ import { Badge, Empty, NoMatch } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Text } from "../../ui/text";
 
-export const TopicLink = ({ name }: { name: string }) => <a href={link("/topics/show", { name })}><Text of={name} /></a>;
+export const TopicLink = ({ name }: { name: string }) => (
+  <a href={link("/topics/show", { name })}>
+    <Text of={name} />
+  </a>
+);
 
 export function TopicHealth({ topic }: { topic: Topic }) {
   if (topic.leaderless) return <Badge tone="bad">{count(topic.leaderless)} leaderless</Badge>;
@@ -27,7 +31,13 @@ async function create(fields: Fields) {
     configs: Object.fromEntries(fields.pairs("configs").map(([key, value]) => [key, value.trim()])),
   });
   go("/topics/show", { name });
-  return { done: <>Created the topic <Text of={name} />.</> };
+  return {
+    done: (
+      <>
+        Created the topic <Text of={name} />.
+      </>
+    ),
+  };
 }
 
 export function Topics({ query }: Place) {
@@ -36,7 +46,13 @@ export function Topics({ query }: Place) {
   const tools = (
     <>
       <Search label="Search topics" />
-      <Check key={internal} label="Show internal topics" name="internal" initial={internal} onChange={(on) => amend({ internal: on || undefined })} />
+      <Check
+        key={internal}
+        label="Show internal topics"
+        name="internal"
+        initial={internal}
+        onChange={(on) => amend({ internal: on || undefined })}
+      />
     </>
   );
   const none = (
@@ -53,7 +69,13 @@ export function Topics({ query }: Place) {
             <Input label="Partitions" name="partitions" kind="number" placeholder="Default" />
             <Input label="Replication factor" name="replicas" kind="number" placeholder="Default" />
           </div>
-          <Lines label="Configs" name="configs" rows={3} placeholder="retention.ms=86400000" hint="One name=value per line." />
+          <Lines
+            label="Configs"
+            name="configs"
+            rows={3}
+            placeholder="retention.ms=86400000"
+            hint="One name=value per line."
+          />
         </Change>
       </Heading>
       <Card tools={tools}>
@@ -63,7 +85,14 @@ export function Topics({ query }: Place) {
           id={(topic) => topic.name}
           empty={query.search ? <NoMatch hint="Search looks for the text anywhere in a name." /> : none}
           columns={[
-            ["Name", (topic) => <><TopicLink name={topic.name} /> {topic.internal && <Badge>Internal</Badge>}</>],
+            [
+              "Name",
+              (topic) => (
+                <>
+                  <TopicLink name={topic.name} /> {topic.internal && <Badge>Internal</Badge>}
+                </>
+              ),
+            ],
             ["Health", (topic) => <TopicHealth topic={topic} />],
             ["Partitions", (topic) => count(topic.partitions), "number"],
             ["Replicas", (topic) => topic.replication_factor, "number"],

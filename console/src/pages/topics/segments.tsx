@@ -26,7 +26,11 @@ function Copies({ segment }: { segment: Segment }) {
     <div class="badges">
       {segment.copies.map(({ node, live, complete }) => {
         const notes = [node === segment.leader && "leader", !live && "down", !complete && "incomplete"].filter(Boolean);
-        return <Badge key={node} tone={!live ? "bad" : complete ? "plain" : "warn"}>{[`Node ${node}`, ...notes].join(", ")}</Badge>;
+        return (
+          <Badge key={node} tone={!live ? "bad" : complete ? "plain" : "warn"}>
+            {[`Node ${node}`, ...notes].join(", ")}
+          </Badge>
+        );
       })}
       {segment.in_store && <Badge tone="kafka">Object store</Badge>}
     </div>
@@ -38,9 +42,16 @@ function Chain({ segments }: { segments: Segment[] }) {
   return (
     <div class="chain" aria-hidden="true">
       <div>
-        {segments.toReversed().map((it) => <span key={idOf(it)} class={STATES[it.state][1]} title={`${it.state}: ${offsets(it)}`} />)}
+        {segments.toReversed().map((it) => (
+          <span key={idOf(it)} class={STATES[it.state][1]} title={`${it.state}: ${offsets(it)}`}>
+            <b>{STATES[it.state][0]}</b>
+          </span>
+        ))}
       </div>
-      <p><span>Older</span><span>Newer</span></p>
+      <p>
+        <span>Older</span>
+        <span>Newer</span>
+      </p>
     </div>
   );
 }
@@ -48,8 +59,18 @@ function Chain({ segments }: { segments: Segment[] }) {
 export function Segments({ topic: { name, partitions }, partition }: { topic: Topic; partition: number }) {
   const segments = useListing("/topics/segments", { name, partition });
   const tools = (
-    <form class="inline" key={partition} onSubmit={onFields((fields) => amend({ partition: fields.text("partition") }))}>
-      <Input label={`Partition, 0 to ${partitions - 1}`} name="partition" kind="number" initial={String(partition)} required />
+    <form
+      class="inline"
+      key={partition}
+      onSubmit={onFields((fields) => amend({ partition: fields.text("partition") }))}
+    >
+      <Input
+        label={`Partition, 0 to ${partitions - 1}`}
+        name="partition"
+        kind="number"
+        initial={String(partition)}
+        required
+      />
       <button>Show</button>
     </form>
   );

@@ -17,7 +17,13 @@ const TABS = ["partitions", "segments", "configs"];
 function Partitions({ name }: { name: string }) {
   const partitions = useListing("/topics/partitions", { name });
   const replica = (node: number, isr: number[]) =>
-    isr.includes(node) ? <Badge key={node}>{node}</Badge> : <Badge key={node} tone="warn">{node} out of sync</Badge>;
+    isr.includes(node) ? (
+      <Badge key={node}>{node}</Badge>
+    ) : (
+      <Badge key={node} tone="warn">
+        {node} out of sync
+      </Badge>
+    );
   return (
     <Card>
       <Listing
@@ -31,29 +37,58 @@ function Partitions({ name }: { name: string }) {
           ["Replicas", (it) => <div class="badges">{it.replicas.map((node) => replica(node, it.isr))}</div>],
           ["Start offset", (it) => count(it.start_offset), "number"],
           ["End offset", (it) => count(it.end_offset), "number"],
-          ["Segments", (it) => <a href={link("/topics/show", { name, tab: "segments", partition: it.partition })}>{count(it.segments)}</a>, "number"],
+          [
+            "Segments",
+            (it) => (
+              <a href={link("/topics/show", { name, tab: "segments", partition: it.partition })}>
+                {count(it.segments)}
+              </a>
+            ),
+            "number",
+          ],
           ["Sealed", (it) => size(it.sealed_bytes), "number"],
           ["Tiered", (it) => size(it.tiered_bytes), "number"],
-          ["Messages", (it) => <a href={link("/messages", { topic: name, partition: it.partition })}>Messages</a>, "action"],
+          [
+            "Messages",
+            (it) => <a href={link("/messages", { topic: name, partition: it.partition })}>Messages</a>,
+            "action",
+          ],
         ]}
       />
     </Card>
   );
 }
 
+const withCode = (doc: string) => doc.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part));
+
 function Configs({ configs, search = "" }: { configs: Read<"/topics/show">["configs"]; search?: string }) {
-  if (!configs) return <Card><Empty title="Denied">Configs need DescribeConfigs on the topic.</Empty></Card>;
+  if (!configs)
+    return (
+      <Card>
+        <Empty title="Denied">Configs need DescribeConfigs on the topic.</Empty>
+      </Card>
+    );
   const isOwn = (config: { source: string }) => config.source === "topic";
   const found = configs.filter((it) => it.name.includes(search)).sort((a, b) => Number(isOwn(b)) - Number(isOwn(a)));
   return (
     <Card tools={<Search label="Search configs" />}>
-      {found.length === 0 ? <NoMatch hint="Search looks for the text anywhere in a name." /> : (
+      {found.length === 0 ? (
+        <NoMatch hint="Search looks for the text anywhere in a name." />
+      ) : (
         <Table
           label="Configs"
           items={found}
           id={(it) => it.name}
           columns={[
-            ["Name", (it) => <><Code of={it.name} /><small>{it.doc}</small></>],
+            [
+              "Name",
+              (it) => (
+                <>
+                  <Code of={it.name} />
+                  <small>{withCode(it.doc)}</small>
+                </>
+              ),
+            ],
             ["Value", (it) => <Code of={it.value} max={300} />],
             ["Source", (it) => <Badge tone={isOwn(it) ? "kafka" : "plain"}>{it.source}</Badge>],
           ]}
@@ -71,21 +106,39 @@ export function TopicPage({ query }: Place) {
     if (fields.text("name") !== name) throw new Error("That is not the name of this topic.");
     await change("/topics/delete", { name });
     go("/topics");
-    return { done: <>Deleted the topic <Text of={name} />.</> };
+    return {
+      done: (
+        <>
+          Deleted the topic <Text of={name} />.
+        </>
+      ),
+    };
   };
   return (
     <>
       <Heading title={<Text of={name} max={249} />} parent={["Topics", link("/topics")]}>
-        {topic && <a class="button" href={link("/messages", { topic: name })}>View messages</a>}
+        {topic && (
+          <a class="button" href={link("/messages", { topic: name })}>
+            View messages
+          </a>
+        )}
         {topic && !topic.internal && (
           <Change label="Delete" title="Delete topic" kind="danger" run={remove}>
-            <p>This deletes <strong><Text of={name} max={249} /></strong> with all its records, for Kafka and MQTT clients. It cannot be undone.</p>
+            <p>
+              This deletes{" "}
+              <strong>
+                <Text of={name} max={249} />
+              </strong>{" "}
+              with all its records, for Kafka and MQTT clients. It cannot be undone.
+            </p>
             <Input label="Type the name to confirm" name="name" required />
           </Change>
         )}
       </Heading>
       <Failure error={error} isStale={!!topic} />
-      {!topic ? !error && <Loading /> : (
+      {!topic ? (
+        !error && <Loading />
+      ) : (
         <>
           <Figures
             of={[
