@@ -11,11 +11,13 @@ use mainstem_record::PartitionId;
 
 use crate::{
     admin_command::{
-        Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, mqtt::MqttAction,
-        quota::QuotaAction, tier::TierAction, user::UserAction,
+        Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, group::GroupAction,
+        mqtt::MqttAction, quota::QuotaAction, tier::TierAction, topic::TopicAction,
+        user::UserAction,
     },
     init::InitArguments,
     log_command,
+    manual::Shell,
 };
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 usage error.";
@@ -39,6 +41,12 @@ pub(crate) enum Command {
     /// Check a configuration file, or show the effective configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
+    /// List, create, describe or delete the topics of a running cluster, or produce and consume.
+    #[command(after_help = EXIT_CODES)]
+    Topic(Invocation<TopicAction>),
+    /// List or describe the consumer groups of a running cluster, or reset their offsets.
+    #[command(after_help = EXIT_CODES)]
+    Group(Invocation<GroupAction>),
     /// Add, change, remove, list or import the users of a running cluster.
     #[command(after_help = EXIT_CODES)]
     User(Invocation<UserAction>),
@@ -70,6 +78,19 @@ pub(crate) enum Command {
     /// Inspect a node's log files, read-only. The node may be running or stopped.
     #[command(subcommand)]
     Log(LogCommand),
+    /// Print the completion script for a shell.
+    ///
+    /// For example, `source <(mainstem completions bash)`.
+    Completions {
+        /// The shell.
+        shell: Shell,
+    },
+    /// Write the man pages: mainstem.1, and one for each subcommand.
+    Man {
+        /// Created if it is missing. Pages in it are overwritten.
+        #[arg(value_parser = path())]
+        directory: PathBuf,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -12,6 +12,7 @@ mod escape;
 mod init;
 mod log_command;
 mod logging;
+mod manual;
 mod openmetrics;
 mod process;
 mod serve;
@@ -36,10 +37,13 @@ const BLOCKED_THREADS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
     let arguments = admin_command::hoist_command(std::env::args_os().collect());
+    let arguments = admin_command::topic::rename_topic_configs(arguments);
     match cli::Cli::parse_from(arguments).command {
         cli::Command::Init(arguments) => init::run(&arguments),
         cli::Command::Serve(arguments) => serve_command(&arguments),
         cli::Command::Config(command) => config_command::run(&command),
+        cli::Command::Topic(command) => command.run(),
+        cli::Command::Group(command) => command.run(),
         cli::Command::User(command) => command.run(),
         cli::Command::Acl(command) => command.run(),
         cli::Command::Quota(command) => command.run(),
@@ -50,6 +54,8 @@ fn main() -> ExitCode {
         cli::Command::Restore(command) => admin_command::exit_code(command.run()),
         cli::Command::Tier(command) => command.run(),
         cli::Command::Log(command) => log_command::run(&command),
+        cli::Command::Completions { shell } => manual::completions(shell),
+        cli::Command::Man { directory } => manual::man(&directory),
     }
 }
 

@@ -24,6 +24,11 @@ const QUERY_BYTES_MAX: usize = 4 << 10;
 /// How long the node has for a request, which may be an import of all ACLs.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
 
+/// Where the routes are that older versions lack.
+const API_V1: &str = "/api/v1/";
+/// One of them that needs no rights.
+const API_V1_INFO: &str = "/api/v1/info";
+
 pub(super) struct Client {
     runtime: Runtime,
     target: Target,
@@ -110,6 +115,30 @@ impl Client {
         path: &str,
         body: Vec<u8>,
     ) -> Result<T, CommandError> {
+        let response = self.send(method, path, body)?;
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::NOT_FOUND if path.starts_with(API_V1) && self.lacks_api_v1() => {
+                let reason =
+                    "no /api/v1 here: upgrade the node, or check that this is its admin.listen";
+                return Err(self.unreachable(reason.to_owned()));
+            }
+            _ => return Err(self.rejected(&response)),
+        }
+        serde_json::from_slice(response.body()).map_err(|error| self.unexpected(&error.to_string()))
+    }
+
+    fn lacks_api_v1(&self) -> bool {
+        let response = self.send(Method::GET, API_V1_INFO, Vec::new());
+        response.is_ok_and(|response| response.status() == StatusCode::NOT_FOUND)
+    }
+
+    fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<Response<Bytes>, CommandError> {
         let mut request = Request::builder().method(method).uri(path);
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
@@ -124,11 +153,7 @@ impl Client {
             let env = Env::real();
             self.target.server.send(&env, request, self.limits).await
         });
-        let response = response.map_err(|error| self.failed(&error))?;
-        if response.status() != StatusCode::OK {
-            return Err(self.rejected(&response));
-        }
-        serde_json::from_slice(response.body()).map_err(|error| self.unexpected(&error.to_string()))
+        response.map_err(|error| self.failed(&error))
     }
 
     /// The error with what to do about it.
@@ -142,7 +167,13 @@ impl Client {
             }
             _ => "",
         };
-        self.unreachable(format!("{error}{hint}"))
+        let reason = format!("{error}{hint}");
+        match error {
+            HttpError::Http(_) | HttpError::TooLarge(_) | HttpError::Timeout(_) => {
+                self.unanswered(reason)
+            }
+            _ => self.unreachable(reason),
+        }
     }
 
     fn rejected(&self, response: &Response<Bytes>) -> CommandError {
@@ -158,6 +189,7 @@ impl Client {
             Ok(Failure { error, index }) => CommandError::Rejected {
                 reason: error,
                 index,
+                status: Some(status),
             },
             // The node is starting, and says at which step.
             Err(_) if status == StatusCode::SERVICE_UNAVAILABLE => {
@@ -168,7 +200,7 @@ impl Client {
     }
 
     pub(super) fn unexpected(&self, what: &str) -> CommandError {
-        self.unreachable(format!(
+        self.unanswered(format!(
             "unexpected response, not from a Mainstem admin listener of this version: {what}"
         ))
     }
@@ -176,6 +208,11 @@ impl Client {
     fn unreachable(&self, reason: String) -> CommandError {
         let node = self.node();
         CommandError::Unreachable { node, reason }
+    }
+
+    fn unanswered(&self, reason: String) -> CommandError {
+        let node = self.node();
+        CommandError::Unanswered { node, reason }
     }
 
     fn node(&self) -> String {

@@ -55,6 +55,12 @@ pub(super) fn payload(file: Option<&Path>) -> Result<Vec<u8>, CommandError> {
     }
 }
 
+/// The value of an option, for clap.
+pub(super) fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
 fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>, CommandError> {
     let bytes = File::open(path).and_then(|file| read_all(file, bytes_max));
     bytes.map_err(|error| CommandError::file(path, error))

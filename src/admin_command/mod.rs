@@ -1,19 +1,24 @@
-//! The commands that call a running node's admin listener: `user`, `acl`, `quota`, `ban`,
-//! `mqtt`, `cluster` and `tier`. Each module has the arguments of one command and what it prints.
+//! The commands that call a running node's admin listener: `topic`, `group`, `user`, `acl`,
+//! `quota`, `ban`, `mqtt`, `cluster` and `tier`. Each module has the arguments of one command and
+//! what it prints.
 
 pub(crate) mod acl;
 pub(crate) mod backup;
 pub(crate) mod ban;
 mod client;
 pub(crate) mod cluster;
+pub(crate) mod group;
 mod input;
+mod listing;
 pub(crate) mod mqtt;
 mod options;
+mod origin;
 mod output;
 mod progress;
 pub(crate) mod quota;
 mod spelling;
 pub(crate) mod tier;
+pub(crate) mod topic;
 pub(crate) mod user;
 
 use std::{
@@ -23,6 +28,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use hyper::StatusCode;
 use mainstem::mosquitto::BadLines;
 
 use self::options::ConnectionOptions;
@@ -64,20 +70,30 @@ pub(crate) enum CommandError {
     Input(String),
     #[error("standard output: {0}")]
     Output(io::Error),
-    /// There is no response, or none of Mainstem's.
+    /// The request has not reached the node's API.
     #[error("{node}: {reason}")]
     Unreachable { node: String, reason: String },
+    /// The request may have been sent, but there is no response, or none of Mainstem's.
+    #[error("{node}: {reason}")]
+    Unanswered { node: String, reason: String },
     /// The node has rejected the request, or the item at `index` of its list.
     #[error("{reason}")]
     Rejected {
         reason: String,
         index: Option<usize>,
+        /// `None` if the command itself has found the fault.
+        status: Option<StatusCode>,
     },
     #[error("{source}; {done} of {all} users were imported, and the import may be repeated")]
     Interrupted {
         done: usize,
         all: usize,
         source: Box<CommandError>,
+    },
+    #[error("{source}; {account}")]
+    PartlyProduced {
+        source: Box<CommandError>,
+        account: String,
     },
     #[error("failed to encode the request: {0}")]
     Encode(String),
@@ -114,8 +130,25 @@ pub(crate) fn exit_code(result: Result<ExitCode, CommandError>) -> ExitCode {
 
 impl CommandError {
     fn rejected(reason: impl ToString) -> Self {
-        let (reason, index) = (reason.to_string(), None);
-        Self::Rejected { reason, index }
+        Self::Rejected {
+            reason: reason.to_string(),
+            index: None,
+            status: None,
+        }
+    }
+
+    /// The status of the node's rejection.
+    fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Rejected { status, .. } => *status,
+            _ => None,
+        }
+    }
+
+    /// Whether the request may have taken effect all the same.
+    fn is_outcome_unknown(&self) -> bool {
+        let is_server_error = self.status().is_some_and(|it| it.is_server_error());
+        is_server_error || matches!(self, Self::Unanswered { .. })
     }
 
     fn file(path: &Path, reason: impl ToString) -> Self {

@@ -14,8 +14,8 @@ use super::{CommandError, input};
 use crate::{cli::path, config_command};
 
 /// The commands that take these options.
-const COMMANDS: [&str; 9] = [
-    "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier",
+const COMMANDS: [&str; 11] = [
+    "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier", "topic", "group",
 ];
 /// Those of the options that take a value.
 const VALUED_OPTIONS: [&str; 5] = [

@@ -1,6 +1,5 @@
 //! `mainstem mqtt`. Each module has the arguments of one subcommand and what it prints.
 
-mod listing;
 mod publish;
 mod retained;
 mod route;

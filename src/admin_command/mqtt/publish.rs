@@ -36,7 +36,7 @@ pub(crate) struct PublishArguments {
     #[arg(long, value_name = "TEXT")]
     correlation_data: Option<OsString>,
     /// A User Property. May be repeated.
-    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = input::name_and_value)]
     user_property: Vec<(String, String)>,
     /// Set the Payload Format Indicator, which says that the payload is UTF-8.
     #[arg(long)]
@@ -55,11 +55,6 @@ struct Payload {
     /// Read the payload from standard input.
     #[arg(long, short)]
     stdin: bool,
-}
-
-fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok((name.to_owned(), value.to_owned()))
 }
 
 impl PublishArguments {

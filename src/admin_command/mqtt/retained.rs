@@ -8,10 +8,15 @@ use std::{
 use clap::{Args, Subcommand};
 use mainstem_broker::mqtt_api::{Message, Retained};
 
-use super::listing::{self, PageArguments, binary, time};
 use crate::{
     admin::mqtt::requests::{OfTopic, RetainedQuery},
-    admin_command::{CommandError, client::Client, options::ConnectionOptions, output},
+    admin_command::{
+        CommandError,
+        client::Client,
+        listing::{self, PageArguments, binary, time},
+        options::ConnectionOptions,
+        output,
+    },
     escape,
 };
 

@@ -6,10 +6,15 @@ use clap::{Args, Subcommand};
 use mainstem_broker::mqtt_api::{self as api, Ended, Session, Subscription};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::listing::{self, PageArguments, optional, time};
 use crate::{
     admin::mqtt::requests::{OfClient, SessionsQuery, SubscriptionsQuery},
-    admin_command::{CommandError, client::Client, options::ConnectionOptions, output, spelling},
+    admin_command::{
+        CommandError,
+        client::Client,
+        listing::{self, PageArguments, optional, time},
+        options::ConnectionOptions,
+        output, spelling,
+    },
     escape,
 };
 

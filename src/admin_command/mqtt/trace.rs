@@ -7,10 +7,15 @@ use mainstem_broker::mqtt_api::{
     Event, EventKind, TRACE_SECONDS_DEFAULT, TRACE_SECONDS_MAX, Trace, TracePage,
 };
 
-use super::listing::{self, binary, time, warn_of};
 use crate::{
     admin::mqtt::requests::{EventsQuery, OfTrace, StartTrace},
-    admin_command::{CommandError, client::Client, options::ConnectionOptions, output},
+    admin_command::{
+        CommandError,
+        client::Client,
+        listing::{self, binary, time, warn_of},
+        options::ConnectionOptions,
+        output,
+    },
     escape,
 };
 

@@ -11,12 +11,11 @@ use mainstem_broker::{
     mqtt_api::{Binary, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Unreachable},
     security::rfc3339,
 };
-use serde::Serialize;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
 
-use crate::{
-    admin_command::{CommandError, options::ConnectionOptions, output},
-    escape,
-};
+use super::{CommandError, client::Client, options::ConnectionOptions, output};
+use crate::escape;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct PageArguments {
@@ -68,6 +67,26 @@ pub(super) fn warn_of(unreachable: Vec<Unreachable>, known: &mut Vec<Unreachable
     }
 }
 
+/// The items of every page of a lookup. `query` is an object with its other parameters.
+pub(super) fn all<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    query: &Value,
+    unreachable: &mut Vec<Unreachable>,
+) -> Result<Vec<T>, CommandError> {
+    let (mut query, mut items) = (query.clone(), Vec::new());
+    query["limit"] = PAGE_ITEMS_MAX.to_string().into();
+    loop {
+        let page: Page<T> = client.look_up(path, &query)?;
+        warn_of(page.unreachable, unreachable);
+        items.extend(page.items);
+        match page.next {
+            Some(cursor) => query["cursor"] = cursor.into(),
+            None => return Ok(items),
+        }
+    }
+}
+
 /// One line of JSON.
 pub(super) fn json(value: &impl Serialize) -> Result<String, CommandError> {
     Ok(escape::json(&serde_json::to_string(value)?))
@@ -80,6 +99,10 @@ pub(super) fn optional(text: Option<&str>) -> String {
         Some("-") => escape::quoted("-"),
         Some(text) => escape::value(text),
     }
+}
+
+pub(super) fn number(number: Option<impl ToString>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
 
 pub(super) fn time(wall_ms: Option<i64>) -> String {
@@ -104,6 +127,17 @@ impl PageArguments {
         options: &ConnectionOptions,
         fetch: impl Fn(Position) -> Result<Page<T>, CommandError>,
         line: impl Fn(&T) -> String,
+    ) -> Result<ExitCode, CommandError> {
+        self.list_or_hint(options, fetch, line, None)
+    }
+
+    /// As [`Self::list`]. If there is nothing at all to list, `hint` goes to standard error.
+    pub(super) fn list_or_hint<T: Serialize>(
+        &self,
+        options: &ConnectionOptions,
+        fetch: impl Fn(Position) -> Result<Page<T>, CommandError>,
+        line: impl Fn(&T) -> String,
+        hint: Option<&str>,
     ) -> Result<ExitCode, CommandError> {
         let limit = self
             .limit
@@ -140,6 +174,10 @@ impl PageArguments {
             if let Some(cursor) = cursor {
                 let cursor = escape::line(&cursor);
                 eprintln!("mainstem: more may follow: use --all, or --cursor {cursor}");
+            }
+            let is_empty = count == 0 && self.cursor.is_none() && unreachable.is_empty();
+            if let Some(hint) = hint.filter(|_| is_empty) {
+                eprintln!("mainstem: {hint}");
             }
             Ok(())
         })

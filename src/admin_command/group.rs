@@ -1,0 +1,174 @@
+//! `mainstem group`.
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use mainstem_broker::{
+    mqtt_api::Unreachable,
+    operator_api::{Group, GroupOffset, GroupReset, Member, Origin, ResetGroup},
+};
+use serde::Serialize;
+use serde_json::json;
+
+use super::{
+    Action, CommandError,
+    client::Client,
+    listing::{self, PageArguments, number, optional},
+    options::ConnectionOptions,
+    origin, output,
+};
+use crate::escape;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupAction {
+    /// List the consumer groups of all nodes, with their state and lag.
+    List {
+        /// Only groups whose id contains this text.
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
+        #[command(flatten)]
+        page: PageArguments,
+    },
+    /// Show a group's members, and its committed offset and lag in each partition.
+    Describe {
+        /// The group id.
+        group: String,
+    },
+    /// Move the committed offsets of a group without members. Needs Read on it and on its topics.
+    Reset(ResetArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ResetArguments {
+    /// The group id. With --topic, the group need not exist yet.
+    group: String,
+    /// Where to: earliest, latest, an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a date
+    /// in UTC, or @MILLISECONDS since the Unix epoch.
+    #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
+    to: Origin,
+    /// Every partition of this topic [default: the partitions that the group has committed in].
+    #[arg(long, short)]
+    topic: Option<String>,
+    /// Only this partition of --topic.
+    #[arg(long, short, value_name = "N", requires = "topic")]
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+    partition: Option<i32>,
+    /// Print the new offsets, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Serialize)]
+struct Description {
+    group: Group,
+    members: Vec<Member>,
+    offsets: Vec<GroupOffset>,
+    unreachable: Vec<Unreachable>,
+}
+
+fn line(group: &Group) -> String {
+    let protocol = Some(group.protocol_type.as_str()).filter(|name| !name.is_empty());
+    format!(
+        "group={} state={} type={} protocol_type={} members={} lag={} coordinator={}",
+        escape::value(&group.id),
+        escape::value(&group.state),
+        escape::value(&group.group_type),
+        optional(protocol),
+        group.members,
+        number(group.lag),
+        group.node,
+    )
+}
+
+fn member_line(member: &Member) -> String {
+    let assigned = member.assignment.iter().flat_map(|(topic, partitions)| {
+        partitions
+            .iter()
+            .map(move |index| format!("{topic}-{index}"))
+    });
+    format!(
+        "  member={} client_id={} host={} instance_id={} assignment={}",
+        escape::value(&member.member_id),
+        escape::value(&member.client_id),
+        escape::value(&member.host),
+        optional(member.instance_id.as_deref()),
+        output::list(&assigned.collect::<Vec<_>>()),
+    )
+}
+
+fn offset_line(offset: &GroupOffset) -> String {
+    format!(
+        "  topic={} partition={} committed={} end_offset={} lag={} member={}",
+        escape::value(&offset.topic),
+        offset.partition,
+        number(offset.committed),
+        number(offset.end_offset),
+        number(offset.lag),
+        optional(offset.member_id.as_deref()),
+    )
+}
+
+fn describe(id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let (query, mut unreachable) = (json!({ "id": id }), Vec::new());
+    let description = Description {
+        group: client.look_up("/api/v1/groups/show", &query)?,
+        members: listing::all(&client, "/api/v1/groups/members", &query, &mut unreachable)?,
+        offsets: listing::all(&client, "/api/v1/groups/offsets", &query, &mut unreachable)?,
+        unreachable,
+    };
+    output::show(options, &description, |description| {
+        let mut lines = vec![line(&description.group)];
+        lines.extend(description.members.iter().map(member_line));
+        lines.extend(description.offsets.iter().map(offset_line));
+        lines
+    })
+}
+
+fn reset_lines(reset: &GroupReset) -> Vec<String> {
+    let moves = reset.offsets.iter().map(|moved| {
+        let (topic, previous) = (escape::value(&moved.topic), number(moved.previous));
+        let (partition, offset) = (moved.partition, moved.offset);
+        format!("  topic={topic} partition={partition} previous={previous} offset={offset}")
+    });
+    let count = output::counted(reset.offsets.len(), "offset");
+    let group = escape::value(&reset.id);
+    let summary = match reset.dry_run {
+        true => format!("dry run: would reset {count} of group {group}"),
+        false => format!("reset {count} of group {group}"),
+    };
+    std::iter::once(summary).chain(moves).collect()
+}
+
+// === impl GroupAction ===
+
+impl Action for GroupAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::List { search, page } => {
+                let client = Client::new(options)?;
+                let fetch = |(limit, cursor)| {
+                    let query = json!({ "search": search, "limit": limit, "cursor": cursor });
+                    client.look_up("/api/v1/groups", &query)
+                };
+                let hint = match search {
+                    Some(_) => "no group id contains that text; try without --search",
+                    None => "no groups; start a Kafka consumer with a group.id, as in kcat -G",
+                };
+                page.list_or_hint(options, fetch, line, Some(hint))
+            }
+            Self::Describe { group } => describe(group, options),
+            Self::Reset(arguments) => {
+                let body = ResetGroup {
+                    id: arguments.group.clone(),
+                    topic: arguments.topic.clone(),
+                    partition: arguments.partition,
+                    to: arguments.to,
+                    dry_run: arguments.dry_run,
+                };
+                let reset = Client::new(options)?.post("/api/v1/groups/reset", &body)?;
+                output::show(options, &reset, reset_lines)
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! `mainstem topic`. Each module has the arguments of one subcommand and what it prints.
+
+mod consume;
+mod create;
+mod describe;
+mod format;
+mod produce;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use mainstem_broker::operator_api::Topic;
+use serde_json::{Value, json};
+
+pub(crate) use self::create::rename_topic_configs;
+use self::{
+    consume::ConsumeArguments, create::CreateArguments, describe::DescribeArguments,
+    produce::ProduceArguments,
+};
+use super::{
+    Action, CommandError,
+    client::Client,
+    listing::{PageArguments, number},
+    options::ConnectionOptions,
+    output,
+};
+use crate::escape;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TopicAction {
+    /// List the topics, by name.
+    List {
+        /// Only topics whose name contains this text.
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
+        /// Include the broker's internal topics.
+        #[arg(long)]
+        internal: bool,
+        #[command(flatten)]
+        page: PageArguments,
+    },
+    /// Create a topic.
+    Create(CreateArguments),
+    /// Show a topic's partitions and the configs that are set on it.
+    Describe(DescribeArguments),
+    /// Delete a topic with all its records, without asking.
+    Delete {
+        /// The topic's name.
+        topic: String,
+    },
+    /// Append each line of standard input as a record, with acks=all. Needs Write on the topic.
+    ///
+    /// A line ends at a line feed, and may hold any other bytes. Lines are sent as they arrive, in
+    /// order, and nothing is sent twice. After a failure, the message says which were stored.
+    Produce(ProduceArguments),
+    /// Print the committed records of a Kafka topic, or the messages of an MQTT topic filter.
+    ///
+    /// Reads from the start to the present end, and joins no group. A terminal gets one escaped
+    /// line with the details of each record, and a pipe gets the values as they are. With --json
+    /// each record is one line. Fails if a partition cannot be read.
+    Consume(ConsumeArguments),
+}
+
+fn line(topic: &Topic) -> String {
+    format!(
+        "topic={} partitions={} replication_factor={} records={} leaderless={} under_replicated={}",
+        escape::value(&topic.name),
+        topic.partitions,
+        topic.replication_factor,
+        number(topic.records),
+        topic.leaderless,
+        topic.under_replicated,
+    )
+}
+
+// === impl TopicAction ===
+
+impl Action for TopicAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::List {
+                search,
+                internal,
+                page,
+            } => {
+                let (client, internal) = (Client::new(options)?, internal.then_some("true"));
+                let fetch = |(limit, cursor)| {
+                    let query = json!({
+                        "search": search, "internal": internal, "limit": limit, "cursor": cursor,
+                    });
+                    client.look_up("/api/v1/topics", &query)
+                };
+                let hint = match search {
+                    Some(_) => "no topic name contains that text; try without --search",
+                    None => "no topics; try `mainstem topic create NAME`, or publish with MQTT",
+                };
+                page.list_or_hint(options, fetch, line, Some(hint))
+            }
+            Self::Create(arguments) => arguments.run(options),
+            Self::Describe(arguments) => arguments.run(options),
+            Self::Delete { topic } => {
+                let body = json!({ "name": topic });
+                let deleted: Value = Client::new(options)?.post("/api/v1/topics/delete", &body)?;
+                output::show(options, &deleted, |_| {
+                    vec![format!("deleted topic {}", escape::value(topic))]
+                })
+            }
+            Self::Produce(arguments) => arguments.run(options),
+            Self::Consume(arguments) => arguments.run(options),
+        }
+    }
+}
