@@ -186,3 +186,29 @@ def s3_server(request):
     server.start()
     yield server
     server.stop()
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    """A headless browser for the module."""
+    from harness.browser import launched
+
+    with launched() as browser:
+        yield browser
+
+
+@pytest.fixture
+def visit(chromium):
+    """A function that opens a tab: visit(node, size). The test fails if a tab has seen a fault."""
+    from harness.browser import Console
+
+    made = []
+
+    def make(*arguments, **options):
+        made.append(Console(chromium, *arguments, **options))
+        return made[-1]
+
+    yield make
+    for console in made:
+        console.context.close()
+    assert [fault for console in made for fault in console.faults] == []
