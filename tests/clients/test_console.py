@@ -317,6 +317,20 @@ def test_it_works_under_a_path_prefix(console):
     assert [path for path in paths if not path.startswith("/brokers/one/")] == []
 
 
+def test_a_controller_only_node_shows_health_and_nodes_without_traffic(visit, make_cluster, end_cluster):
+    cluster = make_cluster("console-controller", 1, {"process.roles": "controller"})
+    console = visit(cluster.nodes[1])
+    console.expected.add("409")
+    with console.page.expect_response("**/traffic"):
+        console.open("/")
+    expect(console.main).to_contain_text("This node is only a controller.")
+    expect(console.fact("Health")).to_be_visible()
+    expect(console.rows("Nodes")).to_have_count(1)
+    expect(console.main.locator(".charts, [role=alert]")).to_have_count(0)
+    console.page.goto("about:blank")
+    end_cluster(cluster)
+
+
 @pytest.mark.long
 def test_a_dead_node_is_shown(visit, make_cluster):
     cluster = make_cluster("console-cluster", 3)
@@ -331,3 +345,4 @@ def test_a_dead_node_is_shown(visit, make_cluster):
     expect(cell(console.row("Nodes", f"Node {dead_id}"), "State")).to_have_text(re.compile("Fenced|Unreachable"))
     expect(console.main).to_contain_text(f"Node {dead_id} is down")
     expect(console.fact("Health")).not_to_have_text("Healthy")
+    expect(console.main).not_to_contain_text("unreachable: node is unreachable")

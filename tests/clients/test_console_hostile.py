@@ -96,6 +96,8 @@ def test_binary_and_large_records_are_escaped_and_cut(visit, hostile, size):
 
     pick(1)
     expect(console.fact("Key", kafka)).to_have_text("bell\\x07\\x1b[2J\\nline")
+    expect(payload).to_contain_text("Not formatted: this JSON has over 32 levels")
+    expect(payload.locator("pre")).to_have_text("[" * 400 + "]" * 400)
     assert console.overflow() == 0
     pick(2)
     expect(kafka).to_contain_text("the first 100 of 2000")

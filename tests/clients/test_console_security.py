@@ -1,9 +1,12 @@
 """The web console at a secured node: login, rights, users, ACLs and denials."""
 
+import subprocess
+
 import pytest
 from playwright.sync_api import expect
 
-from harness.api import Api
+from harness.api import Api, commit
+from harness.broker import binary
 from harness.browser import NARROW, PAGES, cell
 from harness.device import Device
 from harness.secured import ADMIN
@@ -103,6 +106,35 @@ def test_without_rights_a_user_is_denied_and_told_why(visit, node):
     console.main.get_by_role("link", name="Why was this denied?").click()
     console.press("Why?", console.row("Recent denials", "payroll").first)
     expect(console.dialog.get_by_role("alert")).to_contain_text("Denied: ")
+
+
+def test_empty_lists_admit_hidden_entries_and_their_commands_run_once_filled_in(visit, make_secured):
+    node = make_secured("console-commands")
+    password = node.add_user("viewer")
+    node.allow("User:viewer", "describe", "--cluster")
+    console = visit(node)
+
+    def run_suggestion(values, more=""):
+        command = console.main.locator(".empty code").inner_text()
+        for placeholder, value in values.items():
+            expect(console.main.locator(".empty p").last).to_contain_text(placeholder)
+            command = command.replace(placeholder, str(value))
+        command = command.replace("mainstem", binary(), 1) if command.startswith("mainstem ") else command
+        return subprocess.run(command + more, shell=True, check=True, stdout=subprocess.PIPE, timeout=60).stdout
+
+    console.open("/topics")
+    console.log_in("viewer", password)
+    expect(console.main).to_contain_text("No topics that you may describe")
+    run_suggestion({"NODE_CONFIG": node.config})
+    Api(node).post("/records/produce", topic="sensors", records=[{"value": {"text": "21.5"}}])
+    console.open("/groups")
+    expect(console.main).to_contain_text("No consumer groups that you may describe")
+    assert run_suggestion({"CA_FILE": node.ca, "USER": ADMIN, "PASSWORD": node.admin_password}, " -c 1") == b"21.5\n"
+
+    commit(node, "billing", "sensors", {0: 0})
+    node.allow("User:viewer", "describe", "--group", "billing")
+    console.open("/groups/show", id="billing")
+    expect(console.main).to_contain_text("in topics that you may describe")
 
 
 def test_who_may_only_subscribe_gets_only_the_mqtt_view(visit, node):

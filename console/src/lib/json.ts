@@ -1,5 +1,6 @@
-/** Deeper levels are not indented further, or `[[[[…` would grow with the square of its length. */
-const INDENT_MAX = 16;
+/** Laying out more would block the page. */
+export const DEPTH_MAX = 32;
+export const LINES_MAX = 10_000;
 const TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g;
 
 export interface Token {
@@ -16,10 +17,22 @@ export function isJson(text: string): boolean {
   }
 }
 
+/** Whether valid JSON is within the limits of `indent`. */
+export function isIndentable(json: string): boolean {
+  let [depth, lines] = [0, 1];
+  for (const text of json.match(TOKEN) ?? []) {
+    const step = text === "{" || text === "[" ? 1 : text === "}" || text === "]" ? -1 : 0;
+    depth += step;
+    if (step !== 0 || text === ",") lines += 1;
+    if (depth > DEPTH_MAX || lines > LINES_MAX) return false;
+  }
+  return true;
+}
+
 /** Indents valid JSON token by token: parsing it would round 64-bit numbers and drop repeated keys. */
 export function indent(json: string): Token[] {
   let depth = 0;
-  const newline = () => `\n${"  ".repeat(Math.min(depth, INDENT_MAX))}`;
+  const newline = () => `\n${"  ".repeat(depth)}`;
   const words: string[] = json.match(TOKEN) ?? [];
   return words.map((text, index): Token => {
     if (text === "{" || text === "[") {

@@ -3,6 +3,7 @@ import { useEffect, useRef } from "preact/hooks";
 
 import { ApiError, session } from "../api/client";
 import type { Unreachable } from "../api/types";
+import { legend } from "../lib/commands";
 import { link } from "../lib/router";
 import { Store, useStore } from "../lib/store";
 import { Text } from "./text";
@@ -26,12 +27,14 @@ export function Notice({ tone, children }: { tone: Tone; children: ComponentChil
 export function Failure({ error, isStale = false }: { error?: Error; isStale?: boolean }) {
   if (!error) return null;
   const isDenied = error instanceof ApiError && error.status === 403;
+  const hasLink = isDenied && !!session.value;
   return (
     <Notice tone="bad">
       {isDenied && <strong>Denied: </strong>}
       <Text of={error.message} max={600} />
+      {(isStale || hasLink) && !/[.?!]$/.test(error.message) && "."}
       {isStale && <span> What is shown may be out of date.</span>}
-      {isDenied && session.value && (
+      {hasLink && (
         <>
           {" "}
           <a href={link("/denials")}>Why was this denied?</a>
@@ -48,7 +51,7 @@ export function Missing({ nodes }: { nodes?: Unreachable[] }) {
       <strong>This is incomplete.</strong>
       {nodes.map(({ node, error }) => (
         <div key={node}>
-          Node {node} is unreachable: <Text of={error} max={300} />
+          Node {node} is unreachable: <Text of={error.replace(/^node is unreachable: /, "")} max={300} />
         </div>
       ))}
     </Notice>
@@ -59,11 +62,13 @@ export const Loading = () => <p class="loading">Loading…</p>;
 
 /** What to try on a page that has nothing to show. */
 export function Empty({ title, command, children }: { title: string; command?: string; children?: ComponentChildren }) {
+  const hint = command && legend(command);
   return (
     <div class="empty">
       <p class="empty-title">{title}</p>
       {children && <p>{children}</p>}
       {command && <Copyable text={command} />}
+      {hint && <p>{hint}</p>}
     </div>
   );
 }

@@ -4,8 +4,8 @@ import { useMemo, useState } from "preact/hooks";
 
 import type { Binary, Message } from "../api/types";
 import { bytesOf, decode, download, hexDump, isText } from "../lib/bytes";
-import { duration, size } from "../lib/format";
-import { indent, isJson } from "../lib/json";
+import { count, duration, size } from "../lib/format";
+import { DEPTH_MAX, indent, isIndentable, isJson, LINES_MAX } from "../lib/json";
 import { Choice, useAction } from "./form";
 import { Facts, type Pair } from "./layout";
 import { Failure } from "./notices";
@@ -36,11 +36,12 @@ function formatted(format: Format, bytes: Uint8Array, text: string) {
 export function Payload({ content, bytes: wholeBytes, file, whole }: PayloadProps) {
   const [chosen, setChosen] = useState<Format>();
   const action = useAction();
-  const { format, formats, body, total, shown } = useMemo(() => {
+  const { format, formats, body, total, shown, isUnformatted } = useMemo(() => {
     const all = bytesOf(content);
     const [bytes, total] = [all.subarray(0, SHOWN_BYTES_MAX), wholeBytes ?? all.length];
     const text = decode(bytes, bytes.length < total);
-    const hasJson = bytes.length === total && isText(text) && isJson(text);
+    const isValid = bytes.length === total && isText(text) && isJson(text);
+    const hasJson = isValid && isIndentable(text);
     const formats: [Format, string][] = [
       ["text", "Text"],
       ["json", "JSON"],
@@ -49,7 +50,14 @@ export function Payload({ content, bytes: wholeBytes, file, whole }: PayloadProp
     const best = hasJson ? "json" : isText(text) ? "text" : "hex";
     const format = chosen && (chosen !== "json" || hasJson) ? chosen : best;
     const offered = formats.filter(([one]) => one !== "json" || hasJson);
-    return { format, formats: offered, body: formatted(format, bytes, text), total, shown: bytes.length };
+    return {
+      format,
+      formats: offered,
+      body: formatted(format, bytes, text),
+      total,
+      shown: bytes.length,
+      isUnformatted: isValid && !hasJson,
+    };
   }, [content, wholeBytes, chosen]);
   const save = () => action.run(async () => download(file, await whole()));
   return (
@@ -64,7 +72,10 @@ export function Payload({ content, bytes: wholeBytes, file, whole }: PayloadProp
         {total ? body : <span class="faint">(empty)</span>}
       </pre>
       <p class="part-foot">
-        <span>{shown < total && `Cut: the first ${size(shown)} of ${size(total)}.`}</span>
+        <span>
+          {shown < total && `Cut: the first ${size(shown)} of ${size(total)}.`}
+          {isUnformatted && `Not formatted: this JSON has over ${DEPTH_MAX} levels or ${count(LINES_MAX)} lines.`}
+        </span>
         <button type="button" class="link" onClick={save}>
           Download
         </button>

@@ -1,3 +1,4 @@
+import { session } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
 import type { Item } from "../../api/types";
 import { count } from "../../lib/format";
@@ -14,13 +15,16 @@ function Offsets({ id }: { id: string }) {
   const offsets = useListing("/groups/offsets", { id });
   const unread = ({ topic, partition, committed, lag }: Item<"/groups/offsets">) =>
     !!lag && <a href={link("/messages", { topic, partition, from: "offset", at: committed })}>Unread</a>;
+  const none = session.value
+    ? "The group has no commits and no assigned partitions in topics that you may describe."
+    : "The group has not committed, and has no partitions assigned.";
   return (
     <Card title="Offsets">
       <Listing
         label="Offsets"
         of={offsets}
         id={(it) => `${it.topic}-${it.partition}`}
-        empty={<Empty title="No offsets">The group has not committed, and has no partitions assigned.</Empty>}
+        empty={<Empty title="No offsets">{none}</Empty>}
         columns={[
           ["Topic", (it) => <TopicLink name={it.topic} />],
           ["Partition", (it) => it.partition],

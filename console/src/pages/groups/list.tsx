@@ -1,3 +1,4 @@
+import { session } from "../../api/client";
 import { useListing } from "../../api/hooks";
 import type { Group } from "../../api/types";
 import { kcat } from "../../lib/commands";
@@ -27,7 +28,10 @@ export function Lag({ lag, among = [] }: { lag: number | null; among?: { lag: nu
 export function Groups({ query }: Place) {
   const groups = useListing("/groups", { search: query.search });
   const none = (
-    <Empty title="No consumer groups yet" command={kcat("-X auto.offset.reset=earliest -G dashboard sensors")}>
+    <Empty
+      title={session.value ? "No consumer groups that you may describe" : "No consumer groups yet"}
+      command={kcat("-X auto.offset.reset=earliest -G dashboard sensors")}
+    >
       A group appears when a Kafka consumer joins it or commits an offset:
     </Empty>
   );

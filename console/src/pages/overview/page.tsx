@@ -95,6 +95,8 @@ function roles(node: ClusterNode): string {
   return [node.broker && "broker", node.gateway && "gateway", vote].filter(Boolean).join(", ");
 }
 
+const servesClients = (status: Status) => status.roles.some((role) => role !== "controller");
+
 function ThisNode({ status }: { status: Status }) {
   const { kafka_advertised, mqtt, mqtt_tls, mqtt_ws, mqtt_wss, kafka_named } = status.listeners;
   const named = Object.entries(kafka_named).map(([name, one]) => [`Kafka, ${name}`, one.advertised] as const);
@@ -107,9 +109,11 @@ function ThisNode({ status }: { status: Status }) {
     ["WebSocket over TLS", mqtt_wss],
   ] as const;
   return (
-    <Card title={`Connect to node ${status.node_id}`}>
+    <Card title={servesClients(status) ? `Connect to node ${status.node_id}` : "This node"}>
       <div class="part columns">
-        <Facts of={listeners.map(([name, address]) => address !== null && [name, <Code of={address} />])} />
+        {servesClients(status) && (
+          <Facts of={listeners.map(([name, address]) => address !== null && [name, <Code of={address} />])} />
+        )}
         <Facts
           of={[
             ["Cluster id", <Code of={status.cluster_id} />],
@@ -127,7 +131,8 @@ export function Overview() {
   const cluster = useRead("/cluster/status", undefined);
   const nodes = useRead("/cluster/nodes", undefined);
   const traffic = useStore(latest);
-  const error = status.error ?? cluster.error ?? nodes.error ?? traffic.error;
+  const error = status.error ?? cluster.error ?? nodes.error;
+  const hasTraffic = !!status.data && servesClients(status.data);
   const silent = traffic.data?.unreachable.map((one) => one.node) ?? [];
   const connections = (node: ClusterNode) => {
     const own = traffic.data?.items.find((one) => one.node === node.node);
@@ -136,7 +141,7 @@ export function Overview() {
   return (
     <>
       <Heading title="Overview" about="The health of the cluster, and its traffic of the last five minutes." />
-      <Failure error={error} isStale={!!status.data} />
+      <Failure error={error ?? (hasTraffic ? traffic.error : undefined)} isStale={!!status.data} />
       {!error &&
         (status.data && cluster.data ? (
           <Health status={status.data} cluster={cluster.data} silent={silent} />
@@ -144,11 +149,18 @@ export function Overview() {
           <Loading />
         ))}
       <Missing nodes={traffic.data?.unreachable} />
-      <div class="charts">
-        {CHARTS.map((chart) => (
-          <Chart key={chart.title} of={chart} />
-        ))}
-      </div>
+      {hasTraffic && (
+        <div class="charts">
+          {CHARTS.map((chart) => (
+            <Chart key={chart.title} of={chart} />
+          ))}
+        </div>
+      )}
+      {status.data && !hasTraffic && (
+        <Notice tone="plain">
+          This node is only a controller. For traffic, messages, topics and clients, open the console of a broker.
+        </Notice>
+      )}
       {nodes.data && (
         <Card title="Nodes">
           <Table

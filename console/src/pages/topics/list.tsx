@@ -1,4 +1,4 @@
-import { change } from "../../api/client";
+import { change, session } from "../../api/client";
 import { useListing } from "../../api/hooks";
 import type { Topic } from "../../api/types";
 import { mainstem } from "../../lib/commands";
@@ -56,7 +56,10 @@ export function Topics({ query }: Place) {
     </>
   );
   const none = (
-    <Empty title="No topics yet" command={mainstem("topic create sensors")}>
+    <Empty
+      title={session.value ? "No topics that you may describe" : "No topics yet"}
+      command={mainstem("topic create sensors")}
+    >
       The first MQTT publish creates one, named after its first level. Or create one yourself:
     </Empty>
   );
