@@ -24,6 +24,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: Node a does not answer scrapes.
+              description: See "Node down" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
 
   - name: Service discovery loses every target
@@ -41,6 +42,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: Prometheus has no Mainstem target.
+              description: See "Node down" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
 
   - name: A broker stays fenced
@@ -59,6 +61,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem}
             exp_annotations:
               summary: Cluster mainstem has 1 fenced broker(s).
+              description: See "Node down" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
 
   - name: The controller moves to another node, and then there is none
@@ -77,6 +80,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem}
             exp_annotations:
               summary: Cluster mainstem has no active controller.
+              description: See "No controller" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#no-controller
 
   - name: A fail-over is quiet, and one that does not end fires
@@ -95,6 +99,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem}
             exp_annotations:
               summary: 2 partition(s) of mainstem have no leader.
+              description: See "Leaderless partitions" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#leaderless-partitions
 
   - name: A short dip is quiet, and a lasting one fires
@@ -113,6 +118,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem}
             exp_annotations:
               summary: 2 partition(s) of mainstem reject acks=all, QoS 1 and QoS 2.
+              description: See "Under-replicated partitions" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
 
   - name: A change of controller does not restart the wait
@@ -131,6 +137,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem}
             exp_annotations:
               summary: 3 partition(s) of mainstem are under-replicated.
+              description: See "Under-replicated partitions" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
 
   - name: Free space falls from 20% to 10%
@@ -148,6 +155,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, instance: a}
             exp_annotations:
               summary: The disk of a has 10% free.
+              description: See "Disk space" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
 
   - name: Only a fills fast with little left; b is steady, and c is mostly empty
@@ -173,6 +181,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, instance: a}
             exp_annotations:
               summary: At the rate of the last hour, the disk of a is full within 4 hours.
+              description: See "Disk space" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
 
   - name: The alert holds while the gauge flaps, and ends afterwards
@@ -188,6 +197,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: Node a rejects records because its disk is full.
+              description: See "Full or slow disk" in Mainstem's docs/operations.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#full-or-slow-disk
       - {eval_time: 14m, alertname: MainstemDiskFull, exp_alerts: []}
 
@@ -204,6 +214,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: 1 I/O shard(s) of a no longer acknowledge writes.
+              description: See "Failed fsync" in Mainstem's docs/operations.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
 
   - name: A repaired segment is quiet, and one that stays corrupt fires
@@ -222,6 +233,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: Node a has corrupt segments or failed partitions.
+              description: See "Corrupt or missing files" in Mainstem's docs/operations.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
 
   - name: A partition fails
@@ -239,6 +251,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: Node a has corrupt segments or failed partitions.
+              description: See "Corrupt or missing files" in Mainstem's docs/operations.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
 
   - name: Only the group that stops fires, also when its coordinator moves
@@ -263,6 +276,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, group: stopped}
             exp_annotations:
               summary: Group stopped is 5k records behind and is not catching up.
+              description: See "Consumer lag" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#consumer-lag
 
   - name: One lost message fires, and expiry does not
@@ -282,6 +296,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, reason: queue_full}
             exp_annotations:
               summary: Cluster mainstem drops MQTT messages (queue_full).
+              description: See "Dropped messages" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#dropped-messages
       - {eval_time: 25m, alertname: MainstemMqttMessagesDropped, exp_alerts: []}
 
@@ -302,6 +317,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, protocol: mqtt}
             exp_annotations:
               summary: 12 mqtt logins a minute fail on mainstem.
+              description: See "Failed logins" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#failed-logins
 
   - name: 31, 29 and 6 days are left; the last is for the critical alert
@@ -317,6 +333,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, instance: a}
             exp_annotations:
               summary: The certificate of a expires within 30 days.
+              description: See "TLS" in Mainstem's docs/security.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
       - {eval_time: 2m, alertname: MainstemCertificateExpiring, exp_alerts: []}
 
@@ -333,6 +350,7 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: The certificate of a expires within 7 days, or has expired.
+              description: See "TLS" in Mainstem's docs/security.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
       - {eval_time: 2m, alertname: MainstemCertificateExpiryImminent, exp_alerts: []}
 
@@ -350,6 +368,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, instance: a}
             exp_annotations:
               summary: Node a cannot use the object store.
+              description: See "Faults" in Mainstem's docs/tiering.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#faults
 
   - name: A large backlog is quiet while uploads keep up, and fires once they stop
@@ -371,6 +390,7 @@ tests:
           - exp_labels: {severity: warning, job: mainstem}
             exp_annotations:
               summary: 2GiB of mainstem wait for the object store.
+              description: See "Tier backlog" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#tier-backlog
 
   - name: A reader finds a corrupt object
@@ -386,4 +406,5 @@ tests:
           - exp_labels: {severity: critical, job: mainstem}
             exp_annotations:
               summary: Cluster mainstem found a corrupt or missing object in its store.
+              description: See "Verify" in Mainstem's docs/tiering.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#verify

@@ -1,4 +1,5 @@
 # Alert rules for Mainstem. docs/monitoring.md explains them, and alerts.test.yaml tests them.
+# Each runbook_url is a placeholder, which that page shows how to replace.
 #
 # A cluster is one `job`. Aggregations also keep `namespace`, which tells clusters apart on Kubernetes.
 groups:
@@ -11,6 +12,7 @@ groups:
           severity: critical
         annotations:
           summary: "Node {{ $labels.instance }} does not answer scrapes."
+          description: See "Node down" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
 
       - alert: MainstemNotScraped
@@ -20,6 +22,7 @@ groups:
           severity: critical
         annotations:
           summary: "Prometheus has no Mainstem target."
+          description: See "Node down" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
 
       # Also covers a node that service discovery has dropped, or that only its peers cannot reach.
@@ -30,6 +33,7 @@ groups:
           severity: warning
         annotations:
           summary: "Cluster {{ $labels.job }} has {{ $value }} fenced broker(s)."
+          description: See "Node down" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#node-down
 
       # Only the active controller counts unhealthy partitions, so the alerts below are silent without one.
@@ -40,6 +44,7 @@ groups:
           severity: critical
         annotations:
           summary: "Cluster {{ $labels.job }} has no active controller."
+          description: See "No controller" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#no-controller
 
       - alert: MainstemLeaderlessPartitions
@@ -49,6 +54,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} partition(s) of {{ $labels.job }} have no leader."
+          description: See "Leaderless partitions" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#leaderless-partitions
 
       - alert: MainstemUnderMinIsrPartitions
@@ -58,6 +64,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} partition(s) of {{ $labels.job }} reject acks=all, QoS 1 and QoS 2."
+          description: See "Under-replicated partitions" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
 
       - alert: MainstemUnderReplicatedPartitions
@@ -67,6 +74,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} partition(s) of {{ $labels.job }} are under-replicated."
+          description: See "Under-replicated partitions" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#under-replicated-partitions
 
   - name: mainstem-disk
@@ -78,6 +86,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free."
+          description: See "Disk space" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
 
       # A mostly empty disk is left out: it fills until retention begins to delete.
@@ -90,6 +99,7 @@ groups:
           severity: warning
         annotations:
           summary: "At the rate of the last hour, the disk of {{ $labels.instance }} is full within 4 hours."
+          description: See "Disk space" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
 
       # Around the limit the gauge flaps, as retention frees space and producers take it.
@@ -99,6 +109,7 @@ groups:
           severity: critical
         annotations:
           summary: "Node {{ $labels.instance }} rejects records because its disk is full."
+          description: See "Full or slow disk" in Mainstem's docs/operations.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#full-or-slow-disk
 
       - alert: MainstemShardFailed
@@ -107,6 +118,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} I/O shard(s) of {{ $labels.instance }} no longer acknowledge writes."
+          description: See "Failed fsync" in Mainstem's docs/operations.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
 
       # The wait gives repair the time to copy a segment from another replica.
@@ -117,6 +129,7 @@ groups:
           severity: critical
         annotations:
           summary: "Node {{ $labels.instance }} has corrupt segments or failed partitions."
+          description: See "Corrupt or missing files" in Mainstem's docs/operations.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
 
   - name: mainstem-clients
@@ -132,6 +145,7 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanize }} records behind and is not catching up."
+          description: See "Consumer lag" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#consumer-lag
 
       # The publisher asked for an expiry, and `header` drops only a header.
@@ -141,6 +155,7 @@ groups:
           severity: warning
         annotations:
           summary: "Cluster {{ $labels.job }} drops MQTT messages ({{ $labels.reason }})."
+          description: See "Dropped messages" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#dropped-messages
 
   - name: mainstem-security
@@ -152,6 +167,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanize }} {{ $labels.protocol }} logins a minute fail on {{ $labels.job }}."
+          description: See "Failed logins" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#failed-logins
 
       - alert: MainstemCertificateExpiring
@@ -160,6 +176,7 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 30 days."
+          description: See "TLS" in Mainstem's docs/security.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
 
       - alert: MainstemCertificateExpiryImminent
@@ -168,6 +185,7 @@ groups:
           severity: critical
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 7 days, or has expired."
+          description: See "TLS" in Mainstem's docs/security.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/security.md#tls
 
   - name: mainstem-tiering
@@ -179,6 +197,7 @@ groups:
           severity: warning
         annotations:
           summary: "Node {{ $labels.instance }} cannot use the object store."
+          description: See "Faults" in Mainstem's docs/tiering.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#faults
 
       # Relative to the uploads, because the normal backlog grows with the throughput and the number of partitions.
@@ -191,6 +210,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanize1024 }}B of {{ $labels.job }} wait for the object store."
+          description: See "Tier backlog" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#tier-backlog
 
       - alert: MainstemTierDamaged
@@ -199,4 +219,5 @@ groups:
           severity: critical
         annotations:
           summary: "Cluster {{ $labels.job }} found a corrupt or missing object in its store."
+          description: See "Verify" in Mainstem's docs/tiering.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#verify

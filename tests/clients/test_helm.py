@@ -169,7 +169,8 @@ def test_the_service_monitor_selects_one_service_of_each_role(everything):
         and endpoint["port"] in (port["name"] for port in service["spec"]["ports"])
     ]
     assert scraped == ["plant-mainstem-broker", "plant-mainstem-gateway"]
-    assert [(it["targetLabel"], it["replacement"]) for it in endpoint["relabelings"]] == [("job", "plant-mainstem")]
+    (relabeling,) = endpoint["relabelings"]
+    assert (relabeling["targetLabel"], relabeling["replacement"]) == ("job", "iot/plant-mainstem")
 
 
 def test_a_broker_with_existing_secrets_reaches_the_store_and_grows_to_three(s3_server, stack, tmp_path):

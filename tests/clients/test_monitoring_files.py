@@ -1,6 +1,7 @@
 """The dashboard and the alert rules agree with the manual, and promtool shows each alert firing."""
 
 import re
+import shutil
 import subprocess
 import tomllib
 
@@ -13,10 +14,8 @@ from test_docs import anchors
 each_rule = pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["alert"])
 
 
-def promtool(*arguments):
-    done = subprocess.run(
-        ["promtool", *arguments], cwd=DEPLOY / "prometheus", capture_output=True, text=True, timeout=2 * LIMIT_S
-    )
+def promtool(*arguments, directory=DEPLOY / "prometheus"):
+    done = subprocess.run(["promtool", *arguments], cwd=directory, capture_output=True, text=True, timeout=2 * LIMIT_S)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -64,6 +63,9 @@ def test_alert_links_to_its_procedure_as_the_manual_does(rule):
     assert base == repository
     assert anchor in anchors(ROOT / "docs" / page)
     assert rule["annotations"]["summary"]
+    heading, named = re.fullmatch(r'See "(.+)" in Mainstem.s docs/(.+)\.', rule["annotations"]["description"]).groups()
+    assert (named, heading.lower().replace(" ", "-")) == (page, anchor)
+    assert f"# {heading}\n" in (ROOT / "docs" / page).read_text()
     row = f"| [`{rule['alert']}`]({link.removeprefix('monitoring.md')}) | {rule['labels']['severity']} |"
     assert row in (ROOT / "docs" / "monitoring.md").read_text()
 
@@ -81,3 +83,13 @@ def test_promtool_accepts_the_rules_and_the_example_configuration():
 
 def test_promtool_passes_the_rule_tests():
     promtool("test", "rules", "alerts.test.yaml")
+
+
+def test_the_manuals_sed_step_moves_every_link_and_keeps_the_rule_tests_passing(tmp_path):
+    copy = shutil.copytree(DEPLOY / "prometheus", tmp_path / "prometheus")
+    (step,) = re.findall(r"^sed .*", (ROOT / "docs" / "monitoring.md").read_text(), re.M)
+    subprocess.run(step, shell=True, cwd=copy, check=True, timeout=LIMIT_S)
+    links = [rule["annotations"]["runbook_url"].partition("/docs/")[2] for rule in RULES]
+    moved = re.findall(r"runbook_url: (.*)", (copy / "alerts.yaml").read_text())
+    assert moved == [f"https://git.example.com/mainstem/docs/{link}" for link in links]
+    promtool("test", "rules", "alerts.test.yaml", directory=copy)

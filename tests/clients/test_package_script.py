@@ -43,7 +43,12 @@ def test_both_packages_hold_the_same_program_with_its_manual_completions_and_not
         "share/bash-completion/completions/mainstem",
         "share/fish/vendor_completions.d/mainstem.fish",
         "share/doc/mainstem/docs/install.md",
+        "share/doc/mainstem/docs/console.png",
+        "share/doc/mainstem/docs/../deploy/prometheus/alerts.yaml",
         "share/doc/mainstem/examples/mainstem.toml",
+        "share/mainstem/grafana/mainstem.json",
+        "share/mainstem/prometheus/alerts.test.yaml",
+        "share/mainstem/prometheus/prometheus.yaml",
     ):
         assert (usr / name).read_bytes() == (prefix / name).read_bytes() != b""
     assert (usr / "share/zsh/vendor-completions/_mainstem").read_text().startswith("#compdef mainstem")

@@ -17,10 +17,11 @@ spec:
       scheme: https
       interval: {{ .Values.serviceMonitor.interval }}
       # The dashboard and the alerts take one job, with "mainstem" in its name, for a cluster.
+      # Releases in different namespaces may have the same name.
       relabelings:
         - action: replace
           targetLabel: job
-          replacement: {{ include "mainstem.fullname" . }}{{ if not (contains "mainstem" (include "mainstem.fullname" .)) }}-mainstem{{ end }}
+          replacement: {{ .Release.Namespace }}/{{ include "mainstem.fullname" . }}{{ if not (contains "mainstem" (include "mainstem.fullname" .)) }}-mainstem{{ end }}
       basicAuth:
         username: {name: {{ quote $login }}, key: username}
         password: {name: {{ quote $login }}, key: password}
