@@ -69,6 +69,16 @@ def test_topics_and_records_of_other_nodes(cluster, api):
     assert api.get("/topics/show", name="far")["records"] == 30
 
 
+def test_a_time_is_found_in_partitions_that_this_node_has_never_read(cluster, api):
+    create(cluster, "timed", [1], [2])
+    for partition in (0, 1):
+        api.post("/records/produce", topic="timed", partition=partition, records=ONE)
+    moved = api.post("/groups/reset", id="timed", topic="timed", to={"time_ms": 2**50}, dry_run=True)
+    assert [one["offset"] for one in moved["offsets"]] == [1, 1]
+    page = api.get("/records", topic="timed", time_ms=1)
+    assert (len(page["items"]), page["unavailable"]) == (2, [])
+
+
 def test_a_topic_can_be_used_as_soon_as_it_is_created(cluster, api):
     assert api.post("/topics/create", name="spread", partitions=6)["replication_factor"] == 3
     for partition in range(6):
@@ -153,3 +163,14 @@ def test_with_a_node_down_the_rest_is_served_and_a_cursor_catches_up(cluster, ap
         (1, 0),
         (1, 1),
     ]
+
+
+def test_a_clean_stop_leaves_a_partition_with_its_only_replica(cluster, api):
+    create(cluster, "single", [2])
+    api.post("/records/produce", topic="single", records=ONE)
+    cluster.nodes[2].stop()
+    until(lambda: api.get("/cluster/status")["leaderless"] > 0, "node 2 is gone", LIMIT_S)
+    assert [(one["leader"], one["replicas"]) for one in api.items("/topics/partitions", name="single")] == [(None, [2])]
+
+    cluster.nodes[2].start()
+    until(lambda: api.get("/topics/show", name="single")["records"] == 1, "node 2 is back", LIMIT_S)

@@ -287,6 +287,8 @@ impl Term {
             .iter()
             .map(|broker| broker.member)
             .filter(|member| self.liveness.is_live(*member, now))
+            // With its help a seal could end, and leave the next leader without the producer state.
+            .filter(|member| !is_stopping(&image, *member))
             .collect();
         let mut healthy = self.census.healthy(|member| live.contains(&member));
         self.ready.retain(|member| live.contains(member));
@@ -342,10 +344,7 @@ impl Term {
         let mut effects = Vec::new();
         for transition in transitions {
             let (Transition::Fence(member) | Transition::Unfence(member)) = transition;
-            // A broker that is stopping fences itself, while its session lasts.
-            let broker = self.census.image().brokers.get(&member.broker);
-            let is_stopping = broker.is_some_and(|it| it.fenced && it.draining);
-            if is_stopping || self.proposed.contains_key(&member) {
+            if is_stopping(self.census.image(), member) || self.proposed.contains_key(&member) {
                 continue;
             }
             self.proposed.insert(member, Proposed::new(now));
@@ -409,6 +408,12 @@ impl Proposed {
     fn new(at: Duration) -> Self {
         Self { at, is_open: true }
     }
+}
+
+/// A broker that is stopping fences itself, while its session lasts.
+fn is_stopping(image: &Image, member: Member) -> bool {
+    let broker = image.brokers.get(&member.broker);
+    broker.is_some_and(|it| it.fenced && it.draining)
 }
 
 /// All nodes, as sessions see them.
