@@ -11,6 +11,7 @@ use crate::{
     node::Door,
 };
 
+const INVALID_REPLICATION_FACTOR: i16 = 38;
 /// Key types of FindCoordinator.
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
@@ -28,7 +29,12 @@ impl Kafka {
         let mut any = Self::connect(door).await?;
         let created = any.create(topic, configs).await?;
         if ![NONE, TOPIC_ALREADY_EXISTS].contains(&created) {
-            assert!(is_retriable(created), "{topic}: error {created}");
+            // As in Kafka, a new cluster rejects three replicas until three brokers have registered.
+            let is_forming = door.is_cluster() && created == INVALID_REPLICATION_FACTOR;
+            assert!(
+                is_retriable(created) || is_forming,
+                "{topic}: error {created}"
+            );
             return Err(Gone);
         }
         if !door.is_cluster() {
