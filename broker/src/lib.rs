@@ -35,7 +35,7 @@ mod transactions;
 
 use std::sync::Arc;
 
-use crate::security::{LoginSecrets, Quotas, Security};
+use crate::security::{LoginSecrets, Operation, Quotas, Resource, Security, USERS_TOPIC};
 pub use crate::{
     admin::{
         decommission::{DrainState, DrainStatus},
@@ -175,6 +175,17 @@ impl Broker {
     /// Authentication and authorization; `None` while `mainstem.security.enable` is false.
     pub fn security(&self) -> Option<&Security> {
         self.security.as_ref()
+    }
+
+    /// What is allowed without security: all but reading or changing the stored users. Their topic
+    /// outlives security, and other nodes of the cluster may have it on.
+    pub fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        resource != Resource::Topic(USERS_TOPIC)
+            || !self
+                .image()
+                .topic(USERS_TOPIC)
+                .is_some_and(|it| it.internal)
+            || matches!(operation, Operation::Describe | Operation::DescribeConfigs)
     }
 
     /// Client quotas, which apply with or without security.

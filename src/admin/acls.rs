@@ -90,6 +90,8 @@ pub(super) async fn remove(mut call: Call) -> Reply {
 
 pub(super) fn check(call: &Call) -> Reply {
     let security = call.security()?;
+    // Without the users, their roles would not count.
+    security.users().check_held()?;
     let query: CheckQuery = call.query()?;
     let principal = api::principal(&query.principal).map_err(Rejection::Invalid)?;
     let operation = api::operation(&query.operation).map_err(Rejection::Invalid)?;

@@ -78,6 +78,7 @@ pub(super) fn check(
     }
     let is_browser = origin.is_some()
         || text("referer").is_some()
+        || text("sec-fetch-site").is_some()
         || text("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"));
     let name = name_of(host);
     // No other site controls what these resolve to.
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     fn passes(path: &str, headers: &[(&'static str, &'static str)], is_secured: bool) -> bool {
-        let pair = |(name, value): &(_, _)| {
+        let pair = |&(name, value): &(&'static str, &'static str)| {
             (
                 HeaderName::from_static(name),
                 HeaderValue::from_static(value),
@@ -151,6 +152,8 @@ mod tests {
                 "{host}"
             );
         }
+        let fetched = [("host", "other.example"), ("sec-fetch-site", "same-origin")];
+        assert!(!passes("/api/v1/records", &fetched, false));
         let rebound = [
             ("host", "other.example"),
             ("origin", "http://other.example"),

@@ -5,10 +5,7 @@ use std::{sync::Arc, time::Duration};
 use axum::http::{Method, request::Parts};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::{Body as _, Incoming};
-use mainstem_broker::{
-    Caller, Mqtt, Operator,
-    security::{Login, Security},
-};
+use mainstem_broker::{Caller, Mqtt, Operator, security::Security};
 use mainstem_env::Env;
 use serde::de::DeserializeOwned;
 
@@ -88,8 +85,8 @@ impl Call {
         self.session.is_secured
     }
 
-    pub(super) fn login(&self) -> Option<Login> {
-        self.grant.as_ref().map(|grant| grant.login.clone())
+    pub(super) fn grant(&self) -> Option<&Grant> {
+        self.grant.as_ref()
     }
 
     /// Waits, and checks the caller again. `false`: the node is stopping.
@@ -135,9 +132,17 @@ impl Call {
     where
         T: DeserializeOwned + Send + 'static,
     {
+        self.parameters_within(BODY_BYTES_MAX).await
+    }
+
+    /// The same, with a body of at most `bytes_max` bytes.
+    pub(super) async fn parameters_within<T>(&mut self, bytes_max: usize) -> Result<T, Rejection>
+    where
+        T: DeserializeOwned + Send + 'static,
+    {
         match (self.head.method == Method::POST, self.head.uri.query()) {
             (false, _) => self.query(),
-            (true, None) => self.json(BODY_BYTES_MAX).await,
+            (true, None) => self.json(bytes_max).await,
             (true, Some(_)) => Err(Rejection::Invalid(
                 "a POST has its parameters in the body".to_owned(),
             )),

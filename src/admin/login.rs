@@ -1,11 +1,14 @@
 //! Who sends a request, and whether they may: HTTP Basic, Bearer or a session, then the ACLs on Cluster.
 
+use std::sync::Arc;
+
 use axum::http::{HeaderMap, header};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mainstem_broker::{
     Caller,
     security::{Admitted, Login, LoginError, Operation, Resource, Security},
 };
+use mainstem_record::Offset;
 
 use super::{connection::Session, reply::Rejection};
 
@@ -24,8 +27,10 @@ enum Credentials {
 /// What let a request in. It can lapse while the body arrives.
 pub(super) struct Grant {
     security: Security,
-    admitted: Admitted,
+    pub(super) admitted: Arc<Admitted>,
     pub(super) login: Login,
+    /// Of the user, when its credentials were checked.
+    pub(super) revision: Option<Offset>,
     operation: Operation,
 }
 
@@ -75,7 +80,8 @@ pub(super) async fn authorize(
     };
     let grant = Grant {
         security: security.clone(),
-        admitted,
+        admitted: Arc::new(admitted),
+        revision: security.users().revision(login.principal.name()),
         login,
         operation,
     };

@@ -2,8 +2,8 @@
 //! anything else: a node may wait long for others, and must say so.
 //!
 //! ```text
-//! connection ─► browser ─► routes ─► login ─► status, topics, records, groups, mqtt, users, …
-//! (time, size)  (403)      (table)   (401, 403)
+//! connection ─► routes ─► browser ─► login ─► status, topics, records, groups, mqtt, users, …
+//! (time, size)  (table)   (403)      (401, 403)
 //! ```
 //!
 //! Every request passes [`dispatch::respond`], which checks the caller before it calls a handler or

@@ -1078,7 +1078,7 @@ components:
       additionalProperties: false
       properties: {key: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
         value: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
-        headers: {type: array, items: {$ref: '#/components/schemas/NewHeader'}}}
+        headers: {type: array, maxItems: 1000, items: {$ref: '#/components/schemas/NewHeader'}}}
     NewHeader:
       type: array
       prefixItems:

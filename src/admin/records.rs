@@ -14,6 +14,8 @@ use super::{
     reply::{Rejection, Reply, as_json},
 };
 
+/// The size of a read's parameters: two cursors of the most partitions.
+const QUERY_BYTES_MAX: usize = 4 << 20;
 /// The shortest pause between two looks at the ends, while a read waits.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// The pause is also this many times as long as a look, so that a wide filter takes little of a core.
@@ -102,7 +104,8 @@ impl Query {
 }
 
 pub(super) async fn read(mut call: Call) -> Reply {
-    let (mut read, wait) = call.parameters::<Query>().await?.into_read()?;
+    let query: Query = call.parameters_within(QUERY_BYTES_MAX).await?;
+    let (mut read, wait) = query.into_read()?;
     let (operator, env) = (call.operator()?, call.env().clone());
     let deadline = env.now() + wait;
     loop {

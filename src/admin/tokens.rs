@@ -1,11 +1,11 @@
 //! Login sessions, so that a browser keeps a token instead of a password. They are in this node's
 //! memory: a restart ends them, and other nodes do not know them.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 use mainstem_broker::{
     Principal,
-    security::{Login, Operation, Resource, Security, generate_password},
+    security::{Admitted, Login, Operation, Resource, Security, generate_password},
 };
 use mainstem_record::Offset;
 use parking_lot::Mutex;
@@ -33,6 +33,8 @@ struct Entry {
     login: Login,
     /// Of its user: a new password or other roles end the session.
     revision: Option<Offset>,
+    /// Remembers a ban, also after it is lifted.
+    admitted: Option<Arc<Admitted>>,
     began_ms: i64,
 }
 
@@ -51,15 +53,17 @@ pub(super) async fn log_in(mut call: Call) -> Reply {
         let text = "a session does not renew itself: log in with a password or a JWT";
         return Err(Rejection::Invalid(text.to_owned()));
     }
-    let mut login = call.login().ok_or(Rejection::NoCredentials)?;
+    let grant = call.grant().ok_or(Rejection::NoCredentials)?;
+    let mut login = grant.login.clone();
     let began_ms = call.env().wall_ms();
     let expires_at_ms = login.expires_at_ms.unwrap_or(i64::MAX);
     let expires_at_ms = expires_at_ms.min(began_ms + LIFETIME_MS);
     login.expires_at_ms = Some(expires_at_ms);
     let token = generate_password(&*call.env().random);
     let entry = Entry {
-        revision: security.users().revision(login.principal.name()),
+        revision: grant.revision,
         login,
+        admitted: Some(grant.admitted.clone()),
         began_ms,
     };
     call.admin().tokens.insert(token.clone(), entry);
@@ -87,7 +91,8 @@ impl Tokens {
         let sessions = self.0.lock();
         let entry = sessions.get(token).filter(|it| it.is_live(now_ms))?;
         let revision = security.users().revision(entry.login.principal.name());
-        (revision == entry.revision).then(|| entry.login.clone())
+        let revocation = entry.admitted.as_ref().and_then(|it| it.check());
+        (revision == entry.revision && revocation.is_none()).then(|| entry.login.clone())
     }
 
     fn insert(&self, token: String, new: Entry) {
@@ -127,6 +132,7 @@ mod tests {
         Entry {
             login,
             revision: None,
+            admitted: None,
             began_ms,
         }
     }

@@ -153,7 +153,9 @@ impl Action for GroupAction {
                 };
                 let hint = match search {
                     Some(_) => "no group id contains that text; try without --search",
-                    None => "no groups; start a Kafka consumer with a group.id, as in kcat -G",
+                    None => {
+                        "no groups that you may describe; start a Kafka consumer with a group.id, as in kcat -G"
+                    }
                 };
                 page.list_or_hint(options, fetch, line, Some(hint))
             }

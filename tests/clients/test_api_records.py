@@ -304,3 +304,8 @@ def test_what_does_not_exist_and_misused_cursors_are_rejected(api, mixed):
     cursor = api.get("/records", topic="mixed", limit=1)["next"]
     for change in ({"offset": 0}, {"direction": "backward"}, {"cursor": cursor[: len(cursor) // 2]}):
         assert api.get_status("/records", **{"topic": "mixed", "cursor": cursor, **change}) == 400, change
+
+
+@pytest.mark.parametrize("filter", ["$SYS/#", "$replay/15m/sensors/#", "$share/g/sensors/#"])
+def test_a_filter_of_what_is_not_stored_is_rejected(api, filter):
+    assert api.get_status("/records", filter=filter) == 400

@@ -202,6 +202,7 @@ def test_a_rejected_produce_stores_nothing(api):
         (400, {"records": [good, {"value": {"text": "no key"}}]}),
         (400, {"records": [good, good | {"value": {"base64": "!"}}]}),
         (400, {"records": [good | {"value": "bare"}]}),
+        (400, {"records": [good | {"headers": [["h", None]] * 1001}]}),
         (400, {"records": []}),
         (400, {"records": [good] * 10_001}),
         (404, {"partition": 1}),

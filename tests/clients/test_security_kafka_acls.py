@@ -24,6 +24,7 @@ from differential.cases.shapes import (
     scram_credential,
 )
 from differential.codec import api_name
+from harness.api import Api
 from harness.kafka_connection import Closed, KafkaConnection, create_topic, errors, logged_in, values
 from harness.wait import until
 
@@ -417,6 +418,7 @@ def test_credentials_stay_closed_when_security_is_switched_off(make_secured):
             api, version = what.split(" v")
             fields = walk_cases("__mainstem_users", topic["topic_id"], int(version))[api][2]
             assert errors(connection.call(what, **fields)) == {TOPIC_DENIED}, what
+    assert Api(node, {}).get_status("/records", topic="__mainstem_users") == 403
     node.stop()
 
 

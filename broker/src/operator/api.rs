@@ -6,12 +6,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::bounded::list;
 use crate::mqtt_api::{Binary, Properties, Unreachable};
 
 /// The maximum number of records in a page.
 pub const RECORDS_PAGE_MAX: usize = 1_000;
 /// The maximum number of records in one [`Produce`].
 pub const PRODUCE_RECORDS_MAX: usize = 10_000;
+/// The headers of a record that can be produced, and that are shown.
+pub const HEADERS_MAX: usize = 1_000;
 /// How long a read may wait for a record, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 30_000;
 
@@ -265,7 +268,7 @@ pub struct Excerpt {
 pub struct KafkaView {
     /// The key.
     pub key: Option<Excerpt>,
-    /// Names and values: the first 1,000.
+    /// Names and values: the first [`HEADERS_MAX`].
     pub headers: Vec<(Excerpt, Option<Excerpt>)>,
     /// The number of all headers.
     pub header_count: usize,
@@ -293,6 +296,7 @@ pub struct Produce {
     /// Absent: by Kafka's partitioner. Records without a key all go to one partition.
     pub partition: Option<i32>,
     /// From 1 to [`PRODUCE_RECORDS_MAX`].
+    #[serde(deserialize_with = "list::<PRODUCE_RECORDS_MAX, _, _>")]
     pub records: Vec<NewRecord>,
 }
 
@@ -304,7 +308,8 @@ pub struct NewRecord {
     pub key: Option<Binary>,
     /// The value; `None` for a tombstone.
     pub value: Option<Binary>,
-    /// Names and values, in order.
+    /// Names and values, in order; at most [`HEADERS_MAX`].
+    #[serde(deserialize_with = "list::<HEADERS_MAX, _, _>")]
     pub headers: Vec<(String, Option<Binary>)>,
 }
 

@@ -79,7 +79,7 @@ impl Operator {
         if bounds.start >= end {
             return Some(end);
         }
-        let found = self.core().offset_at(id, TimestampMs(time_ms));
+        let found = self.core().leader_offset_at(id, TimestampMs(time_ms));
         bounds.place(Origin::Offset(Box::pin(found).await?.0), end)
     }
 

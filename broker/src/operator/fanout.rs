@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::{CallError, Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::BrokerId;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -47,6 +47,17 @@ pub(crate) trait Responder: Send + Sync + 'static {
 pub(crate) struct Answers<T> {
     pub(crate) answered: Vec<(i32, T)>,
     pub(crate) unreachable: Vec<Unreachable>,
+}
+
+/// Why a node has not answered.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    /// It has not got the request.
+    #[error("{0}")]
+    NotSent(String),
+    /// After [`Error::Unavailable`] it may still act on the request.
+    #[error(transparent)]
+    Failed(#[from] Error),
 }
 
 struct Server<R>(Weak<R>);
@@ -119,17 +130,17 @@ pub(crate) async fn ask_each<R: Responder>(
     }
 }
 
-/// Asks one node. After [`Error::Unavailable`] it may still act on the request.
+/// Asks one node.
 pub(crate) async fn ask<R: Responder>(
     responder: &Arc<R>,
     node: BrokerId,
     request: R::Request,
-) -> Result<R::Answer, Error> {
+) -> Result<R::Answer, Failure> {
     let env = &responder.core().env;
     let asked = env.start("operator request", call(responder.clone(), node, request));
     match env.timeout(ANSWER_WAIT, asked).await {
         Ok(Ok(answer)) => answer,
-        _ => Err(Error::Unavailable("request timed out".to_owned())),
+        _ => Err(Error::Unavailable("request timed out".to_owned()).into()),
     }
 }
 
@@ -137,27 +148,41 @@ async fn call<R: Responder>(
     responder: Arc<R>,
     node: BrokerId,
     request: R::Request,
-) -> Result<R::Answer, Error> {
+) -> Result<R::Answer, Failure> {
     let core = responder.core().clone();
     if node == core.node_id() {
-        return responder.answer(request).await;
+        return Ok(responder.answer(request).await?);
     }
-    let unavailable = |text: &str| Error::Unavailable(text.to_owned());
+    let not_sent = |text: &str| Failure::NotSent(text.to_owned());
     let image = core.image();
     if image.feature_level < FeatureLevel::V2 {
         let text = "other nodes are not asked until the whole cluster is upgraded";
-        return Err(unavailable(text));
+        return Err(not_sent(text));
     }
     if image.brokers.get(&node).is_some_and(|it| it.fenced) {
-        return Err(unavailable("node is fenced"));
+        return Err(not_sent("node is fenced"));
     }
     let access = core.access();
-    let access = access.ok_or_else(|| unavailable("this node has no cluster.listen"))?;
+    let access = access.ok_or_else(|| not_sent("this node has no cluster.listen"))?;
     let peers = access.peers();
     let called = peers.call_when_free(node, R::SERVICE, encode(&request), ANSWER_WAIT);
-    let body = called.await;
-    let body = body.map_err(|error| unavailable(&error.to_string()))?;
-    decode(&body).ok_or_else(|| unavailable("malformed response body"))?
+    let body = called.await.map_err(|error| match error {
+        CallError::Unreachable(_) | CallError::Busy | CallError::NoService => {
+            not_sent(&error.to_string())
+        }
+        _ => Error::Unavailable(error.to_string()).into(),
+    })?;
+    let malformed = || Error::Unavailable("malformed response body".to_owned());
+    Ok(decode::<Result<_, Error>>(&body).ok_or_else(malformed)??)
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::NotSent(text) => Self::Unavailable(text),
+            Failure::Failed(error) => error,
+        }
+    }
 }
 
 // === impl Answers ===

@@ -6,6 +6,7 @@
 //! here, as for the Kafka request that does the same.
 
 pub mod api;
+mod bounded;
 pub(crate) mod common;
 mod ends;
 pub(crate) mod fanout;
@@ -78,8 +79,10 @@ impl Operator {
 
     /// Without audit, for lists.
     fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
-        let security = self.0.security();
-        security.is_none_or(|it| it.authorizer().allows(caller, operation, resource))
+        match self.0.security() {
+            Some(security) => security.authorizer().allows(caller, operation, resource),
+            None => self.0.allows_unsecured(operation, resource),
+        }
     }
 
     fn authorize(
@@ -88,8 +91,11 @@ impl Operator {
         operation: Operation,
         resource: Resource<'_>,
     ) -> Result<(), Error> {
-        let security = self.0.security();
-        if security.is_none_or(|it| it.authorizer().authorize(caller, operation, resource)) {
+        let is_allowed = match self.0.security() {
+            Some(security) => security.authorizer().authorize(caller, operation, resource),
+            None => self.0.allows_unsecured(operation, resource),
+        };
+        if is_allowed {
             return Ok(());
         }
         let (principal, operation) = (&caller.principal, operation.name());

@@ -15,7 +15,8 @@ use super::{
     Operator,
     api::{NewRecord, PRODUCE_RECORDS_MAX, Position, Produce, Produced},
     common::{Binary, Error},
-    fanout, partitions_of,
+    fanout::{self, Failure},
+    partitions_of,
     rpc::{Answer, Request, unexpected},
 };
 use crate::{
@@ -25,6 +26,8 @@ use crate::{
 
 /// The size of a batch of several records, unless `max.message.bytes` is less.
 const BATCH_BYTES: usize = 1 << 20;
+/// The size of a record, which must fit a call between nodes as base64.
+const RECORD_BYTES_MAX: usize = 11 << 20;
 /// What a record's length, timestamp and offset add to a batch, at most.
 const RECORD_FRAME_BYTES: usize = 16;
 /// The partitions that are appended to at a time.
@@ -120,9 +123,12 @@ impl Operator {
         let (mut stored, mut failure) = (Vec::new(), None);
         for outcome in appends.collect::<Vec<_>>().await {
             stored.extend(outcome.stored);
-            failure = failure.or(outcome.error);
+            // One that leaves records in doubt counts most.
+            if !matches!(failure, Some(Error::Unavailable(_))) {
+                failure = outcome.error.or(failure);
+            }
         }
-        if !stored.is_empty() {
+        if !stored.is_empty() || matches!(failure, Some(Error::Unavailable(_))) {
             self.audit(caller, "produce", Resource::Topic(&topic.name));
         }
         match failure {
@@ -145,7 +151,7 @@ impl Operator {
     /// Creates a missing topic as a producer's Metadata request would.
     async fn topic_to_write(&self, caller: &Caller, name: &str) -> Result<Arc<Topic>, Error> {
         let topic = match self.find_topic(caller, Operation::Write, name).await {
-            Err(Error::NotFound(missing)) => {
+            Err(Error::NotFound(missing)) if self.core().config.kafka.auto_create_topics => {
                 let may_create =
                     self.authorize_on_cluster_or_topic(caller, Operation::Create, name);
                 may_create.map_err(|denied| Error::NotFound(format!("{missing}, and {denied}")))?;
@@ -175,6 +181,12 @@ impl Operator {
         for (place, record) in request.records.into_iter().enumerate() {
             let invalid = || Error::Invalid(format!("record {place} has invalid base64"));
             let (record, key) = encode(record).ok_or_else(invalid)?;
+            if record.size_bytes() > RECORD_BYTES_MAX {
+                return Err(Error::Invalid(format!(
+                    "record {place} exceeds the admin API's limit of {RECORD_BYTES_MAX} bytes; a \
+                     Kafka producer is limited only by max.message.bytes"
+                )));
+            }
             let index = key.map_or(any, |key| partition_for_key(&key, count));
             let id = ids[index.0.unsigned_abs() as usize];
             records.entry(id).or_default().push((place, record));
@@ -224,11 +236,12 @@ impl Operator {
                         Ok(Answer::Appended(Appended::At(base))) => return Ok(base),
                         Ok(Answer::Appended(Appended::NotYet(reason))) => reason,
                         Ok(_) => return Err(unexpected()),
-                        Err(Error::Unavailable(text)) => {
+                        Err(Failure::NotSent(reason)) => reason,
+                        Err(Failure::Failed(Error::Unavailable(text))) => {
                             let text = format!("{name}: {text}; records may still be stored");
                             return Err(Error::Unavailable(text));
                         }
-                        Err(error) => return Err(error),
+                        Err(Failure::Failed(error)) => return Err(error),
                     }
                 }
             };

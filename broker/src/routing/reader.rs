@@ -128,11 +128,23 @@ impl Core {
         if let Some(here) = self.reader(id).ok()?.local() {
             return self.offset_in(here, at_least).await;
         }
-        let Leader::At(leader) = self.leader(id) else {
-            return None;
-        };
-        let answer = self.ask(leader, Question::OffsetAt(id, at_least)).await;
-        answer.map(|answer| answer.next)
+        self.leader_offset_at(id, at_least).await
+    }
+
+    /// [`Core::offset_at`] by the leader.
+    pub(crate) async fn leader_offset_at(
+        &self,
+        id: PartitionId,
+        at_least: TimestampMs,
+    ) -> Option<Offset> {
+        match self.leader(id) {
+            Leader::Here(partition) => self.offset_in(&partition, at_least).await,
+            Leader::At(leader) => {
+                let answer = self.ask(leader, Question::OffsetAt(id, at_least)).await;
+                answer.map(|answer| answer.next)
+            }
+            Leader::Nobody | Leader::Unknown => None,
+        }
     }
 
     /// [`Core::offset_at`] by the replica here.

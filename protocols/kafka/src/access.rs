@@ -65,12 +65,7 @@ impl Call<'_> {
     ) -> Result<(), ErrorCode> {
         let is_allowed = match self.authorizer() {
             Some(acls) => acls.authorize(self.caller, operation, resource),
-            // The topic outlives security, and other nodes of the cluster may have it on.
-            None => {
-                resource != Resource::Topic(USERS_TOPIC)
-                    || self.users_topic().is_none()
-                    || matches!(operation, Operation::Describe | Operation::DescribeConfigs)
-            }
+            None => self.broker().allows_unsecured(operation, resource),
         };
         is_allowed.then_some(()).ok_or_else(|| denial(resource))
     }

@@ -13,7 +13,7 @@ use crate::{
     escape,
 };
 
-/// Where the details on a terminal cut a key, a value or a header.
+/// Where the details on a terminal cut an MQTT topic, a key, a value or a header.
 const TERMINAL_BYTES_MAX: usize = 1_024;
 
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ fn pair(name: &str, excerpt: Option<&Excerpt>) -> String {
     }
 }
 
-fn details(record: &Record) -> String {
+fn details(record: &Record, is_cut: bool) -> String {
     let time = listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0));
     let (topic, partition, offset) = (
         escape::value(&record.topic),
@@ -73,7 +73,12 @@ fn details(record: &Record) -> String {
         "{time} topic={topic} partition={partition} offset={offset}"
     )];
     if let Some(mqtt) = &record.mqtt {
-        words.push(format!("mqtt_topic={}", escape::value(&mqtt.topic)));
+        let name = match is_cut {
+            true => &mqtt.topic[..mqtt.topic.floor_char_boundary(TERMINAL_BYTES_MAX)],
+            false => &mqtt.topic,
+        };
+        let rest = if name == mqtt.topic { "" } else { "..." };
+        words.push(format!("mqtt_topic={}{rest}", escape::value(name)));
     }
     if let Some(kafka) = &record.kafka {
         words.extend(kafka.key.as_ref().map(|key| pair("key", Some(key))));
@@ -134,7 +139,7 @@ impl Format<'_> {
     pub(super) fn write(&self, record: Record, out: &mut dyn Write) -> Result<(), CommandError> {
         let bytes = match self {
             Self::Json => (listing::json(&record)? + "\n").into_bytes(),
-            Self::Details { .. } => (details(&record) + "\n").into_bytes(),
+            Self::Details { is_cut } => (details(&record, *is_cut) + "\n").into_bytes(),
             Self::Values(values) => {
                 let place = (record.topic.clone(), record.partition, record.offset);
                 values.render(record).ok_or_else(|| {

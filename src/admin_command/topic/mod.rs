@@ -92,7 +92,9 @@ impl Action for TopicAction {
                 };
                 let hint = match search {
                     Some(_) => "no topic name contains that text; try without --search",
-                    None => "no topics; try `mainstem topic create NAME`, or publish with MQTT",
+                    None => {
+                        "no topics that you may describe; try `mainstem topic create NAME`, or publish with MQTT"
+                    }
                 };
                 page.list_or_hint(options, fetch, line, Some(hint))
             }

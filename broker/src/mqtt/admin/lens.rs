@@ -12,6 +12,7 @@ use crate::{
     mqtt::{
         hub::Hub,
         mapping::{self, Source, TopicOf, View},
+        topic,
     },
     operator::api::MqttView,
     security::MqttRights,
@@ -40,6 +41,11 @@ impl Lens {
     /// The Kafka topics that may hold what `caller` gets by `filter`, by name.
     pub(crate) fn topics(&self, caller: &Caller, filter: &str) -> Result<Vec<Arc<Topic>>, Error> {
         check_filter(filter)?;
+        if topic::is_reserved(filter) {
+            let text = "$SYS and the broker's other topics are not stored; instead of $replay, give \
+                        the plain filter and a time to read from";
+            return Err(Error::Invalid(text.to_owned()));
+        }
         let rights = self.rights.as_ref();
         let allowed = rights.map_or_else(|| vec![filter.to_owned()], |it| it.narrow(filter));
         if let Some(rules) = self.hub.rules.as_ref().filter(|_| allowed.is_empty()) {

@@ -79,8 +79,10 @@ impl MqttAdmin {
             let has_children = child.or(stopped_at).is_some();
             return Ok((Some(branch(has_children)), name.to_owned()));
         }
-        let is_listed = !own.entries.is_empty() || after.is_some_and(|it| it.starts_with(&below));
-        let past = format!("{below}{}", char::MAX).max(topic.to_string());
+        // Only a level that begins with this character sorts after the skip.
+        let skipped = format!("{below}{}", char::MAX);
+        let is_listed = !own.entries.is_empty() || after.is_some_and(|it| it.starts_with(&skipped));
+        let past = skipped.max(topic.to_string());
         Ok(((!is_listed).then(|| branch(true)), past))
     }
 }

@@ -238,7 +238,7 @@ impl Operator {
 
     async fn ask_coordinator(&self, id: &str, request: Request) -> Result<Answer, Error> {
         let coordinator = self.0.groups().coordinator_of(id).map_err(error_of)?;
-        fanout::ask(&self.0, coordinator, request).await
+        Ok(fanout::ask(&self.0, coordinator, request).await?)
     }
 
     fn restricted(&self, caller: &Caller, mut snapshot: Snapshot) -> Snapshot {

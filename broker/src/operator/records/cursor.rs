@@ -25,8 +25,8 @@ pub(super) struct Cursor {
     pub(super) origin: Origin,
     /// Counts the partitions that were read, so that all get their turn.
     pub(super) turn: usize,
-    /// `None`: at the origin, which is not located yet. A partition without an entry is younger than
-    /// the cursor.
+    /// `None`: at the origin, which is not located yet. A partition without an entry was not selected
+    /// when the cursor was made.
     positions: BTreeMap<PartitionId, Option<Offset>>,
 }
 

@@ -16,6 +16,7 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
 use self::{
@@ -37,7 +38,7 @@ use crate::{
     security::{Operation, Resource},
 };
 
-/// The partitions of one selector. Their cursor must fit the body of a request.
+/// The partitions of one selector. Two of their cursors must fit the body of a request.
 const PARTITIONS_MAX: usize = 10_000;
 /// The partitions that one page scans.
 const SCANS_MAX: usize = 256;
@@ -128,7 +129,10 @@ impl Operator {
         }
 
         let leaderless = ids.iter().filter(|id| !ends.contains_key(id));
-        let reason = "it has no leader that answers";
+        let reason = match self.core().image().feature_level < FeatureLevel::V2 {
+            true => "until the whole cluster is upgraded, only its leader reads it",
+            false => "it has no leader that answers",
+        };
         let mut failures: Failures = leaderless.map(|id| (*id, reason.to_owned())).collect();
         let scanned = self.scan(&viewers, &mut cursor, &ends, read.limit, &mut failures);
         let mut scans = scanned.await;
@@ -226,20 +230,25 @@ impl Operator {
             let viewer = viewer.clone();
             work.push(async move {
                 let env = &operator.core().env;
+                // One that gets no time has not failed, and is among the first of the next page.
+                let left = deadline.checked_sub(env.now()).filter(|it| !it.is_zero())?;
                 let scan = Box::pin(operator.scan_one(viewer, bounds, from, budget));
-                let scan = env.timeout(deadline.saturating_sub(env.now()), scan).await;
-                (
+                let scan = env.timeout(left, scan).await;
+                Some((
                     id,
                     scan.unwrap_or_else(|_| Err("read timed out".to_owned())),
-                )
+                ))
             });
         }
         let mut results = stream::iter(work).buffer_unordered(CONCURRENCY);
         let (mut scans, mut bytes) = (Vec::new(), 0);
         // Each scan keeps at least one record, however large.
         while bytes < 2 * SCANNED_BYTES
-            && let Some((id, result)) = results.next().await
+            && let Some(scanned) = results.next().await
         {
+            let Some((id, result)) = scanned else {
+                continue;
+            };
             cursor.turn = cursor.turn.wrapping_add(1);
             match result {
                 Ok(scan) => {

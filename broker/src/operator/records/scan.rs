@@ -105,7 +105,17 @@ impl Scan {
                 at_least_one_batch: true,
                 end: window.end,
             };
-            let chunk = Box::pin(reader.read_isolated(read, Isolation::ReadCommitted)).await?;
+            let chunk = match Box::pin(reader.read_isolated(read, Isolation::ReadCommitted)).await {
+                Ok(chunk) => chunk,
+                // The next page begins at the error, and reports it.
+                Err(_) if self.position != from => break,
+                // What lies between a lost range and the position can be read.
+                Err(_) if !is_forward && window.start.next() < window.end => {
+                    width = (window.end.0 - window.start.0) / 2;
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            };
             // A read that does not advance has found no batch in the window.
             let is_partial = window.start < chunk.next && chunk.next < window.end;
             if is_partial && !is_forward {

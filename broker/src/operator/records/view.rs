@@ -8,13 +8,11 @@ use mainstem_record::{PartitionId, RecordView};
 use crate::{
     mqtt::{Lens, topic},
     operator::{
-        api::{Excerpt, KafkaView, Record},
+        api::{Excerpt, HEADERS_MAX, KafkaView, Record},
         common::Binary,
     },
 };
 
-/// The headers that are shown of one record.
-const HEADERS_MAX: usize = 1_000;
 /// What a record or a header costs in a page besides its bytes.
 const OVERHEAD_BYTES: usize = 256;
 
@@ -96,8 +94,9 @@ impl Viewer {
         bytes += name.len() + record.headers.len().min(HEADERS_MAX) * OVERHEAD_BYTES;
         if is_named {
             // Properties are not cut.
-            let values = record.headers.iter().filter_map(|(_, value)| value);
-            bytes += values.map(<[u8]>::len).sum::<usize>();
+            let size =
+                |(name, value): (&[u8], Option<&[u8]>)| name.len() + value.map_or(0, <[u8]>::len);
+            bytes += record.headers.iter().map(size).sum::<usize>();
         }
         let record = Record {
             topic: self.topic.name.clone(),
