@@ -9,6 +9,8 @@ from playwright.sync_api import expect
 
 from harness.api import Api, commit, to_binary
 from harness.browser import NARROW, PAGES, REBOUND, WIDE, cell
+from harness.kafka_clients import Confluent
+from harness.records import Record
 
 SETTINGS = {"num.partitions": "1", "message.max.bytes": "4000000"}
 HTML = '<img src=x onerror="alert(1)"><script>alert(2)<\\script>'
@@ -41,10 +43,12 @@ def hostile(broker):
     records = [
         {"key": to_binary(MEGABYTE), "value": to_binary(MEGABYTE), "headers": [[HTML, to_binary(MEGABYTE)]]},
         {"key": {"text": "bell\x07\x1b[2J\nline"}, "value": {"text": "[" * 400 + "]" * 400}},
-        {"key": {"text": "many"}, "value": None, "headers": [[f"h{n}", None] for n in range(2000)]},
     ]
     for record in records:
         api.post("/records/produce", topic=LONG_TOPIC, records=[record])
+    # More headers than the admin API produces or shows.
+    many = Record(b"many", None, [(f"h{n}", None) for n in range(2000)])
+    Confluent(broker, broker.directory).produce(LONG_TOPIC, [many])
     commit(broker, NAME[:200], LONG_TOPIC, {0: 1})
     return broker
 
