@@ -1,7 +1,7 @@
 """The .deb, the tarball and `cargo install`, each in a private root without the checkout. `make package-test` runs it.
 
 BROKER_PACKAGES        the directory that scripts/package has written
-BROKER_INSTALL_TARGET  a target directory for `cargo install` to reuse; optional
+BROKER_INSTALL_TARGET  a target directory whose dependencies `cargo install` reuses; optional
 """
 
 import os
@@ -218,7 +218,10 @@ def test_cargo_install_of_the_last_commit_passes_the_tour(tour, tmp_path):
     # Outside the checkout rustup would take the default toolchain, and compile every dependency again.
     toolchain = re.search(r'channel = "(.*)"', (ROOT / "rust-toolchain.toml").read_text())[1]
     environment = {**os.environ, "ROCKSDB_LIB_DIR": rocksdb, "ROCKSDB_STATIC": "1", "RUSTUP_TOOLCHAIN": toolchain}
-    target = os.environ.get("BROKER_INSTALL_TARGET", tmp_path / "target")
+    target = tmp_path / "target"
+    if built := os.environ.get("BROKER_INSTALL_TARGET"):
+        # Only the dependencies: cargo would take the checkout's own crates for those of the commit.
+        shutil.copytree(Path(built) / "release", target / "release", ignore=shutil.ignore_patterns("*mainstem*"))
     command = ["cargo", "install", "--locked", "--git", ROOT.as_uri(), "mainstem"]
     output(*command, "--root", tmp_path / "installed", "--target-dir", target, cwd=tmp_path, env=environment)
     with private_root(tmp_path, tmp_path / "installed") as root:
