@@ -179,6 +179,11 @@ impl Core {
         }
         if !self.is_left_to_store(id, from) {
             let segment = segment_at(record, from);
+            let lost = segment.filter(|it| !is_only_stored(record, from) && record.is_lost(it));
+            if let Some(end) = lost.and_then(|it| it.end) {
+                let next = end.min(read.end).max(from);
+                return Ok(Some(Sealed::Store(Chunk::empty(next))));
+            }
             if segment.is_none_or(|segment| segment.state != SegmentState::Sealed) {
                 return Ok(None);
             }

@@ -124,7 +124,14 @@ impl Core {
         (segment, offsets): (SegmentId, Range<Offset>),
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
-        let from = offsets.start;
+        let (from, record) = (offsets.start, self.record_of(id)?);
+        if record
+            .segments
+            .iter()
+            .any(|it| it.id == segment && record.is_lost(it))
+        {
+            return Ok(None);
+        }
         let mut found = Err(UNANSWERED);
         if !self.is_left_to_store(id, from) {
             found = self

@@ -383,7 +383,10 @@ pub(super) fn set_broker(image: &mut Image, id: BrokerId, change: impl FnOnce(&m
 }
 
 /// Asks for each segment of the image what becomes of it, and copies only what changes.
-fn for_each_segment(image: &mut Image, change: impl Fn(&SegmentRecord) -> Option<SegmentRecord>) {
+pub(super) fn for_each_segment(
+    image: &mut Image,
+    change: impl Fn(&SegmentRecord) -> Option<SegmentRecord>,
+) {
     let ids: Vec<TopicId> = image.topics.values().copied().collect();
     for id in ids {
         let Some(topic) = image.topics_by_id.get(&id) else {

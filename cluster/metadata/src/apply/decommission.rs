@@ -3,12 +3,13 @@
 use mainstem_record::{BrokerId, Member};
 
 use super::{
-    brokers::{declare_lost, set_broker},
+    brokers::{declare_lost, for_each_segment, set_broker},
+    isr::bump,
     segments,
 };
 use crate::{
     command::{Applied, ApplyError},
-    image::{Broker, Image, PartitionRecord, SegmentRecord},
+    image::{Broker, Image, PartitionRecord, SegmentRecord, SegmentState},
 };
 
 /// [`Command::SetDecommissioning`](crate::Command::SetDecommissioning).
@@ -117,7 +118,25 @@ pub(super) fn remove(
     for (partition, (orphans, end)) in orphans.collect::<Vec<_>>() {
         segments::delete(image, partition, &orphans, end)?;
     }
+    mark_lost_segments(image);
     Ok(Applied::BrokerChanged)
+}
+
+/// Takes the replicas off sealed segments that only removed brokers held, which makes them
+/// [lost](PartitionRecord::is_lost). A new node may get one of those ids.
+fn mark_lost_segments(image: &mut Image) {
+    let removed = image.brokers.values().filter(|it| it.removed);
+    let removed: Vec<BrokerId> = removed.map(|it| it.id).collect();
+    for_each_segment(image, |segment| {
+        let replicas = &segment.replicas;
+        let is_orphan = !replicas.is_empty() && replicas.iter().all(|it| removed.contains(it));
+        (is_orphan && segment.state == SegmentState::Sealed).then(|| {
+            let mut lost = segment.clone();
+            lost.replicas.clear();
+            bump(&mut lost);
+            lost
+        })
+    });
 }
 
 fn check_not_last_copy(image: &Image, id: BrokerId) -> Result<(), ApplyError> {

@@ -182,6 +182,12 @@ impl PartitionRecord {
             .filter(|segment| segment.state.is_open())
     }
 
+    /// Whether a segment's records are gone for good: all brokers that held it were removed, and the store
+    /// lacks it. Readers pass over it as over a gap.
+    pub fn is_lost(&self, segment: &SegmentRecord) -> bool {
+        segment.replicas.is_empty() && segment.complete.is_empty() && !self.is_tiered(segment)
+    }
+
     /// The partition's current leader epoch.
     pub fn epoch(&self) -> LeaderEpoch {
         self.segments

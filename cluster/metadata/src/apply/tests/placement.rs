@@ -131,6 +131,25 @@ fn the_last_complete_copy_is_removed_only_by_force() {
 }
 
 #[test]
+fn a_segment_is_lost_once_all_its_replicas_are_removed_and_stays_so_when_an_id_returns() {
+    let mut cluster = rolled([4, 3]);
+    roll(&mut cluster, 20, [1, 2]);
+    let lost = |cluster: &Cluster| {
+        let record = cluster.log.image.partition(ID).expect("a partition");
+        let segments = record.segments.iter();
+        segments.map(|it| record.is_lost(it)).collect::<Vec<_>>()
+    };
+    cluster.fence(3);
+    cluster.fence(4);
+    assert_eq!(remove(&mut cluster, 3, true), Ok(()));
+    assert_eq!(lost(&cluster), [false; 3]);
+    assert_eq!(remove(&mut cluster, 4, true), Ok(()));
+    assert_eq!(lost(&cluster), [false, true, false]);
+    assert!(cluster.restart(4, Restart::OtherDirectory).is_ok());
+    assert_eq!(lost(&cluster), [false, true, false]);
+}
+
+#[test]
 fn a_late_add_complete_does_not_count_a_released_copy() {
     let mut cluster = rolled([1, 2, 4]);
     let late = copy_of(&cluster, 4);
