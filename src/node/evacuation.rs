@@ -1,9 +1,9 @@
 //! Sends clients to other nodes: all at once while this node has lost the cluster, and MQTT clients
 //! gradually while an operator drains it.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use mainstem_broker::Core;
+use mainstem_broker::Broker;
 use mainstem_env::Env;
 use mainstem_net::{COHORTS, Listening};
 
@@ -25,7 +25,8 @@ impl Serving {
     }
 
     /// Runs until it is dropped. `rate` is how many MQTT clients a drain moves in a second.
-    pub(super) async fn evacuate(self, env: Env, core: Arc<Core>, rate: u32) {
+    pub(super) async fn evacuate(self, env: Env, broker: Broker, rate: u32) {
+        let core = broker.core();
         let (mut isolated_looks, mut cohort, mut credit) = (0_u32, 0, 0.0);
         loop {
             env.sleep(PAUSE).await;
@@ -35,7 +36,8 @@ impl Serving {
             if was_isolated != (isolated_looks >= 2) {
                 self.set_isolated(!was_isolated);
             }
-            let clients: usize = self.mqtt.iter().map(Listening::connections).sum();
+            // Not connections: those of health checks and rejected clients would never end a drain.
+            let clients = broker.mqtt().connected_clients();
             core.set_mqtt_clients(clients as u64);
             if !core.is_decommissioning() {
                 credit = 0.0;

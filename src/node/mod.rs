@@ -226,10 +226,10 @@ impl Node {
     /// The protocols cannot register their metrics.
     pub fn serve(&mut self, listeners: Listeners) -> Result<(), StartError> {
         self.serving = listeners.serve(self)?;
-        if self.cluster.is_some() {
-            let (env, core) = (self.env.clone(), self.core.clone());
+        if let (Some(_), Some(broker)) = (&self.cluster, &self.broker) {
+            let (env, broker) = (self.env.clone(), broker.clone());
             let rate = self.config.mqtt.drain_clients_per_s;
-            let evacuate = self.serving.clone().evacuate(env, core, rate);
+            let evacuate = self.serving.clone().evacuate(env, broker, rate);
             let evacuate = self.stop.clone().run_until_cancelled_owned(evacuate);
             self.env.spawn("evacuation", async move {
                 evacuate.await;

@@ -1,15 +1,19 @@
 """Nodes join, are drained and are removed; operations that would lose records or availability are rejected."""
 
 import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from harness import operations as ops
+from harness.checker import GAP, TopicLog
 from harness.cluster_drill import EVENTS
 from harness.device import Device
 from harness.mqtt_auth import properties_of
 from harness.operations import BALANCE_SOON, LIMIT_S, ask, holdings, rejection
-from harness.packet_client import DISCONNECT, PacketClient
+from harness.packet_client import CONNACK, DISCONNECT, PacketClient, PacketConnection, connect_packet
+from harness.read_back import read
 from harness.wait import until
 
 USE_ANOTHER_SERVER, SERVER_REFERENCE = 0x9C, 0x1C
@@ -94,6 +98,36 @@ def test_the_metadata_leader_is_replaced_under_load(make_cluster, end_cluster):
     end_cluster(cluster)
 
 
+def test_a_drain_redirects_a_slow_handshake_and_ignores_silent_connections(make_cluster, end_cluster):
+    cluster = make_cluster("drain-handshake", 3, {"mqtt.connect.timeout.ms": "120000"})
+    one, node = cluster.nodes[1], cluster.nodes[3]
+    address = (node.host, node.mqtt_port)
+    slow = PacketConnection(address, level=5)
+    client = PacketClient(address, "connected", level=5)
+    with ThreadPoolExecutor() as pool:
+        asked = pool.submit(ask, one, "cluster", "drain", 3, "--no-wait")
+        # The drain reaches both connections in the same look.
+        assert client.expect(DISCONNECT)[0] == USE_ANOTHER_SERVER
+        slow.send(connect_packet("slow", level=5))
+        asked.result()
+    connack = slow.expect(CONNACK)
+    assert connack[1] == USE_ANOTHER_SERVER and SERVER_REFERENCE in properties_of(connack[2:])
+    client.close()
+    slow.close()
+
+    probes = []
+
+    def is_drained_beside_a_probe():
+        probes.append(PacketConnection(address))
+        return ask(one, "cluster", "drain", 3, "--no-wait")["state"] == "drained"
+
+    until(is_drained_beside_a_probe, "the drain ends", LIMIT_S, every_s=0.2)
+    for probe in probes:
+        probe.close()
+    assert ask(one, "cluster", "drain", 3, "--cancel")["state"] == "active"
+    end_cluster(cluster)
+
+
 def assert_in_service(node):
     assert ask(node, "cluster", "status")["decommissioning"] == []
 
@@ -150,4 +184,40 @@ def test_unsafe_drains_and_removals_are_rejected(make_cluster, end_cluster):
     leader = cluster.nodes[cluster.controller()]
     remove(cluster, leader, next(node for node in cluster.brokers() if node is not leader))
     ops.check_history(cluster, "strict", HISTORY)
+    end_cluster(cluster)
+
+
+def test_readers_pass_the_segments_that_only_a_removed_node_had(make_cluster, end_cluster):
+    cluster = make_cluster("drain-lost", 3)
+    one = cluster.nodes[1]
+    fourth = cluster.add().start()
+    cluster.wait_formed()
+    before, doomed, after = range(300), range(300, 900), range(900, 1200)
+    ops.create(one, "single", [1])
+    ops.write_history(cluster, "single", before)
+    # The open segment moves to node 4 and back, while the throttle keeps sealed ones where they are.
+    ops.throttle(one, 1024)
+    moved_ms = int(time.time() * 1000) + 1
+    for replicas, leader, numbers in (([4], 4, doomed), (None, 1, after)):
+        assert ops.reassign(one, "single", replicas)["error_code"] == 0
+        until(lambda leader=leader: cluster.led_by("single", leader), f"node {leader} leads", LIMIT_S, every_s=0.2)
+        ops.write_history(cluster, "single", numbers)
+    fourth.kill()
+    until(lambda: holdings(one)[4]["fenced"], "node 4 is fenced", LIMIT_S, every_s=0.2)
+    assert ask(one, "cluster", "remove", 4, "--force")["state"] == "removed"
+    del cluster.nodes[4]
+    shutil.rmtree(fourth.directory)
+
+    log = TopicLog("single", {ops.WRITER: True})
+    read(cluster, log)
+    log.acknowledged(ops.WRITER, {*before, *after})
+    assert set(log.violations.counts) == {GAP}, log.violations
+    offsets = [offset for offset, row in enumerate(log.rows[0]) if row]
+    topics = [{"name": "single", "partitions": [{"partition_index": 0, "timestamp": moved_ms}]}]
+    found = ops.call(one, "ListOffsets v9", replica_id=-1, topics=topics)["topics"][0]["partitions"][0]
+    assert (found["error_code"], found["offset"]) == (0, offsets[len(before)])
+    subscriber = Device(cluster.nodes[2]).start()
+    subscriber.subscribe("$replay/1h/single/#", qos=0)
+    subscriber.expect(len(offsets), LIMIT_S)
+    subscriber.stop()
     end_cluster(cluster)

@@ -102,7 +102,7 @@ impl Core {
         me.is_some_and(|me| me.decommissioning)
     }
 
-    /// Records how many MQTT connections this node has, for the progress of a drain.
+    /// Records how many MQTT clients this node has, for the progress of a drain.
     pub fn set_mqtt_clients(&self, count: u64) {
         self.mqtt_clients.store(count, Ordering::Relaxed);
     }

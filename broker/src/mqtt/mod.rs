@@ -167,6 +167,11 @@ impl Mqtt {
         self.hub.report_shed(client_id, count, error);
     }
 
+    /// How many clients have a session on this node now.
+    pub fn connected_clients(&self) -> usize {
+        self.hub.sessions.online.len()
+    }
+
     /// Present numbers.
     pub fn stats(&self) -> MqttStats {
         self.hub.stats()

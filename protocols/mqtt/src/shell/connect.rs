@@ -26,7 +26,11 @@ use self::{
     rejection::{Rejected, session_error},
 };
 use super::{
-    Context, Transport, convert, deadlines::before, guard::Guard, input::Input, output::Output,
+    Context, Transport, convert,
+    deadlines::{DRAIN_MAX, before},
+    guard::Guard,
+    input::Input,
+    output::Output,
     trace, websocket,
 };
 use crate::codec::{
@@ -107,13 +111,20 @@ impl TimeLimit<'_> {
         missing: &str,
         step: impl Future<Output = Result<T, Rejected>>,
     ) -> Result<T, Rejected> {
-        let step = std::pin::pin!(step);
-        let timed = before(&self.context.env, self.deadline, step);
+        let env = &self.context.env;
+        let mut step = std::pin::pin!(step);
+        let timed = before(env, self.deadline, step.as_mut());
         match self.drain.run_until_cancelled(timed).await {
             Some(Some(result)) => result,
             Some(None) => {
                 let cause = format!("no {missing} within mqtt.connect.timeout.ms");
                 Err(Rejected::Silently("connect_timeout", cause))
+            }
+            // Only a CONNACK can tell the client of a drained node where to go.
+            None if self.context.broker.core().is_decommissioning() => {
+                let deadline = self.deadline.min(env.now() + DRAIN_MAX);
+                let result = before(env, deadline, step).await;
+                result.unwrap_or(Err(Rejected::Ended("moved")))
             }
             None => Err(Rejected::Ended("shutdown")),
         }

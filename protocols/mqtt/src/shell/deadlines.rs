@@ -11,8 +11,8 @@ use std::{
 use mainstem_env::{Env, Timer};
 
 /// How long an ending node waits for the broker's answers, so that what was published can still be
-/// acknowledged.
-const DRAIN_MAX: Duration = Duration::from_secs(2);
+/// acknowledged. A drained node waits as long for each step of a handshake.
+pub(super) const DRAIN_MAX: Duration = Duration::from_secs(2);
 
 /// Which deadline has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
