@@ -1,4 +1,4 @@
-import { useEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 
 import { basic, logIn } from "../api/client";
 import { Choice, type Fields, Input, onFields, useAction } from "../ui/form";
@@ -7,7 +7,7 @@ import { Failure, Notice } from "../ui/notices";
 export function Login({ hasLapsed }: { hasLapsed: boolean }) {
   const [method, setMethod] = useState<"password" | "token">("password");
   const action = useAction();
-  useEffect(() => {
+  useLayoutEffect(() => {
     document.title = "Log in · Mainstem";
     document.querySelector<HTMLElement>(".field input")?.focus();
   }, []);
