@@ -34,6 +34,8 @@ def create(cluster, name, *assignments):
     operations.create(cluster.nodes[1], name, *assignments)
     for node in cluster.running():
         until(lambda node=node: Api(node).get_status("/topics/show", name=name) == 200, f"{name} is known")
+    api = Api(cluster.nodes[3])
+    until(lambda: api.get("/topics/show", name=name)["records"] is not None, f"the leaders have opened {name}")
 
 
 def group_at(cluster, number, prefix):

@@ -119,15 +119,20 @@ def chain(api, topic):
 def test_sealed_segments_add_up_to_their_partition(broker, api):
     tier.create_topic(broker, "rolled", config={"segment.bytes": "16384"})
     tier.produce(broker, "rolled", tier.numbered(100))
-    until(lambda: all(one["state"] == "sealed" for one in chain(api, "rolled")[1:]), "sealed segments")
-    _, *sealed = chain(api, "rolled")
-    assert len(sealed) >= 4
+
+    def between_rolls():
+        """The last append may have started a roll."""
+        segments = chain(api, "rolled")
+        answers = segments[1:], api.items("/topics/partitions", name="rolled"), api.get("/topics/show", name="rolled")
+        return len(chain(api, "rolled")) == len(segments) and answers
+
+    sealed, (partition,), topic = until(between_rolls, "no roll")
+    assert len(sealed) >= 4 and all(one["state"] == "sealed" for one in sealed)
     for one in sealed:
         assert one["bytes"] > 1000 * (one["end_offset"] - one["base_offset"])
         assert (one["copies"], one["in_store"]) == ([{"node": 1, "complete": True, "live": True}], False)
-    (partition,) = api.items("/topics/partitions", name="rolled")
     assert (partition["segments"], partition["sealed_bytes"]) == (len(sealed) + 1, sum(s["bytes"] for s in sealed))
-    assert api.get("/topics/show", name="rolled")["sealed_bytes"] == partition["sealed_bytes"]
+    assert topic["sealed_bytes"] == partition["sealed_bytes"]
 
 
 def test_segments_that_are_uploaded_and_kept_are_in_both_places(broker, api):

@@ -21,7 +21,11 @@ UNKNOWN_PARTITION, INVALID_FACTOR, INVALID_ASSIGNMENT, NO_REASSIGNMENT = 3, 38, 
 
 @pytest.fixture(scope="module")
 def cluster(request):
-    settings = {"mainstem.log.level": "info,mainstem_broker::coordinator=debug"}
+    settings = {
+        "mainstem.log.level": "info,mainstem_broker::coordinator=debug",
+        # The balancer would move the leaders that the tests watch.
+        "leader.imbalance.check.interval.seconds": "3600",
+    }
     cluster = Cluster(request.session.directory / "placement", len(RACKS), settings)
     request.session.clusters.append(cluster)
     for number, rack in RACKS.items():

@@ -312,6 +312,8 @@ def test_it_works_under_a_path_prefix(console):
     console.page.route("**/brokers/one/**", proxy)
     console.page.goto(f"{console.origin}/brokers/one/")
     expect(console.fact("Health")).to_have_text("Healthy")
+    # The page goes on polling without the proxy.
+    console.expected.add("404")
     console.page.unroute_all(behavior="wait")
     console.page.close()
     assert [path for path in paths if not path.startswith("/brokers/one/")] == []

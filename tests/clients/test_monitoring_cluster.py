@@ -135,9 +135,10 @@ def test_variables_offer_the_job_and_its_nodes(prometheus, cluster):
 
     wait_shown(prometheus, "Nodes up", {"": 3})
     nodes = {node.listener("admin") for node in cluster.members}
-    assert (options("job"), options("instance")) == ({"mainstem"}, nodes)
+    # A slow scrape removes a node's series until the next one.
+    until(lambda: (options("job"), options("instance")) == ({"mainstem"}, nodes), "all nodes are offered")
     for node in nodes:
-        assert shown(prometheus, "Memory", instance=node).keys() == {node}
+        until(lambda node=node: shown(prometheus, "Memory", instance=node).keys() == {node}, f"only {node} is shown")
 
 
 def test_panels_count_everything_once(prometheus):
@@ -150,7 +151,7 @@ def test_panels_count_everything_once(prometheus):
 
 def test_free_space_is_that_of_the_file_system(prometheus, cluster):
     total = shutil.disk_usage(cluster.directory).total
-    assert [value for _, value in prometheus.query("mainstem_log_disk_size_bytes")] == [total] * 3
+    until(lambda: [value for _, value in prometheus.query("mainstem_log_disk_size_bytes")] == [total] * 3, "sizes")
     assert all(0 < free < total for free in shown(prometheus, "Free space").values())
 
 
