@@ -82,7 +82,7 @@ CHAOS_transactions = test_transactions_chaos.py -m chaos
 CHAOS_qos2 = test_mqtt_qos2_chaos.py -m chaos
 chaos: build clients-install ## faults in a cluster under load, everything checked: CHAOS_FAULTS (300), BROKER_SEED (an hour); CASE=transactions or qos2
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests \
-		$(or $(CHAOS_$(CASE)),$(error CASE must be empty, transactions or tier or qos2)) -s
+		$(or $(CHAOS_$(CASE)),$(error CASE must be empty or transactions or qos2)) -s
 
 chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under load, everything checked (long)
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_chaos_log.py -m chaos -s
@@ -92,7 +92,7 @@ SIM_transactions = whole_committed_transactions
 SIM_tier = tiered_clusters_keep_their_history
 sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts; CASE=transactions or tier
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-node \
-		$(or $(SIM_$(CASE)),$(error CASE must be empty or transactions)) -- --nocapture
+		$(or $(SIM_$(CASE)),$(error CASE must be empty or transactions or tier)) -- --nocapture
 
 sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture
