@@ -61,9 +61,9 @@ impl Hub {
         admission: Option<&mut Admission<'_>>,
     ) -> Enqueued {
         if let (Some(admission), Some(guard)) = (admission, &item.guard)
-            && !admission.admit(self, guard, &item.what)
+            && let Err(error) = admission.admit(self, partition, guard, &item.what).await
         {
-            return failed(AppendError::InvalidProducerEpoch);
+            return failed(error);
         }
         let is_retained = match &item.what {
             What::Record { attributes, .. } => is_retained(*attributes),

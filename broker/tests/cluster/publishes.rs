@@ -21,10 +21,18 @@ pub(crate) async fn connect(broker: &Broker, client: &str) -> Session {
 }
 
 pub(crate) async fn try_connect(broker: &Broker, client: &str) -> Result<Session, ConnectError> {
+    connect_with_expiry(broker, client, 0).await
+}
+
+pub(crate) async fn connect_with_expiry(
+    broker: &Broker,
+    client: &str,
+    session_expiry_s: u32,
+) -> Result<Session, ConnectError> {
     let request = ConnectRequest {
         client_id: client.into(),
         clean_start: true,
-        session_expiry_s: 0,
+        session_expiry_s,
         v5: true,
         hands_over: false,
         will: None,

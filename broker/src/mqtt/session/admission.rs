@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use mainstem_log::Partition;
+use mainstem_log::{AppendError, Partition};
 use mainstem_record::{EncodedRecord, LeaderEpoch, PartitionIndex, varint::read_varint};
 
 use super::{
@@ -42,7 +42,7 @@ pub(super) struct Admitted {
 /// The turn to admit records. Held while they are enqueued, so that the log's order is that of the
 /// decisions.
 pub(crate) struct Admission<'a> {
-    _turn: tokio::sync::MutexGuard<'a, Option<LeaderEpoch>>,
+    turn: tokio::sync::MutexGuard<'a, Option<LeaderEpoch>>,
     part: &'a Part,
 }
 
@@ -82,7 +82,7 @@ impl Owners {
             *turn = Some(epoch);
             part.known.lock().admitted = Admitted::default();
         }
-        Ok(Admission { _turn: turn, part })
+        Ok(Admission { turn, part })
     }
 }
 
@@ -118,17 +118,13 @@ impl Sessions {
             .core
             .partition(self.store.partition_id(part.index))
             .ok()?;
-        let _admission = self.owners.admission(part.index, &partition).await.ok()?;
-        let flushed = self.core.env.timeout(APPLY_WAIT, partition.flush()).await;
-        flushed.ok()?.ok()?;
-        let end = partition.ends().log_end;
-        self.owners.applied_to(part, end).await.ok()?;
+        let admission = self.owners.admission(part.index, &partition).await.ok()?;
+        admission.catch_up(self, &partition).await?;
         let mut tombstones = Vec::new();
         {
             let Known {
                 table, admitted, ..
             } = &mut *part.known.lock();
-            *admitted = Admitted::default();
             let still = table.unused_vectors().filter(|id| unused.contains(id));
             for id in still.take(COLLECTED_AT_ONCE) {
                 admitted.vectors.insert(id, false);
@@ -152,8 +148,43 @@ impl Sessions {
 // === impl Admission ===
 
 impl Admission<'_> {
-    /// Whether `records` may be appended under `guard`; if so they are, next.
-    pub(crate) fn admit(&mut self, hub: &Hub, guard: &Guard, records: &What) -> bool {
+    /// Succeeds if `records` may be appended under `guard`; if so they are, next.
+    pub(crate) async fn admit(
+        &mut self,
+        hub: &Hub,
+        partition: &Partition,
+        guard: &Guard,
+        records: &What,
+    ) -> Result<(), AppendError> {
+        while !self.try_admit(hub, guard, records) {
+            if !self.has_unapplied_claim(&guard.client) {
+                return Err(AppendError::InvalidProducerEpoch);
+            }
+            // The write of that claim or tombstone may have failed, so only the log can reject.
+            let caught_up = Box::pin(self.catch_up(&hub.sessions, partition)).await;
+            caught_up.ok_or(AppendError::NotLeader)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the claim on a session that was last admitted, or its end, differs from what is applied.
+    fn has_unapplied_claim(&self, client: &str) -> bool {
+        let known = self.part.known.lock();
+        known.admitted.has_claim(client) && known.admitted.claim(client) != known.claim(client)
+    }
+
+    /// Waits until every admitted append is applied or has failed, and forgets them. `None` after a
+    /// time-out or a change of the leader epoch.
+    async fn catch_up(&self, sessions: &Sessions, partition: &Partition) -> Option<()> {
+        let flushed = sessions.core.env.timeout(APPLY_WAIT, partition.flush());
+        flushed.await.ok()?.ok()?;
+        let end = partition.ends().log_end;
+        sessions.owners.applied_to(self.part, end).await.ok()?;
+        self.part.known.lock().admitted = Admitted::default();
+        (*self.turn == Some(partition.epoch())).then_some(())
+    }
+
+    fn try_admit(&mut self, hub: &Hub, guard: &Guard, records: &What) -> bool {
         let known = &mut *self.part.known.lock();
         let client = guard.client.as_str();
         let recent = known.admitted.claims.get(client).cloned();
