@@ -350,8 +350,8 @@ impl Kafka {
                 );
                 continue;
             }
-            // The segment has rolled since the leader was looked up.
-            if fetched == Err(FENCED_LEADER_EPOCH) {
+            // The segment has rolled, or leadership has moved, since the leader was looked up.
+            if matches!(fetched, Err(FENCED_LEADER_EPOCH | NOT_LEADER)) {
                 return Err(Gone);
             }
             let (records, end) = fetched.expect("a readable partition");
