@@ -121,6 +121,7 @@ pub(crate) fn text(config: &Config, addresses: &Addresses) -> String {
         let scheme = if config.tls.admin { "https" } else { "http" };
         let routes = format!("{scheme}://{admin}/metrics  /healthz  /readyz  /status");
         rows.push(("Admin".to_owned(), routes));
+        rows.push(("Console".to_owned(), format!("{scheme}://{admin}/")));
     }
     if config.security.enable {
         let user = &config.security.bootstrap_user;

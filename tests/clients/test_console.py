@@ -291,6 +291,13 @@ def test_the_keyboard_alone_navigates_picks_and_publishes(console, broker, devic
     keyboard.press("ArrowDown")
     keyboard.press("Enter")
     expect(console.region("Payload").locator("pre")).to_have_text("value-1")
+    console.rows("Records").first.locator(".as-kafka").click()
+    keyboard.press("ArrowDown")
+    expect(console.rows("Records").nth(1).get_by_role("button")).to_be_focused()
+
+
+def test_the_banner_has_its_address(console, broker):
+    assert f"Console         {console.origin}/\n" in broker.banner()
 
 
 def test_the_theme_follows_the_system_until_one_is_chosen(visit, broker):

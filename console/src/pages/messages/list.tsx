@@ -46,7 +46,14 @@ export function RecordList({ items, selected, onSelect, onApproach }: ListProps)
       </thead>
       <tbody onKeyDown={moveFocus} onFocusIn={onApproach} onPointerDown={onApproach}>
         {items.map((record, index) => (
-          <tr key={idOf(record)} aria-current={index === chosen} onClick={() => onSelect(record)}>
+          <tr
+            key={idOf(record)}
+            aria-current={index === chosen}
+            onClick={(event) => {
+              event.currentTarget.querySelector("button")?.focus({ preventScroll: true });
+              onSelect(record);
+            }}
+          >
             <td data-label="Time">
               <button type="button" class="link" tabIndex={index === Math.max(chosen, 0) ? 0 : -1}>
                 {recent(record.timestamp_ms)}

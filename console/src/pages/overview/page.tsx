@@ -140,7 +140,10 @@ export function Overview() {
   };
   return (
     <>
-      <Heading title="Overview" about="The health of the cluster, and its traffic of the last five minutes." />
+      <Heading
+        title="Overview"
+        about="The health of the cluster, and the last five minutes of traffic from Kafka and MQTT clients. What the console and the mainstem command send is not counted."
+      />
       <Failure error={error ?? (hasTraffic ? traffic.error : undefined)} isStale={!!status.data} />
       {!error &&
         (status.data && cluster.data ? (
