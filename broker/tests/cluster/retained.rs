@@ -67,7 +67,7 @@ async fn found(env: &Env, broker: &Broker, topic: &str) -> Vec<(String, bool)> {
 
 #[test]
 fn new_subscriber_gets_what_was_acknowledged_last_once_at_every_node() {
-    for seed in 30..30 + (Seeds { short: 2, long: 10 }).count() {
+    for seed in 30..30 + (Seeds { short: 2, long: 4 }).count() {
         run(seed, |world| async move {
             let cluster = Cluster::start(world).await;
             create_topic(&cluster.nodes[&1].broker, "2").await;

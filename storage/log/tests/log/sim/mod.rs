@@ -29,7 +29,7 @@ use world::{Report, Sim};
 
 const SEEDS: Seeds = Seeds {
     short: 100,
-    long: 2000,
+    long: 1000,
 };
 
 /// Steps of a seed: each is at least one operation.

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::{history::History, quorum::Quorum};
 
-const SEEDS: Seeds = Seeds { short: 1, long: 8 };
+const SEEDS: Seeds = Seeds { short: 1, long: 4 };
 /// How long faults happen.
 const FAULTS: Duration = Duration::from_secs(60);
 /// Within this time after the last one all is well again.

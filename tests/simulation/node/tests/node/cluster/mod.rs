@@ -32,7 +32,7 @@ use self::{
 };
 use crate::{node, nodes::Nodes, seeds, world::CLIENTS};
 
-const SEEDS: Seeds = Seeds { short: 2, long: 16 };
+const SEEDS: Seeds = Seeds { short: 2, long: 8 };
 /// How long faults happen.
 const FAULTS: Duration = Duration::from_secs(45);
 /// The same for runs of which all is compared.

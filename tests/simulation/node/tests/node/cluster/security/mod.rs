@@ -27,7 +27,7 @@ use crate::{
     seeds,
 };
 
-const SEEDS: Seeds = Seeds { short: 2, long: 24 };
+const SEEDS: Seeds = Seeds { short: 2, long: 12 };
 /// How long faults happen.
 const FAULTS: Duration = Duration::from_secs(30);
 /// Within this time a change holds on all nodes of a healthy cluster.

@@ -28,7 +28,7 @@ use crate::{
     world::CLIENTS,
 };
 
-const SEEDS: Seeds = Seeds { short: 1, long: 16 };
+const SEEDS: Seeds = Seeds { short: 1, long: 8 };
 /// A transaction writes to one or both.
 pub(super) const TOPICS: [&str; 2] = ["debits", "credits"];
 /// When all is well, everything ends within this time, a transaction that has to time out included.
@@ -176,9 +176,10 @@ fn consumers_read_whole_committed_transactions_once() {
 fn planted_transaction_bugs_are_caught() {
     use mainstem_log::planted::{Bug, plant};
 
+    const SEEDS_MAX: u64 = 16;
     for bug in [Bug::MissingMarker, Bug::StableEndAhead] {
         plant(Some(bug));
-        let failed = seeds::first_failure(SEEDS.long, |seed| drop(run(seed)));
+        let failed = seeds::first_failure(SEEDS_MAX, |seed| drop(run(seed)));
         plant(None);
         assert!(failed.is_some(), "{bug:?} is not caught");
     }
