@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import operations as ops
+from harness.api import Api
 from harness.checker import GAP, TopicLog
 from harness.cluster_drill import EVENTS
 from harness.device import Device
@@ -184,6 +185,35 @@ def test_unsafe_drains_and_removals_are_rejected(make_cluster, end_cluster):
     leader = cluster.nodes[cluster.controller()]
     remove(cluster, leader, next(node for node in cluster.brokers() if node is not leader))
     ops.check_history(cluster, "strict", HISTORY)
+    end_cluster(cluster)
+
+
+def test_a_dead_node_is_removed_without_a_spare_broker_and_replaced_later(make_cluster, end_cluster):
+    cluster = make_cluster("drain-no-spare", 3)
+    one, dead = cluster.nodes[1], cluster.nodes[3]
+    ops.create(one, "assigned", [1, 2, 3], min_insync=2)
+    cluster.create_topic("placed", 1, config={"internal.segment.bytes": "16384"})
+    topics = ("assigned", "placed")
+    for topic in topics:
+        ops.write_history(cluster, topic, HISTORY)
+
+    def holders():
+        chains = (Api(one).items("/topics/segments", name=topic, partition=0) for topic in topics)
+        return {tuple(sorted(copy["node"] for copy in segment["copies"])) for chain in chains for segment in chain}
+
+    dead.kill()
+    until(lambda: holdings(one)[3]["fenced"], "node 3 is fenced", LIMIT_S, every_s=0.2)
+    assert ask(one, "cluster", "remove", 3)["state"] == "removed"
+    del cluster.nodes[3]
+    shutil.rmtree(dead.directory)
+    until(lambda: holders() == {(1, 2)}, "no segment names node 3", LIMIT_S, every_s=0.2)
+    assert ask(one, "cluster", "status")["under_replicated"] >= len(topics)
+
+    new = cluster.add().start()
+    cluster.wait_formed()
+    until(lambda: holders() == {(1, 2, new.number)}, "the new node has every segment", LIMIT_S, every_s=0.2)
+    for topic in topics:
+        ops.check_history(cluster, topic, HISTORY)
     end_cluster(cluster)
 
 

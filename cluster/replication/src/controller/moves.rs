@@ -288,7 +288,8 @@ impl Fit<'_> {
         }
         unhealthy.any(|broker| {
             let is_gone = broker.lost || self.overdue.contains(&broker.id);
-            broker.decommissioning || (is_gone && self.healthy.iter().any(is_spare))
+            let is_leaving = broker.decommissioning || broker.removed;
+            is_leaving || (is_gone && self.healthy.iter().any(is_spare))
         })
     }
 }
