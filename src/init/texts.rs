@@ -79,6 +79,7 @@ sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule require
     pub(super) fn next_steps(&self) -> String {
         let dir = escape::line(self.dir);
         let config = shell_word(&escape::line(&self.path("mainstem.toml")));
+        let console = self.address(9404);
         format!(
             "Created in {dir}:
   mainstem.toml      the node's configuration
@@ -91,6 +92,8 @@ sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule require
 Start the node, then add a user:
   mainstem serve --config {config}
   mainstem user add NAME --config {config}
+
+The console is then at https://{console}. Log in as admin.
 "
         )
     }
@@ -100,10 +103,14 @@ Start the node, then add a user:
     }
 
     fn bootstrap_server(&self) -> String {
+        self.address(9092)
+    }
+
+    fn address(&self, port: u16) -> String {
         match self.hosts.first() {
-            None => "127.0.0.1:9092".to_owned(),
-            Some(host) if is_ipv6(host) => format!("[{host}]:9092"),
-            Some(host) => format!("{host}:9092"),
+            None => format!("127.0.0.1:{port}"),
+            Some(host) if is_ipv6(host) => format!("[{host}]:{port}"),
+            Some(host) => format!("{host}:{port}"),
         }
     }
 }

@@ -50,7 +50,8 @@ def test_secrets_are_private_and_nothing_is_overwritten(tmp_path):
 )
 def test_hosts_decide_addresses_and_names_in_any_directory(tmp_path, hosts, listen, advertise):
     home = tmp_path / "it's a \"küche\" \\"
-    assert init(home, *(f"--host={host}" for host in hosts)).returncode == 0
+    done = init(home, *(f"--host={host}" for host in hosts))
+    assert done.returncode == 0 and f"https://{(advertise or listen).replace(':9092', ':9404')}" in done.stdout
     config = tomllib.loads((home / "mainstem.toml").read_text())
     assert (config["kafka"]["listen"], config["kafka"].get("advertise")) == (listen, advertise)
     assert config["data"]["dir"] == str(home / "data")

@@ -90,7 +90,7 @@ export function Users({ query: { prefix } }: Place) {
   });
   const none = (
     <Empty title="No users yet" command={mainstem("user add alice")}>
-      Add one; the command prints a password:
+      The bootstrap user is in the configuration, and is not listed. Add a user; the command prints a password:
     </Empty>
   );
   return (
