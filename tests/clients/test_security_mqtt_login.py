@@ -31,6 +31,7 @@ from harness.mqtt_auth import (
     properties_of,
 )
 from harness.packet_client import AUTH, CONNACK, PINGRESP, PUBACK, connect_packet, packet
+from harness.paho_loop import stop_loop
 from harness.tokens import Issuer
 from harness.transport import PING, frame_header
 from harness.wait import until
@@ -469,7 +470,7 @@ def test_paho(node, name, credentials, listener, version):
         assert arrived.wait(LIMIT_S)
     finally:
         client.disconnect()
-        client.loop_stop()
+        stop_loop(client)
 
 
 def mqtt_js(node, listener, topic, credentials):

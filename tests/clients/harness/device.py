@@ -8,6 +8,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
+from .paho_loop import stop_loop
 from .records import Message
 from .wait import until
 
@@ -179,7 +180,7 @@ class Device:
             wake = self.client._sockpairW
             if wake is not None:
                 wake.send(b"0")
-            self.client.loop_stop()
+            stop_loop(self.client)
             self.looping = False
 
     def wait_closed(self, limit_s=LIMIT_S):

@@ -11,6 +11,7 @@ from paho.mqtt.packettypes import PacketTypes
 
 from .checker import ALIEN, Arrivals, Violations, parse, payload
 from .device import properties
+from .paho_loop import stop_loop
 from .wait import until
 
 # Records that a Kafka load has under way: enough to keep the broker busy at the moment of a kill.
@@ -274,7 +275,7 @@ class MqttLoad(Load):
 
     def close(self):
         self.client.disconnect()
-        self.client.loop_stop()
+        stop_loop(self.client)
 
 
 class Listener:
@@ -320,7 +321,7 @@ class Listener:
 
     def leave(self):
         self.client.disconnect()
-        self.client.loop_stop()
+        stop_loop(self.client)
 
     def come_back(self):
         before = self.connects
