@@ -1,13 +1,13 @@
 # The one entry point. `make help` lists the targets; CONTRIBUTING.md explains them.
 #
-# `make build` uses the release profile, all tests the dev profile. The target directory lies outside
-# the checkout, so that dependencies are compiled once per machine.
+# `make build` uses the release profile, all tests the dev profile. Dependencies are compiled once per
+# machine, in a directory outside the checkout (scripts/cargo).
 
-export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem/target
+export CARGO_TARGET_DIR ?= $(CURDIR)/target
 export BROKER_CLIENTS ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem/clients
 BINARY := $(CARGO_TARGET_DIR)/release/mainstem
 TEST_BINARY := $(CARGO_TARGET_DIR)/debug/mainstem
-STATIC := $(CARGO_TARGET_DIR)-static
+STATIC := $(CARGO_TARGET_DIR)/static
 CARGO ?= ./scripts/cargo
 
 # Selects the tests of one crate without changing the features of any dependency.
@@ -34,7 +34,7 @@ build: tools ## build the optimised binary
 
 build-static: tools ## build it for packages, with RocksDB compiled from source and linked statically
 	@directory=$$(./scripts/rocksdb --static) && ROCKSDB_LIB_DIR="$$directory" \
-		CARGO_TARGET_DIR="$(STATIC)" $(CARGO) build --release --locked
+		CARGO_TARGET_DIR="$(STATIC)" CARGO_BUILD_BUILD_DIR="$(STATIC)" $(CARGO) build --release --locked
 	@echo "$(STATIC)/release/mainstem"
 
 package: build-static ## a .deb, a tarball and their checksums, from one static binary

@@ -1,0 +1,107 @@
+"""scripts/cargo: checkouts share compiled dependencies, and never get each other's crates."""
+
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from released import ROOT
+
+SCRIPTS = ("cargo", "own-crates", "rustc-wrapper", "common.sh")
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    (tmp_path / "dependency/src").mkdir(parents=True)
+    (tmp_path / "dependency/Cargo.toml").write_text('[package]\nname = "dependency"\nedition = "2021"\n')
+    (tmp_path / "dependency/src/lib.rs").touch()
+    (tmp_path / "librocksdb.a").touch()
+
+    def create(name, printed):
+        root = tmp_path / name
+        for directory in ("src", "scripts"):
+            (root / directory).mkdir(parents=True)
+        for path in ("rust-toolchain.toml", *(f"scripts/{script}" for script in SCRIPTS)):
+            shutil.copy(ROOT / path, root / path)
+        (root / "Cargo.toml").write_text(
+            '[package]\nname = "probe"\nedition = "2021"\n[dependencies]\ndependency.path = "../dependency"\n'
+        )
+        (root / "src/main.rs").write_text(program(printed))
+        (root / "a name").write_text(name)
+        return root
+
+    return create
+
+
+def program(printed):
+    return f'fn main() {{ print!("{{}}", {printed}); }}'
+
+
+def cargo(root, *arguments):
+    directories = ("CARGO_TARGET_DIR", "CARGO_BUILD_BUILD_DIR")
+    environment = {name: value for name, value in os.environ.items() if name not in directories}
+    environment |= {"XDG_CACHE_HOME": str(root.parent / "cache"), "ROCKSDB_LIB_DIR": str(root.parent)}
+    return subprocess.run(["scripts/cargo", *arguments], cwd=root, env=environment, capture_output=True, text=True)
+
+
+def run(root):
+    """What the checkout's program prints, and the packages that were compiled for it."""
+    done = cargo(root, "run", "--offline")
+    assert done.returncode == 0, done.stderr
+    return done.stdout, re.findall(r"Compiling (\S+)", done.stderr)
+
+
+def test_a_fresh_clone_compiles_its_own_crates_and_no_dependency(checkout):
+    assert run(checkout("first", 1)) == ("1", ["dependency", "probe"])
+    assert run(checkout("second", 1)) == ("1", ["probe"])
+
+
+def test_checkouts_with_other_sources_keep_their_own_builds(checkout):
+    older, newer = checkout("older", 1), checkout("newer", 2)
+    assert [run(root)[0] for root in (newer, older)] == ["2", "1"]
+    assert [run(root) for root in (newer, older)] == [("2", []), ("1", [])]
+
+
+def test_a_file_restored_with_its_old_time_does_not_reach_a_clone(checkout):
+    first = checkout("first", 1)
+    source, saved = first / "src/main.rs", first / "saved"
+    source.rename(saved)
+    source.write_text(program(2))
+    assert run(first)[0] == "2"
+    saved.rename(source)
+    run(first)
+    assert run(checkout("clone", 1))[0] == "1"
+
+
+def test_an_older_checkout_in_the_place_of_a_deleted_one_is_compiled(checkout):
+    older, newer = checkout("older", 1), checkout("newer", 2)
+    assert run(newer)[0] == "2"
+    shutil.rmtree(newer)
+    assert run(older.rename(newer))[0] == "1"
+
+
+def test_the_artifacts_of_a_deleted_checkout_leave_the_cache(checkout, tmp_path):
+    first, second = checkout("first", 1), checkout("second", 2)
+    run(first)
+    shutil.rmtree(first)
+    run(second)
+    assert len(list(tmp_path.glob("cache/mainstem/build/debug/deps/probe-*.d"))) == 1
+
+
+def test_clippy_checks_an_older_checkout_itself(checkout):
+    faulty, clean = checkout("faulty", "vec![1].len() == 0"), checkout("clean", 1)
+    assert cargo(clean, "clippy", "--offline", "--", "-D", "warnings").returncode == 0
+    done = cargo(faulty, "clippy", "--offline", "--", "-D", "warnings")
+    assert done.returncode != 0 and "clippy::len-zero" in done.stderr
+
+
+def test_no_path_of_another_checkout_stays_compiled_in(checkout):
+    roots = [checkout(name, 'env!("CARGO_MANIFEST_DIR")') for name in ("first", "second")]
+    assert [run(root)[0] for root in roots] == [str(root) for root in roots]
+
+
+def test_a_file_outside_the_sources_is_taken_from_this_checkout(checkout):
+    roots = [checkout(name, 'include_str!("../a name")') for name in ("first", "second")]
+    assert [run(root)[0] for root in roots] == ["first", "second"]
