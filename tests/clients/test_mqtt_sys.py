@@ -23,7 +23,7 @@ COUNTS = [
 ]
 LOADS = "messages/received messages/sent publish/received publish/sent publish/dropped bytes/received bytes/sent"
 FORMATS = {
-    "version": r"mainstem version \d+\.\d+\.\d+",
+    "version": r"mainstem version \d+\.\d+\.\d+(-dev)?",
     "uptime": r"\d+ seconds",
     **dict.fromkeys(COUNTS, r"\d+"),
     **{f"load/{name}/{n}min": r"\d+\.\d\d" for name in [*LOADS.split(), "sockets", "connections"] for n in (1, 5, 15)},

@@ -55,6 +55,9 @@ def test_both_packages_hold_the_same_program_with_its_manual_completions_and_not
     notices = (prefix / "share/doc/mainstem/THIRD-PARTY-NOTICES").read_text()
     assert all(name in notices for name in ("\ntokio ", "The LevelDB Authors", "preact")) and "proptest" not in notices
     assert "libc6 (>= " in run("dpkg-deb", "--field", deb, "Depends")
+    # A development version must sort before its release.
+    version = run(binary(), "--version").split()[1]
+    assert run("dpkg-deb", "--field", deb, "Version") == version.replace("-dev", "~dev") + "-1\n"
 
     (conffile,) = (tmp_path / "deb" / "DEBIAN" / "conffiles").read_text().split()
     shown = run(binary(), "config", "show", "--config", f"{tmp_path}/deb{conffile}")
