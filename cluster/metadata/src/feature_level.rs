@@ -17,7 +17,8 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// The first release, whose nodes report no level.
     pub const V1: Self = Self(1);
-    /// Metadata format 4; `docs/internals/feature-levels.md` lists the rest.
+    /// Release 0.2.0: metadata format 4 and the rest that `docs/internals/feature-levels.md` lists.
+    /// It is closed, so the next new format opens level 3.
     pub const V2: Self = Self(2);
     /// The highest level that this build supports.
     pub const LATEST: Self = Self::V2;

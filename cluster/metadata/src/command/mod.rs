@@ -425,7 +425,8 @@ pub enum Command {
 // === impl Command ===
 
 impl Command {
-    /// The lowest level whose nodes can read this command.
+    /// The lowest level whose nodes can read this command. Every variant is named, since a wildcard
+    /// would send a forgotten command to old nodes. Levels 1 and 2 are released and get no new ones.
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
@@ -455,7 +456,35 @@ impl Command {
             | Self::AlterAcls { .. }
             | Self::AlterQuotas { .. }
             | Self::AlterBans { .. } => FeatureLevel::V2,
-            _ => FeatureLevel::V1,
+            Self::Barrier
+            | Self::SetClusterId { .. }
+            | Self::RegisterBroker { .. }
+            | Self::FenceBroker { .. }
+            | Self::UnfenceBroker { .. }
+            | Self::DrainBroker { .. }
+            | Self::DeclareLost { .. }
+            | Self::UnregisterBroker { .. }
+            | Self::CreateTopic { .. }
+            | Self::DeleteTopic { .. }
+            | Self::CreatePartitions { .. }
+            | Self::AlterTopicConfigs { .. }
+            | Self::AlterBrokerConfigs { .. }
+            | Self::SetReplicationFactor { .. }
+            | Self::AlterIsr { .. }
+            | Self::EvictReplicas { .. }
+            | Self::BeginSeal { .. }
+            | Self::CommitSeal { .. }
+            | Self::SealAndOpen { .. }
+            | Self::UncleanRecover { .. }
+            | Self::SealAndOpenSingle { .. }
+            | Self::AddComplete { .. }
+            | Self::MarkDurable { .. }
+            | Self::RemoveComplete { .. }
+            | Self::DeleteSegments { .. }
+            | Self::SetLogStart { .. }
+            | Self::ReplaceSegments { .. }
+            | Self::AllocateProducerIds { .. }
+            | Self::DecideRoute { .. } => FeatureLevel::V1,
         }
     }
 

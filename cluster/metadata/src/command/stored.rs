@@ -100,6 +100,18 @@ mod tests {
     }
 
     #[test]
+    fn a_new_command_opens_a_new_feature_level() {
+        const RELEASED_COMMANDS: usize = 50;
+        // The error lists every variant.
+        let error = serde_json::from_str::<Command>(r#""Unheard""#).expect_err("no such command");
+        let commands = error.to_string().split("`, `").count();
+        assert!(
+            commands == RELEASED_COMMANDS || crate::FeatureLevel::LATEST > crate::FeatureLevel::V2,
+            "level 2 is released, and its nodes cannot read a new command: {error}"
+        );
+    }
+
+    #[test]
     fn seal_of_one_replica_keeps_its_meaning() {
         let text = r#"{"format":2,"command":{"SealAndOpen":{"seals":[]}}}"#;
         let read: Envelope = serde_json::from_str(text).expect("decode");
