@@ -10,7 +10,6 @@ is read and written again, so its subtotals are in the log twice, and the displa
 
 import argparse
 import json
-import threading
 from collections import defaultdict
 from decimal import Decimal
 
@@ -88,27 +87,21 @@ def aggregate(arguments: argparse.Namespace) -> None:
 
 def display(arguments: argparse.Namespace) -> None:
     """Adds up the subtotals until they cover `--count` readings."""
-    subscribed, done = threading.Event(), threading.Event()
     count, total = 0, Decimal(0)
 
-    def on_message(_client: Client, _data: object, message: MQTTMessage) -> None:
+    def on_message(client: Client, _data: object, message: MQTTMessage) -> None:
         nonlocal count, total
         subtotal = json.loads(message.payload)
         count, total = count + subtotal["count"], total + Decimal(subtotal["sum"])
         if count >= arguments.count:
-            done.set()
+            client.disconnect()
 
     client = Client(CallbackAPIVersion.VERSION2, client_id="display", protocol=MQTTv5)
     client.on_message = on_message
-    client.on_subscribe = lambda *_: subscribed.set()
+    client.on_subscribe = lambda *_: print("listening", flush=True)
     client.connect(arguments.host, arguments.port)
-    client.loop_start()
     client.subscribe(f"{RESULTS_TOPIC}/+", qos=1)
-    subscribed.wait()
-    print("listening", flush=True)
-    done.wait()
-    client.disconnect()
-    client.loop_stop()
+    client.loop_forever()
     print(json.dumps({"count": count, "sum": str(total)}))
 
 

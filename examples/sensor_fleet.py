@@ -25,6 +25,14 @@ def connect(arguments, client_id):
     return client
 
 
+def disconnect(client):
+    """This also ends the client's thread. paho's `loop_stop` can raise if it ends at that moment."""
+    closed = threading.Event()
+    client.on_disconnect = lambda *_: closed.set()
+    if client.disconnect() == mqtt.MQTT_ERR_SUCCESS:
+        closed.wait()
+
+
 def publish(arguments):
     """Each sensor publishes its readings at QoS 1 and waits for the broker to have them all."""
     sensors = {
@@ -41,8 +49,7 @@ def publish(arguments):
     for message in pending:
         message.wait_for_publish()
     for client in sensors.values():
-        client.disconnect()
-        client.loop_stop()
+        disconnect(client)
     print(json.dumps({"published": count, "sum": str(total)}))
 
 
@@ -72,8 +79,7 @@ def listen(arguments):
     print("listening", flush=True)
     done.wait(arguments.timeout)
     for client in clients:
-        client.disconnect()
-        client.loop_stop()
+        disconnect(client)
     print(json.dumps({"received": seen["count"], "sum": str(seen["sum"])}))
 
 

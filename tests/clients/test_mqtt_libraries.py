@@ -9,6 +9,7 @@ import pytest
 from harness.history import Client, numbered
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
 from harness.mqtt_operator import Operator
+from harness.paho_loop import stop_loop
 from harness.wait import until
 
 pytestmark = pytest.mark.long
@@ -44,7 +45,7 @@ def subscribed(request, make_cluster, end_cluster, tmp_path):
 def paused(client):
     """The client reads nothing."""
     if isinstance(client, Paho):
-        client.subscriber.client.loop_stop()
+        stop_loop(client.subscriber.client)
         yield
         client.subscriber.client.loop_start()
         return

@@ -7,6 +7,7 @@ import pytest
 
 from harness.device import Device
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
+from harness.paho_loop import stop_loop
 from harness.socket_device import PUBACK, SocketDevice, publish
 from harness.wait import until
 
@@ -213,7 +214,7 @@ def test_qos_1_of_a_lost_member_goes_to_another_and_qos_2_in_flight_stays(cluste
     session = {"client_id": f"{topic}-silent", "qos": 2, "expiry": 600}
     silent = join(first, topic, manual_ack=True, **session)
     publisher = Device(second).start()
-    silent.client.loop_stop()
+    stop_loop(silent.client)
     for number, qos in enumerate([1, 2, 1]):
         assert publisher.publish(f"{topic}/a", b"%d" % number, qos) == 0
     until(lambda: first.metric("mainstem_mqtt_inflight") == 3, "three messages in flight")
