@@ -24,6 +24,9 @@ SETTINGS = {
 PARTITIONS = 6
 NUMBERS = itertools.count()
 CLIENTS = ["librdkafka", pytest.param("java", marks=pytest.mark.long)]
+# Java 4.3.1 throws this if it asks for the metadata of a deleted topic by id, also of Apache Kafka. It can then lose a
+# heartbeat response, and stops heartbeating.
+JAVA_BUG = "Use errorsByTopicId() when managing topic using topic id"
 pytestmark = pytest.mark.timeout(240)
 
 
@@ -91,7 +94,12 @@ def test_members_share_the_topics_that_match_as_these_come_grow_and_go(broker, a
     values += produce(group) + produce(group, late)
     group.wait_read(values)
     admin.delete_topics([late])[late].result(LIMIT_S)
-    group.wait_balanced(topics)
+    left = {(group.name, index) for index in range(PARTITIONS)}
+    until(
+        lambda: first.read().owned == left or JAVA_BUG in first.driver.log_path.read_text(),
+        lambda: f"the deleted topic is revoked: {first.changes} {first.driver.log_tail()}",
+        LIMIT_S,
+    )
 
 
 @pytest.mark.parametrize("client", CLIENTS)
