@@ -37,10 +37,11 @@ def mixed(broker, api, kafka):
     noise = random.Random(1)
     for turn, codec in enumerate(CODECS * 2):
         numbers = range(turn * 12, turn * 12 + 12)
-        payloads = [noise.randbytes(900) + bytes(900) for _ in numbers]
+        payloads = [noise.randbytes(1400) + bytes(400) for _ in numbers]
         batch = zip(numbers, payloads, strict=True)
         kafka.produce("mixed", [Record(b"%d" % n, v, (("n", b"1"),), START_MS + n * 10) for n, v in batch], codec)
-    assert all(one["segments"] > 2 for one in api.items("/topics/partitions", name="mixed"))
+    # Rolls are asynchronous. Each partition has enough for two, even if the first segment has grown above its size.
+    until(lambda: all(one["segments"] > 2 for one in api.items("/topics/partitions", name="mixed")), "rolls", LIMIT_S)
     return consumed(kafka, "mixed")
 
 

@@ -124,10 +124,10 @@ def test_sealed_segments_add_up_to_their_partition(broker, api):
         """The last append may have started a roll."""
         segments = chain(api, "rolled")
         answers = segments[1:], api.items("/topics/partitions", name="rolled"), api.get("/topics/show", name="rolled")
-        return len(chain(api, "rolled")) == len(segments) and answers
+        return len(chain(api, "rolled")) == len(segments) > 4 and answers
 
-    sealed, (partition,), topic = until(between_rolls, "no roll")
-    assert len(sealed) >= 4 and all(one["state"] == "sealed" for one in sealed)
+    sealed, (partition,), topic = until(between_rolls, "four sealed segments, and no roll")
+    assert all(one["state"] == "sealed" for one in sealed)
     for one in sealed:
         assert one["bytes"] > 1000 * (one["end_offset"] - one["base_offset"])
         assert (one["copies"], one["in_store"]) == ([{"node": 1, "complete": True, "live": True}], False)
@@ -144,9 +144,12 @@ def test_segments_that_are_uploaded_and_kept_are_in_both_places(broker, api):
 
 
 def test_history_that_only_the_store_has_is_one_item_and_can_be_read(broker, api):
-    written = tier.numbered(80)
+    # The large record ends a segment, so no roll is pending after the last three.
+    written = tier.numbered(76) + tier.numbered(1, 76, size=20_000) + tier.numbered(3, 77)
     tier.create_topic(broker, "tiered")
-    tier.produce(broker, "tiered", written)
+    tier.produce(broker, "tiered", written[:77])
+    tier.wait_dropped(broker, "tiered", 77)
+    tier.produce(broker, "tiered", written[77:])
     status = tier.wait_only_active(broker, "tiered")
     _, stored = chain(api, "tiered")
     assert (stored["state"], stored["copies"], stored["in_store"], stored["epoch"]) == ("tiered", [], True, None)

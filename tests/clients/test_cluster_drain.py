@@ -65,7 +65,7 @@ def test_a_node_joins_without_copying_history_and_is_removed_under_load(make_clu
     cluster.create_topic("old", 1, config={"internal.segment.bytes": "16384"})
     cluster.create_topic("home", 1)
     ops.write_history(cluster, "old", HISTORY)
-    assert holdings(first)[1]["sealed_bytes"] > 0
+    until(lambda: holdings(first)[1]["sealed_bytes"], "node 1 has a sealed segment", LIMIT_S)
     with ops.under_load(cluster) as drill:
         fourth = cluster.add(BALANCE_SOON).start()
         cluster.wait_formed()

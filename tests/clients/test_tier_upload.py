@@ -105,8 +105,8 @@ def test_nothing_at_or_above_the_last_stable_offset_is_uploaded(node, store):
     producer.write("open", [(0, "in a transaction")])
     produce(node, "open", numbered(100, 100))
     filled(node, store, "beside-open")
-    (row,) = tier.status(node, "open")
-    assert row.tier_end <= 100 and row.pending_bytes > 50_000
+    row = tier.wait_status(node, "open", lambda row: row.pending_bytes > 50_000, "has sealed segments")
+    assert row.tier_end <= 100
 
     producer.abort()
     tier.wait_dropped(node, "open", 150)
