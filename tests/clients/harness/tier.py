@@ -18,7 +18,7 @@ from urllib.parse import quote
 from xml.etree import ElementTree
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
@@ -287,6 +287,10 @@ def produce(target: Target, topic: str, values: Iterable[bytes], partition: int 
     errors: list[object] = []
     for value in values:
         producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: errors.append(error))
+    # librdkafka asks for its producer id after 0.5 s, or after a Metadata response once it knows a broker.
+    for _ in range(2):
+        with suppress(KafkaException):
+            producer.list_topics(topic, 0.25)
     assert producer.flush(LIMIT_S) == 0, "records were not acknowledged"
     assert not any(errors), next(error for error in errors if error)
 
