@@ -79,7 +79,8 @@ def test_a_gateway_shows_its_role_and_stores_nothing(cluster, gateways):
     line = described(cluster, gateway)
     assert [line[role] for role in ("gateway", "broker", "controller", "voter")] == [True, False, False, False]
     assert (gateway.metric("mainstem_node_is_gateway"), cluster.nodes[1].metric("mainstem_node_is_gateway")) == (1, 0)
-    assert (gateway.metric("mainstem_gateways_registered"), gateway.metric("mainstem_gateways_live")) == (1, 1)
+    gateway.wait_metric(1, "mainstem_gateways_registered")
+    gateway.wait_metric(1, "mainstem_gateways_live")
 
 
 def test_brokers_neither_name_nor_count_a_gateway(cluster, gateways):

@@ -64,7 +64,7 @@ def test_a_forced_disconnect_is_logged_once(broker, k, reason, what, fields, cau
     line = only_line(broker, reason)
     assert (line["level"], line["reason"]) == ("WARN", reason)
     assert cause in line["cause"]
-    assert broker.metric(CLOSED, reason=reason) == before + 1
+    broker.wait_metric(before + 1, CLOSED, reason=reason)
 
 
 def test_an_oversized_request_names_the_limit(broker, k):
@@ -101,7 +101,7 @@ def test_a_member_that_times_out_is_logged(broker, k, reason):
     joined = k.call("JoinGroup v3", client_id=reason, **joining(reason, **timeout))
     line = only_line(broker, reason)
     assert (line["reason"], line["group"], line["member"]) == (reason, reason, joined["member_id"])
-    assert broker.metric("mainstem_consumer_group_members_expired_total") == before + 1
+    broker.wait_metric(before + 1, "mainstem_consumer_group_members_expired_total")
 
 
 def test_the_connection_limit_and_the_idle_timeout_are_logged(make_broker):
@@ -112,10 +112,10 @@ def test_the_connection_limit_and_the_idle_timeout_are_logged(make_broker):
         assert late.recv(1) == b""
     line = only_line(broker, "")
     assert (line["level"], line["reason"], line["listener"]) == ("WARN", "limit", "kafka")
-    assert broker.metric("mainstem_connections_refused_total", listener="kafka", reason="limit") == 1
+    broker.wait_metric(1, "mainstem_connections_refused_total", listener="kafka", reason="limit")
     line = only_line(broker, "sleepy")
     assert (line["level"], line["reason"]) == ("INFO", "idle")
-    assert broker.metric(CLOSED, reason="idle") == 1
+    broker.wait_metric(1, CLOSED, reason="idle")
     idle.connection.close()
     broker.stop()
 

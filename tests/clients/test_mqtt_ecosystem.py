@@ -224,6 +224,6 @@ def test_control_characters_from_kafka_or_mqtt_do_not_block_libmosquitto(broker,
 
 def test_a_client_id_with_a_line_feed_is_rejected_and_forges_no_log_line(broker, here, connect):
     assert connect(here, "sly\nforged").reason == 2
-    assert broker.metric("mainstem_mqtt_disconnects_total", reason="client_id") == 1
+    broker.wait_metric(1, "mainstem_mqtt_disconnects_total", reason="client_id")
     (line,) = (line for line in broker.log_path.read_text().splitlines() if "forged" in line)
     assert "sly" in line

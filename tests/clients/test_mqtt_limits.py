@@ -136,7 +136,7 @@ def test_a_lower_limit_of_the_topic_holds_and_is_reported_once(broker, connect):
     assert five.publish("small/x", bytes(800)) == 0
     old.send(old.publish_packet("small/x", bytes(1000)))
     assert old.read() is None
-    assert broker.metric(REJECTED, type="publish", reason="too_large") == before + 3
+    broker.wait_metric(before + 3, REJECTED, type="publish", reason="too_large")
     assert not [line for line in warnings_of(broker, "over-old") if "closed" in line]
 
 

@@ -1,5 +1,7 @@
 """Wills: published when a connection breaks, with their delay, and not after a goodbye."""
 
+import time
+
 import pytest
 
 from harness.device import V5, V311
@@ -62,9 +64,11 @@ def test_a_will_is_a_record_like_any_other(broker, devices, watcher):
 
 
 def test_the_will_waits_for_its_delay(devices, watcher):
-    devices().start(will=will("delayed"), will_delay=1, expiry=60).drop()
-    assert watcher.settled() == [], "it came at once"
-    assert [m.topic for m in watcher.expect(1, limit_s=8)] == ["wills/delayed"]
+    device = devices().start(will=will("delayed"), will_delay=1, expiry=60)
+    began = time.monotonic()
+    device.drop()
+    assert [m.topic for m in watcher.expect(1)] == ["wills/delayed"]
+    assert time.monotonic() - began >= 0.9, "it came at once"
 
 
 def test_coming_back_in_time_cancels_the_will(devices, watcher):
@@ -78,7 +82,7 @@ def test_coming_back_in_time_cancels_the_will(devices, watcher):
 
 def test_the_end_of_the_session_ends_the_delay(devices, watcher):
     devices().start(will=will("ended"), will_delay=600, expiry=1).drop()
-    assert [m.topic for m in watcher.expect(1, limit_s=8)] == ["wills/ended"]
+    assert [m.topic for m in watcher.expect(1)] == ["wills/ended"]
 
 
 def test_a_takeover_publishes_the_will_of_the_old_connection(devices, watcher):

@@ -217,7 +217,7 @@ def test_a_large_frame_before_login_is_closed_at_its_length(node, connection, ha
     before = node.metric("mainstem_kafka_closed_total", reason="malformed")
     connection.socket.sendall(struct.pack(">i", length))
     assert connection.is_closed()
-    assert node.metric("mainstem_kafka_closed_total", reason="malformed") == before + 1
+    node.wait_metric(before + 1, "mainstem_kafka_closed_total", reason="malformed")
 
 
 def test_connections_without_login_hold_no_request_memory_and_are_closed_in_time(hurried):

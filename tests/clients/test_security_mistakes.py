@@ -200,7 +200,7 @@ def test_only_a_rejected_certificate_makes_a_handshake_a_failed_login(secured, t
         present_rejected(secured, "ssl", certificate)
         secured.audited(event="login_failed", protocol="kafka", operation="certificate", resource=reason)
     logged(secured, "is a CA certificate: issue the client one with")
-    assert secured.metric("mainstem_logins_total", protocol="kafka", result="failed") == 2
+    secured.wait_metric(2, "mainstem_logins_total", protocol="kafka", result="failed")
 
 
 def test_a_broken_keystore_is_not_called_reloaded_and_commands_name_the_way_out(secured):

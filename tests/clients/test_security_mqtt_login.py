@@ -403,7 +403,7 @@ def test_the_time_limit_covers_every_step_of_a_login(strict):
             chatty.socket.sendall(frame_header(0) * 10_000)
     assert time.monotonic() < deadline, "empty frames keep a connection open"
     assert [last_words(client) for client in clients] == [None] * len(clients)
-    assert strict.metric("mainstem_mqtt_disconnects_total", reason="connect_timeout") == len(clients) + 1
+    strict.wait_metric(len(clients) + 1, "mainstem_mqtt_disconnects_total", reason="connect_timeout")
 
 
 def mapped_bytes(node):

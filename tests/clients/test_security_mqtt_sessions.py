@@ -71,7 +71,7 @@ def test_removing_a_user_ends_its_sessions_and_its_namesake_inherits_nothing(sit
     before = sessions()
     site.subscriber(user, f"{t}/#", client_id=f"{t}-offline", clean=False).leave()
     online = site.subscriber(user, f"{t}/#", client_id=f"{t}-online", clean=False)
-    assert sessions() == before + 2
+    until(lambda: sessions() == before + 2, "both sessions are counted")
     site.node.cli("user", "remove", user)
     assert online.expect(DISCONNECT)[0] == NOT_AUTHORIZED
     until(lambda: sessions() == before, "both sessions have ended")

@@ -262,7 +262,7 @@ def test_the_oldest_connection_without_a_login_is_closed_on_any_listener(make_se
     assert others[1].recv(1)
     user.ping()
     late.ping()
-    assert node.metric(REFUSED, reason="pending_limit") == 1
+    node.wait_metric(1, REFUSED, reason="pending_limit")
     with handshake(node, "mqtt_tls") as without_certificate:
         assert is_closed(without_certificate)
     node.stop()
@@ -281,12 +281,12 @@ def test_limits_per_address_and_on_handshakes(request):
     kafka = socket.create_connection(address(node, "anonymous"), LIMIT_S)
     wait_for_connections(3)
     assert is_closed(socket.create_connection(address(node, "mqtt_ws"), LIMIT_S))
-    assert node.metric(REFUSED, listener="mqtt-ws", reason="ip_limit") == 1
+    node.wait_metric(1, REFUSED, listener="mqtt-ws", reason="ip_limit")
     silent[0].send(connect_packet("silent"))
     assert silent[0].read() == (0x20, b"\0\0")
 
     kafka.close()
     wait_for_connections(2)
     assert is_closed(socket.create_connection(address(node, "kafka"), LIMIT_S))
-    assert node.metric(REFUSED, listener="kafka", reason="tls_timeout") == 1
+    node.wait_metric(1, REFUSED, listener="kafka", reason="tls_timeout")
     node.stop()

@@ -127,7 +127,7 @@ def test_an_abandoned_transaction_is_aborted_at_its_timeout(broker, wire, topic)
     other.commit()
     expect(broker.bootstrap, topic, PARTITIONS, records("behind"))
     assert wire.call("EndTxn v3", **idle.identity(committed=True))["error_code"] == 90
-    assert broker.metric("mainstem_transactions_total", result="timed_out") == before + 1
+    broker.wait_metric(before + 1, "mainstem_transactions_total", result="timed_out")
 
 
 def test_no_marker_reaches_a_recreated_topic(wire, topic):

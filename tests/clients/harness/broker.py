@@ -219,13 +219,20 @@ class Broker:
         """The sum of a metric over the series that carry these labels; 0.0 when there are none."""
         total = 0.0
         for line in self.get("/metrics")[2].decode().splitlines():
-            found = re.match(r"([a-zA-Z_:][\w:]*)(\{[^}]*\})? (\S+)", line)
+            found = line.startswith(name) and re.match(r"([a-zA-Z_:][\w:]*)(\{[^}]*\})? (\S+)", line)
             if not found or found.group(1) != name:
                 continue
             series = found.group(2) or ""
             if all(f'{key}="{value}"' in series for key, value in labels.items()):
                 total += float(found.group(3))
         return total
+
+    def wait_metric(self, value, name, **labels):
+        """A client can see a closed connection or a log line before the node has counted it."""
+        until(
+            lambda: self.metric(name, **labels) == value,
+            lambda: f"{name} {labels} is {value}, not {self.metric(name, **labels)}",
+        )
 
     def log_tail(self, lines=60):
         if not self.log_path.exists():
