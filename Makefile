@@ -14,11 +14,15 @@ CARGO ?= ./scripts/cargo
 only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%,$(1))) -p mainstem-features
 PACKAGES = $(if $(CRATE),$(call only,$(CRATE)),--workspace)
 NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
+CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile
+# Runs two commands at once, and fails if either does. The first has a lower priority, and its output comes last.
+beside = log=$$(mktemp); nice -n 5 env --default-signal=INT $(1) >"$$log" 2>&1 & $(2); code=$$?; \
+	wait $$! || code=$$?; cat "$$log"; rm "$$log"; exit $$code
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help run cluster build build-static package package-test print-binary tools test test-long test-binary unit clients \
-	clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt
+.PHONY: help run cluster build build-static package package-test print-binary tools test test-durability test-long test-binary \
+	unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -50,9 +54,21 @@ print-binary: ## print the path of the binary that `make build` makes
 tools:
 	@./scripts/need-tools
 
-test: unit clients ## every feature, with few seeds: what a change must pass
+# `make unit` and `make clients`. Simulations run in virtual time, so they can use what the client tests leave of the cores.
+test: tools ## every feature, with few seeds: what a change must pass
+	@$(call beside,$(MAKE) -s clients-install,$(MAKE) -s test-binary)
+	@$(NEXTEST) --workspace -E 'not package(mainstem-simulation-*)'
+	@$(call beside,$(NEXTEST) $(call only,simulation-*) --profile background,$(CLIENTS) -n 3 -m 'not chaos and not long')
 
-# At most 20 minutes once compiled: cut seeds to keep it so. Its client tests run the release binary.
+# The slowest comes first. These tests load their clusters, so only two run at a time.
+DURABILITY_FILES = test_cluster_chaos.py test_cluster_drain.py test_cluster_power.py test_cluster_rolling.py \
+	test_tier_upload.py test_transactions_chaos.py test_mqtt_qos2_chaos.py
+DURABILITY_CRATES = $(call only,simulation-node) -p mainstem-log -p mainstem-replication
+test-durability: test-binary clients-install ## the long tests that look for lost data, on the test binary: about 10 minutes
+	@$(call beside,BROKER_LONG=1 $(NEXTEST) $(DURABILITY_CRATES) --profile durability, \
+		BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 --no-loadscope-reorder -m long $(DURABILITY_FILES))
+
+# Its client tests run the release binary.
 test-long: test-binary build clients-install ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
 	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
 	@BROKER_LONG=1 $(NEXTEST) --workspace --profile long
@@ -67,8 +83,7 @@ unit: tools $(if $(filter-out tests mainstem-tests,$(CRATE)),,test-binary) ## th
 	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
 
 clients: test-binary clients-install ## whole-binary tests with real clients; by name with FILTER=text
-	@BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests -n 3 --dist loadfile \
-		$(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
+	@$(CLIENTS) -n 3 $(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
 clients-install: ## install the clients and the S3 server that the tests use, in a private environment
 	@./scripts/install-clients
