@@ -3,7 +3,7 @@
 import socket
 import struct
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -136,14 +136,32 @@ def test_small_requests_pass_while_unfinished_ones_hold_all_request_memory(broke
         assert_small_client_works(k, "beside-unfinished")
 
 
-def test_consumers_go_on_while_unread_responses_hold_all_memory_for_records(broker, k):
-    k.topic("unread", configs={"max.message.bytes": "16000000"})
-    write(k, "unread", batch(Record(value=bytes(15_000_000))))
+@contextmanager
+def unread_response(broker, k, topic):
+    """It holds all memory for records."""
+    k.topic(topic, configs={"max.message.bytes": "16000000"})
+    write(k, topic, batch(Record(value=bytes(15_000_000))))
     before = broker.metric("mainstem_kafka_request_seconds_count", api="Fetch")
-    unread = k.send("Fetch v12", **position("unread", partition_max_bytes=16_000_000))
+    unread = k.send("Fetch v12", **position(topic, partition_max_bytes=16_000_000))
     until(lambda: broker.metric("mainstem_kafka_request_seconds_count", api="Fetch") > before, "the response")
-    assert_small_client_works(k, "beside-unread")
-    assert fetched(unread) == 1
+    with unread.connection:
+        yield
+        assert fetched(unread) == 1
+
+
+def test_consumers_go_on_while_unread_responses_hold_all_memory_for_records(broker, k):
+    with unread_response(broker, k, "unread"):
+        assert_small_client_works(k, "beside-unread")
+
+
+def test_a_fetch_that_gets_no_memory_for_records_still_waits_for_its_min_bytes(broker, k):
+    k.topic("short")
+    one = batch(Record(value=bytes(POOL_BYTES // 16)))
+    write(k, "short", one, one)
+    with unread_response(broker, k, "beside-short"):
+        (pending,) = park(broker, k, 1, 3 * len(one), **position("short"))
+        write(k, "short", one)
+        assert fetched(pending) == 1
 
 
 def test_pipelined_large_and_compressed_batches_keep_their_order(broker, k):

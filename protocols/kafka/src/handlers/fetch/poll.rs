@@ -48,6 +48,8 @@ pub(super) struct Poll<'a> {
     limits: Limits,
     readings: Vec<Reading>,
     lease: Option<ByteLease>,
+    /// The last read got no lease, so it was cut to the connection's reserve.
+    is_short_of_memory: bool,
 }
 
 // === impl Poll ===
@@ -74,6 +76,7 @@ impl<'a> Poll<'a> {
             limits,
             readings,
             lease: None,
+            is_short_of_memory: false,
         }
     }
 
@@ -95,7 +98,7 @@ impl<'a> Poll<'a> {
             }
             look = true;
             // A parked fetch must not keep the node's memory for records from those that can be answered.
-            if self.lease.take().is_some() {
+            if self.lease.take().is_some() || self.is_short_of_memory {
                 self.readings.iter_mut().for_each(Reading::discard);
             }
             let metrics = &self.call.context.metrics;
@@ -216,9 +219,12 @@ impl<'a> Poll<'a> {
         if readings().any(|reading| reading.remote == RemoteRead::Late) {
             return true;
         }
-        let counted = readings()
-            .map(Reading::counted)
-            .fold(0, usize::saturating_add);
+        // A read that was cut for lack of memory does not show that a partition's limit is reached.
+        let count = match self.is_short_of_memory {
+            true => Reading::available,
+            false => Reading::counted,
+        };
+        let counted = readings().map(count).fold(0, usize::saturating_add);
         readings().any(|reading| reading.response.bytes() > 0)
             && (counted >= self.limits.bytes_min || readings().any(Reading::is_behind))
     }
@@ -311,7 +317,7 @@ impl<'a> Poll<'a> {
     /// Takes memory for about what will be read. Returns how much may be read: if slow readers hold the
     /// node's memory, the others go on in steps of their connection's reserve.
     fn lease_memory(&mut self) -> usize {
-        self.lease = None;
+        (self.lease, self.is_short_of_memory) = (None, false);
         let available = self.readings.iter().map(Reading::available);
         let wanted = available
             .fold(0, usize::saturating_add)
@@ -320,6 +326,7 @@ impl<'a> Poll<'a> {
             return self.limits.bytes_max;
         }
         self.lease = self.call.context.responses.try_acquire(wanted);
+        self.is_short_of_memory = self.lease.is_none();
         match self.lease {
             Some(_) => self.limits.bytes_max,
             None => RESERVE_BYTES,
