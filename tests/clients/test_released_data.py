@@ -1,20 +1,27 @@
 """Data directories that released binaries wrote open with this one, and hold what was written to them."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
-from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka import ConsumerGroupTopicPartitions, ConsumerGroupType, KafkaError, TopicPartition
 
+from harness import tier, transactional
 from harness.cluster import crc32c
 from harness.device import Device
+from harness.kafka_connection import errors
+from harness.operations import call
 from harness.records import Record, kafka_topic_of
-from released import FIXTURES, LIMIT_S, wire
-from released.contents import NEVER_S, message_row, record_row, unpack
+from harness.wait import until
+from released import FIXTURES, LIMIT_S, RELEASES, wire
+from released.contents import BACKUP, NEVER_S, has_snapshot, message_row, record_row, unpack
 from released.deployment import Deployment
+from released.write_data import KINDS
 
 # No node is fenced, and no replica leaves the ISR, just because the machine is busy.
 PATIENT = {"broker.session.timeout.ms": "30000", "replica.stall.max.ms": "30000"}
+BAD_PASSWORD, NOT_AUTHORIZED = 0x86, 0x87
 ARCHIVES = sorted(FIXTURES.glob("*/*.tar.xz"))
 CASES = [pytest.param(path, False, id=f"{path.parent.name}-{path.name.split('.')[0]}") for path in ARCHIVES]
 # One replica syncs before it acknowledges, so that it loses nothing by a reboot either.
@@ -25,17 +32,16 @@ CASES += [
 ]
 
 
-def test_every_release_has_its_four_fixtures():
-    releases = {path.parent for path in FIXTURES.glob("*/interface.json")} | {FIXTURES / "51fa2d1"}
-    kinds = [f"{nodes}-{end}.tar.xz" for nodes in ("one-node", "three-nodes") for end in ("stopped", "killed")]
-    assert {release / kind for release in releases for kind in kinds} <= set(ARCHIVES)
+def test_every_release_has_its_fixtures():
+    assert {FIXTURES / release / f"{kind}.tar.xz" for release in RELEASES for kind in KINDS} == set(ARCHIVES)
 
 
 @pytest.mark.parametrize(("archive", "rebooted"), CASES)
 def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_path):
     contents = unpack(archive, tmp_path)
-    with Deployment(tmp_path, contents.nodes, {**contents.settings, **PATIENT}) as deployment:
+    with Deployment(tmp_path, contents.nodes, contents.settings_in(tmp_path) | PATIENT) as deployment:
         for node in deployment.nodes:
+            assert has_snapshot(node.data_dir) == (archive.name == "metadata-snapshot.tar.xz")
             if contents.killed:
                 set_boot_id(node.data_dir, "another" if rebooted else this_boot_id())
             node.verify()
@@ -46,8 +52,15 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         check_records(deployment, contents)
         check_groups(deployment, contents)
         check_retained(deployment, contents)
+        check_tiered(deployment, contents)
+        check_transactions(deployment, contents)
+        check_users(deployment, contents)
         devices = resume_sessions(deployment, contents)
 
+        resume_members(deployment, contents)
+        resume_shares(deployment, contents)
+        publish_to_routes(deployment, contents)
+        end_open_transactions(deployment, contents)
         write_as_idempotent_producers(deployment, contents)
         write_records(deployment, contents)
         write_offsets(deployment, contents)
@@ -60,10 +73,41 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         check_records(deployment, contents)
         check_groups(deployment, contents)
         check_retained(deployment, contents)
+        check_transactions(deployment, contents)
 
         deployment.stop()
         for node in deployment.nodes:
             node.verify()
+
+
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_a_released_backup_and_store_are_restored(release, tmp_path):
+    contents = unpack(FIXTURES / release / "metadata-snapshot.tar.xz", tmp_path)
+    assert all([contents.transactions, contents.members, contents.routes, contents.shares, contents.users])
+    shutil.rmtree(tmp_path / "node-1")
+    with Deployment(tmp_path, 1, contents.settings_in(tmp_path) | PATIENT) as deployment:
+        deployment.start()
+        deployment.command("tier", "restore")
+        deployment.command("restore", tmp_path / BACKUP)
+        until(deployment.nodes[0].ready, "the end of the restore", LIMIT_S)
+        deployment.wait_in_sync()
+
+        # A backup has no records.
+        for name, topic in contents.topics.items():
+            assert deployment.configs(name) == topic["configs"], name
+            ends = [[end, end] for _, end in topic["watermarks"]]
+            assert deployment.watermarks(name, contents.partitions[name]) == ends, name
+        [name] = contents.tiered
+        assert read_values(deployment, name, "read_committed") == values_of(contents, name, "committed")
+        assert deployment.cluster_configs() == contents.cluster_configs
+        check_groups(deployment, contents)
+        check_retained(deployment, contents)
+        check_users(deployment, contents, has_records=False)
+        for one in (*contents.sessions, *contents.shares):
+            one["waiting"] = []
+        publish_to_sessions(deployment, contents, resume_sessions(deployment, contents))
+        resume_shares(deployment, contents)
+        publish_to_routes(deployment, contents, has_records=False)
 
 
 def this_boot_id():
@@ -131,6 +175,134 @@ def resume_sessions(deployment, contents):
     return devices
 
 
+# === what feature level 2 added ===
+
+
+def check_tiered(deployment, contents):
+    """check_transactions reads these topics, and so the store."""
+    for name, offset in contents.tiered.items():
+        tier.wait_up(deployment.nodes[0])
+        assert tier.wait_dropped(deployment.nodes[0], name, offset).log_start == 0 < offset
+
+
+def read_values(deployment, topic, isolation):
+    return [value for _, value in transactional.read(deployment.bootstrap, topic, 1, isolation)]
+
+
+def values_of(contents, topic, *states):
+    return [v for t in contents.transactions if t["topic"] == topic and t["state"] in states for v in t["values"]]
+
+
+def check_transactions(deployment, contents):
+    for topic in {transaction["topic"] for transaction in contents.transactions}:
+        written = values_of(contents, topic, "committed", "aborted", "open")
+        assert read_values(deployment, topic, "read_uncommitted") == written, topic
+        # The first open transaction holds back all that follows it.
+        stable = written[: min(map(written.index, values_of(contents, topic, "open")), default=None)]
+        committed = [(0, value) for value in values_of(contents, topic, "committed") if value in stable]
+        transactional.expect(deployment.bootstrap, topic, 1, committed)
+
+
+def end_open_transactions(deployment, contents):
+    """The producer of the one with offsets commits it. A new producer with the id of the other aborts that."""
+
+    def at_coordinator(what, **fields):
+        def response():
+            responses = (call(node, what, **fields) for node in deployment.nodes)
+            return next((it for it in responses if not errors(it)), None)
+
+        return until(response, f"a response to {what} without errors", LIMIT_S, every_s=0.1)
+
+    for transaction in (one for one in contents.transactions if one["state"] == "open"):
+        name = transaction["id"]
+        [state] = at_coordinator("DescribeTransactions v0", transactional_ids=[name])["transaction_states"]
+        assert state["transaction_state"] == "Ongoing"
+        if transaction["offsets"]:
+            # No client library resumes the transaction of another process.
+            producer = {key: state[key] for key in ("transactional_id", "producer_id", "producer_epoch")}
+            at_coordinator("EndTxn v3", **producer, committed=True)
+            transaction["state"] = "committed"
+        else:
+            transactional.Librdkafka(deployment.bootstrap, name)
+            transaction["state"] = "aborted"
+        for offset in transaction["offsets"]:
+            [commit] = (c for c in contents.groups["billing"] if (c["topic"], c["partition"]) == ("events", 1))
+            commit.update(offset)
+    check_transactions(deployment, contents)
+    if contents.transactions:
+        # It asks for stable offsets, and so waits for the marker. write_offsets then checks them.
+        consumer = deployment.consumer("billing")
+        consumer.committed([TopicPartition("events", 1)], LIMIT_S)
+        consumer.close()
+
+
+def resume_members(deployment, contents):
+    for group, member in contents.members.items():
+        described = deployment.describe_group(group)
+        [found] = described.members
+        assert described.type == ConsumerGroupType.CONSUMER
+        assert (found.member_id, found.group_instance_id) == (member["member_id"], member["instance_id"])
+        assert [(one.topic, one.partition) for one in found.assignment.topic_partitions] == [(member["topic"], 0)]
+        [commit] = contents.groups[group]
+        consumer = deployment.static_member(group, member["instance_id"], member["topic"])
+        message = consumer.poll(LIMIT_S)
+        assert (message.error(), message.offset()) == (None, commit["offset"])
+        consumer.commit(message, asynchronous=False)
+        commit["offset"] += 1
+        consumer.close()
+
+
+def resume_shares(deployment, contents):
+    """The member gets what waited and what is new, and not what it had acknowledged."""
+    for share in contents.shares:
+        device = deployment.device(share["client_id"]).start(clean=False, expiry=NEVER_S)
+        assert device.session_present
+        deployment.publish(share["matching_topic"], "new")
+        device.expect_payloads(*(payload.encode() for payload in share["waiting"]), b"new", limit_s=LIMIT_S)
+        device.stop()
+
+
+def publish_to_routes(deployment, contents, has_records=True):
+    for route in contents.routes:
+        assert route["filter"] in deployment.command("mqtt", "route", "list")
+        deployment.publish(route["published"], "new")
+        values = [route["value"], "new"] if has_records else ["new"]
+        records = deployment.records([route["topic"]])[route["topic"]]
+        assert [(r.key.decode(), r.value.decode()) for r in records] == [(route["key"], value) for value in values]
+        device = deployment.device().start()
+        device.subscribe(f"$replay/earliest/{route['published']}", qos=1)
+        assert [message.payload.decode() for message in device.expect(len(values), LIMIT_S)] == values
+        device.stop()
+
+
+def check_users(deployment, contents, has_records=True):
+    node = deployment.nodes[0]
+    for route, rules in contents.rules.items():
+        assert json.loads(node.get(route)[2]) == rules, route
+    for user in contents.users:
+        name, password = user["name"], user["password"]
+        login = {"bootstrap.servers": node.sasl, "security.protocol": "SASL_PLAINTEXT", "sasl.username": name}
+        consumer = deployment.consumer(name, login | {"sasl.password": password, "sasl.mechanism": "SCRAM-SHA-512"})
+        denied = consumer.list_topics("ledger", LIMIT_S).topics["ledger"].error
+        assert denied.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
+        assert consumer.list_topics(user["topic"], LIMIT_S).topics[user["topic"]].error is None
+        if has_records:
+            consumer.assign([TopicPartition(user["topic"], 0, 0)])
+            # The errors that come first say that the user may not use its group, or "ledger".
+            until(lambda c=consumer: (got := c.poll(1)) is not None and not got.error(), "a record", LIMIT_S)
+        consumer.close()
+
+        device = deployment.device(name, name, password).start(clean=False, expiry=NEVER_S)
+        assert device.session_present
+        assert device.publish("sensors/other", b"denied") == NOT_AUTHORIZED
+        assert device.publish(f"private/{name}/state", b"allowed") == 0
+        device.expect_payloads(b"allowed", limit_s=LIMIT_S)
+        device.stop()
+        stranger = deployment.device(None, name, "a wrong password").start()
+        assert stranger.reason == BAD_PASSWORD
+        stranger.drop()
+
+
 # === new writes ===
 
 
@@ -169,6 +341,8 @@ def expect_appended(topic, record):
 
 def write_offsets(deployment, contents):
     for group, [commit, *_] in contents.groups.items():
+        if group in contents.members:
+            continue
         commit.update(offset=commit["offset"] + 1, metadata="new")
         consumer = deployment.consumer(group)
         consumer.commit(offsets=[TopicPartition(*commit.values())], asynchronous=False)

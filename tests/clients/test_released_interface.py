@@ -10,10 +10,8 @@ import pytest
 
 from harness.broker import Broker, binary, free_ports
 from harness.wait import until
-from released import FIXTURES, LIMIT_S, ROOT, interface, metrics
+from released import FIXTURES, LIMIT_S, RELEASES, ROOT, interface, metrics
 from released.deployment import environment
-
-RELEASES = sorted({path.parent.name for path in FIXTURES.glob("*/interface.json")} | {"51fa2d1"})
 
 
 @pytest.fixture(params=RELEASES)
@@ -94,6 +92,14 @@ def test_http_routes_answer_with_their_media_types_and_keys(released, node):
     assert missing(released["http"]) == []
     absent = {"/absent": ["text/plain"], "/status": [".pid", ".listeners.absent"]}
     assert missing(absent) == ["/absent: text/plain", "/status: .listeners.absent"]
+
+
+def test_the_admin_api_has_its_operations_parameters_and_keys(released):
+    # The first release has no such API.
+    operations, found = released.get("api", {}), interface.api()
+    assert operations.keys() <= found.keys() and interface.missing_items(operations, found) == []
+    absent = {"GET /topics": ["?limit", "response.items[].name", "response.absent"]}
+    assert interface.missing_items(absent, found) == ["GET /topics: response.absent"]
 
 
 def test_json_output_of_commands_has_its_keys(release, released, node, tmp_path):

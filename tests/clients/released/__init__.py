@@ -4,5 +4,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 FIXTURES = ROOT / "tests" / "fixtures"
+FIRST_RELEASE = "51fa2d1"
+RELEASES = [FIRST_RELEASE, "a197609c"]
 # Bounds every wait. Only a failing test waits this long, so it allows for a very busy machine.
 LIMIT_S = 60.0

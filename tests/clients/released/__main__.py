@@ -1,4 +1,4 @@
-"""Pins a release: writes its fixtures and its interface to tests/fixtures/NAME. Run by scripts/pin-release."""
+"""Pins a release: writes the files that tests/fixtures/NAME lacks, and replaces none. Run by scripts/pin-release."""
 
 import argparse
 import json
@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from . import FIXTURES, interface, write_data
+from . import FIRST_RELEASE, FIXTURES, interface, write_data
 
 
 def to_json(recorded: interface.Interface) -> str:
@@ -32,17 +32,13 @@ def main() -> None:
         parser.error("faketime is not installed (Debian package: faketime)")
     if not os.access(arguments.binary, os.X_OK):
         parser.error(f"{arguments.binary} is not an executable")
-    if release.exists():
-        parser.error(f"{release} exists: the fixtures of a release are written once")
     os.environ["BROKER_BINARY"] = str(arguments.binary.resolve())
-    release.mkdir()
-    try:
-        for kind, (nodes, killed) in write_data.KINDS.items():
-            write_data.write_fixture(release / f"{kind}.tar.xz", nodes, killed)
-        (release / "interface.json").write_text(to_json(interface.record(release)))
-    except BaseException:
-        shutil.rmtree(release)
-        raise
+    release.mkdir(exist_ok=True)
+    for name, kind in write_data.KINDS.items():
+        if not (archive := release / f"{name}.tar.xz").exists():
+            write_data.write_fixture(archive, kind, level=1 if arguments.name == FIRST_RELEASE else 2)
+    if not (path := release / "interface.json").exists():
+        path.write_text(to_json(interface.record(release)))
     for path in sorted(release.iterdir()):
         print(f"{path.stat().st_size:>8} {path}")
 

@@ -8,7 +8,7 @@ from typing import Any, TypedDict
 
 from harness.records import Message, Record
 
-CONTENTS = "contents.json"
+CONTENTS, STORE, BACKUP = "contents.json", "store", "cluster.backup"
 # The session expiry interval that MQTT 5 defines as "never".
 NEVER_S = 0xFFFFFFFF
 
@@ -49,6 +49,50 @@ class Session(TypedDict):
     waiting: list[dict[str, Any]]
 
 
+class Transaction(TypedDict):
+    """Records in partition 0 of `topic`, and perhaps offsets of the group "billing"."""
+
+    id: str
+    topic: str
+    values: list[str]
+    offsets: list[Commit]
+    # "committed", "aborted" or "open".
+    state: str
+
+
+class Member(TypedDict):
+    """The only member of a group of the consumer protocol (KIP-848). It is static, and offline."""
+
+    instance_id: str
+    member_id: str
+    topic: str
+
+
+class Route(TypedDict):
+    filter: str
+    topic: str
+    # The MQTT topic that was published to, and the key and the value of its record.
+    published: str
+    key: str
+    value: str
+
+
+class Share(TypedDict):
+    """The only member of a shared subscription. It is offline."""
+
+    client_id: str
+    matching_topic: str
+    waiting: list[str]
+
+
+class User(TypedDict):
+    """It may read the Kafka topic `topic`, and use the MQTT topics `private/NAME/#`, where it has a session."""
+
+    name: str
+    password: str
+    topic: str
+
+
 @dataclass
 class Contents:
     nodes: int
@@ -64,6 +108,26 @@ class Contents:
     producers: list[LastBatch] = field(default_factory=list)
     retained: list[dict[str, Any]] = field(default_factory=list)
     sessions: list[Session] = field(default_factory=list)
+    # What feature level 2 added.
+    transactions: list[Transaction] = field(default_factory=list)
+    members: dict[str, Member] = field(default_factory=dict)
+    routes: list[Route] = field(default_factory=list)
+    shares: list[Share] = field(default_factory=list)
+    # Topic -> the offset below which the records of partition 0 are only in the store.
+    tiered: dict[str, int] = field(default_factory=dict)
+    users: list[User] = field(default_factory=list)
+    # Admin route -> its answer, for ACLs, quotas and bans.
+    rules: dict[str, Any] = field(default_factory=dict)
+
+    def settings_in(self, directory: Path) -> dict[str, str]:
+        """The settings for a copy of the fixture in `directory`."""
+        return {key: value.replace("{directory}", str(directory)) for key, value in self.settings.items()}
+
+
+def has_snapshot(data_dir: Path) -> bool:
+    """Whether the metadata has a Raft snapshot. Its description is JSON, which RocksDB stores uncompressed."""
+    files = [path for path in (data_dir / "metadata").iterdir() if path.suffix in (".log", ".sst")]
+    return any(b'"snapshot_id"' in path.read_bytes() for path in files)
 
 
 def record_row(record: Record) -> dict[str, Any]:
@@ -94,7 +158,7 @@ def pack(archive: Path, directory: Path, contents: Contents) -> None:
 
     (directory / CONTENTS).write_text(json.dumps(asdict(contents), indent=1) + "\n")
     with tarfile.open(archive, "w:xz") as tar:
-        for path in [directory / CONTENTS, *sorted(directory.glob("node-*/data"))]:
+        for path in (one for name in (CONTENTS, "node-*/data", STORE, BACKUP) for one in sorted(directory.glob(name))):
             tar.add(path, str(path.relative_to(directory)), filter=anonymous)
 
 

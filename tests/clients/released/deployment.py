@@ -11,16 +11,19 @@ from typing import Any
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, NewTopic  # type: ignore[attr-defined, unused-ignore]
 
-from harness.broker import Broker, binary
+from harness.broker import Broker, binary, free_ports
 from harness.cluster import Cluster
+from harness.device import Device
 from harness.kafka_clients import Confluent
 from harness.records import Record
+from harness.secured import ADMIN, basic
 from harness.wait import until
 
 from . import LIMIT_S, wire
 
 # Leadership is changing, or too few replicas are in sync: the same batch may be sent again.
 RETRIABLE = {3, 5, 6, 7, 19, 20, 56}
+ADMIN_PASSWORD = "the password of a test"
 
 
 def run(*arguments: str | Path, variables: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
@@ -40,14 +43,34 @@ def json_lines(*arguments: str | Path) -> list[Any]:
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
+class SecuredBroker(Broker):
+    """Security without TLS, since certificates expire. Kafka clients log in at `sasl`, and admin clients always."""
+
+    def __init__(self, directory: Path, settings: Mapping[str, str]) -> None:
+        Broker.__init__(self, directory, settings)
+        self.sasl = f"{self.host}:{free_ports(1)[0]}"
+        password_file = directory / "admin.password"
+        password_file.write_text(ADMIN_PASSWORD)
+        self.login = ["--login", ADMIN, "--login-password-file", str(password_file)]
+        self.settings["mainstem.bootstrap.password.file"] = str(password_file)
+        self.settings["kafka.listeners"] = f"sasl://{self.sasl}"
+        self.settings["listener.security.protocol.map"] = "kafka:PLAINTEXT,sasl:SASL_PLAINTEXT"
+
+    def get(self, path: str, headers: Mapping[str, str] | None = None, limit_s: float = LIMIT_S) -> Any:
+        headers = {**basic(ADMIN, ADMIN_PASSWORD), **(headers or {})}
+        return super().get(path, headers, limit_s)  # type: ignore[no-untyped-call]
+
+
 class Deployment:
     """`count` nodes on free ports, with their data in `directory/node-N/data`. None outlives the `with` block."""
 
     def __init__(self, directory: Path, count: int, settings: Mapping[str, str]) -> None:
         self.directory = directory
         self.cluster = Cluster(directory, count, settings) if count > 1 else None
+        self.is_secured = settings.get("mainstem.security.enable") == "true"
+        single = SecuredBroker if self.is_secured else Broker
         self.nodes: list[Any] = (
-            list(self.cluster.nodes.values()) if self.cluster else [Broker(directory / "node-1", settings)]
+            list(self.cluster.nodes.values()) if self.cluster else [single(directory / "node-1", settings)]
         )
         self.client = Confluent(self, directory)
 
@@ -82,9 +105,40 @@ class Deployment:
         """The caller must hold the client until its futures are done."""
         return AdminClient({"bootstrap.servers": self.bootstrap, "log_level": 0})
 
-    def consumer(self, group: str) -> Any:
+    def consumer(self, group: str, more: Mapping[str, str] | None = None) -> Any:
         settings = {"enable.auto.commit": False, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
-        return Consumer({"bootstrap.servers": self.bootstrap, "group.id": group, "log_level": 0, **settings})
+        settings |= {"bootstrap.servers": self.bootstrap, "group.id": group, "log_level": 0}
+        return Consumer({**settings, **(more or {})})
+
+    def static_member(self, group: str, instance_id: str, topic: str) -> Any:
+        """A consumer that uses the consumer protocol (KIP-848), and stays a member when it is closed."""
+        consumer = self.consumer(group, {"group.protocol": "consumer", "group.instance.id": instance_id})
+        consumer.subscribe([topic])
+        return consumer
+
+    def describe_group(self, group: str) -> Any:
+        admin = self.admin()
+        return admin.describe_consumer_groups([group], request_timeout=LIMIT_S)[group].result()
+
+    def device(self, client_id: str | None = None, user: str = "", password: str = "") -> Any:
+        """An MQTT client of the last node, which has not connected yet."""
+        device: Any = Device(self.nodes[-1], client_id)
+        if user:
+            device.client.username_pw_set(user, password)
+        return device
+
+    def publish(self, topic: str, payload: str) -> None:
+        device = self.device().start()
+        assert device.publish(topic, payload.encode()) == 0, f"a publish to {topic} was rejected"
+        device.stop()
+
+    def command(self, *arguments: str | Path) -> str:
+        """The output of a command of the binary that is sent to the first node, and must succeed."""
+        node = self.nodes[0]
+        login = node.login if self.is_secured else []
+        done = run(*arguments, "--admin", f"{node.host}:{node.ports['admin']}", *login)
+        assert done.returncode == 0, f"{done.args}: exit code {done.returncode}\n{done.stdout}{done.stderr}"
+        return done.stdout
 
     def create_topic(self, name: str, partitions: int, configs: Mapping[str, str]) -> None:
         admin = self.admin()

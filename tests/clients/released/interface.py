@@ -15,18 +15,23 @@ from typing import Any, TypedDict
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import ConfigResource, NewTopic  # type: ignore[attr-defined, unused-ignore]
 
+from harness import openapi
+
 from . import LIMIT_S, ROOT, metrics, wire
 from .contents import unpack
 from .deployment import Deployment, json_lines, run
 
 ROUTES = ["/metrics", "/healthz", "/readyz", "/status", "/cluster/status", "/cluster/nodes"]
+# Routes of the admin API that also answer without `/api/v1`, and the console.
+ROUTES += ["/quotas", "/tier/status", "/mqtt/routes", "/mqtt/clients", "/mqtt/sessions", "/mqtt/retained", "/"]
 OPENMETRICS = "application/openmetrics-text"
 # Accepted like keys, but config/mainstem.toml mentions them only in prose.
 COARSER_UNITS = ["log.retention.hours", "log.retention.minutes", "log.roll.hours", "log.roll.jitter.hours"]
 # Kubernetes sets these beside a Service called `mainstem`. They must not stop a node.
 SERVICE_LINKS = ["MAINSTEM_PORT", "MAINSTEM_PORT_9092_TCP_ADDR", "MAINSTEM_SERVICE_HOST", "MAINSTEM_SERVICE_PORT_KAFKA"]
-# Values for the flags that do not take just any text.
-FLAG_VALUES = {"--admin": "127.0.0.1:1", "--partition": "00000000-0000-0000-0000-000000000000/0"}
+# The first of these that a flag or a positional argument takes is recorded as its value.
+VALUES = ["1", "127.0.0.1:1", "127.0.0.1", "00000000-0000-0000-0000-000000000000/0", "User:a", "read"]
+VALUES += ["user", "bash", "producer_byte_rate", "producer_byte_rate=1", "earliest"]
 FREE_PORT = "127.0.0.1:0"
 LISTENERS = dict.fromkeys(
     ["kafka.listen", "mqtt.listen", "mqtt.ws.listen", "admin.listen", "cluster.listen"], FREE_PORT
@@ -44,6 +49,8 @@ class Interface(TypedDict):
     topic_keys: dict[str, str]
     # Request -> media type and JSON keys.
     http: dict[str, list[str]]
+    # Operation of the OpenAPI file -> its parameters, and the JSON keys of its request and its response.
+    api: dict[str, list[str]]
     # Command -> JSON keys.
     json_output: dict[str, list[str]]
     # API key -> lowest and highest version.
@@ -58,7 +65,15 @@ class Interface(TypedDict):
 
 def missing_commands(commands: Sequence[str]) -> list[str]:
     """Arguments are parsed from the left, so `--help` succeeds only if all before it are known, hidden or not."""
-    return [command for command in commands if run(*command.split(), "--help").returncode != 0]
+    # To start fewer processes, the long flags of a command are first tried together, and so are its short ones.
+    groups: dict[str, list[str]] = {}
+    for command in commands:
+        groups.setdefault(re.sub(r"( --?)\w.*", r"\1", command), []).append(command)
+    missing = []
+    for group in groups.values():
+        if not _parses(*group[0].split(), *(command.split()[-1] for command in group[1:])):
+            missing += [command for command in group if not _parses(*command.split())]
+    return [command for command in commands if command in missing]
 
 
 def missing_keys_in_file(settings: Mapping[str, str], directory: Path) -> list[str]:
@@ -66,7 +81,8 @@ def missing_keys_in_file(settings: Mapping[str, str], directory: Path) -> list[s
         path = directory / "mainstem.toml"
         lines = (f"{json.dumps(key)} = {_toml(value)}\n" for key, value in {**LISTENERS, **some}.items())
         path.write_text("".join(lines))
-        return run("config", "check", path).returncode == 0
+        done = run("config", "check", path)
+        return done.returncode == 0 or _needs_other_keys(done.stderr)
 
     return _rejected(settings, accepts)
 
@@ -112,6 +128,17 @@ def missing_items(released: Mapping[str, Sequence[str]], found: Mapping[str, Seq
     return [f"{name}: {item}" for name, items in released.items() for item in items if item not in found.get(name, [])]
 
 
+def _parses(*words: str) -> bool:
+    return run(*words, "--help").returncode == 0
+
+
+def _needs_other_keys(stderr: str) -> bool:
+    """The keys and their values are known, and one is valid only beside another, as `cluster.tls=require` is."""
+    others = ("warning: ", "mainstem: invalid configuration:")
+    errors = [line for line in stderr.splitlines() if not line.startswith(others)]
+    return bool(errors) and all(": needs " in line for line in errors)
+
+
 def _rejected(settings: Mapping[str, str], accepts: Callable[[Mapping[str, str]], bool]) -> list[str]:
     """Tries all at once, and one by one only to name the culprits."""
     if accepts(settings):
@@ -125,7 +152,7 @@ def _serve_accepts(settings: Mapping[str, str], variables: Mapping[str, str]) ->
     done = run("serve", *flags, "--data-dir=/dev/null/data", variables=variables)
     assert done.returncode in (FAILED, REJECTED), f"exit code {done.returncode}\n{done.stderr}"
     # An unknown variable only warns.
-    return done.returncode == FAILED and "unknown variable" not in done.stderr
+    return (done.returncode == FAILED or _needs_other_keys(done.stderr)) and "unknown variable" not in done.stderr
 
 
 def _toml(value: str) -> str:
@@ -188,6 +215,32 @@ def json_keys(value: Any, path: str = "") -> list[str]:
     return []
 
 
+def api() -> dict[str, list[str]]:
+    """What the OpenAPI file describes. test_api_contract.py checks that a node does what the file says."""
+    found = {}
+    for path, methods in openapi.document()["paths"].items():
+        for method in methods:
+            operation = openapi.operation(method, path)
+            items = [f"?{parameter['name']}" for parameter in operation.get("parameters", [])]
+            bodies = {"request": operation.get("requestBody", {}), "response": operation["responses"].get("200", {})}
+            for name, body in bodies.items():
+                items += _schema_keys(body.get("content", {}).get(openapi.JSON, {}).get("schema"), name)
+            found[f"{method.upper()} {path}"] = sorted(set(items))
+    return found
+
+
+def _schema_keys(schema: Any, path: str) -> Iterator[str]:
+    if not isinstance(schema, dict):
+        return
+    for name, value in schema.get("properties", {}).items():
+        yield f"{path}.{name}"
+        yield from _schema_keys(value, f"{path}.{name}")
+    for keyword in ("items", "additionalProperties"):
+        yield from _schema_keys(schema.get(keyword), f"{path}[]")
+    for part in (*schema.get("allOf", []), *schema.get("oneOf", [])):
+        yield from _schema_keys(part, path)
+
+
 def make_targets(makefile: str) -> list[str]:
     """The targets that have a rule. A name that is only declared `.PHONY` has none."""
     rules = re.findall(r"^([a-z][\w -]*):(?![:=]*=)(?!\s*(?:export\s+)?\w+\s*[:+?]?=)", makefile, re.MULTILINE)
@@ -214,6 +267,7 @@ def record(release: Path) -> Interface:
             variables={**variables, **dict.fromkeys(SERVICE_LINKS, "1")},
             topic_keys={name: entry.value for name, entry in sorted(topic_configs.items())},
             http=http(deployment, [*ROUTES, f"/metrics {OPENMETRICS}"]),
+            api=api(),
             json_output=json_output(deployment, release, Path(scratch, "fixture")),
             kafka_apis={str(key): list(span) for key, span in sorted(wire.api_versions(deployment.bootstrap).items())},
             metrics={name: _shape(family) for name, family in families.items()},
@@ -224,11 +278,15 @@ def record(release: Path) -> Interface:
 def _commands(words: list[str]) -> Iterator[str]:
     """Every command below `words`, and one command line for each flag."""
     text = run(*words, "-h").stdout
-    positionals = ["x" for _ in re.findall(r"^  <\w+>", text, re.MULTILINE)]
+    line = list(words)
+    for _ in re.findall(r"^  <[\w=]+>", text, re.MULTILINE):
+        line.append(next(value for value in VALUES if _parses(*line, value)))
     if words:
-        yield " ".join([*words, *positionals])
-    for flag, takes_value in re.findall(r"^ {6}(--[\w-]+)( <)?", text, re.MULTILINE):
-        yield " ".join([*words, *positionals, f"{flag}={FLAG_VALUES.get(flag, '1')}" if takes_value else flag])
+        yield " ".join(line)
+    for short, flag, takes_value in re.findall(r"^  (?:(-\w), | {4})(--[\w-]+)( <)?", text, re.MULTILINE):
+        if flag not in ("--help", "--version"):
+            suffix = next(f"={value}" for value in VALUES if _parses(*line, f"{flag}={value}")) if takes_value else ""
+            yield from (" ".join([*line, name + suffix]) for name in (flag, short) if name)
     for command in re.findall(r"^  ([a-z][\w-]*) ", text, re.MULTILINE):
         if command != "help":
             yield from _commands([*words, command])

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from confluent_kafka import TopicPartition
@@ -19,17 +19,27 @@ from harness.kafka_clients import CODECS
 from harness.records import Message, Record, kafka_topic_of
 from harness.wait import until
 
-from . import LIMIT_S, wire
-from .contents import NEVER_S, Commit, Contents, LastBatch, Session, Topic, message_row, pack, record_row
+from . import LIMIT_S, wire, write_level_2
+from .contents import NEVER_S, Commit, Contents, LastBatch, Session, Topic, has_snapshot, message_row, pack, record_row
 from .deployment import Deployment, json_lines
 
-# Archive name -> number of nodes, and whether they are killed.
+
+class Kind(NamedTuple):
+    nodes: int
+    killed: bool
+    snapshot: bool = False
+
+
+# By the name of the archive.
 KINDS = {
-    "one-node-stopped": (1, False),
-    "one-node-killed": (1, True),
-    "three-nodes-stopped": (3, False),
-    "three-nodes-killed": (3, True),
+    "one-node-stopped": Kind(1, killed=False),
+    "one-node-killed": Kind(1, killed=True),
+    "three-nodes-stopped": Kind(3, killed=False),
+    "three-nodes-killed": Kind(3, killed=True),
+    "metadata-snapshot": Kind(1, killed=True, snapshot=True),
 }
+# A node takes a snapshot of the metadata after this many commands.
+SNAPSHOT_COMMANDS = 5000
 # The wall clock of the nodes that write: 2100-01-01. Producer state expires by the broker's clock, after 25 days at
 # most whatever is configured. State that is dated in the future does not age.
 WRITTEN_AT_S = 4_102_444_800
@@ -141,6 +151,14 @@ class Writer:
         for future in admin.delete_records([TopicPartition("trimmed", 0, 4)]).values():
             future.result()
         del self.records["trimmed"][:4]
+
+    def force_snapshot(self) -> None:
+        """Everything so far ends up in a snapshot of the metadata, and its commands are purged from the Raft log."""
+        [node], key = self.deployment.nodes, "message.max.bytes"
+        for number in range(SNAPSHOT_COMMANDS):
+            value = self.contents.cluster_configs[key] = str(3_000_000 + number % 2)
+            assert Wire(node.bootstrap).alter(BROKER, "", key, value).code == 0
+        until(lambda: has_snapshot(node.data_dir), "a snapshot of the metadata", LIMIT_S, 0.2)
 
     def produce(self, topic: str, records: list[Record], codec: str = "none") -> None:
         first_ms = TIMESTAMP_MS + len(self.records[topic])
@@ -284,12 +302,16 @@ def future_clock() -> Iterator[None]:
         yield
 
 
-def write_fixture(archive: Path, nodes: int, killed: bool) -> None:
-    contents = Contents(nodes, killed, SETTINGS)
+def write_fixture(archive: Path, kind: Kind, level: int) -> None:
+    """`level` is the feature level of the release. From level 2 on, the fixture with the snapshot has security."""
+    killed, settings = kind.killed, SETTINGS
+    if level >= 2:
+        settings = settings | write_level_2.SETTINGS | (write_level_2.SECURITY if kind.snapshot else {})
+    contents = Contents(kind.nodes, killed, settings)
     with (
         tempfile.TemporaryDirectory() as scratch,
         future_clock(),
-        Deployment(Path(scratch), nodes, SETTINGS) as deployment,
+        Deployment(Path(scratch), kind.nodes, contents.settings_in(Path(scratch))) as deployment,
     ):
         if deployment.cluster:
             # The metadata keeps these addresses, and a copy dials them until it has learnt the new ones. No test
@@ -298,12 +320,19 @@ def write_fixture(archive: Path, nodes: int, killed: bool) -> None:
                 node.host = f"127.51.{1 + killed}.{node.number}"
             deployment.cluster.seeds = [node.peer_address for node in deployment.nodes]
         writer = Writer(deployment, contents)
+        additions = write_level_2.Writer(deployment, contents) if level >= 2 else None
         deployment.start()
         writer.before_restart()
+        if additions:
+            additions.before_restart()
+        if kind.snapshot:
+            writer.force_snapshot()
         deployment.stop()
         deployment.start()
         deployment.wait_in_sync()
         writer.after_restart()
+        if additions:
+            additions.after_restart()
         deployment.wait_in_sync()
         writer.describe()
         if killed:
