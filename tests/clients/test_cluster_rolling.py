@@ -35,7 +35,7 @@ def test_a_rolling_restart_loses_nothing_and_ends_balanced(make_cluster, end_clu
 
 @pytest.mark.chaos
 def test_a_rolling_upgrade_loses_nothing_and_ends_balanced(request, released, end_cluster):  # noqa: F811
-    cluster = Cluster(request.session.directory / "rolling-upgrade", 3, {"cluster.secret": SECRET})
+    cluster = Cluster(request.session.directory / f"rolling-{request.node.callspec.id}", 3, {"cluster.secret": SECRET})
     request.session.clusters.append(cluster)
     for node in cluster.brokers():
         run_release(node, released)

@@ -1,4 +1,4 @@
-"""A cluster of the first release upgrades node by node, and changes its formats only after the last."""
+"""A cluster of any release upgrades node by node, and changes its formats only after the last."""
 
 import subprocess
 from pathlib import Path
@@ -7,6 +7,8 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from differential.session import Session
+from harness import transactional
+from harness.api import Api
 from harness.broker import binary
 from harness.cluster import SECRET, Cluster
 from harness.device import Device
@@ -14,19 +16,20 @@ from harness.gateways import Gateways
 from harness.mqtt_operator import Operator
 from harness.secured_cluster import SecuredMember
 from harness.wait import let_pass, until
+from released import FIRST_RELEASE, RELEASES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
-RELEASE = "51fa2d1"
 NOT_IN_HISTORY = 3
+from_level_1 = pytest.mark.parametrize("released", [FIRST_RELEASE], indirect=True)
 
 
-@pytest.fixture(scope="module")
-def released():
+@pytest.fixture(params=RELEASES)
+def released(request):
     script = Path(__file__).parents[2] / "scripts" / "released-binary"
-    built = subprocess.run([script, RELEASE], stdout=subprocess.PIPE, text=True, check=False)
+    built = subprocess.run([script, request.param], stdout=subprocess.PIPE, text=True, check=False)
     if built.returncode == NOT_IN_HISTORY:
-        pytest.skip(f"release {RELEASE} is not in this checkout's history")
+        pytest.skip(f"release {request.param} is not in this checkout's history")
     assert built.returncode == 0
     return built.stdout.strip()
 
@@ -98,6 +101,69 @@ def exchange_messages(cluster, stage):
         late.stop()
 
 
+@pytest.mark.parametrize("released", RELEASES[1:], indirect=True)
+def test_features_of_level_2_work_between_old_and_new_nodes(request, released, end_cluster):
+    directory = request.session.directory / f"upgrade-from-{request.node.callspec.id}"
+    cluster = Cluster(directory, 3, {"cluster.secret": SECRET})
+    request.session.clusters.append(cluster)
+    nodes = cluster.brokers()
+    for node in nodes:
+        run_release(node, released)
+    cluster.start()
+    for topic, partitions in ("events", 1), ("home", 1), ("payments", 3), ("jobs", 3):
+        cluster.create_topic(topic, partitions)
+    Operator(nodes[0]).run("route", "add", "--filter", "site/{id}/job", "--topic", "jobs", "--key", "{id}")
+    keeper = Device(nodes[0], "keeper").start(expiry=3600)
+    keeper.subscribe("home/#")
+    keeper.stop()
+    settings = {"group.id": "readers", "group.protocol": "consumer", "auto.offset.reset": "earliest", "log_level": 0}
+    reader = Consumer({"bootstrap.servers": cluster.bootstrap, **settings})
+    reader.subscribe(["events"])
+    payer = transactional.Librdkafka(cluster.bootstrap, "payer", timeout_ms=600_000)
+    paid = []
+
+    def work(stage):
+        values = [f"{stage} {number}".encode() for number in range(1000)]
+        produce(cluster, "events", values)
+        assert [message.value() for message in reader.consume(len(values), 60)] == values
+        exchange_messages(cluster, stage)
+        share_jobs(nodes, stage)
+        for node in nodes:
+            assert "keeper" in [session["client_id"] for session in Operator(node).items("sessions")]
+            assert len(Api(node).records(topic="payments")) == len(paid)
+
+    work("released")
+    for node in nodes:
+        assert {level_of(one) for one in nodes} == {"2"}
+        # The transaction is open while the node is upgraded.
+        records = [(partition, f"during the upgrade of node {node.number}") for partition in range(3)]
+        payer.write("payments", records)
+        upgrade(cluster, node)
+        payer.commit()
+        paid += records
+        payer.write("payments", [(partition, "aborted") for partition in range(3)])
+        payer.abort()
+        transactional.expect(cluster.bootstrap, "payments", 3, paid)
+        work(f"node {node.number} upgraded")
+    reader.close()
+    end_cluster(cluster)
+
+
+def share_jobs(nodes, stage):
+    """Every node publishes through the route, and has a member of one share group."""
+    workers = [Device(node).start() for node in nodes]
+    for worker in workers:
+        assert worker.subscribe(f"$share/{stage}/site/+/job", qos=1) == [1]
+    jobs = [b"%d" % number for number in range(30)]
+    for number, job in enumerate(jobs):
+        assert workers[number % len(workers)].publish(f"site/{number}/job", job) == 0
+    until(lambda: sum(len(worker.received) for worker in workers) >= len(jobs), "all jobs", 60)
+    assert sorted(message.payload for worker in workers for message in worker.received) == sorted(jobs)
+    for worker in workers:
+        worker.stop()
+
+
+@from_level_1
 def test_cluster_upgrades_node_by_node(request, released, end_cluster):
     cluster = Cluster(request.session.directory / "upgrade", 3, {"cluster.secret": SECRET})
     request.session.clusters.append(cluster)
@@ -170,6 +236,7 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
     end_cluster(cluster)
 
 
+@from_level_1
 def test_node_with_security_waits_for_the_last_upgrade(request, released, end_cluster):
     cluster = Cluster(request.session.directory / "upgrade-to-security", 3, {"cluster.secret": SECRET})
     request.session.clusters.append(cluster)
@@ -194,6 +261,7 @@ def test_node_with_security_waits_for_the_last_upgrade(request, released, end_cl
     end_cluster(cluster)
 
 
+@from_level_1
 def test_share_groups_of_single_nodes_become_one_and_lose_nothing(request, released, end_cluster):
     cluster = Cluster(request.session.directory / "upgrade-shares", 3, {"cluster.secret": SECRET})
     request.session.clusters.append(cluster)
@@ -245,6 +313,7 @@ def test_share_groups_of_single_nodes_become_one_and_lose_nothing(request, relea
     end_cluster(cluster)
 
 
+@from_level_1
 def test_a_gateway_joins_only_an_upgraded_cluster(request, released, end_cluster):
     cluster = Cluster(request.session.directory / "upgrade-gateway", 1)
     request.session.clusters.append(cluster)
