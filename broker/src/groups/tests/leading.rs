@@ -114,6 +114,26 @@ async fn what_is_read_back_for_a_term_that_is_over_changes_nothing() {
     assert_eq!(fetch(&groups, HERE).await.offset, Offset(7));
 }
 
+/// The leadership changes twice while an append waits to be enqueued.
+#[tokio::test]
+async fn a_load_waits_for_the_appends_of_all_earlier_terms() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    world.stalled.send_replace([HERE.to_owned()].into());
+    let failover = async {
+        settle().await;
+        for _ in 0..2 {
+            world.lead(HERE, false);
+            world.lead(HERE, true);
+            settle().await;
+        }
+        world.stalled.send_modify(|stalled| stalled.clear());
+    };
+    tokio::join!(commit(&groups, commit_request(HERE, 7)), failover);
+    settle().await;
+    assert_eq!(fetch(&groups, HERE).await.offset, Offset(7));
+}
+
 #[tokio::test]
 async fn who_waits_for_a_rebalance_is_sent_to_the_new_coordinator() {
     let world = TestWorld::new();

@@ -252,9 +252,3 @@ fn planted_faults_give_a_partition_two_owners() {
         );
     }
 }
-
-/// In this seed the leadership changes twice while an append waits to be enqueued.
-#[test]
-fn a_load_waits_for_the_appends_of_all_earlier_terms() {
-    run(550, Fault::None).unwrap();
-}

@@ -119,6 +119,8 @@ fn removed_partition_answers_so_and_leaves_nothing() {
         let waiting = partition.append(append(batch(&["b"]))).await.unwrap();
         log.remove_partition(partition_id(0)).await.unwrap();
         assert_eq!(waiting.await, Err(AppendError::Removed));
+        // The replica may only have moved. Unless the append is retried, later ones overtake it.
+        assert!(AppendError::Removed.is_transient());
         notify.notified().await;
         assert!(matches!(
             partition.append(append(batch(&["c"]))).await,

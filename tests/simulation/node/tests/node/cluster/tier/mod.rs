@@ -12,7 +12,7 @@ use std::{cell::Cell, collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_config::Config;
 use mainstem_env::Clock as _;
-use mainstem_simulation::{Seeds, SimFs, World};
+use mainstem_simulation::{HostId, Seeds, SimFs, World};
 use parking_lot::Mutex;
 
 use self::{audit::Audit, clients::Clients};
@@ -20,7 +20,14 @@ use super::{
     FAULTS_COMPARED, HEALS, Run, compare_histories, is_always, steps, until_well,
     watch::compare_copies,
 };
-use crate::{node, seeds, store::SimStore, world::CLIENTS};
+use crate::{
+    kafka::{Kafka, NONE, batch},
+    node,
+    nodes::Nodes,
+    seeds,
+    store::SimStore,
+    world::CLIENTS,
+};
 
 const SEEDS: Seeds = Seeds { short: 2, long: 8 };
 /// How long faults happen.
@@ -161,22 +168,38 @@ fn tiered_clusters_keep_their_history_and_leave_nothing_behind() {
     }
 }
 
-/// Seed 40 has shown two publishes that changed places when a former leader lost its replica.
+/// The seed is as good as any other.
 #[test]
-fn tiered_clusters_keep_what_they_once_lost() {
+fn tiered_clusters_survive_one_more_fault_schedule() {
     run(40, FAULTS, false);
 }
 
-/// Seed 244 has shown records above a gateway's high watermark.
+/// The segment is too small for a pack, so only its age makes it due.
 #[test]
-fn tiered_clusters_serve_records_below_their_ends() {
-    run(244, FAULTS, false);
-}
-
-/// Seed 249 has shown a segment that waited for its upload after a clock was set back.
-#[test]
-fn tiered_clusters_upload_after_a_clock_step() {
-    run(249, FAULTS, false);
+fn segment_is_uploaded_after_the_clock_is_set_back() {
+    mainstem_simulation::run(1, |world| async move {
+        let (mut nodes, host) = (Nodes::new(&world, vec![node::config(FLAGS)]), HostId(1));
+        nodes.start(host);
+        let node = nodes.started(host).await;
+        let mut kafka = Kafka::connect(&node).await.unwrap();
+        let tiered = [("remote.storage.enable", "true")];
+        assert_eq!(kafka.create("t", &tiered).await, Ok(NONE));
+        // The second batch rolls the segment.
+        for _ in 0..2 {
+            let batch = batch(&["x".repeat(10_000)], None, node.env.wall_ms());
+            kafka.send_batch("t", -1, batch).await.unwrap();
+            assert_eq!(kafka.produced().await.unwrap().0, NONE);
+        }
+        let untiered = || {
+            let image = node.broker.image();
+            image.topic("t").unwrap().partitions[0].untiered().count()
+        };
+        world.clock().sleep(Duration::from_secs(1)).await;
+        assert_eq!(untiered(), 1);
+        world.host_clock(host).jump(-3_600_000);
+        world.clock().sleep(Duration::from_secs(5)).await;
+        assert_eq!(untiered(), 0);
+    });
 }
 
 #[test]
