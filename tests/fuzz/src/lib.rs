@@ -1,6 +1,6 @@
 //! Feeds hostile bytes to everything that reads the log's formats: record batches, codecs, and the
-//! files of a log, through recovery, reads, `verify` and `dump`; to the listener for peers; and to
-//! the parsers of logins, tokens, users and imports.
+//! files of a log, through recovery, reads, `verify` and `dump`; to the listeners for peers and for
+//! clients; and to the parsers of logins, tokens, users and imports.
 //!
 //! A [`Target`] is a plain function over bytes. [`Fuzzer`] mutates a corpus of valid inputs, which
 //! our own encoders make, and repairs the checksums afterwards, so that mutations get past them.

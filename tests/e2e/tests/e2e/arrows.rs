@@ -86,17 +86,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("mainstem-simulation-node", &[]),
     ("mainstem-simulation-cluster", &[]),
     ("mainstem-features", &[]),
-    // Hostile bytes for the log, the record model, peers, logins and imports, in that world.
+    // Hostile bytes for the log, the record model, peers, clients, logins and imports, in that world.
     (
         "mainstem-fuzz",
         &[
             "mainstem",
             "mainstem-broker",
             "mainstem-env",
+            "mainstem-config",
             "mainstem-record",
             "mainstem-log",
             "mainstem-tier",
             "mainstem-peers",
+            "mainstem-metadata",
             "mainstem-replication",
             "mainstem-simulation",
         ],
@@ -122,7 +124,7 @@ const PROTOCOL: &[&str] = &[
 const CONFINED: &[(&str, &[&str])] = &[
     ("rocksdb", &["mainstem-metadata"]),
     ("openraft", &["mainstem-metadata"]),
-    ("kafka-protocol", &["mainstem-kafka"]),
+    ("kafka-protocol", &["mainstem-kafka", "mainstem-fuzz"]),
     ("tokio-tungstenite", &["mainstem-mqtt"]),
     ("hmac", &["mainstem-peers"]),
     ("sha2", &["mainstem-peers"]),

@@ -2,6 +2,7 @@
 
 mod batch;
 mod bodies;
+mod clients;
 mod codec;
 mod files;
 mod journal;
@@ -53,6 +54,9 @@ pub static TARGETS: &[Target] = &[
     peers::HANDSHAKE,
     peers::FRAMES,
     bodies::BODIES,
+    clients::kafka::REQUESTS,
+    clients::mqtt::PACKETS,
+    clients::websocket::FRAMES,
     security::SCRAM,
     security::SASL_MESSAGE,
     security::JWT,
