@@ -2,7 +2,11 @@
 //! length-prefixed strings. Reading never panics and never allocates by a claimed length.
 
 use bytes::Bytes;
-use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use mainstem_record::{
+    Offset, PartitionId, PartitionIndex, TopicId,
+    fields::{read_array, read_slice},
+    varint::read_uvarlong,
+};
 use uuid::Uuid;
 
 use super::mqtt::{MessageProperties, QoS};
@@ -142,13 +146,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn raw(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(taken)
+        read_slice(&mut self.0, count)
     }
 
     fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.raw(N)?.try_into().ok()
+        read_array(&mut self.0)
     }
 
     pub(crate) fn id(&mut self) -> Option<[u8; 16]> {
@@ -176,15 +178,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn varint(&mut self) -> Option<u64> {
-        let mut value = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.u8()?;
-            value |= u64::from(byte & 0x7f).checked_shl(shift)?;
-            if byte & 0x80 == 0 {
-                return Some(value);
-            }
-        }
-        None
+        read_uvarlong(&mut self.0).ok()
     }
 
     /// A number of things, each of which takes at least one byte.

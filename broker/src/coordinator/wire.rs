@@ -4,6 +4,10 @@
 //! its tagged fields.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mainstem_record::{
+    fields::{read_array, read_slice},
+    varint::{VarintError, read_uvarint},
+};
 
 /// Why a record could not be read or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -55,17 +59,11 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, count: usize) -> Result<&'a [u8], FormatError> {
-        let (taken, rest) = self
-            .rest
-            .split_at_checked(count)
-            .ok_or(FormatError::Truncated)?;
-        self.rest = rest;
-        Ok(taken)
+        read_slice(&mut self.rest, count).ok_or(FormatError::Truncated)
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], FormatError> {
-        let taken = self.take(N)?;
-        taken.try_into().map_err(|_| FormatError::Truncated)
+        read_array(&mut self.rest).ok_or(FormatError::Truncated)
     }
 
     pub(crate) fn i8(&mut self) -> Result<i8, FormatError> {
@@ -109,15 +107,10 @@ impl<'a> Reader<'a> {
     }
 
     fn uvarint(&mut self) -> Result<u32, FormatError> {
-        let mut value = 0;
-        for shift in (0..u32::BITS).step_by(7) {
-            let [byte] = self.array()?;
-            value |= u32::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(value);
-            }
-        }
-        Err(FormatError::Length(-1))
+        read_uvarint(&mut self.rest).map_err(|error| match error {
+            VarintError::Truncated => FormatError::Truncated,
+            VarintError::TooLong => FormatError::Length(-1),
+        })
     }
 
     /// The length of a compact array or string. Null is read as empty.

@@ -5,9 +5,10 @@
 use std::ops::Range;
 
 use bytes::{BufMut, BytesMut};
-
-/// The longest encoding of an unsigned 32-bit varint.
-const VARINT_BYTES_MAX: usize = 5;
+use mainstem_record::{
+    fields::{read_array, read_slice},
+    varint::{VarintError, read_uvarint},
+};
 
 /// Why bytes of a request are not what the protocol says.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,8 +63,8 @@ pub enum DecodeError {
 /// A cursor over the bytes of a request.
 #[derive(Debug, Clone)]
 pub(crate) struct Reader<'a> {
-    bytes: &'a [u8],
-    at: usize,
+    rest: &'a [u8],
+    total: usize,
 }
 
 /// Appends an unsigned varint.
@@ -80,34 +81,29 @@ pub(crate) fn put_varint(out: &mut BytesMut, mut value: u32) {
 impl<'a> Reader<'a> {
     /// A cursor at the start of `bytes`.
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0 }
+        Self {
+            rest: bytes,
+            total: bytes.len(),
+        }
     }
 
     /// Bytes behind the cursor.
     pub(crate) fn position(&self) -> usize {
-        self.at
+        self.total - self.rest.len()
     }
 
     /// Bytes ahead of the cursor.
     pub(crate) fn remaining(&self) -> usize {
-        self.bytes.len() - self.at
+        self.rest.len()
     }
 
     /// The next `count` bytes.
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
-        let end = self.at.checked_add(count).ok_or(DecodeError::Truncated)?;
-        let taken = self.bytes.get(self.at..end).ok_or(DecodeError::Truncated)?;
-        self.at = end;
-        Ok(taken)
+        read_slice(&mut self.rest, count).ok_or(DecodeError::Truncated)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        self.take(N)?.try_into().map_err(|_| DecodeError::Truncated)
-    }
-
-    /// A byte.
-    pub(crate) fn u8(&mut self) -> Result<u8, DecodeError> {
-        Ok(u8::from_be_bytes(self.array()?))
+        read_array(&mut self.rest).ok_or(DecodeError::Truncated)
     }
 
     /// An INT16.
@@ -122,15 +118,10 @@ impl<'a> Reader<'a> {
 
     /// An unsigned varint of at most 32 bits.
     pub(crate) fn varint(&mut self) -> Result<u32, DecodeError> {
-        let mut value: u64 = 0;
-        for index in 0..VARINT_BYTES_MAX {
-            let byte = self.u8()?;
-            value |= u64::from(byte & 0x7f) << (7 * index);
-            if byte & 0x80 == 0 {
-                return u32::try_from(value).map_err(|_| DecodeError::Varint);
-            }
-        }
-        Err(DecodeError::Varint)
+        read_uvarint(&mut self.rest).map_err(|error| match error {
+            VarintError::Truncated => DecodeError::Truncated,
+            VarintError::TooLong => DecodeError::Varint,
+        })
     }
 
     /// The length of a STRING (`compact`: COMPACT_STRING); `None` is null.
@@ -175,9 +166,9 @@ impl<'a> Reader<'a> {
 
     /// Where the next `length` bytes are.
     pub(crate) fn range(&mut self, length: usize) -> Result<Range<usize>, DecodeError> {
-        let start = self.at;
+        let start = self.position();
         self.take(length)?;
-        Ok(start..self.at)
+        Ok(start..self.position())
     }
 
     /// Steps over the tagged fields of a struct whatever they are.

@@ -1,5 +1,5 @@
 //! The common record model: ids, offsets, the record batch v2 (view, validation, builder),
-//! compression and the key partitioner.
+//! compression, the key partitioner, and the primitives of byte readers ([`fields`], [`varint`]).
 //!
 //! A record, at rest and in motion, is only ever part of a Kafka record batch of magic 2: the same
 //! bytes on disk, to followers and to consumers. This crate reads those bytes where they lie and
@@ -16,6 +16,7 @@ pub mod batch;
 pub mod builder;
 pub mod compression;
 pub mod control;
+pub mod fields;
 pub mod ids;
 pub mod partitioner;
 mod recompress;

@@ -1,5 +1,6 @@
-//! Zigzag variable-length integers of records (Kafka's "varint" and "varlong", as in Protocol
-//! Buffers): 7 bits per byte, least significant first, the top bit says that another byte follows.
+//! Variable-length integers, as in Protocol Buffers: 7 bits per byte, least significant first, the
+//! top bit says that another byte follows. Those of records (Kafka's "varint" and "varlong") are
+//! zigzag-encoded.
 
 use bytes::BufMut;
 use thiserror::Error;
@@ -33,9 +34,7 @@ pub fn read_varint(input: &mut &[u8]) -> Result<i32, VarintError> {
         *input = rest;
         return Ok(unzigzag32(u32::from(byte)));
     }
-    let raw = read_raw(input, VARINT_BYTES_MAX, 0x0f)?;
-    // The limits above leave at most 32 bits.
-    Ok(unzigzag32(raw as u32))
+    read_uvarint(input).map(unzigzag32)
 }
 
 /// Takes one 64-bit zigzag integer off the front of `input`.
@@ -49,11 +48,25 @@ pub fn read_varlong(input: &mut &[u8]) -> Result<i64, VarintError> {
         *input = rest;
         return Ok(unzigzag64(u64::from(byte)));
     }
-    Ok(unzigzag64(read_raw(input, VARLONG_BYTES_MAX, 0x01)?))
+    read_uvarlong(input).map(unzigzag64)
+}
+
+/// Takes one unsigned 32-bit integer off the front of `input`, which an error leaves as it was.
+#[inline]
+pub fn read_uvarint(input: &mut &[u8]) -> Result<u32, VarintError> {
+    // The limits leave at most 32 bits.
+    read_raw(input, VARINT_BYTES_MAX, 0x0f).map(|raw| raw as u32)
+}
+
+/// Takes one unsigned 64-bit integer off the front of `input`, which an error leaves as it was.
+#[inline]
+pub fn read_uvarlong(input: &mut &[u8]) -> Result<u64, VarintError> {
+    read_raw(input, VARLONG_BYTES_MAX, 0x01)
 }
 
 /// Reads at most `bytes_max` bytes; the last of them may be at most `last_max`, so that no bit is
 /// shifted out silently.
+#[inline]
 fn read_raw(input: &mut &[u8], bytes_max: usize, last_max: u8) -> Result<u64, VarintError> {
     let mut raw = 0u64;
     for (index, &byte) in input.iter().take(bytes_max).enumerate() {
@@ -168,6 +181,18 @@ mod tests {
             read_varlong(&mut &[0xff; 9][..]),
             Err(VarintError::Truncated)
         );
+    }
+
+    #[test]
+    fn unsigned_varints_fill_their_width_and_reject_bits_beyond_it() {
+        let ending = |full, last| [vec![0xff; full], vec![last]].concat();
+        let narrow = |last| read_uvarint(&mut &ending(4, last)[..]);
+        let wide = |last| read_uvarlong(&mut &ending(9, last)[..]);
+        assert_eq!(narrow(0x0f), Ok(u32::MAX));
+        assert_eq!(narrow(0x10), Err(VarintError::TooLong));
+        assert_eq!(wide(0x01), Ok(u64::MAX));
+        assert_eq!(wide(0x02), Err(VarintError::TooLong));
+        assert_eq!(read_uvarint(&mut &[0x81, 0x00][..]), Ok(1));
     }
 
     proptest! {

@@ -5,10 +5,10 @@
 //! ```
 //! Numbers are little-endian, and the checksum covers everything before it.
 
-use std::ops::Range;
+use std::ops::{Deref, DerefMut, Range};
 
-use bytes::{Buf, BufMut, Bytes};
-use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use bytes::{BufMut, Bytes};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId, fields};
 use twox_hash::XxHash3_128;
 use uuid::Uuid;
 
@@ -75,8 +75,8 @@ pub enum ObjectError {
     },
 }
 
-/// Reads fields off the front of a body.
-pub(crate) struct Fields<'a>(&'a [u8]);
+/// Reads fields off the front of a body: the common ones, and those of this format.
+pub(crate) struct Fields<'a>(fields::Fields<'a>);
 
 // === impl Flaw ===
 
@@ -174,8 +174,8 @@ pub(crate) fn unframe<T>(
     if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
         return Err(Flaw::Checksum);
     }
-    let mut fields = Fields(covered);
-    if fields.array() != Some(magic(kind)) {
+    let mut fields = Fields(fields::Fields(covered));
+    if fields.take() != Some(magic(kind)) {
         return Err(Flaw::Malformed);
     }
     match fields.u32().ok_or(Flaw::Truncated)? {
@@ -183,7 +183,8 @@ pub(crate) fn unframe<T>(
         other => return Err(Flaw::Version(other)),
     }
     let read = body(&mut fields);
-    read.filter(|_| fields.0.is_empty()).ok_or(Flaw::Malformed)
+    read.filter(|_| fields.0.0.is_empty())
+        .ok_or(Flaw::Malformed)
 }
 
 pub(crate) fn put_key(out: &mut Vec<u8>, key: Key) {
@@ -205,40 +206,28 @@ pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
 
 // === impl Fields ===
 
+impl<'a> Deref for Fields<'a> {
+    type Target = fields::Fields<'a>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Fields<'_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
 impl Fields<'_> {
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (field, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*field)
-    }
-
-    pub(crate) fn i16(&mut self) -> Option<i16> {
-        self.0.try_get_i16_le().ok()
-    }
-
-    pub(crate) fn i32(&mut self) -> Option<i32> {
-        self.0.try_get_i32_le().ok()
-    }
-
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.0.try_get_u32_le().ok()
-    }
-
-    pub(crate) fn i64(&mut self) -> Option<i64> {
-        self.0.try_get_i64_le().ok()
-    }
-
-    pub(crate) fn u128(&mut self) -> Option<u128> {
-        self.0.try_get_u128_le().ok()
-    }
-
     pub(crate) fn uuid(&mut self) -> Option<Uuid> {
-        self.array().map(Uuid::from_bytes)
+        self.take().map(Uuid::from_bytes)
     }
 
     /// A `u64` of at most `max`.
     pub(crate) fn up_to(&mut self, max: u64) -> Option<u64> {
-        self.0.try_get_u64_le().ok().filter(|it| *it <= max)
+        self.u64().filter(|it| *it <= max)
     }
 
     /// A number from 0 to [`NUMBER_MAX`].
@@ -264,9 +253,7 @@ impl Fields<'_> {
 
     pub(crate) fn text(&mut self) -> Option<String> {
         let length = self.u32()? as usize;
-        let (text, rest) = self.0.split_at_checked(length)?;
-        self.0 = rest;
-        str::from_utf8(text).ok().map(str::to_owned)
+        str::from_utf8(self.slice(length)?).ok().map(str::to_owned)
     }
 
     /// A count and as many items. Memory grows with what is read, not with the count.

@@ -3,7 +3,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use mainstem_record::{
     BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, SegmentId,
-    TimestampMs, TopicId,
+    TimestampMs, TopicId, fields::read_array,
 };
 use uuid::Uuid;
 
@@ -38,7 +38,7 @@ impl Fields {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
-        let array = *self.0.first_chunk().ok_or(WireError::Truncated)?;
+        let array = read_array(&mut &self.0[..]).ok_or(WireError::Truncated)?;
         self.0.advance(N);
         Ok(array)
     }

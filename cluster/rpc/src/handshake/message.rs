@@ -10,7 +10,7 @@
 //! identity   i32 node  16 directory id  text cluster id;  text: u8 length, bytes
 //! ```
 
-use mainstem_record::BrokerId;
+use mainstem_record::{BrokerId, fields::Fields};
 use uuid::Uuid;
 
 use crate::{CLUSTER_ID_BYTES_MAX, HandshakeError, Lane};
@@ -91,9 +91,6 @@ pub struct Reject {
     pub(super) node: i32,
     pub(super) cluster_id: String,
 }
-
-/// Takes fields off bytes.
-struct Fields<'a>(&'a [u8]);
 
 // === impl Message ===
 
@@ -183,7 +180,7 @@ impl Message {
             1 => Self::Hello {
                 min: fields.u16()?,
                 max: fields.u16()?,
-                lane: fields.lane()?,
+                lane: decode_lane(fields)?,
                 nonce: fields.take()?,
             },
             2 => Self::Challenge {
@@ -191,12 +188,12 @@ impl Message {
                 nonce: fields.take()?,
             },
             3 => Self::Proof {
-                identity: fields.identity()?,
+                identity: decode_identity(fields)?,
                 expected: Some(fields.i32()?).filter(|node| *node != -1).map(BrokerId),
                 mac: fields.take()?,
             },
             4 => Self::Accept {
-                identity: fields.identity()?,
+                identity: decode_identity(fields)?,
                 mac: fields.take()?,
             },
             5 => Self::Reject(Reject {
@@ -204,7 +201,7 @@ impl Message {
                 min: fields.u16()?,
                 max: fields.u16()?,
                 node: fields.i32()?,
-                cluster_id: fields.text()?,
+                cluster_id: decode_text(fields)?,
             }),
             _ => return None,
         })
@@ -245,46 +242,27 @@ impl Identity {
     }
 }
 
-// === impl Fields ===
+fn decode_lane(fields: &mut Fields<'_>) -> Option<Lane> {
+    let [byte] = fields.take()?;
+    Lane::ALL.into_iter().find(|lane| *lane as u8 == byte)
+}
 
-impl Fields<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*taken)
-    }
+/// A cluster id: what may stand in one can be logged as it is.
+fn decode_text(fields: &mut Fields<'_>) -> Option<String> {
+    let length = fields.u8()?;
+    let text = fields.slice(usize::from(length))?;
+    let is_plain = text.len() <= CLUSTER_ID_BYTES_MAX
+        && text
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
+    let text = std::str::from_utf8(text).ok()?;
+    is_plain.then(|| text.to_owned())
+}
 
-    fn u16(&mut self) -> Option<u16> {
-        self.take().map(u16::from_le_bytes)
-    }
-
-    fn i32(&mut self) -> Option<i32> {
-        self.take().map(i32::from_le_bytes)
-    }
-
-    fn lane(&mut self) -> Option<Lane> {
-        let [byte] = self.take()?;
-        Lane::ALL.into_iter().find(|lane| *lane as u8 == byte)
-    }
-
-    /// A cluster id: what may stand in one can be logged as it is.
-    fn text(&mut self) -> Option<String> {
-        let [length] = self.take()?;
-        let (text, rest) = self.0.split_at_checked(usize::from(length))?;
-        self.0 = rest;
-        let is_plain = text.len() <= CLUSTER_ID_BYTES_MAX
-            && text
-                .iter()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte));
-        let text = std::str::from_utf8(text).ok()?;
-        is_plain.then(|| text.to_owned())
-    }
-
-    fn identity(&mut self) -> Option<Identity> {
-        Some(Identity {
-            node: BrokerId(self.i32()?),
-            directory_id: Uuid::from_bytes(self.take()?),
-            cluster_id: self.text()?,
-        })
-    }
+fn decode_identity(fields: &mut Fields<'_>) -> Option<Identity> {
+    Some(Identity {
+        node: BrokerId(fields.i32()?),
+        directory_id: Uuid::from_bytes(fields.take()?),
+        cluster_id: decode_text(fields)?,
+    })
 }

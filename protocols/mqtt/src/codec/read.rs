@@ -1,6 +1,7 @@
 //! A bounds-checked cursor over one frame.
 
 use bytes::{Buf, Bytes};
+use mainstem_record::fields::read_array;
 
 use super::{DecodeError, PacketId, Utf8Str, text::TextError, varint};
 
@@ -47,9 +48,7 @@ impl Reader {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        let array = *self
-            .rest()
-            .first_chunk::<N>()
+        let array = read_array(&mut self.rest())
             .ok_or(DecodeError::malformed("truncated field in packet"))?;
         self.at += N;
         Ok(array)

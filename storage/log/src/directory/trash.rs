@@ -19,9 +19,10 @@ use std::{
 };
 
 use mainstem_env::{DirEntry, Fs};
+use mainstem_record::fields::Fields;
 use parking_lot::Mutex;
 
-use crate::{directory::paths, producer_state::Fields};
+use crate::directory::paths;
 
 /// How long something stays in the trash: time to notice, and to put it back.
 pub(crate) const KEPT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -199,8 +200,7 @@ fn decode(file: &[u8]) -> Option<Times> {
     while !fields.0.is_empty() {
         let ms = fields.u64()?;
         let len = usize::from(u16::from_le_bytes(fields.take()?));
-        let (name, rest) = fields.0.split_at_checked(len)?;
-        fields.0 = rest;
+        let name = fields.slice(len)?;
         let name = String::from_utf8(name.to_vec()).ok()?;
         seen.insert(name, Duration::from_millis(ms));
     }

@@ -8,7 +8,7 @@
 //! sector, so no power cut leaves half of it, and if its write fails its bytes are put back: one that
 //! cannot be read is damage.
 
-use crate::producer_state::Fields;
+use mainstem_record::fields::Fields;
 
 use super::record::BLOCK_BYTES;
 

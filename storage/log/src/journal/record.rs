@@ -13,10 +13,8 @@
 //! with offset `end`. Its payload belongs at `position` of the segment's file; one without payload
 //! is a note: the file itself holds all of it.
 
-use mainstem_record::{Offset, PartitionId, PartitionIndex, SegmentId, TopicId};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, SegmentId, TopicId, fields::Fields};
 use uuid::Uuid;
-
-use crate::producer_state::Fields;
 
 /// A record begins at a multiple of this, and is filled up to one with zeros, so that no write has
 /// to read a page first. In bytes.

@@ -1,9 +1,7 @@
 //! Aborted transactions, and which of them a reader of some batches must know.
 
 use bytes::Bytes;
-use mainstem_record::{BatchHeader, Offset, ProducerId};
-
-use super::Fields;
+use mainstem_record::{BatchHeader, Offset, ProducerId, fields::Fields};
 
 /// Bytes that an aborted transaction takes in a file.
 pub(crate) const ABORTED_BYTES: usize = 24;

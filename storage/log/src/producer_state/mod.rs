@@ -7,7 +7,7 @@ mod producers;
 mod qos2;
 pub(crate) mod transactions;
 
-use mainstem_record::{BatchHeader, Marker, Offset, ProducerId, records};
+use mainstem_record::{BatchHeader, Marker, Offset, ProducerId, fields::Fields, records};
 
 pub(crate) use checks::Fencing;
 pub(crate) use producers::{Mark, PRODUCER_BYTES_MAX, PRODUCERS_MAX, Producers, Verdict};
@@ -187,42 +187,5 @@ pub(crate) fn qos2_of(
         if let Some(id) = value.and_then(Qos2Id::from_header) {
             take(id);
         }
-    }
-}
-
-/// Reads little-endian fields off the front of a section.
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
-
-// === impl Fields ===
-
-impl Fields<'_> {
-    pub(crate) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (field, rest) = self.0.split_first_chunk::<N>()?;
-        self.0 = rest;
-        Some(*field)
-    }
-
-    pub(crate) fn u8(&mut self) -> Option<u8> {
-        self.take::<1>().map(|[byte]| byte)
-    }
-
-    pub(crate) fn i16(&mut self) -> Option<i16> {
-        self.take().map(i16::from_le_bytes)
-    }
-
-    pub(crate) fn i32(&mut self) -> Option<i32> {
-        self.take().map(i32::from_le_bytes)
-    }
-
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
-    }
-
-    pub(crate) fn i64(&mut self) -> Option<i64> {
-        self.take().map(i64::from_le_bytes)
-    }
-
-    pub(crate) fn u64(&mut self) -> Option<u64> {
-        self.take().map(u64::from_le_bytes)
     }
 }

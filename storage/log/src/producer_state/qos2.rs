@@ -9,7 +9,8 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::Fields;
+use mainstem_record::fields::Fields;
+
 use crate::{error::AppendError, partition::append::Qos2Id};
 
 /// How many sequences are remembered of a session.

@@ -19,11 +19,9 @@ use std::{
 };
 
 use mainstem_env::{Env, Fs};
-use mainstem_record::{Offset, PartitionId, PartitionIndex, SegmentId, TopicId};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, SegmentId, TopicId, fields::Fields};
 use parking_lot::Mutex;
 use uuid::Uuid;
-
-use crate::producer_state::Fields;
 
 /// The longest time between a sync and its being noted here.
 pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@
 use std::{io, ops::Range, path::PathBuf, sync::Arc};
 
 use mainstem_env::{File, Fs, OpenMode};
-use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId, fields::Fields};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -26,7 +26,6 @@ use crate::{
     },
     log::Log,
     partition::Partition,
-    producer_state::Fields,
     segment::{
         Segment,
         index_file::{self, Contents, INDEX_FILE_BYTES_MAX},

@@ -8,9 +8,11 @@
 
 use std::collections::HashMap;
 
-use mainstem_record::{BatchHeader, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs};
+use mainstem_record::{
+    BatchHeader, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs, fields::Fields,
+};
 
-use super::{Fields, transactions::is_transactional_data};
+use super::transactions::is_transactional_data;
 use crate::{error::AppendError, partition::append::VerificationGuard};
 
 /// How many marks are kept of a producer: a client has at most five batches in flight to one leader.

@@ -13,9 +13,9 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use mainstem_record::fields::Fields;
 
 use super::LABELS_BYTES_MAX;
-use crate::producer_state::Fields;
 
 /// The most labels of one segment.
 const LABELS_MAX: usize = 1 << 20;
@@ -219,8 +219,7 @@ impl Dictionary {
 fn read_label(fields: &mut Fields<'_>, is_first: bool, label: &mut Vec<u8>) -> Option<()> {
     let shared = read_varint(fields)? as usize;
     let length = read_varint(fields)? as usize;
-    let (rest, after) = fields.0.split_at_checked(length)?;
-    fields.0 = after;
+    let rest = fields.slice(length)?;
     let former = label.get(shared..)?;
     let rises = is_first || rest > former;
     if !rises || shared + length > LABEL_BYTES_MAX {
@@ -257,15 +256,7 @@ fn write_varint(out: &mut Vec<u8>, mut value: u32) {
 }
 
 fn read_varint(fields: &mut Fields<'_>) -> Option<u32> {
-    let mut value = 0u64;
-    for shift in (0..35).step_by(7) {
-        let byte = fields.u8()?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return u32::try_from(value).ok();
-        }
-    }
-    None
+    mainstem_record::varint::read_uvarint(&mut fields.0).ok()
 }
 
 #[cfg(test)]

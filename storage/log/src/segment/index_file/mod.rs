@@ -12,13 +12,13 @@ mod labels;
 use std::io;
 
 use mainstem_env::File;
-use mainstem_record::{LeaderEpoch, Offset, SegmentId};
+use mainstem_record::{LeaderEpoch, Offset, SegmentId, fields::Fields};
 
 pub(crate) use labels::{Dictionary, LabelsBuilder};
 
 use crate::{
     integrity::digest::{Digest, digest_of_chunks},
-    producer_state::{Fields, ProducerState, Producers, Qos2, aborted::AbortedList},
+    producer_state::{ProducerState, Producers, Qos2, aborted::AbortedList},
     segment::{
         index::{Entry, Index, SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
         scan::read_range,
@@ -415,11 +415,7 @@ fn next_section<'a>(fields: &mut Fields<'a>) -> Result<(u32, &'a [u8]), IndexFil
     let tag = fields.u32().ok_or(IndexFileError::Truncated)?;
     let length = fields.u64().ok_or(IndexFileError::Truncated)?;
     let length = usize::try_from(length).map_err(|_| IndexFileError::Truncated)?;
-    let (payload, rest) = fields
-        .0
-        .split_at_checked(length)
-        .ok_or(IndexFileError::Truncated)?;
-    fields.0 = rest;
+    let payload = fields.slice(length).ok_or(IndexFileError::Truncated)?;
     Ok((tag, payload))
 }
 
