@@ -140,6 +140,11 @@ impl<'a> Reader<'a> {
         Self(bytes)
     }
 
+    /// A reader behind the first byte, which must be `version`.
+    pub(crate) fn versioned(bytes: &'a [u8], version: u8) -> Option<Self> {
+        bytes.strip_prefix(&[version]).map(Self)
+    }
+
     /// What has not been read.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.0

@@ -14,6 +14,7 @@
 mod admin;
 pub mod backup;
 mod caller;
+mod calls;
 mod cluster;
 pub(crate) mod codec;
 mod coordinator;

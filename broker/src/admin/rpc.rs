@@ -12,12 +12,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
-use mainstem_peers::{Handler, PeerIdentity, Peers, Rejection, Service};
+use mainstem_peers::{Peers, Service};
 use mainstem_record::{BrokerId, PartitionId};
 
 use super::quorum::{self, Quorum, QuorumReplica};
 use crate::{
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
     codec::{Reader, Writer},
     core::Core,
 };
@@ -28,21 +28,14 @@ const KIND_QUORUM: u8 = 1;
 const KIND_TRANSFER: u8 = 2;
 const KIND_CLIENTS: u8 = 3;
 
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is stopping.
-const STOPPING: u16 = 2;
-
 /// How long a node may take to describe the quorum, or to count its clients.
 const QUORUM_LIMIT: Duration = Duration::from_secs(1);
 /// How long a leader may take for the transfers of one call.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(5);
 
-struct Server(Weak<Core>);
-
 /// Serves [`Service::ADMIN`], whatever the roles of this node.
 pub(crate) fn serve(core: &Arc<Core>, peers: &Peers) {
-    peers.serve(Service::ADMIN, Arc::new(Server(Arc::downgrade(core))));
+    Endpoint::calls(Arc::downgrade(core), reply).serve_on(peers, Service::ADMIN);
 }
 
 /// `None` if the node does not answer, or does not lead the quorum.
@@ -80,8 +73,7 @@ async fn call(core: &Core, to: BrokerId, body: Bytes, limit: Duration) -> Option
 
 /// A reader behind the version of a body.
 fn open(body: &[u8]) -> Option<Reader<'_>> {
-    let mut reader = Reader::new(body);
-    (reader.u8()? == VERSION).then_some(reader)
+    Reader::versioned(body, VERSION)
 }
 
 fn read_broker(reader: &mut Reader<'_>) -> Option<BrokerId> {
@@ -144,25 +136,10 @@ async fn answer(core: &Core, body: &[u8]) -> Option<Bytes> {
     Some(out.finish())
 }
 
-// === impl Server ===
-
-impl Handler for Server {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        let rejected = |code, text: &str| Rejection {
-            code,
-            text: text.to_owned(),
-        };
-        Box::pin(async move {
-            let core = self.0.upgrade().filter(|core| !core.stop.is_cancelled());
-            let core = core.ok_or_else(|| rejected(STOPPING, "the node is shutting down"))?;
-            let answer = answer(&core, &body).await;
-            answer.ok_or_else(|| rejected(MALFORMED, "malformed request body"))
-        })
-    }
+async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+    let core = core.upgrade().filter(|core| !core.stop.is_cancelled());
+    let core = core.ok_or_else(stopping)?;
+    answer(&core, &call.body).await.ok_or_else(malformed)
 }
 
 #[cfg(test)]

@@ -12,19 +12,18 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::{CallError, Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::{CallError, Service};
 use mainstem_record::BrokerId;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::common::{Error, Unreachable};
-use crate::core::Core;
+use crate::{
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
+    core::Core,
+};
 
 /// The version of both bodies.
 const VERSION: u8 = 1;
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is stopping.
-const STOPPING: u16 = 2;
 /// How long the nodes have to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
@@ -60,8 +59,6 @@ pub(crate) enum Failure {
     Failed(#[from] Error),
 }
 
-struct Server<R>(Weak<R>);
-
 fn encode(body: &impl Serialize) -> Bytes {
     let mut bytes = vec![VERSION];
     // Nothing in these types fails to serialise, and the receiver rejects a part.
@@ -75,10 +72,13 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
 
 /// Answers other nodes for as long as `responder` lives.
 pub(crate) fn serve<R: Responder>(responder: &Arc<R>) {
-    if let Some(access) = responder.core().access() {
-        let server = Server(Arc::downgrade(responder));
-        access.peers().serve(R::SERVICE, Arc::new(server));
-    }
+    Endpoint::calls(Arc::downgrade(responder), reply).serve(responder.core(), R::SERVICE);
+}
+
+async fn reply<R: Responder>(responder: Weak<R>, call: Incoming) -> Reply {
+    let request = decode(&call.body).ok_or_else(malformed)?;
+    let responder = responder.upgrade().ok_or_else(stopping)?;
+    Ok(encode(&responder.answer(request).await))
 }
 
 /// Asks all brokers and gateways at once, this one too, in the order of their ids.
@@ -212,28 +212,5 @@ impl<T> Answers<T> {
             "{missing} at the nodes that answered; {}",
             nodes.collect::<Vec<_>>().join("; ")
         )))
-    }
-}
-
-// === impl Server ===
-
-impl<R: Responder> Handler for Server<R> {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        let rejected = |code, text: &str| Rejection {
-            code,
-            text: text.to_owned(),
-        };
-        Box::pin(async move {
-            let request = decode(&body);
-            let request = request.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
-            let responder = self.0.upgrade();
-            let responder =
-                responder.ok_or_else(|| rejected(STOPPING, "the node is shutting down"))?;
-            Ok(encode(&responder.answer(request).await))
-        })
     }
 }

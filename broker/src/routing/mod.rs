@@ -38,7 +38,7 @@ use dashmap::DashMap;
 use mainstem_env::BoxFuture;
 use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Appended, Partition};
 use mainstem_metadata::{FeatureLevel, Image};
-use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers, Service};
+use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers};
 use mainstem_record::{BrokerId, PartitionId};
 use mainstem_replication::NotLed;
 use tokio::sync::{Semaphore, oneshot};
@@ -51,7 +51,6 @@ pub(crate) use self::{
     stored::{StoreReads, is_only_stored},
 };
 use self::{
-    serve_reads::Reads,
     tail::Tails,
     wire::{Guard, Item},
 };
@@ -140,7 +139,7 @@ impl Enqueued {
 impl Access {
     /// Serves reads of other nodes from now on.
     pub(crate) fn start(core: &Arc<Core>, peers: Peers) -> Self {
-        peers.serve(Service::FETCH, Arc::new(Reads::new(core)));
+        serve_reads::serve(core, &peers);
         Self {
             peers,
             forwarders: DashMap::new(),

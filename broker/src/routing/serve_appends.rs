@@ -5,10 +5,8 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use dashmap::DashMap;
-use mainstem_env::BoxFuture;
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::{Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::{Mutex, Notify, oneshot};
 
@@ -17,18 +15,10 @@ use super::{
     sequence::{OutOfTurn, Sequence},
     wire::{ForwardedBatch, encode_outcomes},
 };
-use crate::core::Core;
-
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is stopping.
-const STOPPING: u16 = 2;
-/// The code of a request that a later one of the same sender has overtaken.
-const LATE: u16 = 3;
-/// The code of a node that does not lead the partition, or has not opened it yet.
-const NOT_LEADER: u16 = 4;
-/// The code of a batch whose predecessor has failed or has not arrived.
-const OUT_OF_SEQUENCE: u16 = 5;
+use crate::{
+    calls::{Code, Endpoint, Incoming, Reply, malformed, stopping},
+    core::Core,
+};
 
 /// How long a batch waits for its predecessor, which was sent before it on the same connection.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
@@ -54,37 +44,30 @@ impl Core {
     /// From now on, forwarded appends of this node and of others go through `appender`.
     pub(crate) fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
         self.set_appender(appender);
-        if let Some(access) = self.access() {
-            let appends = Appends {
-                core: Arc::downgrade(self),
-                pipelines: DashMap::new(),
-            };
-            access.peers().serve(Service::PRODUCE, Arc::new(appends));
-        }
+        let appends = Appends {
+            core: Arc::downgrade(self),
+            pipelines: DashMap::new(),
+        };
+        Endpoint::calls(Arc::new(appends), Appends::append).serve(self, Service::PRODUCE);
     }
 }
 
 // === impl Appends ===
 
 impl Appends {
-    async fn append(&self, from: &PeerIdentity, body: Bytes) -> Result<Bytes, Rejection> {
+    async fn append(self: Arc<Self>, call: Incoming) -> Reply {
         let serving = self.core.upgrade().and_then(|core| {
             let appender = core.appender().filter(|appender| !appender.is_closing())?;
             Some((core, appender))
         });
-        let (core, appender) =
-            serving.ok_or_else(|| rejected(STOPPING, "the node is shutting down"))?;
-        let batch = ForwardedBatch::decode(&body);
-        let batch = batch.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
+        let (core, appender) = serving.ok_or_else(stopping)?;
+        let batch = ForwardedBatch::decode(&call.body).ok_or_else(malformed)?;
         let id = batch.partition;
         if !core.leads(id) {
             // Unlike an outcome, this tells the sender that nothing was appended: it keeps QoS 0 too.
-            return Err(rejected(
-                NOT_LEADER,
-                "this node does not lead the partition",
-            ));
+            return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
-        let pipeline = self.pipelines.entry((id, from.node)).or_default().clone();
+        let pipeline = self.pipelines.entry((id, call.from)).or_default().clone();
         let appends = pipeline.enqueue(&core, &*appender, batch).await?;
         Ok(encode_outcomes(&outcomes(&core, appends).await))
     }
@@ -122,7 +105,7 @@ impl Pipeline {
         appender: &dyn Appender,
         batch: ForwardedBatch,
     ) -> Result<Vec<Enqueued>, Rejection> {
-        let gap = || rejected(OUT_OF_SEQUENCE, "the preceding batch is not stored");
+        let gap = || Code::OutOfSequence.with("the preceding batch is not stored");
         loop {
             let mut sequence = self.sequence.lock().await;
             match sequence.admit(batch.position) {
@@ -144,26 +127,9 @@ impl Pipeline {
                 Err(OutOfTurn::Gap) => return Err(gap()),
                 Err(OutOfTurn::Stale) => {
                     let text = "stale forwarded batch: a later one was already appended";
-                    return Err(rejected(LATE, text));
+                    return Err(Code::Stale.with(text));
                 }
             }
         }
-    }
-}
-
-fn rejected(code: u16, text: &str) -> Rejection {
-    Rejection {
-        code,
-        text: text.to_owned(),
-    }
-}
-
-impl Handler for Appends {
-    fn call<'a>(
-        &'a self,
-        from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(self.append(from, body))
     }
 }

@@ -5,11 +5,10 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use bytes::{Bytes, BytesMut};
-use mainstem_env::BoxFuture;
+use bytes::BytesMut;
 use mainstem_log::{Ends, Partition, Read, ReadError, Subscription};
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::{Handler, PeerIdentity, PeerStream, Rejection, StreamSender};
+use mainstem_peers::{PeerStream, Peers, Rejection, Service, StreamSender};
 use mainstem_record::{Offset, PartitionId};
 use tokio::sync::Notify;
 
@@ -17,21 +16,14 @@ use super::{
     Leader, is_missing_locally,
     read_wire::{Answer, Question, TailResponse, decode_tail_request},
 };
-use crate::{Isolation, core::Core};
+use crate::{
+    Isolation,
+    calls::{Code, Endpoint, Incoming, Reply, malformed},
+    core::Core,
+};
 
 /// Bytes of records in one answer; a longer batch comes alone.
 pub(super) const READ_BYTES_MAX: u32 = 1 << 20;
-
-/// The codes of rejections.
-const MALFORMED: u16 = 1;
-const NOT_HERE: u16 = 2;
-const FAILED: u16 = 3;
-pub(super) const CORRUPT: u16 = 4;
-
-/// Serves [`mainstem_peers::Service::FETCH`].
-pub(super) struct Reads {
-    core: Weak<Core>,
-}
 
 /// A tail request that waits for records.
 struct PendingRequest {
@@ -40,100 +32,95 @@ struct PendingRequest {
     _subscription: Subscription,
 }
 
-// === impl Reads ===
+/// Serves [`Service::FETCH`].
+pub(super) fn serve(core: &Arc<Core>, peers: &Peers) {
+    Endpoint::calls(Arc::downgrade(core), reply)
+        .streams(Arc::downgrade(core), |core, _, stream| follow(core, stream))
+        .serve_on(peers, Service::FETCH);
+}
 
-impl Reads {
-    pub(super) fn new(core: &Arc<Core>) -> Self {
-        Self {
-            core: Arc::downgrade(core),
-        }
-    }
-
-    async fn answer(&self, body: Bytes) -> Result<Bytes, Rejection> {
-        let core = self.core.upgrade().ok_or_else(|| rejected(NOT_HERE))?;
-        let question = Question::decode(&body).ok_or_else(|| rejected(MALFORMED))?;
-        match question {
-            // Only the leader knows what is acknowledged.
-            Question::Ends(id) => match core.leader(id) {
-                Leader::Here(partition) => {
-                    let ends = partition.ends();
-                    Ok(Answer::empty(ends, ends.committed_end).encode())
-                }
-                _ => Err(rejected(NOT_HERE)),
-            },
-            Question::OffsetAt(id, at_least) => {
-                let partition = core.log.partition(id).ok_or_else(|| rejected(NOT_HERE))?;
-                let offset = core.offset_in(&partition, at_least).await;
-                let offset = offset.ok_or_else(|| rejected(FAILED))?;
-                Ok(Answer::empty(partition.ends(), offset).encode())
+async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+    let core = core.upgrade().ok_or_else(not_here)?;
+    let question = Question::decode(&call.body).ok_or_else(malformed)?;
+    match question {
+        // Only the leader knows what is acknowledged.
+        Question::Ends(id) => match core.leader(id) {
+            Leader::Here(partition) => {
+                let ends = partition.ends();
+                Ok(Answer::empty(ends, ends.committed_end).encode())
             }
-            Question::Read {
-                partition,
-                from,
-                bytes_max,
-                isolation,
-            } => {
-                let held = core.log.partition(partition);
-                let partition = held.ok_or_else(|| rejected(NOT_HERE))?;
-                let bytes_max = bytes_max.min(READ_BYTES_MAX);
-                // The asker may have tiering off.
-                let is_tiered = core.is_left_to_store(partition.id(), from);
-                // It has no producer state with which to complete a remote read of its own.
-                let goes_on = is_tiered || isolation == Isolation::ReadCommitted;
-                let answer = read(&core, &partition, (from, bytes_max), isolation, goes_on).await;
-                answer
-                    .map(|answer| answer.encode())
-                    .map_err(|error| Rejection {
-                        code: match error {
-                            ReadError::Damaged { .. } => CORRUPT,
-                            _ => FAILED,
-                        },
-                        text: error.to_string(),
-                    })
+            _ => Err(not_here()),
+        },
+        Question::OffsetAt(id, at_least) => {
+            let partition = core.log.partition(id).ok_or_else(not_here)?;
+            let offset = core.offset_in(&partition, at_least).await;
+            let offset = offset.ok_or_else(|| Code::ReadFailed.with("read failed"))?;
+            Ok(Answer::empty(partition.ends(), offset).encode())
+        }
+        Question::Read {
+            partition,
+            from,
+            bytes_max,
+            isolation,
+        } => {
+            let held = core.log.partition(partition);
+            let partition = held.ok_or_else(not_here)?;
+            let bytes_max = bytes_max.min(READ_BYTES_MAX);
+            // The asker may have tiering off.
+            let is_tiered = core.is_left_to_store(partition.id(), from);
+            // It has no producer state with which to complete a remote read of its own.
+            let goes_on = is_tiered || isolation == Isolation::ReadCommitted;
+            let answer = read(&core, &partition, (from, bytes_max), isolation, goes_on).await;
+            match answer {
+                Ok(answer) => Ok(answer.encode()),
+                Err(error @ ReadError::Damaged { .. }) => {
+                    Err(Code::Corrupt.with(&error.to_string()))
+                }
+                Err(error) => Err(Code::ReadFailed.with(&error.to_string())),
             }
         }
     }
+}
 
-    async fn follow(&self, stream: PeerStream) {
-        let Some(core) = self.core.upgrade() else {
-            return;
-        };
-        let (sender, mut receiver) = stream.split();
-        let notify = Arc::new(Notify::new());
-        let mut changes = core.metadata.changes();
-        // At most one for each partition that is led here.
-        let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
-        loop {
-            tokio::select! {
-                biased;
-                () = core.stop.cancelled() => return,
-                message = receiver.recv() => {
-                    let request = message.and_then(|body| decode_tail_request(&body));
-                    let Some((id, from)) = request else {
-                        return;
-                    };
-                    match core.leader(id) {
-                        Leader::Here(partition) => {
-                            let subscription = partition.subscribe(&notify);
-                            let request =
-                                PendingRequest { from, partition, _subscription: subscription };
-                            requests.insert(id, request);
-                        }
-                        _ => if send(&sender, id, None).await.is_none() { return },
+async fn follow(core: Weak<Core>, stream: PeerStream) {
+    let Some(core) = core.upgrade() else {
+        return;
+    };
+    let (sender, mut receiver) = stream.split();
+    let notify = Arc::new(Notify::new());
+    let mut changes = core.metadata.changes();
+    // At most one for each partition that is led here.
+    let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            biased;
+            () = core.stop.cancelled() => return,
+            message = receiver.recv() => {
+                let request = message.and_then(|body| decode_tail_request(&body));
+                let Some((id, from)) = request else {
+                    return;
+                };
+                match core.leader(id) {
+                    Leader::Here(partition) => {
+                        let subscription = partition.subscribe(&notify);
+                        let request =
+                            PendingRequest { from, partition, _subscription: subscription };
+                        requests.insert(id, request);
                     }
-                    if respond(&core, &mut requests, &sender, Some(id)).await.is_none() { return }
+                    _ => if send(&sender, id, None).await.is_none() { return },
                 }
-                () = notify.notified() => {
-                    if respond(&core, &mut requests, &sender, None).await.is_none() { return }
-                }
-                changed = changes.changed() => {
-                    if changed.is_err() { return }
-                    let lost: Vec<PartitionId> =
-                        requests.keys().copied().filter(|id| !core.leads(*id)).collect();
-                    for id in lost {
-                        requests.remove(&id);
-                        if send(&sender, id, None).await.is_none() { return }
-                    }
+                if respond(&core, &mut requests, &sender, Some(id)).await.is_none() { return }
+            }
+            () = notify.notified() => {
+                if respond(&core, &mut requests, &sender, None).await.is_none() { return }
+            }
+            changed = changes.changed() => {
+                if changed.is_err() { return }
+                let lost: Vec<PartitionId> =
+                    requests.keys().copied().filter(|id| !core.leads(*id)).collect();
+                for id in lost {
+                    requests.remove(&id);
+                    if send(&sender, id, None).await.is_none() { return }
                 }
             }
         }
@@ -242,33 +229,6 @@ async fn read(
     })
 }
 
-fn rejected(code: u16) -> Rejection {
-    let text = match code {
-        MALFORMED => "malformed request body",
-        NOT_HERE => "this node does not lead the partition or has no replica of it",
-        _ => "read failed",
-    };
-    Rejection {
-        code,
-        text: text.to_owned(),
-    }
-}
-
-impl Handler for Reads {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(self.answer(body))
-    }
-
-    fn stream<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        _hello: Bytes,
-        stream: PeerStream,
-    ) -> BoxFuture<'a, ()> {
-        Box::pin(self.follow(stream))
-    }
+fn not_here() -> Rejection {
+    Code::NotHere.with("this node does not lead the partition or has no replica of it")
 }

@@ -10,38 +10,27 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use mainstem_env::BoxFuture;
 use mainstem_metadata::{Broker, Image};
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::Service;
 use mainstem_record::BrokerId;
 use mainstem_tier::Key;
 
 use super::Tier;
 use crate::{
+    calls::{Code, Endpoint, Incoming, Reply, malformed},
     codec::{Reader, Writer},
     core::Core,
 };
 
 /// The version of both bodies.
 const VERSION: u8 = 1;
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is behind, or cannot use the store.
-const NOT_READY: u16 = 2;
 
 /// How long a node is given to apply the metadata, and then as long again to check the store.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves [`Service::TIER_CHECK`].
-struct Checks(Weak<Core>);
-
 /// Lets other nodes ask this one to check the store.
 pub(super) fn serve(core: &Arc<Core>) {
-    if let Some(access) = core.access() {
-        let checks = Arc::new(Checks(Arc::downgrade(core)));
-        access.peers().serve(Service::TIER_CHECK, checks);
-    }
+    Endpoint::calls(Arc::downgrade(core), reply).serve(core, Service::TIER_CHECK);
 }
 
 /// The other nodes that are up.
@@ -94,45 +83,25 @@ impl Tier {
     }
 }
 
-// === impl Checks ===
-
-impl Checks {
-    async fn check(&self, body: Bytes) -> Result<Bytes, Rejection> {
-        let rejection = |code, text: &str| Rejection {
-            code,
-            text: text.to_owned(),
-        };
-        let malformed = || rejection(MALFORMED, "malformed request body");
-        let (version, key) = decode(&body).ok_or_else(malformed)?;
-        let stopping = || rejection(NOT_READY, "the node is stopping");
-        let core = self.0.upgrade().ok_or_else(stopping)?;
-        if !core.has_applied(version, NODE_TIMEOUT).await {
-            return Err(rejection(NOT_READY, "its metadata is behind"));
-        }
-        let tier = core.tier().ok_or_else(stopping)?;
-        let checked = tier.check().await;
-        checked.map_err(|down| rejection(NOT_READY, &down.to_string()))?;
-        if let Some(key) = key {
-            let found = tier.unchecked_store().get(&key.to_string(), 0..1).await;
-            found.map_err(|error| rejection(NOT_READY, &format!("{key}: {error}")))?;
-        }
-        Ok(Writer::new(VERSION).finish())
+async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+    let (version, key) = decode(&call.body).ok_or_else(malformed)?;
+    let stopping = || Code::NotReady.with("the node is stopping");
+    let core = core.upgrade().ok_or_else(stopping)?;
+    if !core.has_applied(version, NODE_TIMEOUT).await {
+        return Err(Code::NotReady.with("its metadata is behind"));
     }
-}
-
-impl Handler for Checks {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(self.check(body))
+    let tier = core.tier().ok_or_else(stopping)?;
+    let checked = tier.check().await;
+    checked.map_err(|down| Code::NotReady.with(&down.to_string()))?;
+    if let Some(key) = key {
+        let found = tier.unchecked_store().get(&key.to_string(), 0..1).await;
+        found.map_err(|error| Code::NotReady.with(&format!("{key}: {error}")))?;
     }
+    Ok(Writer::new(VERSION).finish())
 }
 
 fn decode(body: &[u8]) -> Option<(u64, Option<Key>)> {
-    let mut reader = Reader::new(body);
-    reader.u8().filter(|version| *version == VERSION)?;
+    let mut reader = Reader::versioned(body, VERSION)?;
     let version = reader.u64()?;
     match reader.text()? {
         "" => Some((version, None)),

@@ -35,7 +35,6 @@ use std::sync::{Arc, OnceLock};
 
 use mainstem_log::VerificationGuard;
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::Service;
 use mainstem_record::{BrokerId, PartitionId, partition_for_key};
 
 pub(crate) use self::markers::TransactionMarker;
@@ -121,10 +120,7 @@ impl Transactions {
             metrics,
             coordinator: OnceLock::new(),
         });
-        if let Some(access) = core.access() {
-            let server = Arc::new(rpc::Server(Arc::downgrade(&shared)));
-            access.peers().serve(Service::TRANSACTIONS, server);
-        }
+        rpc::serve(core, &shared);
         core.spawn("transaction topic", shared.clone().await_topic());
         core.spawn("orphaned transactions", shared.clone().abort_orphans());
         Ok(Self { shared })

@@ -7,11 +7,13 @@
 //!                    epoch, bumps epoch, (partition, leader epoch)s                -> version, codes
 //! ```
 
-use std::{sync::Weak, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Incarnation, LeaderEpoch, Member, ProducerEpoch, ProducerId};
 
 use super::{
@@ -22,6 +24,7 @@ use super::{
 };
 use crate::{
     ErrorCode,
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
     codec::{Reader, Writer},
     core::Core,
 };
@@ -31,16 +34,8 @@ const VERSION: u8 = 1;
 const KIND_VERIFY: u8 = 1;
 const KIND_MARKERS: u8 = 2;
 
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is stopping.
-const STOPPING: u16 = 2;
-
 /// How long a call may take: a wait for a turn, and one write.
 const CALL_LIMIT: Duration = WRITE_LIMIT.saturating_add(TURN_WAIT);
-
-/// Serves [`Service::TRANSACTIONS`].
-pub(super) struct Server(pub(super) Weak<Shared>);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Call<'a> {
@@ -75,8 +70,7 @@ async fn call(core: &Core, to: BrokerId, body: Bytes) -> Option<Vec<ErrorCode>> 
         tracing::debug!(node = %to, %error, "transaction call failed");
     });
     let answer = answer.ok()?;
-    let mut reader = Reader::new(&answer);
-    reader.u8().filter(|version| *version == VERSION)?;
+    let mut reader = Reader::versioned(&answer, VERSION)?;
     reader.list(|reader| ErrorCode::from_code(reader.u16()?.cast_signed()))
 }
 
@@ -122,8 +116,7 @@ fn encode_markers(call: &MarkerCall) -> Bytes {
 }
 
 fn decode(body: &[u8]) -> Option<Call<'_>> {
-    let mut reader = Reader::new(body);
-    reader.u8().filter(|version| *version == VERSION)?;
+    let mut reader = Reader::versioned(body, VERSION)?;
     match reader.u8()? {
         KIND_VERIFY => Some(Call::Verify(Verification {
             transaction: TransactionRef {
@@ -157,38 +150,24 @@ fn decode(body: &[u8]) -> Option<Call<'_>> {
     }
 }
 
-// === impl Server ===
-
-impl Server {
-    async fn serve(&self, body: Bytes) -> Result<Bytes, Rejection> {
-        let rejected = |code, text: &str| Rejection {
-            code,
-            text: text.to_owned(),
-        };
-        let call = decode(&body).ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
-        let shared = self.0.upgrade();
-        let shared = shared.ok_or_else(|| rejected(STOPPING, "the node is shutting down"))?;
-        let codes = match call {
-            Call::Verify(call) => shared.verify_here(&call).await,
-            Call::Markers(call) => shared.markers.serve(&call).await,
-        };
-        let mut out = Writer::new(VERSION);
-        out.varint(codes.len() as u64);
-        for code in codes {
-            out.u16(code.code().cast_unsigned());
-        }
-        Ok(out.finish())
-    }
+/// Serves [`Service::TRANSACTIONS`].
+pub(super) fn serve(core: &Core, shared: &Arc<Shared>) {
+    Endpoint::calls(Arc::downgrade(shared), reply).serve(core, Service::TRANSACTIONS);
 }
 
-impl Handler for Server {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(self.serve(body))
+async fn reply(shared: Weak<Shared>, call: Incoming) -> Reply {
+    let call = decode(&call.body).ok_or_else(malformed)?;
+    let shared = shared.upgrade().ok_or_else(stopping)?;
+    let codes = match call {
+        Call::Verify(call) => shared.verify_here(&call).await,
+        Call::Markers(call) => shared.markers.serve(&call).await,
+    };
+    let mut out = Writer::new(VERSION);
+    out.varint(codes.len() as u64);
+    for code in codes {
+        out.u16(code.code().cast_unsigned());
     }
+    Ok(out.finish())
 }
 
 #[cfg(test)]

@@ -52,10 +52,7 @@ pub trait Handler: Send + Sync + 'static {
         stream: PeerStream,
     ) -> BoxFuture<'a, ()> {
         let _ = (from, hello);
-        stream.reject(Rejection {
-            code: Rejection::NO_STREAMS,
-            text: "this service does not support streams".to_owned(),
-        });
+        stream.reject(Rejection::no_streams());
         Box::pin(std::future::ready(()))
     }
 }
@@ -140,4 +137,12 @@ impl Rejection {
     pub const NO_STREAMS: u16 = u16::MAX;
     /// The code of an answer that is longer than [`crate::BODY_BYTES_MAX`].
     pub const ANSWER_TOO_LARGE: u16 = u16::MAX - 1;
+
+    /// The rejection of a stream by a service that has none.
+    pub fn no_streams() -> Self {
+        Self {
+            code: Self::NO_STREAMS,
+            text: "this service does not support streams".to_owned(),
+        }
+    }
 }

@@ -17,21 +17,17 @@ mod wire;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bytes::Bytes;
-use mainstem_env::BoxFuture;
-use mainstem_peers::{Handler, PeerIdentity, PeerStream, Rejection, Service};
+use mainstem_peers::{PeerStream, Rejection, Service};
 use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub use self::channel::Channel;
 use self::{link::Link, wire::Hello};
-use crate::{Broker, Caller};
-
-/// The codes with which a broker rejects a stream.
-const MALFORMED: u16 = 1;
-const STOPPING: u16 = 2;
-const UNSECURED: u16 = 3;
+use crate::{
+    Broker, Caller,
+    calls::{Code, Endpoint, Incoming},
+};
 
 /// What a channel carries. Each class has its own stream, so that heartbeats do not queue behind
 /// batches.
@@ -67,15 +63,14 @@ struct Server {
 impl Broker {
     /// Accepts the channels of gateways from now on.
     pub fn serve_tunnels(&self, accept: Acceptor) {
-        if let Some(access) = self.core.access() {
-            let server = Server {
-                has_security: self.security().is_some(),
-                stop: self.core.stop.clone(),
-                accept,
-            };
-            let peers = access.peers();
-            peers.serve(Service::KAFKA_TUNNEL, Arc::new(server));
-        }
+        let server = Server {
+            has_security: self.security().is_some(),
+            stop: self.core.stop.clone(),
+            accept,
+        };
+        Endpoint::no_calls("this service has only streams")
+            .streams(Arc::new(server), Server::run)
+            .serve(&self.core, Service::KAFKA_TUNNEL);
     }
 }
 
@@ -123,51 +118,30 @@ impl Tunnels {
 // === impl Server ===
 
 impl Server {
-    fn admit(&self, from: &PeerIdentity, hello: &[u8]) -> Result<(), Rejection> {
+    async fn run(self: Arc<Self>, hello: Incoming, stream: PeerStream) {
+        match self.admit(hello.from, &hello.body) {
+            // It outlasts `stop`, so that accepted requests still get their responses.
+            Ok(()) => Link::new(&self.stop).run(stream, Some(&self.accept)).await,
+            Err(rejection) => stream.reject(rejection),
+        }
+    }
+
+    fn admit(&self, from: BrokerId, hello: &[u8]) -> Result<(), Rejection> {
         let (code, text) = match Hello::decode(hello) {
-            None => (MALFORMED, "malformed hello"),
-            Some(_) if self.stop.is_cancelled() => (STOPPING, "the broker is stopping"),
+            None => (Code::Malformed, "malformed hello"),
+            Some(_) if self.stop.is_cancelled() => (Code::Stopping, "the broker is stopping"),
             // The gateway leaves the ACLs of relayed requests to the broker.
             Some(hello) if hello.has_security && !self.has_security => {
                 tracing::warn!(
-                    gateway = %from.node,
+                    gateway = %from,
                     reason = "security_mismatch",
                     "rejected a gateway that has security enabled, because this broker has not"
                 );
-                (UNSECURED, "the broker has security disabled")
+                (Code::Unsecured, "the broker has security disabled")
             }
             Some(_) => return Ok(()),
         };
-        let text = text.to_owned();
-        Err(Rejection { code, text })
-    }
-}
-
-impl Handler for Server {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        _body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(std::future::ready(Err(Rejection {
-            code: MALFORMED,
-            text: "this service has only streams".to_owned(),
-        })))
-    }
-
-    fn stream<'a>(
-        &'a self,
-        from: &'a PeerIdentity,
-        hello: Bytes,
-        stream: PeerStream,
-    ) -> BoxFuture<'a, ()> {
-        Box::pin(async move {
-            match self.admit(from, &hello) {
-                // It outlasts `stop`, so that accepted requests still get their responses.
-                Ok(()) => Link::new(&self.stop).run(stream, Some(&self.accept)).await,
-                Err(rejection) => stream.reject(rejection),
-            }
-        })
+        Err(code.with(text))
     }
 }
 

@@ -1,5 +1,6 @@
 use std::io::IoSlice;
 
+use bytes::Bytes;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::mpsc,
@@ -106,23 +107,18 @@ fn violations_are_detected() {
 
 #[test]
 fn a_broker_without_security_rejects_a_gateway_with_it() {
-    let from = PeerIdentity {
-        node: BrokerId(101),
-        directory_id: uuid::Uuid::nil(),
-        cluster_id: String::new(),
-        address: caller().address,
-    };
+    let from = BrokerId(101);
     let code = |has_security, hello: &[u8]| {
         let server = Server {
             has_security,
             stop: CancellationToken::new(),
             accept: Box::new(|_, _| {}),
         };
-        server.admit(&from, hello).err().map(|it| it.code)
+        server.admit(from, hello).err().map(|it| it.code)
     };
     let [open, secured] = [false, true].map(|has_security| Hello { has_security }.encode());
-    assert_eq!(code(false, &secured), Some(UNSECURED));
+    assert_eq!(code(false, &secured), Some(Code::Unsecured.number()));
     assert_eq!(code(true, &secured).or(code(true, &open)), None);
     assert_eq!(code(false, &open), None);
-    assert_eq!(code(true, &[9, 1]), Some(MALFORMED));
+    assert_eq!(code(true, &[9, 1]), Some(Code::Malformed.number()));
 }

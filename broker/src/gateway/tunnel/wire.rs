@@ -40,8 +40,7 @@ impl Hello {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
-        reader.u8().filter(|version| *version == VERSION)?;
+        let mut reader = Reader::versioned(bytes, VERSION)?;
         let has_security = reader.bool()?;
         Some(Self { has_security })
     }

@@ -10,17 +10,16 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     Command, Image, Topic,
     mqtt_routes::{MqttRoute, RouteChange, TopicOffsets},
 };
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId};
 
 use super::Router;
 use crate::{
+    calls::{Code, Endpoint, Incoming, Reply, malformed},
     codec::{Reader, Writer},
     core::Core,
     error_code::ErrorCode,
@@ -30,10 +29,6 @@ use crate::{
 
 /// The version of both bodies.
 const VERSION: u8 = 1;
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is stopping, or has not applied the change in time.
-const NOT_APPLIED: u16 = 2;
 
 /// How long a node is given to apply a change.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,9 +43,6 @@ pub(super) enum End {
     /// After the change: all that was written earlier is below it.
     Written,
 }
-
-/// Serves [`Service::MQTT_ROUTES`].
-struct Waits(Weak<Router>);
 
 pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> AdminError {
     let name = core.partition_name(id);
@@ -78,10 +70,7 @@ fn unsettled(image: &Image) -> Vec<u64> {
 impl Router {
     /// Answers other nodes, and settles what they leave unsettled, until the node stops.
     pub(super) fn start_settling(self: &Arc<Self>) {
-        if let Some(access) = self.core.access() {
-            let waits = Arc::new(Waits(Arc::downgrade(self)));
-            access.peers().serve(Service::MQTT_ROUTES, waits);
-        }
+        Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_ROUTES);
         let this = self.clone();
         self.core.spawn("mqtt route boundaries", async move {
             let settling = Box::pin(this.keep_settling());
@@ -192,33 +181,11 @@ impl Router {
     }
 }
 
-// === impl Waits ===
-
-impl Waits {
-    async fn wait(&self, body: Bytes) -> Result<Bytes, Rejection> {
-        let rejected = |code, text: &str| Rejection {
-            code,
-            text: text.to_owned(),
-        };
-        let mut reader = Reader::new(&body);
-        let known = reader.u8().filter(|version| *version == VERSION);
-        let version = known.and_then(|_| reader.u64());
-        let version = version.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
-        match self.0.upgrade() {
-            Some(router) if router.until_applied(version).await => {
-                Ok(Writer::new(VERSION).finish())
-            }
-            _ => Err(rejected(NOT_APPLIED, "the change is not applied here")),
-        }
-    }
-}
-
-impl Handler for Waits {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(self.wait(body))
+async fn reply(router: Weak<Router>, call: Incoming) -> Reply {
+    let mut reader = Reader::versioned(&call.body, VERSION).ok_or_else(malformed)?;
+    let version = reader.u64().ok_or_else(malformed)?;
+    match router.upgrade() {
+        Some(router) if router.until_applied(version).await => Ok(Writer::new(VERSION).finish()),
+        _ => Err(Code::NotReady.with("the change is not applied here")),
     }
 }

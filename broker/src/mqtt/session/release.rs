@@ -12,13 +12,12 @@
 
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
-use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::Service;
 
 use super::{State, keeper::is_cared_for, store};
 use crate::{
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
     codec::{Reader, Writer},
     mqtt::{
         Disconnect,
@@ -31,25 +30,13 @@ use crate::{
 
 /// The version of both bodies.
 const VERSION: u8 = 1;
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
-/// The code of a node that is stopping.
-const STOPPING: u16 = 2;
-
-/// Serves [`Service::MQTT_SESSIONS`].
-struct Releases(Weak<Hub>);
 
 // === impl Hub ===
 
 impl Hub {
     /// Releases sessions to other nodes from now on.
     pub(super) fn serve_releases(self: &Arc<Self>) {
-        if let Some(access) = self.core.access() {
-            let releases = Releases(Arc::downgrade(self));
-            access
-                .peers()
-                .serve(Service::MQTT_SESSIONS, Arc::new(releases));
-        }
+        Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_SESSIONS);
     }
 
     /// Has the node that owns a client's session release it, if that is another one. Returns the
@@ -146,34 +133,11 @@ impl Hub {
     }
 }
 
-// === impl Releases ===
-
-impl Releases {
-    async fn release(&self, body: Bytes) -> Result<Bytes, Rejection> {
-        let rejected = |code, text: &str| Rejection {
-            code,
-            text: text.to_owned(),
-        };
-        let mut reader = Reader::new(&body);
-        let request = reader
-            .u8()
-            .filter(|version| *version == VERSION)
-            .and_then(|_| Some((reader.text()?, User::read_trailing(&mut reader)?)));
-        let (client, user) =
-            request.ok_or_else(|| rejected(MALFORMED, "malformed request body"))?;
-        let hub = self.0.upgrade();
-        let hub = hub.ok_or_else(|| rejected(STOPPING, "the node is shutting down"))?;
-        hub.release_session(client, user.as_ref()).await;
-        Ok(Writer::new(VERSION).finish())
-    }
-}
-
-impl Handler for Releases {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(self.release(body))
-    }
+async fn reply(hub: Weak<Hub>, call: Incoming) -> Reply {
+    let mut reader = Reader::versioned(&call.body, VERSION).ok_or_else(malformed)?;
+    let client = reader.text().ok_or_else(malformed)?;
+    let user = User::read_trailing(&mut reader).ok_or_else(malformed)?;
+    let hub = hub.upgrade().ok_or_else(stopping)?;
+    hub.release_session(client, user.as_ref()).await;
+    Ok(Writer::new(VERSION).finish())
 }

@@ -83,8 +83,7 @@ pub(super) trait Wire: Sized + Send {
 
 /// The messages of a body; `None` if it is malformed.
 pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
-    let mut reader = Reader::new(body);
-    reader.u8().filter(|version| *version == VERSION)?;
+    let mut reader = Reader::versioned(body, VERSION)?;
     let mut messages = Vec::new();
     while !reader.rest().is_empty() {
         messages.push((JoinId(reader.varint()?), T::read(&mut reader)?));

@@ -9,10 +9,7 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
-use mainstem_peers::{
-    Handler, PeerIdentity, PeerStream, Rejection, Service, StreamReceiver, StreamSender,
-};
+use mainstem_peers::{PeerStream, Service, StreamReceiver, StreamSender};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -23,6 +20,7 @@ use super::{
     records::{read_node, write_node},
 };
 use crate::{
+    calls::{Code, Endpoint, Incoming},
     codec::{Reader, Writer},
     mqtt::{
         hub::Hub,
@@ -30,17 +28,11 @@ use crate::{
     },
 };
 
-/// The code of a call, and of a hello that cannot be read.
-const MALFORMED: u16 = 1;
-
 /// Messages that wait to be sent. Credit and [`SHARE_PEER_BYTES_MAX`] bound them.
 pub(super) struct Outbox<T> {
     pub(super) waiting: Mutex<Vec<(JoinId, T)>>,
     filled: Notify,
 }
-
-/// Serves [`Service::MQTT_SHARES`].
-struct Streams(Weak<Hub>);
 
 // === impl Outbox ===
 
@@ -116,10 +108,20 @@ pub(super) async fn run_link(hub: &Arc<Hub>, link: &Arc<Link>) -> Option<()> {
 
 /// Serves the members of other nodes from here on.
 pub(super) fn serve(hub: &Arc<Hub>) {
-    if let Some(access) = hub.core.access() {
-        let streams = Arc::new(Streams(Arc::downgrade(hub)));
-        access.peers().serve(Service::MQTT_SHARES, streams);
-    }
+    Endpoint::no_calls("this service supports only streams")
+        .streams(Arc::downgrade(hub), accept)
+        .serve(&hub.core, Service::MQTT_SHARES);
+}
+
+async fn accept(hub: Weak<Hub>, hello: Incoming, stream: PeerStream) {
+    let reader = Reader::versioned(&hello.body, VERSION);
+    let Some(node) = reader.and_then(|mut reader| read_node(&mut reader)) else {
+        return stream.reject(Code::Malformed.with("malformed hello"));
+    };
+    let Some(hub) = hub.upgrade() else { return };
+    let peer = Arc::new(Peer::new(node));
+    run_peer(&hub, &peer, stream).await;
+    peer.lose(&hub);
 }
 
 async fn run_peer(hub: &Arc<Hub>, peer: &Arc<Peer>, stream: PeerStream) -> Option<()> {
@@ -182,43 +184,5 @@ async fn receive<T: Wire>(
         };
         handle(messages);
         tokio::task::yield_now().await;
-    }
-}
-
-// === impl Streams ===
-
-fn malformed(text: &str) -> Rejection {
-    Rejection {
-        code: MALFORMED,
-        text: text.to_owned(),
-    }
-}
-
-impl Handler for Streams {
-    fn call<'a>(
-        &'a self,
-        _: &'a PeerIdentity,
-        _: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(async { Err(malformed("this service supports only streams")) })
-    }
-
-    fn stream<'a>(
-        &'a self,
-        _: &'a PeerIdentity,
-        hello: Bytes,
-        stream: PeerStream,
-    ) -> BoxFuture<'a, ()> {
-        Box::pin(async move {
-            let mut reader = Reader::new(&hello);
-            let version = reader.u8().filter(|version| *version == VERSION);
-            let Some(node) = version.and_then(|_| read_node(&mut reader)) else {
-                return stream.reject(malformed("malformed hello"));
-            };
-            let Some(hub) = self.0.upgrade() else { return };
-            let peer = Arc::new(Peer::new(node));
-            run_peer(&hub, &peer, stream).await;
-            peer.lose(&hub);
-        })
     }
 }

@@ -18,7 +18,7 @@ use super::{
     serve_reads,
     stored::{UNKNOWN_SEGMENT, is_only_stored, segment_at},
 };
-use crate::{Isolation, core::Core};
+use crate::{Isolation, calls::Code, core::Core};
 
 /// Other brokers or the store have the records, or may have them, and have not sent them.
 pub(super) const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
@@ -277,10 +277,9 @@ impl Core {
                 "remote read failed"
             );
             match error {
-                CallError::Rejected {
-                    code: serve_reads::CORRUPT,
-                    ..
-                } => NoAnswer::Corrupt,
+                CallError::Rejected { code, .. } if code == Code::Corrupt.number() => {
+                    NoAnswer::Corrupt
+                }
                 _ => NoAnswer::Other,
             }
         })?;

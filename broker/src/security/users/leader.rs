@@ -7,8 +7,8 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_env::{BoxFuture, Env};
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_env::Env;
+use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId};
 use tokio::sync::{mpsc, oneshot};
 
@@ -20,6 +20,7 @@ use super::{
     wire::{Request, Response},
 };
 use crate::{
+    calls::{self, Code, Endpoint, Incoming, malformed},
     coordinator::{InternalTopic, KeyValue},
     core::Core,
 };
@@ -32,13 +33,13 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const WAITING_MAX: usize = 256;
 const SECRET_BYTES: usize = 32;
 
-/// Why a request has no response. The numbers are the codes of rejections.
+/// Why a request has no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteError {
     /// Nothing of it is stored.
-    NotWritten = 1,
+    NotWritten,
     /// It may be stored, now or later.
-    Unknown = 2,
+    Unknown,
 }
 
 type Reply = oneshot::Sender<Result<Response, WriteError>>;
@@ -115,11 +116,7 @@ impl Writer {
             env: core.env.clone(),
             requests,
         };
-        if let Some(access) = core.access() {
-            access
-                .peers()
-                .serve(Service::USERS, Arc::new(writer.clone()));
-        }
+        Endpoint::calls(writer.clone(), Self::reply).serve(core, Service::USERS);
         writer
     }
 
@@ -134,27 +131,15 @@ impl Writer {
         let written = self.env.timeout(REQUEST_TIMEOUT, writing).await;
         written.unwrap_or(Err(WriteError::Unknown))
     }
-}
 
-impl Handler for Writer {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        let rejected = |error: WriteError, text: &str| Rejection {
-            code: error as u16,
-            text: text.to_owned(),
+    async fn reply(self, call: Incoming) -> calls::Reply {
+        let request = Request::decode(&call.body).ok_or_else(malformed)?;
+        let code = match self.write(request).await {
+            Ok(response) => return Ok(response.encode()),
+            Err(WriteError::NotWritten) => Code::NotWritten,
+            Err(WriteError::Unknown) => Code::OutcomeUnknown,
         };
-        Box::pin(async move {
-            let request = Request::decode(&body);
-            let request = request
-                .ok_or_else(|| rejected(WriteError::NotWritten, "malformed request body"))?;
-            match self.write(request).await {
-                Ok(response) => Ok(response.encode()),
-                Err(error) => Err(rejected(error, "failed to write users")),
-            }
-        })
+        Err(code.with("failed to write users"))
     }
 }
 

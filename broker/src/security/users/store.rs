@@ -18,6 +18,7 @@ use super::{
     wire::{Request, Response},
 };
 use crate::{
+    calls::Code,
     coordinator::InternalTopic,
     core::{BrokerError, Core},
     error_code::ErrorCode,
@@ -173,7 +174,7 @@ impl Store {
             Ok(body) => Response::decode(&body)
                 .filter(|response| response.stored.len() == request.writes.len())
                 .ok_or(WriteError::Unknown),
-            Err(CallError::Rejected { code, .. }) if code != WriteError::NotWritten as u16 => {
+            Err(CallError::Rejected { code, .. }) if code != Code::NotWritten.number() => {
                 Err(WriteError::Unknown)
             }
             Err(error) if error.is_outcome_unknown() => Err(WriteError::Unknown),

@@ -13,9 +13,8 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
+use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Offset, PartitionId};
 use mainstem_tier::Key;
 use parking_lot::Mutex;
@@ -23,6 +22,7 @@ use tokio::sync::Notify;
 
 use super::round;
 use crate::{
+    calls::{Endpoint, Incoming, Reply, malformed},
     cluster::leader_of,
     codec::{Reader, Writer},
     core::Core,
@@ -32,8 +32,6 @@ use crate::{
 const VERSION: u8 = 1;
 const KIND_DAMAGED: u8 = 1;
 const KIND_RELEASE: u8 = 2;
-/// The code of a body that cannot be read.
-const MALFORMED: u16 = 1;
 
 /// Notices that wait to be sent.
 const NOTICES_MAX: usize = 4096;
@@ -57,13 +55,17 @@ pub(super) struct Outbox {
     wake: Notify,
 }
 
-struct Server(Weak<Core>);
-
 pub(super) fn serve(core: &Arc<Core>) {
-    if let Some(access) = core.access() {
-        let server = Arc::new(Server(Arc::downgrade(core)));
-        access.peers().serve(Service::TIER_UPLOAD, server);
+    Endpoint::calls(Arc::downgrade(core), reply).serve(core, Service::TIER_UPLOAD);
+}
+
+async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+    let notices = decode(&call.body).ok_or_else(malformed)?;
+    let core = core.upgrade();
+    if let Some(tier) = core.as_ref().and_then(|core| core.tier()) {
+        deliver(tier, notices);
     }
+    Ok(Bytes::new())
 }
 
 /// Delivers the outbox.
@@ -117,8 +119,7 @@ fn encode(notices: &[(PartitionId, Notice)]) -> Bytes {
 }
 
 fn decode(body: &[u8]) -> Option<Vec<(PartitionId, Notice)>> {
-    let mut reader = Reader::new(body);
-    reader.u8().filter(|version| *version == VERSION)?;
+    let mut reader = Reader::versioned(body, VERSION)?;
     reader.list(|reader| {
         let id = reader.partition()?;
         let notice = match reader.u8()? {
@@ -152,28 +153,6 @@ impl Core {
         if notices.len() < NOTICES_MAX && notices.insert((id, notice)) {
             outbox.wake.notify_one();
         }
-    }
-}
-
-// === impl Server ===
-
-impl Handler for Server {
-    fn call<'a>(
-        &'a self,
-        _from: &'a PeerIdentity,
-        body: Bytes,
-    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(async move {
-            let notices = decode(&body).ok_or_else(|| Rejection {
-                code: MALFORMED,
-                text: "malformed request body".to_owned(),
-            })?;
-            let core = self.0.upgrade();
-            if let Some(tier) = core.as_ref().and_then(|core| core.tier()) {
-                deliver(tier, notices);
-            }
-            Ok(Bytes::new())
-        })
     }
 }
 
