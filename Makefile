@@ -12,7 +12,8 @@ CARGO ?= ./scripts/cargo
 
 # Selects the tests of one crate without changing the features of any dependency.
 only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%,$(1))) -p mainstem-features
-PACKAGES = $(if $(CRATE),$(call only,$(CRATE)),--workspace)
+# CRATE=broker means all its layers; CRATE=broker-groups is one of them.
+PACKAGES = $(if $(CRATE),$(call only,$(CRATE:%broker=%broker*)),--workspace)
 NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
 CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile
 # Runs two commands at once, and fails if either does. The first has a lower priority, and its output comes last.

@@ -10,14 +10,14 @@ use mainstem_config::{HOME, Sources, expand_home};
 use mainstem_record::PartitionId;
 
 use crate::{
-    admin_command::{
+    init::InitArguments,
+    log_command,
+    manual::Shell,
+    remote_command::{
         Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, group::GroupAction,
         mqtt::MqttAction, quota::QuotaAction, tier::TierAction, topic::TopicAction,
         user::UserAction,
     },
-    init::InitArguments,
-    log_command,
-    manual::Shell,
 };
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 usage error.";
@@ -69,10 +69,10 @@ pub(crate) enum Command {
     ///
     /// The records of topics are not included: tiered storage holds those.
     #[command(after_help = EXIT_CODES)]
-    Backup(crate::admin_command::backup::BackupArguments),
+    Backup(crate::remote_command::backup::BackupArguments),
     /// Restore a backup into a running, empty cluster.
     #[command(after_help = EXIT_CODES)]
-    Restore(crate::admin_command::backup::RestoreArguments),
+    Restore(crate::remote_command::backup::RestoreArguments),
     /// Inspect and manage tiered storage.
     Tier(Invocation<TierAction>),
     /// Inspect a node's log files, read-only. The node may be running or stopped.

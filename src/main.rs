@@ -1,20 +1,20 @@
 //! The binary: command line, admin HTTP and signals around the node that the library wires. No
 //! protocol and no storage logic lives here.
 
-mod admin;
-mod admin_command;
 mod banner;
 mod cli;
 mod cluster_status;
 mod config_command;
 mod data_dir;
 mod escape;
+mod http_api;
 mod init;
 mod log_command;
 mod logging;
 mod manual;
 mod openmetrics;
 mod process;
+mod remote_command;
 mod serve;
 mod watchdog;
 
@@ -36,8 +36,8 @@ const WORKERS_MAX: usize = 1024;
 const BLOCKED_THREADS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
-    let arguments = admin_command::hoist_command(std::env::args_os().collect());
-    let arguments = admin_command::topic::rename_topic_configs(arguments);
+    let arguments = remote_command::hoist_command(std::env::args_os().collect());
+    let arguments = remote_command::topic::rename_topic_configs(arguments);
     match cli::Cli::parse_from(arguments).command {
         cli::Command::Init(arguments) => init::run(&arguments),
         cli::Command::Serve(arguments) => serve_command(&arguments),
@@ -50,8 +50,8 @@ fn main() -> ExitCode {
         cli::Command::Ban(command) => command.run(),
         cli::Command::Mqtt(command) => command.run(),
         cli::Command::Cluster(command) => command.run(),
-        cli::Command::Backup(command) => admin_command::exit_code(command.run()),
-        cli::Command::Restore(command) => admin_command::exit_code(command.run()),
+        cli::Command::Backup(command) => remote_command::exit_code(command.run()),
+        cli::Command::Restore(command) => remote_command::exit_code(command.run()),
         cli::Command::Tier(command) => command.run(),
         cli::Command::Log(command) => log_command::run(&command),
         cli::Command::Completions { shell } => manual::completions(shell),

@@ -11,9 +11,9 @@ use mainstem_net::{Listening, Tls};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
-    admin::{self, Admin, Started},
     banner::{self, Addresses},
     data_dir::{self, DataDirError},
+    http_api::{self, Admin, Started},
     process::{self, ProcessMetrics},
 };
 
@@ -99,7 +99,7 @@ async fn start(
     let listeners = Listeners::bind(&env, &config).await?;
     env.spawn("sighup", reload_on(hangup, listeners.tls().cloned()));
     let admin = Arc::new(Admin::new(deps.registry.clone()));
-    let handler = admin::handler(&env, &config, admin.clone());
+    let handler = http_api::handler(&env, &config, admin.clone());
     let admin_listening = listeners.serve_admin(&env, &config, handler).await;
     let admin_listening = admin_listening.map_err(ServeError::Admin)?;
     let reported = admin.clone();

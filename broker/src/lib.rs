@@ -5,79 +5,59 @@
 //! know each other; they meet here as records of a partition. Every call carries a [`Caller`],
 //! whose rights [`security`] decides.
 //!
-//! What lives here: the decisions that both protocols share, and the state machines of the
-//! coordinators, which are logs themselves (`coordinator`). What may not: wire formats, sockets,
-//! files. Which partitions are led here, and how segments are sealed, is decided in
-//! `mainstem_replication`; what is deleted or compacted is a metadata command first and a call into
-//! the log second (`partition::maintenance`).
+//! This crate is a facade. It starts and stops the layers, re-exports their names, and holds what
+//! needs several of them: the [`Operator`], [`backup`] and the node's gauges. No layer has wire
+//! formats of clients, sockets or files.
+//!
+//! ```text
+//! mqtt -> security -> mapping -> core <- groups
+//! ```
 
-mod admin;
+mod api;
 pub mod backup;
-mod caller;
-mod calls;
-mod cluster;
-pub(crate) mod codec;
-mod coordinator;
-mod core;
-mod error_code;
-mod fairness;
-mod gateway;
-mod groups;
 mod metrics;
-mod mqtt;
 mod operator;
-mod partition;
-mod routing;
-pub mod security;
-mod share;
-mod tier;
-mod topics;
-mod transactions;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use crate::security::{LoginSecrets, Operation, Quotas, Resource, Security, USERS_TOPIC};
-pub use crate::{
-    admin::{
-        decommission::{DrainState, DrainStatus},
-        election::{Election, replicas_of},
-        log_dir::LogDir,
-        quorum::{Quorum, QuorumReplica},
-        reassign::{Reassignment, replication_factor_of},
-    },
-    caller::{Caller, Principal, Protocol},
-    cluster::{BrokerEndpoint, ClusterInfo, KAFKA_LISTENER, LeaderHint, leader_of},
-    core::{BrokerDeps, BrokerError, Core},
-    error_code::ErrorCode,
-    fairness::charge_work,
-    gateway::{
-        tunnel::{Acceptor, Channel, Traffic, Tunnels},
-        view::{GatewayView, Placement},
-    },
-    groups::*,
-    mqtt::*,
-    operator::{Operator, api as operator_api},
-    partition::{
-        fetch::{FetchError, FetchPartition, Isolation},
-        offsets::{FoundOffset, OffsetQuery},
-        produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified},
-        source::FetchSubscription,
-    },
-    tier::{
-        RestoreStatus, TierDown, TierStatus, TopicOutcome, open_store, restore_status,
-        start_restore, tier_status,
-    },
-    topics::{
-        CreatedTopic, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
-        configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},
-    },
-    transactions::{
-        DescribedTransaction, Producer, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,
-        TransactionFilter, TransactionRef, Transactions,
-    },
+pub use mainstem_broker_core::{
+    Acceptor, Acks, AlterOp, BrokerDeps, BrokerEndpoint, BrokerError, Caller, Channel, ClusterInfo,
+    ConfigEntry, ConfigResource, ConfigSource, Core, CreatedTopic, DrainState, DrainStatus,
+    Election, ErrorCode, FetchError, FetchPartition, FetchSubscription, FoundOffset, GatewayView,
+    Isolation, KAFKA_LISTENER, LeaderHint, LogDir, MutationQuota, NewPartitionsRequest,
+    NewTopicRequest, OffsetQuery, Placement, Principal, ProduceError, ProduceTicket, Produced,
+    Producer, Protocol, Quorum, QuorumReplica, RECORD_ERRORS_MAX, Reassignment, RestoreStatus,
+    TierDown, TierStatus, TopicError, TopicOutcome, TopicRef, Traffic, TransactionRef, Verified,
+    leader_of, open_store, replicas_of, replication_factor_of, restore_status, tier_status,
 };
+pub use mainstem_broker_groups::{
+    CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ConsumerHeartbeat,
+    ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
+    DescribedGroup, DescribedMember, DescribedTransaction, GroupError, Groups, JoinAnswer,
+    JoinMember, JoinRequest, LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex,
+    SyncAnswer, SyncRequest, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES, TopicAssignment,
+    TransactionFilter, Transactions,
+};
+pub use mainstem_broker_mapping::{
+    Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
+};
+pub use mainstem_broker_mqtt::{
+    ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery, Disconnect, Follower, Mqtt,
+    MqttAdmin, MqttStats, MqttTotals, NewRoute, OutboundPhase, Publish, PublishError,
+    PublishTicket, QOS2_UNANSWERED_MAX, Rejection, Resume, RouteDecision, RouteInfo, RouteRule,
+    Routes, STORED_PACKET_BYTES_MAX, Session, SessionEvent, SubscribeFilter, SubscriptionIds,
+    Traced, Tracer, Will, mqtt_api,
+};
+pub use mainstem_broker_security as security;
+use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Security, USERS_TOPIC};
+pub use mainstem_env::charge_work;
 pub use mainstem_log::{AbortedTransaction, Chunk, Progress};
 pub use mainstem_metadata::{FeatureLevel, Image, Topic};
+
+pub use crate::{
+    api::Tunnels,
+    operator::{Operator, api as operator_api},
+};
 
 /// Starts what a node does that only votes on metadata: it may lead the cluster, holds no partition and has no
 /// clients.
@@ -90,9 +70,28 @@ pub async fn start_controller(
 ) -> Result<(Arc<Core>, Option<Security>), BrokerError> {
     let core = Core::start(deps).await?;
     let security = Security::start(&core, secrets).await?;
-    partition::maintenance::start(&core)?;
+    mainstem_broker_core::partition::maintenance::start(&core)?;
     metrics::start(&core, None)?;
     Ok((core, security))
+}
+
+/// Starts to restore the named topics from the object store, or all if there is no name.
+///
+/// # Errors
+/// Tiered storage is off, or a restore is running at this node.
+pub fn start_restore(
+    core: &Arc<Core>,
+    security: Option<Security>,
+    caller: &Caller,
+    names: BTreeSet<String>,
+) -> Result<RestoreStatus, TopicError> {
+    let caller = caller.clone();
+    let audit = move |operation, resource: &str| {
+        if let Some(security) = &security {
+            security.audit().changed(&caller, operation, &resource);
+        }
+    };
+    mainstem_broker_core::tier::start_restore(core, Box::new(audit), names)
 }
 
 /// One node's broker. Cheap to clone.
@@ -121,7 +120,7 @@ impl Broker {
         let groups = Groups::start(&core).await?;
         let transactions = Transactions::start(&core, groups.clone())?;
         let mqtt = Mqtt::start(&core, security.clone()).await?;
-        partition::maintenance::start(&core)?;
+        mainstem_broker_core::partition::maintenance::start(&core)?;
         metrics::start(&core, Some(&groups))?;
         Ok(Self {
             core,

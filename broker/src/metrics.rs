@@ -8,16 +8,13 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
+use mainstem_broker_core::{
+    Core,
+    gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count},
+};
+use mainstem_broker_groups::Groups;
 use mainstem_record::{Offset, PartitionId};
 use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
-
-use crate::{core::Core, groups::Groups};
-
-/// How often the gauges are refreshed.
-pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The most topics that get a label of their own; the rest count in the totals only.
-pub(crate) const TOPIC_LABELS_MAX: usize = 200;
 
 /// How many leaders are asked at once for the end of a partition.
 const END_REQUESTS_MAX: usize = 16;
@@ -308,9 +305,4 @@ impl Gauges {
             self.lag_seconds.with_label_values(&label).set(seconds);
         }
     }
-}
-
-/// As a gauge has it.
-pub(crate) fn count(number: impl TryInto<i64>) -> i64 {
-    number.try_into().unwrap_or(i64::MAX)
 }

@@ -21,6 +21,28 @@ use self::{limit::Limiter, writer::Writer};
 
 static STDERR: OnceLock<Writer> = OnceLock::new();
 
+/// Prefixes that a filter may name, with the module paths that they stand for. The first match counts.
+const ALIASES: &[(&str, &str)] = &[
+    ("mainstem::admin", "mainstem::http_api"),
+    ("mainstem_broker::admin", "mainstem_broker_core::cluster"),
+    (
+        "mainstem_broker::cluster",
+        "mainstem_broker_core::cluster::brokers",
+    ),
+    ("mainstem_broker::groups", "mainstem_broker_groups::groups"),
+    (
+        "mainstem_broker::mqtt::admin",
+        "mainstem_broker_mqtt::operator",
+    ),
+    ("mainstem_broker::mqtt", "mainstem_broker_mqtt"),
+    ("mainstem_broker::security", "mainstem_broker_security"),
+    (
+        "mainstem_broker::transactions",
+        "mainstem_broker_groups::transactions",
+    ),
+    ("mainstem_broker::", "mainstem_broker_core::"),
+];
+
 /// Turns events into lines.
 struct Lines {
     format: LogFormat,
@@ -49,8 +71,15 @@ pub(crate) fn filter(config: &Config) -> Result<EnvFilter, String> {
     // logs the real failures. Who wants to read openraft's lines asks for them by name.
     // Audit events are written at every level.
     let level = &config.log_level;
+    let resolve = |directive: &str| {
+        let mut aliases = ALIASES.iter();
+        aliases.find_map(|(alias, path)| {
+            Some(format!("{path}{},", directive.trim().strip_prefix(alias)?))
+        })
+    };
+    let resolved: String = level.split(',').filter_map(resolve).collect();
     EnvFilter::try_new(format!(
-        "openraft=off,openraft::replication=off,{AUDIT_TARGET}=info,{level}"
+        "openraft=off,openraft::replication=off,{AUDIT_TARGET}=info,{resolved}{level}"
     ))
     .map_err(|error| format!("mainstem.log.level '{level}': {error}"))
 }

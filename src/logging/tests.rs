@@ -177,3 +177,41 @@ fn a_blocked_output_blocks_no_caller_and_what_is_dropped_is_counted() {
     assert!(dropped > 0 && kept > 0);
     assert_eq!(kept + dropped, count);
 }
+
+#[test]
+fn filters_reach_the_layers_by_the_facades_name() {
+    use tracing::{Level, enabled};
+    for (level, expected) in [
+        ("info", [0, 0, 0, 0, 0]),
+        ("info,mainstem_broker=debug", [1, 1, 1, 1, 1]),
+        ("info,mainstem_broker::mqtt=debug", [1, 1, 0, 0, 0]),
+        (
+            "mainstem_broker::mqtt,mainstem_broker::mqtt::admin=off",
+            [1, 0, 0, 0, 0],
+        ),
+        (
+            "mainstem_broker=debug,mainstem_broker::transactions=warn",
+            [1, 1, 0, 1, 1],
+        ),
+        (
+            "mainstem_broker::tier::upload=debug,mainstem_broker::backup=debug",
+            [0, 0, 0, 1, 1],
+        ),
+    ] {
+        let config = Config {
+            log_level: level.to_owned(),
+            ..Config::default()
+        };
+        let subscriber = tracing_subscriber::registry().with(filter(&config).expect("valid"));
+        let found = tracing::subscriber::with_default(subscriber, || {
+            [
+                enabled!(target: "mainstem_broker_mqtt::session", Level::DEBUG),
+                enabled!(target: "mainstem_broker_mqtt::operator::trace", Level::DEBUG),
+                enabled!(target: "mainstem_broker_groups::transactions", Level::DEBUG),
+                enabled!(target: "mainstem_broker_core::tier::upload", Level::DEBUG),
+                enabled!(target: "mainstem_broker::backup", Level::DEBUG),
+            ]
+        });
+        assert_eq!(found.map(u8::from), expected, "{level}");
+    }
+}

@@ -11,6 +11,7 @@ mod restore;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use mainstem_broker_core::{Caller, ErrorCode, TopicError};
 use mainstem_metadata::{
     Image, Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState,
 };
@@ -22,7 +23,7 @@ pub use self::{
     records::{Chunk, Newest, Page, Store},
     restore::{Begin, Restored},
 };
-use crate::{Broker, Caller, ErrorCode, TopicError};
+use crate::Broker;
 
 /// How many leaders are asked for their log ends at once.
 const ENDS_AT_ONCE: usize = 32;
@@ -142,7 +143,10 @@ impl Broker {
     }
 }
 
-async fn log_end(core: Arc<crate::Core>, id: PartitionId) -> Result<Offset, TopicError> {
+async fn log_end(
+    core: Arc<mainstem_broker_core::Core>,
+    id: PartitionId,
+) -> Result<Offset, TopicError> {
     let deadline = core.env.now() + LEADER_WAIT_MAX;
     loop {
         match core.leader_ends(id).await {
@@ -153,7 +157,11 @@ async fn log_end(core: Arc<crate::Core>, id: PartitionId) -> Result<Offset, Topi
     }
 }
 
-fn unavailable(core: &crate::Core, id: PartitionId, why: &dyn std::fmt::Display) -> TopicError {
+fn unavailable(
+    core: &mainstem_broker_core::Core,
+    id: PartitionId,
+    why: &dyn std::fmt::Display,
+) -> TopicError {
     let partition = core.partition_name(id);
     let message = format!("partition {partition} is unavailable; try again later: {why}");
     TopicError::new(ErrorCode::LeaderNotAvailable, message)

@@ -3,17 +3,18 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use mainstem_broker_core::{
+    Caller, Core, TopicError,
+    coordinator::{BatchKind, InternalTopic, ReplayRecord},
+};
+use mainstem_broker_groups::groups::OFFSETS_TOPIC;
+use mainstem_broker_mqtt::backup as mqtt;
+use mainstem_broker_security::USERS_TOPIC;
 use mainstem_record::{ControlType, Offset, PartitionIndex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{invalid, unavailable};
-use crate::{
-    Broker, Caller, Core, TopicError,
-    coordinator::{BatchKind, InternalTopic, ReplayRecord},
-    groups::OFFSETS_TOPIC,
-    mqtt::backup as mqtt,
-    security::USERS_TOPIC,
-};
+use crate::Broker;
 
 /// The size at which a chunk is full.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -4,6 +4,12 @@
 //! client connects and no group is coordinated. Every step can be repeated.
 
 use bytes::Bytes;
+use mainstem_broker_core::{
+    Caller, TopicError,
+    coordinator::{InternalTopic, KeyValue},
+    topics::{EPOCH_GAP, History},
+};
+use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
     Command, FeatureLevel, Image, RestoreState, RestoredTopic, RouteTarget,
     mqtt_routes::RouteChange, security::QuotaChange,
@@ -13,12 +19,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Catalog, CatalogTopic, Chunk, Newest, Store, invalid, unavailable};
-use crate::{
-    Broker, Caller, TopicError,
-    coordinator::{InternalTopic, KeyValue},
-    mqtt::backup as mqtt,
-    topics::{EPOCH_GAP, History},
-};
+use crate::Broker;
 
 /// ACLs, quotas or bans of one metadata command.
 const ITEMS_PER_COMMAND: usize = 1_000;

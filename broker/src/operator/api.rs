@@ -1,13 +1,15 @@
 //! What operators get and send about topics, records, groups and traffic. The conventions are those
-//! of [`crate::mqtt_api`]: every key of a response is present, and times are milliseconds since the
+//! of [`mainstem_broker_mqtt::mqtt_api`]: every key of a response is present, and times are milliseconds since the
 //! Unix epoch.
 
 use std::collections::BTreeMap;
 
+use mainstem_broker_core::query::common::{Binary, Unreachable};
+pub use mainstem_broker_mqtt::mqtt_api::MqttView;
+pub use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
 
 use super::bounded::list;
-use crate::mqtt_api::{Binary, Properties, Unreachable};
 
 /// The maximum number of records in a page.
 pub const RECORDS_PAGE_MAX: usize = 1_000;
@@ -108,7 +110,7 @@ pub struct Partition {
 /// A segment, or all the history that only the object store has.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Segment {
-    /// Where it is in its life.
+    /// Where it is in its lifecycle.
     pub state: SegmentState,
     /// The offset of its first record.
     pub base_offset: i64,
@@ -272,19 +274,6 @@ pub struct KafkaView {
     pub headers: Vec<(Excerpt, Option<Excerpt>)>,
     /// The number of all headers.
     pub header_count: usize,
-}
-
-/// What an MQTT subscriber gets besides the payload.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct MqttView {
-    /// The topic name.
-    pub topic: String,
-    /// 0, 1 or 2.
-    pub qos: u8,
-    /// The RETAIN flag, as published.
-    pub retain: bool,
-    /// Its MQTT 5 properties, as published.
-    pub properties: Properties,
 }
 
 /// Records to append as a Kafka producer with `acks=all` would.
@@ -458,27 +447,4 @@ pub struct Traffic {
     pub bytes_in: u64,
     /// Bytes written to connections.
     pub bytes_out: u64,
-}
-
-/// An operation that the ACLs have denied, with its repeats.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Denial {
-    /// The time of the last one.
-    pub time_ms: i64,
-    /// The node that decided.
-    pub node: i32,
-    /// Who asked.
-    pub principal: String,
-    /// From which IP address.
-    pub host: String,
-    /// With which client id; empty if it had none.
-    pub client_id: String,
-    /// `kafka`, `mqtt` or `admin`.
-    pub protocol: String,
-    /// As in the audit log.
-    pub operation: String,
-    /// As in the audit log, such as `topic orders` or `mqtt:sensors/a`.
-    pub resource: String,
-    /// How often.
-    pub count: u64,
 }

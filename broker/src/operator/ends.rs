@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_broker_core::{leader_of, query::fanout};
 use mainstem_record::{BrokerId, Offset, PartitionId, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use super::{
     Operator,
     api::Origin,
-    fanout,
     rpc::{Answer, Request},
 };
-use crate::leader_of;
 
 /// The partitions in one request, whose answer must fit a call between nodes.
 const REQUEST_PARTITIONS_MAX: usize = 50_000;

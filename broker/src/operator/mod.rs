@@ -7,11 +7,8 @@
 
 pub mod api;
 mod bounded;
-pub(crate) mod common;
 mod ends;
-pub(crate) mod fanout;
 mod groups;
-pub(crate) mod page;
 mod produce;
 mod records;
 mod rpc;
@@ -20,18 +17,23 @@ mod traffic;
 
 use std::sync::Arc;
 
+use mainstem_broker_core::{
+    Caller, Core, TopicRef,
+    query::{common::Error, fanout},
+};
+use mainstem_broker_security::{Operation, Resource, is_protected_topic};
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, PartitionIndex};
 
-use self::common::Error;
-use crate::{
-    Broker, Caller, Core, ErrorCode, TopicError, TopicRef,
-    security::{Operation, Resource, is_protected_topic},
-};
+use crate::Broker;
 
 /// The operator's side of topics, records and groups. Cheap to clone.
 #[derive(Clone)]
-pub struct Operator(Arc<Broker>);
+pub struct Operator(Arc<Shared>);
+
+struct Shared {
+    broker: Broker,
+}
 
 /// The partitions of a topic: the one with the index `only`, or all.
 fn partitions_of(topic: &Topic, only: Option<i32>) -> Result<Vec<PartitionId>, Error> {
@@ -52,36 +54,25 @@ fn partitions_of(topic: &Topic, only: Option<i32>) -> Result<Vec<PartitionId>, E
     Ok(indexes.map(id).collect())
 }
 
-impl From<TopicError> for Error {
-    fn from(TopicError { code, message }: TopicError) -> Self {
-        match code {
-            ErrorCode::UnknownTopicOrPartition => Self::NotFound(message),
-            ErrorCode::TopicAlreadyExists => Self::Conflict(message),
-            _ if code.is_retriable() => Self::Unavailable(message),
-            _ => Self::Invalid(message),
-        }
-    }
-}
-
 // === impl Operator ===
 
 impl Operator {
     /// Answers other nodes for as long as it lives.
     pub fn start(broker: Broker) -> Self {
-        let broker = Arc::new(broker);
-        fanout::serve(&broker);
-        Self(broker)
+        let shared = Arc::new(Shared { broker });
+        fanout::serve(&shared);
+        Self(shared)
     }
 
     fn core(&self) -> &Arc<Core> {
-        self.0.core()
+        self.0.broker.core()
     }
 
     /// Without audit, for lists.
     fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
-        match self.0.security() {
+        match self.0.broker.security() {
             Some(security) => security.authorizer().allows(caller, operation, resource),
-            None => self.0.allows_unsecured(operation, resource),
+            None => self.0.broker.allows_unsecured(operation, resource),
         }
     }
 
@@ -91,9 +82,9 @@ impl Operator {
         operation: Operation,
         resource: Resource<'_>,
     ) -> Result<(), Error> {
-        let is_allowed = match self.0.security() {
+        let is_allowed = match self.0.broker.security() {
             Some(security) => security.authorizer().authorize(caller, operation, resource),
-            None => self.0.allows_unsecured(operation, resource),
+            None => self.0.broker.allows_unsecured(operation, resource),
         };
         if is_allowed {
             return Ok(());
@@ -132,7 +123,7 @@ impl Operator {
     }
 
     fn audit(&self, caller: &Caller, operation: &'static str, resource: Resource<'_>) {
-        if let Some(security) = self.0.security() {
+        if let Some(security) = self.0.broker.security() {
             security.audit().changed(caller, operation, &resource);
         }
     }

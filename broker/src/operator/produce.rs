@@ -5,6 +5,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use mainstem_broker_core::{
+    Acks, Caller, ErrorCode, ProduceError, TopicRef, leader_of,
+    query::{
+        common::{Binary, Error},
+        fanout::{self, Failure},
+    },
+};
+use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Topic;
 use mainstem_record::{
     BatchBuilder, BatchOptions, EncodedRecord, Offset, PartitionId, TimestampMs, partition_for_key,
@@ -14,14 +22,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     Operator,
     api::{NewRecord, PRODUCE_RECORDS_MAX, Position, Produce, Produced},
-    common::{Binary, Error},
-    fanout::{self, Failure},
     partitions_of,
     rpc::{Answer, Request, unexpected},
-};
-use crate::{
-    Acks, Caller, ErrorCode, ProduceError, TopicRef, leader_of,
-    security::{Operation, Resource},
 };
 
 /// The size of a batch of several records, unless `max.message.bytes` is less.
@@ -155,7 +157,11 @@ impl Operator {
                 let may_create =
                     self.authorize_on_cluster_or_topic(caller, Operation::Create, name);
                 may_create.map_err(|denied| Error::NotFound(format!("{missing}, and {denied}")))?;
-                let mut created = self.0.auto_create_topics(caller, &[name.to_owned()]).await;
+                let mut created = self
+                    .0
+                    .broker
+                    .auto_create_topics(caller, &[name.to_owned()])
+                    .await;
                 created.pop().ok_or_else(unexpected)??
             }
             found => found?,
@@ -262,6 +268,7 @@ impl Operator {
         let topic = TopicRef::Id(id.topic);
         let ticket = match self
             .0
+            .broker
             .produce(caller, &topic, id.index, batch, Acks::All)
             .await
         {

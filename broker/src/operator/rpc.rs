@@ -2,22 +2,27 @@
 
 use std::sync::Arc;
 
+use mainstem_broker_core::{
+    Caller, Core, Protocol,
+    query::{
+        common::{Binary, Error},
+        fanout::Responder,
+        page::{Range, Scan},
+    },
+};
+use mainstem_broker_security::Denial;
 use mainstem_env::BoxFuture;
 use mainstem_peers::Service;
 use mainstem_record::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Operator,
-    api::{Denial, NodeTraffic},
-    common::{Binary, Error},
+    Operator, Shared,
+    api::NodeTraffic,
     ends::Bounds,
-    fanout::Responder,
     groups::{Commit, Snapshot},
-    page::{Range, Scan},
     produce::Appended,
 };
-use crate::{Broker, Caller, Core, Protocol};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -48,13 +53,13 @@ pub(super) fn unexpected() -> Error {
     Error::Unavailable("unexpected response from another node".to_owned())
 }
 
-impl Responder for Broker {
+impl Responder for Shared {
     const SERVICE: Service = Service::OPERATOR;
     type Request = Request;
     type Answer = Answer;
 
     fn core(&self) -> &Arc<Core> {
-        Broker::core(self)
+        self.broker.core()
     }
 
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {

@@ -2,21 +2,23 @@
 
 use std::{ops::Bound, sync::Arc};
 
+use mainstem_broker_core::{
+    Caller, ConfigEntry, ConfigResource, ConfigSource, NewTopicRequest, TopicRef, leader_of,
+    query::{
+        common::{Error, Page, Paging},
+        page::{self, EXAMINED_MAX},
+    },
+};
+use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::{self as metadata, Image, PartitionRecord, SegmentRecord};
 use mainstem_record::{BrokerId, PartitionId};
 
 use super::{
     Operator,
     api::{Config, NewTopic, Partition, Replica, Segment, SegmentState, Topic, TopicDetails},
-    common::{Error, Page, Paging},
     ends::Ends,
-    page::{self, EXAMINED_MAX},
     partitions_of,
     rpc::unexpected,
-};
-use crate::{
-    Caller, ConfigEntry, ConfigResource, ConfigSource, NewTopicRequest, TopicRef, leader_of,
-    security::{Operation, Resource},
 };
 
 fn sealed_bytes(record: &PartitionRecord) -> u64 {
@@ -194,7 +196,7 @@ impl Operator {
         let resource = Resource::Topic(&topic.name);
         if self.allows(caller, Operation::DescribeConfigs, resource) {
             let resource = ConfigResource::Topic(topic.name.clone());
-            let mut entries = self.0.describe_configs(caller, &resource, None)?;
+            let mut entries = self.0.broker.describe_configs(caller, &resource, None)?;
             entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
             configs = Some(entries.into_iter().map(config).collect());
         }
@@ -260,7 +262,11 @@ impl Operator {
             assignments: Vec::new(),
             configs: configs.map(|(name, value)| (name, Some(value))).collect(),
         };
-        let mut results = self.0.create_topics(caller, vec![request], false).await;
+        let mut results = self
+            .0
+            .broker
+            .create_topics(caller, vec![request], false)
+            .await;
         let id = results.pop().ok_or_else(unexpected)??.id;
         self.audit(caller, "create-topic", Resource::Topic(&new.name));
         let topic = self.core().image().topic_by_id(id).cloned();
@@ -276,7 +282,7 @@ impl Operator {
         self.authorize_on_cluster_or_topic(caller, Operation::Delete, name)?;
         let id = self.find_topic(caller, Operation::Describe, name).await?.id;
         let topics = vec![Ok(TopicRef::Id(id))];
-        let mut results = self.0.delete_topics(caller, topics, &()).await;
+        let mut results = self.0.broker.delete_topics(caller, topics, &()).await;
         results.pop().ok_or_else(unexpected)??;
         self.audit(caller, "delete-topic", Resource::Topic(name));
         Ok(())

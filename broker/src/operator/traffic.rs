@@ -2,10 +2,12 @@
 
 use std::cmp::Reverse;
 
+use mainstem_broker_core::query::fanout;
+use mainstem_broker_security::Denial;
+
 use super::{
     Operator,
-    api::{Denial, NodeTraffic, Reports, Traffic},
-    fanout,
+    api::{NodeTraffic, Reports, Traffic},
     rpc::{Answer, Request},
 };
 
@@ -80,7 +82,7 @@ impl Operator {
     }
 
     pub(super) fn own_denials(&self) -> Vec<Denial> {
-        let security = self.0.security();
+        let security = self.0.broker.security();
         security.map_or_else(Vec::new, |it| it.audit().recent_denials())
     }
 }

@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    Caller, CommitPartition, CommitRequest, CommitTopic, ErrorCode,
-    operator::{
-        Operator,
-        api::{Group, Member},
+use mainstem_broker_core::{
+    Caller, ErrorCode,
+    query::{
         common::Error,
         page::{Collector, Item, Range, Scan},
     },
+};
+use mainstem_broker_groups::{CommitPartition, CommitRequest, CommitTopic};
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
+use serde::{Deserialize, Serialize};
+
+use crate::operator::{
+    Operator,
+    api::{Group, Member},
 };
 
 /// A group without its lag, which needs the leaders.
@@ -70,7 +73,7 @@ impl Operator {
         search: String,
         range: Range,
     ) -> Result<Scan<Snapshot>, Error> {
-        let (groups, asker) = (self.0.groups().clone(), caller.clone());
+        let (groups, asker) = (self.0.broker.groups().clone(), caller.clone());
         let list = move || {
             let mut listed = groups.list(&asker, &[], &[])?;
             listed.retain(|it| {
@@ -104,7 +107,11 @@ impl Operator {
         id: &str,
     ) -> Result<Snapshot, Error> {
         let (group, members) = self.membership(caller, id).await.map_err(error_of)?;
-        let topics = self.0.groups().fetch_offsets(caller, id, None, None, false);
+        let topics = self
+            .0
+            .broker
+            .groups()
+            .fetch_offsets(caller, id, None, None, false);
         let mut commits = Vec::new();
         for topic in topics.await.map_err(error_of)? {
             let committed = topic.partitions.iter().filter(|it| it.offset.0 >= 0);
@@ -126,7 +133,7 @@ impl Operator {
         caller: &Caller,
         id: &str,
     ) -> Result<(Group, Vec<Member>), ErrorCode> {
-        let groups = self.0.groups();
+        let groups = self.0.broker.groups();
         let group = |state: &str, group_type: &str, protocol_type: &str, members| Group {
             id: id.to_owned(),
             node: self.core().node_id().0,
@@ -202,7 +209,7 @@ impl Operator {
             instance_id: None,
             topics: topics.collect(),
         };
-        let answers = self.0.groups().commit(caller, request).await;
+        let answers = self.0.broker.groups().commit(caller, request).await;
         let mut codes = answers.iter().flat_map(|topic| &topic.partitions);
         let failed = codes.find(|(_, code)| *code != ErrorCode::None);
         failed.map_or(Ok(()), |(_, code)| Err(error_of(*code)))

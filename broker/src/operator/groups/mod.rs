@@ -4,6 +4,14 @@ mod coordinator;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_broker_core::{
+    Caller,
+    query::{
+        common::{Error, Page, Paging},
+        fanout, page,
+    },
+};
+use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Image;
 use mainstem_record::{PartitionId, PartitionIndex};
 
@@ -12,14 +20,9 @@ use self::coordinator::{error_of, in_use};
 use super::{
     Operator,
     api::{Group, GroupOffset, GroupReset, Member, MovedOffset, ResetGroup},
-    common::{Error, Page, Paging},
     ends::Ends,
-    fanout, page, partitions_of,
+    partitions_of,
     rpc::{Answer, Request, unexpected},
-};
-use crate::{
-    Caller,
-    security::{Operation, Resource},
 };
 
 fn id_of(image: &Image, topic: &str, partition: i32) -> Option<PartitionId> {
@@ -237,7 +240,12 @@ impl Operator {
     }
 
     async fn ask_coordinator(&self, id: &str, request: Request) -> Result<Answer, Error> {
-        let coordinator = self.0.groups().coordinator_of(id).map_err(error_of)?;
+        let coordinator = self
+            .0
+            .broker
+            .groups()
+            .coordinator_of(id)
+            .map_err(error_of)?;
         Ok(fanout::ask(&self.0, coordinator, request).await?)
     }
 

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_broker_core::query::{
+    common::Error,
+    page::{decode_cursor, encode_cursor},
+};
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
 
 use crate::operator::{
     api::Origin,
-    common::Error,
     ends::{Bounds, Ends},
-    page::{decode_cursor, encode_cursor},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,6 +16,8 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
+use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
@@ -29,13 +31,8 @@ use super::{
     api::{
         Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, Selector, Start, Unavailable,
     },
-    common::Error,
     ends::{Bounds, Ends},
     partitions_of,
-};
-use crate::{
-    Caller,
-    security::{Operation, Resource},
 };
 
 /// The partitions of one selector. Two of their cursors must fit the body of a request.
@@ -162,7 +159,7 @@ impl Operator {
 
     /// One for each partition that the selector covers.
     async fn viewers(&self, caller: &Caller, read: &ReadRecords) -> Result<Vec<Viewer>, Error> {
-        let lens = || Arc::new(self.0.mqtt().admin().lens(caller));
+        let lens = || Arc::new(self.0.broker.mqtt().admin().lens(caller));
         let (topics, only, filter, lens) = match &read.selector {
             Selector::Topic(name, only) => {
                 let topic = self.find_topic(caller, Operation::Read, name).await?;

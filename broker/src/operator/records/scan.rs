@@ -7,15 +7,16 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use mainstem_broker_core::{Core, ErrorCode, Isolation, routing::Reader};
 use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_record::{BatchError, BatchHeader, Batches, Offset, records};
 use tokio::sync::Notify;
 
 use super::{
     cursor::Direction,
-    view::{Shown, Viewer},
+    view::{SizedRecord, Viewer},
 };
-use crate::{Core, ErrorCode, Isolation, operator::ends::Bounds, routing::Reader};
+use crate::operator::ends::Bounds;
 
 /// The size of one read.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -46,7 +47,7 @@ pub(super) struct Scan {
     /// What is left.
     pub(super) budget: Budget,
     /// In the order of the direction.
-    pub(super) found: VecDeque<Shown>,
+    pub(super) found: VecDeque<SizedRecord>,
     /// Everything up to it was examined.
     pub(super) position: Offset,
     /// The timestamp at that position.

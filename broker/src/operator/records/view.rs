@@ -2,16 +2,13 @@
 
 use std::sync::Arc;
 
+use mainstem_broker_core::query::common::Binary;
+use mainstem_broker_mapping::topic;
+use mainstem_broker_mqtt::Lens;
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, RecordView};
 
-use crate::{
-    mqtt::{Lens, topic},
-    operator::{
-        api::{Excerpt, HEADERS_MAX, KafkaView, Record},
-        common::Binary,
-    },
-};
+use crate::operator::api::{Excerpt, HEADERS_MAX, KafkaView, Record};
 
 /// What a record or a header costs in a page besides its bytes.
 const OVERHEAD_BYTES: usize = 256;
@@ -32,7 +29,7 @@ pub(super) struct Viewer {
 }
 
 /// A record, and about how large its JSON is.
-pub(super) struct Shown {
+pub(super) struct SizedRecord {
     pub(super) record: Record,
     pub(super) bytes: usize,
 }
@@ -69,7 +66,7 @@ impl Viewer {
         })
     }
 
-    pub(super) fn show(&self, record: &RecordView<'_>, is_mqtt: bool) -> Shown {
+    pub(super) fn show(&self, record: &RecordView<'_>, is_mqtt: bool) -> SizedRecord {
         let mut bytes = OVERHEAD_BYTES;
         let mut cut = |whole: &[u8]| {
             bytes += whole.len().min(self.bytes_max);
@@ -108,7 +105,7 @@ impl Viewer {
             kafka,
             mqtt: is_named.then(|| Lens::view(record, is_mqtt, &name)),
         };
-        Shown { record, bytes }
+        SizedRecord { record, bytes }
     }
 }
 

@@ -43,17 +43,30 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-metadata",
         ],
     ),
+    // The broker's layers, each of which may also use `BELOW_BROKER`.
+    ("mainstem-broker-core", &[]),
+    ("mainstem-broker-mapping", &["mainstem-broker-core"]),
+    ("mainstem-broker-groups", &["mainstem-broker-core"]),
+    (
+        "mainstem-broker-security",
+        &["mainstem-broker-core", "mainstem-broker-mapping"],
+    ),
+    (
+        "mainstem-broker-mqtt",
+        &[
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-broker-security",
+        ],
+    ),
     (
         "mainstem-broker",
         &[
-            "mainstem-env",
-            "mainstem-record",
-            "mainstem-config",
-            "mainstem-log",
-            "mainstem-tier",
-            "mainstem-peers",
-            "mainstem-metadata",
-            "mainstem-replication",
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-broker-groups",
+            "mainstem-broker-security",
+            "mainstem-broker-mqtt",
         ],
     ),
     (
@@ -85,6 +98,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Tests only: it depends on nothing outside of them.
     ("mainstem-simulation-node", &[]),
     ("mainstem-simulation-cluster", &[]),
+    ("mainstem-broker-tests", &[]),
     ("mainstem-features", &[]),
     // Hostile bytes for the log, the record model, peers, clients, logins and imports, in that world.
     (
@@ -112,6 +126,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
 ];
 
+const BELOW_BROKER: &[&str] = &[
+    "mainstem-env",
+    "mainstem-record",
+    "mainstem-config",
+    "mainstem-log",
+    "mainstem-tier",
+    "mainstem-peers",
+    "mainstem-metadata",
+    "mainstem-replication",
+];
+
 const PROTOCOL: &[&str] = &[
     "mainstem-env",
     "mainstem-record",
@@ -132,8 +157,12 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("clap", &["mainstem"]),
 ];
 
-/// The record model and the configuration run without a runtime.
-const WITHOUT_TOKIO: &[&str] = &["mainstem-record", "mainstem-config"];
+/// The record model, the configuration and the mapping run without a runtime.
+const WITHOUT_TOKIO: &[&str] = &[
+    "mainstem-record",
+    "mainstem-config",
+    "mainstem-broker-mapping",
+];
 
 /// What cargo prints for these arguments, in the workspace.
 fn cargo(arguments: &str) -> String {
@@ -191,7 +220,9 @@ fn dependencies_point_one_way() {
             continue;
         };
         for other in needed.iter().filter(|other| other.starts_with("mainstem")) {
-            if !allowed.contains(&other.as_str()) {
+            let is_below =
+                name.starts_with("mainstem-broker") && BELOW_BROKER.contains(&other.as_str());
+            if !is_below && !allowed.contains(&other.as_str()) {
                 wrong.push(format!("{name} -> {other}"));
             }
         }
@@ -237,6 +268,18 @@ fn tests_of_one_crate_compile_no_second_variant_of_anything() {
         assert!(
             other.is_empty(),
             "{name}: add the missing features to tests/features/Cargo.toml: {other:#?}"
+        );
+    }
+}
+
+#[test]
+fn tests_of_the_brokers_layers_compile_no_protocol() {
+    for layer in ["", "-core", "-mapping", "-security", "-groups", "-mqtt"] {
+        let used = variants(&format!("-p mainstem-broker{layer}"));
+        assert!(used.iter().any(|it| it.starts_with("mainstem-log ")));
+        assert!(
+            !used.iter().any(|it| it.starts_with("mainstem-net ")),
+            "mainstem-broker{layer}"
         );
     }
 }

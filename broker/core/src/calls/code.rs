@@ -1,0 +1,66 @@
+//! The error codes of the broker's services.
+
+use mainstem_peers::Rejection;
+
+/// Why a node rejects a call or a stream. A number has a meaning only within its service, and never
+/// changes, because nodes of other releases read it.
+#[derive(Debug, Clone, Copy)]
+pub enum Code {
+    /// The body cannot be read, or the service has no calls.
+    Malformed,
+    /// The node is stopping, in the services that have no code 2 of their own.
+    Stopping,
+    /// `PRODUCE`: a later batch of the same sender has overtaken this one.
+    Stale,
+    /// `PRODUCE`: the node does not lead the partition, or has not opened it yet.
+    NotLeader,
+    /// `PRODUCE`: the batch's predecessor has failed or has not arrived.
+    OutOfSequence,
+    /// `FETCH`: the node does not lead the partition, or has no replica of it.
+    NotHere,
+    /// `FETCH`: the read failed.
+    ReadFailed,
+    /// `FETCH`: the records are corrupt.
+    Corrupt,
+    /// `KAFKA_TUNNEL`: the gateway has security enabled, and the broker has not.
+    Unsecured,
+    /// `MQTT_ROUTES`, `TIER_CHECK`: the node is stopping, is behind, or cannot use the store.
+    NotReady,
+    /// `USERS`: nothing of the request is stored.
+    NotWritten,
+    /// `USERS`: the request may be stored, now or later.
+    OutcomeUnknown,
+}
+
+impl Code {
+    /// The number on the wire.
+    pub fn number(self) -> u16 {
+        match self {
+            Self::Malformed | Self::NotWritten => 1,
+            Self::Stopping | Self::NotHere | Self::NotReady | Self::OutcomeUnknown => 2,
+            Self::Stale | Self::ReadFailed | Self::Unsecured => 3,
+            Self::NotLeader | Self::Corrupt => 4,
+            Self::OutOfSequence => 5,
+        }
+    }
+
+    /// A rejection with this code, and a text for people.
+    pub fn with(self, text: &str) -> Rejection {
+        let (code, text) = (self.number(), text.to_owned());
+        Rejection { code, text }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Code::{self, *};
+
+    #[test]
+    fn codes_keep_their_released_numbers() {
+        let produce = [Malformed, Stopping, Stale, NotLeader, OutOfSequence];
+        assert_eq!(produce.map(Code::number), [1, 2, 3, 4, 5]);
+        assert_eq!([NotHere, ReadFailed, Corrupt].map(Code::number), [2, 3, 4]);
+        assert_eq!([NotWritten, OutcomeUnknown].map(Code::number), [1, 2]);
+        assert_eq!([NotReady, Unsecured].map(Code::number), [2, 3]);
+    }
+}

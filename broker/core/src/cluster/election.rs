@@ -1,0 +1,219 @@
+//! Leader elections that an operator asks for (KIP-183, KIP-460).
+//!
+//! Any broker drives them, and the metadata alone says whether one is done. A preferred election is
+//! a roll by the present leader. For an unclean one see [`super::unclean`].
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_metadata::{Image, SegmentRecord, Topic};
+use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
+use mainstem_replication::machine::placement;
+
+use super::{check_upgraded, reassign::Reassignment, rpc, unclean};
+use crate::{Core, ErrorCode, TopicError, cluster::brokers::data_brokers, leader_of};
+
+/// The pause before the partitions whose leader has not changed are tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The partitions that a leader is asked to hand over at a time.
+const TRANSFERS_PER_CALL: usize = 64;
+
+/// Which leader is wanted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Election {
+    /// The preferred replica, if it is in sync. Nothing is lost.
+    Preferred,
+    /// Any live replica, for a partition without a leader. Acknowledged records may be lost.
+    Unclean,
+}
+
+/// The outcome for each partition.
+pub(super) type Outcomes = BTreeMap<PartitionId, Result<(), TopicError>>;
+
+/// A partition's replicas as clients see them: those of its open segment, with the preferred leader
+/// first.
+///
+/// A segment that was opened while brokers were offline has too few. Those brokers fill the list, so
+/// that tools see the partition as under-replicated, as in Kafka.
+///
+/// If another broker has replaced the preferred leader as a replica, or none was recorded, the replicas
+/// take turns by partition. Assigned replicas keep their order, and during a reassignment the list has
+/// the old ones too.
+pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> {
+    let Some(record) = topic.partitions.get(index) else {
+        return Vec::new();
+    };
+    let open = record.active().map(|open| open.replicas.clone());
+    let mut replicas = open.unwrap_or_default();
+    let wanted = record.replication_factor(topic);
+    if let Some(reassignment) = Reassignment::of(record) {
+        replicas.retain(|id| !reassignment.replicas.contains(id));
+        return [reassignment.replicas, replicas].concat();
+    }
+    let assigned = record.assigned();
+    if !assigned.is_empty() && replicas.iter().all(|id| assigned.contains(id)) {
+        return assigned.to_vec();
+    }
+    if replicas.len() < wanted {
+        let others = data_brokers(image).filter(|it| it.stays()).map(|it| it.id);
+        let mut others: Vec<BrokerId> = others.filter(|id| !replicas.contains(id)).collect();
+        others.sort_by_key(|id| Some(*id) != record.preferred_leader);
+        others.truncate(wanted - replicas.len());
+        replicas.extend(others);
+    }
+    if replicas.len() > 1 {
+        let id = PartitionId {
+            topic: topic.id,
+            index: PartitionIndex(i32::try_from(index).unwrap_or(i32::MAX)),
+        };
+        let preferred = placement::preferred_leader(id, record, &replicas);
+        replicas.sort_by_key(|replica| Some(*replica) != preferred);
+    }
+    replicas
+}
+
+fn preferred_leader(image: &Image, id: PartitionId) -> Option<BrokerId> {
+    let (topic, index) = (
+        image.topic_by_id(id.topic)?,
+        usize::try_from(id.index.0).ok()?,
+    );
+    replicas_of(image, topic, index).first().copied()
+}
+
+/// A partition's leader, if it has one, and its open segment.
+pub(super) fn leadership(
+    image: &Image,
+    id: PartitionId,
+) -> Result<(Option<BrokerId>, &SegmentRecord), TopicError> {
+    let record = image.partition(id);
+    let found = record.and_then(|it| Some((leader_of(image, it), it.active()?)));
+    found.ok_or_else(|| ErrorCode::UnknownTopicOrPartition.into())
+}
+
+/// The present leader and the preferred one, if the first can hand over to the second.
+fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), TopicError> {
+    let unavailable = |why: String| TopicError::new(ErrorCode::PreferredLeaderNotAvailable, why);
+    let (leader, open) = leadership(image, id)?;
+    let (Some(leader), Some(preferred)) = (leader, preferred_leader(image, id)) else {
+        return Err(unavailable("the partition has no leader".to_owned()));
+    };
+    if leader == preferred {
+        return Err(ErrorCode::ElectionNotNeeded.into());
+    }
+    let broker = image.brokers.get(&preferred);
+    let is_healthy = broker.is_some_and(|broker| broker.is_available());
+    if !is_healthy || !image.current(&open.isr).any(|it| it.broker == preferred) {
+        let why = format!("the preferred leader, broker {preferred}, is offline or not in sync");
+        return Err(unavailable(why));
+    }
+    if image.current(&open.isr).count() < open.min_insync_count() {
+        let why = "the partition has fewer in-sync replicas than min.insync.replicas";
+        return Err(unavailable(why.to_owned()));
+    }
+    Ok((leader, preferred))
+}
+
+// === impl Core ===
+
+impl Core {
+    async fn elect_preferred(&self, partitions: &[PartitionId], outcomes: &mut Outcomes) {
+        let image = self.image();
+        for id in partitions {
+            if let Err(error) = transfer(&image, *id) {
+                outcomes.insert(*id, Err(error));
+            }
+        }
+        loop {
+            let image = self.image();
+            let mut moves: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();
+            for &id in partitions {
+                // A roll that takes too long ends as a failover, which is waited for.
+                let is_sealing = leadership(&image, id).is_ok_and(|(leader, _)| leader.is_none());
+                if is_sealing || outcomes.contains_key(&id) {
+                    continue;
+                }
+                match transfer(&image, id) {
+                    Ok((from, to)) => moves.entry(from).or_default().push((id, to)),
+                    Err(error) if error.code == ErrorCode::ElectionNotNeeded => {
+                        outcomes.insert(id, Ok(()));
+                    }
+                    Err(error) => {
+                        outcomes.insert(id, Err(error));
+                    }
+                }
+            }
+            if partitions.iter().all(|id| outcomes.contains_key(id)) {
+                return;
+            }
+            for (leader, moves) in moves {
+                for moves in moves.chunks(TRANSFERS_PER_CALL) {
+                    match leader == self.node_id() {
+                        true => self.replication.transfer_leadership(moves.to_vec()).await,
+                        false => rpc::transfer(self, leader, moves).await,
+                    }
+                }
+            }
+            self.env.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn elect_unclean(&self, partitions: &[PartitionId], outcomes: &mut Outcomes) {
+        unclean::begin(self, partitions, outcomes).await;
+        loop {
+            let image = self.image();
+            for &id in partitions {
+                let outcome = leadership(&image, id).map(|(leader, _)| leader.map(drop));
+                if let Some(outcome) = outcome.transpose() {
+                    outcomes.entry(id).or_insert(outcome);
+                }
+            }
+            if partitions.iter().all(|id| outcomes.contains_key(id)) {
+                return;
+            }
+            self.env.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Waits until this node's image holds all metadata that is committed.
+    ///
+    /// # Errors
+    /// NOT_CONTROLLER without a metadata leader.
+    pub async fn newest_image(self: &Arc<Self>) -> Result<Arc<Image>, TopicError> {
+        self.metadata.barrier().await?;
+        Ok(self.image())
+    }
+
+    /// Elects leaders, and waits for them until `give_up` completes. An election that is not done by
+    /// then gets REQUEST_TIMED_OUT, and may still take effect.
+    ///
+    /// # Errors
+    /// INVALID_REQUEST while the cluster has nodes of the first release.
+    pub async fn elect_leaders(
+        self: &Arc<Self>,
+        election: Election,
+        partitions: &[PartitionId],
+        give_up: impl Future<Output = ()>,
+    ) -> Result<Outcomes, TopicError> {
+        check_upgraded(&self.image(), "leader election")?;
+        let mut outcomes = Outcomes::new();
+        let elect = async {
+            match election {
+                Election::Preferred => self.elect_preferred(partitions, &mut outcomes).await,
+                Election::Unclean => self.elect_unclean(partitions, &mut outcomes).await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = Box::pin(elect) => {}
+            () = give_up => {}
+        }
+        let count = outcomes.values().filter(|outcome| outcome.is_ok()).count();
+        if count > 0 {
+            tracing::info!(?election, count, "partition leaders elected on request");
+        }
+        for id in partitions {
+            let outcome = outcomes.entry(*id);
+            outcome.or_insert_with(|| Err(ErrorCode::RequestTimedOut.into()));
+        }
+        Ok(outcomes)
+    }
+}

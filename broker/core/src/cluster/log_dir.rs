@@ -1,0 +1,41 @@
+//! What this broker stores, and how much room it has left.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_env::Space;
+use mainstem_record::PartitionId;
+
+use crate::Core;
+
+/// The data directory of this broker.
+#[derive(Debug, Clone)]
+pub struct LogDir {
+    /// Its absolute path.
+    pub path: String,
+    /// The space of its file system; `None` if that cannot be read.
+    pub space: Option<Space>,
+    /// The bytes of the segments that are stored here, for each partition with a replica here.
+    pub partitions: BTreeMap<PartitionId, u64>,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Describes the data directory (`DescribeLogDirs`).
+    pub async fn log_dir(self: &Arc<Self>) -> LogDir {
+        let (fs, dir) = (self.env.fs.clone(), self.config.data_dir.clone());
+        let path = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
+        let space = self.env.blocking("disk space", move || fs.space(&dir));
+        let space = space.await.and_then(Result::ok);
+        let partitions = self.replication.all_held().into_iter().map(|partition| {
+            let segments = partition.segments().into_iter();
+            let held = segments.filter(|segment| segment.held);
+            (partition.id(), held.map(|segment| segment.bytes).sum())
+        });
+        LogDir {
+            path: path.display().to_string(),
+            space,
+            partitions: partitions.collect(),
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Reassignments of partitions (KIP-455).
+//!
+//! A reassignment is an assignment in the metadata. The controller has the leader roll onto the assigned
+//! brokers, these copy the sealed segments, and the controller then releases the other copies.
+
+use std::sync::Arc;
+
+use mainstem_metadata::{
+    Applied, ApplyError, AssignmentAction, AssignmentChange, Command, FeatureLevel, Image,
+    PartitionRecord,
+};
+use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
+
+use super::check_upgraded;
+use crate::{Core, ErrorCode, TopicError};
+
+/// Changes of one metadata command.
+const CHANGES_PER_COMMAND: usize = 2_048;
+
+/// A reassignment in progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reassignment {
+    /// The assigned replicas, then those that are being removed.
+    pub replicas: Vec<BrokerId>,
+    /// The assigned replicas that were none before.
+    pub adding: Vec<BrokerId>,
+    /// The former replicas that are not assigned.
+    pub removing: Vec<BrokerId>,
+}
+
+// === impl Reassignment ===
+
+impl Reassignment {
+    /// That of a partition, if one is in progress.
+    pub fn of(record: &PartitionRecord) -> Option<Self> {
+        let (assigned, original) = (record.assigned(), record.reassigned_from()?);
+        let without = |some: &[BrokerId], others: &[BrokerId]| -> Vec<BrokerId> {
+            let some = some.iter().copied();
+            some.filter(|id| !others.contains(id)).collect()
+        };
+        let removing = without(original, assigned);
+        Some(Self {
+            replicas: [assigned, &removing].concat(),
+            adding: without(assigned, original),
+            removing,
+        })
+    }
+}
+
+fn rejection(error: &ApplyError) -> TopicError {
+    let code = match error {
+        ApplyError::UnknownTopic | ApplyError::UnknownPartition => {
+            ErrorCode::UnknownTopicOrPartition
+        }
+        ApplyError::NoReassignment => ErrorCode::NoReassignmentInProgress,
+        _ => ErrorCode::InvalidReplicaAssignment,
+    };
+    TopicError::new(code, error.to_string())
+}
+
+// === impl Core ===
+
+impl Core {
+    async fn alter_assignments(
+        &self,
+        changes: &[AssignmentChange],
+    ) -> Result<Vec<Result<(), TopicError>>, TopicError> {
+        let mut outcomes = Vec::with_capacity(changes.len());
+        for changes in changes.chunks(CHANGES_PER_COMMAND) {
+            let changes = changes.to_vec();
+            let command = Command::AlterAssignments { changes };
+            let Applied::AssignmentsAltered { results } = self.metadata.propose(command).await?
+            else {
+                return Err(ErrorCode::UnknownServerError.into());
+            };
+            let results = results.into_iter();
+            outcomes.extend(results.map(|result| result.map_err(|error| rejection(&error))));
+        }
+        Ok(outcomes)
+    }
+
+    /// Records the replicas that new partitions, from index `first` on, were created with on request,
+    /// so that balancing leaves them there.
+    pub(crate) async fn keep_assigned(&self, topic: TopicId, first: i32, all: &[Vec<BrokerId>]) {
+        if self.image().feature_level < FeatureLevel::V2 {
+            return;
+        }
+        let changes = (first..).zip(all).map(|(index, replicas)| {
+            let index = PartitionIndex(index);
+            AssignmentChange {
+                partition: PartitionId { topic, index },
+                action: AssignmentAction::Assign(replicas.clone()),
+            }
+        });
+        if let Err(error) = self.alter_assignments(&changes.collect::<Vec<_>>()).await {
+            tracing::warn!(
+                error = error.message,
+                "failed to record the replica assignment of new partitions; balancing may move them"
+            );
+        }
+    }
+
+    /// Starts a reassignment of each partition to the replicas named with it, or cancels the one in
+    /// progress for `None`. Returns the outcomes in the same order.
+    ///
+    /// # Errors
+    /// The metadata is unavailable, or the cluster has nodes of the first release.
+    pub async fn reassign(
+        self: &Arc<Self>,
+        targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>,
+    ) -> Result<Vec<Result<(), TopicError>>, TopicError> {
+        check_upgraded(&self.image(), "partition reassignment")?;
+        let changes = targets.into_iter().map(|(partition, replicas)| {
+            let action = replicas.map_or(AssignmentAction::Cancel, AssignmentAction::Assign);
+            AssignmentChange { partition, action }
+        });
+        let changes: Vec<AssignmentChange> = changes.collect();
+        let outcomes = self.alter_assignments(&changes).await?;
+        let count = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+        tracing::info!(count, "partition assignments changed on request");
+        Ok(outcomes)
+    }
+}
+
+/// How many replicas a partition is meant to have; 0 if there is no such partition.
+pub fn replication_factor_of(image: &Image, id: PartitionId) -> usize {
+    let found = image.topic_by_id(id.topic).zip(image.partition(id));
+    found.map_or(0, |(topic, record)| record.replication_factor(topic))
+}

@@ -1,0 +1,36 @@
+//! Internal, compacted topics, and the runtime of the coordinators that keep their state in them.
+//!
+//! The leader of a partition is the coordinator of its keys. It appends what must survive, and
+//! rebuilds its state by replay.
+//!
+//! ```text
+//!   runtime.rs   loads and unloads state with the leadership; the durable append
+//!   standby.rs   keeps followers close to the log end, for a quick takeover
+//!   terms.rs     which partitions are coordinated here, and since when
+//!   timers.rs    a heap of deadlines, served by one task
+//!   log.rs       the seam to log, metadata and clock
+//!   topic.rs     an internal topic: creation and appends
+//!   replay.rs    reading it
+//!   wire.rs      Kafka's primitive types, for records in Kafka's formats
+//! ```
+//!
+//! Consumer groups and transactions use the runtime. MQTT sessions, retained messages and users are
+//! applied by every node, so they use only the topic.
+
+mod log;
+mod replay;
+mod runtime;
+mod standby;
+mod terms;
+mod timers;
+mod topic;
+pub mod wire;
+
+pub use self::{
+    log::{Batch, Enqueued, StateLog},
+    replay::{BatchKind, NotReplayed, Position, ReplayRecord},
+    runtime::{Coordinated, Runtime, follow_leadership, load_all},
+    terms::Term,
+    timers::Timers,
+    topic::{InternalTopic, KeyValue, code_of},
+};

@@ -1,0 +1,417 @@
+//! Reading an internal topic: once, to rebuild a coordinator's state, or continuously.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_log::{Partition, Read, ReadError};
+use mainstem_metadata::PartitionRecord;
+use mainstem_record::{
+    BatchError, BatchHeader, Batches, ControlType, LeaderEpoch, Offset, PartitionIndex, ProducerId,
+    control_type, records,
+};
+use mainstem_replication::NotLed;
+use tokio::sync::Notify;
+
+use super::InternalTopic;
+use crate::{core::BrokerError, error_code::ErrorCode, routing::Reader};
+
+/// How much is read from the log at once during replay.
+const REPLAY_READ_BYTES: usize = 1 << 20;
+
+/// How long a load waits for what earlier leaders left to be committed, before it begins anew.
+const COMMIT_WAIT: Duration = Duration::from_secs(1);
+
+/// The pause before a partition that could not be followed is looked for again.
+const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
+
+/// Why a partition was not read to its end.
+#[derive(Debug, thiserror::Error)]
+pub enum NotReplayed {
+    /// It is not open, not led here or not all here; that may change.
+    #[error("{0}")]
+    NotYet(ErrorCode),
+    /// It cannot be read on this node.
+    #[error("{0}")]
+    Broken(BrokerError),
+}
+
+/// How far a partition has been replayed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Position {
+    /// The offset after the last record that was given out.
+    pub(crate) next: i64,
+    /// The partition's leader epoch, and the end of its compacted segments, when it was last checked.
+    seen: Option<(LeaderEpoch, Offset)>,
+}
+
+/// A record during replay.
+pub struct ReplayRecord<'a> {
+    /// Its offset in the partition.
+    pub offset: Offset,
+    /// Its key.
+    pub key: &'a [u8],
+    /// `None` for a tombstone.
+    pub value: Option<&'a [u8]>,
+    /// The kind of batch that holds it.
+    pub batch: BatchKind,
+}
+
+/// How a record's batch relates to transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BatchKind {
+    /// It is not part of a transaction.
+    Plain,
+    /// It is pending until the next marker of this producer.
+    Transactional(ProducerId),
+    /// It is a control batch, whose key and value are not a coordinator's.
+    Marker(ProducerId, ControlType),
+}
+
+// === impl Position ===
+
+impl Position {
+    /// Whether what was replayed is still a prefix of the partition. An unclean recovery may have taken
+    /// records back, and a compaction that has passed the position may have dropped their tombstones.
+    pub(super) fn holds_in(&mut self, record: &PartitionRecord) -> bool {
+        let mut newest_first = record.segments.iter().rev();
+        let compacted = newest_first.find(|it| it.compaction.is_some());
+        let compacted = compacted.and_then(|it| it.end).unwrap_or(Offset::ZERO);
+        let next = Offset(self.next);
+        let holds = self.seen.is_none_or(|(epoch, compacted_before)| {
+            record
+                .end_of_epoch(epoch)
+                .is_none_or(|(_, end)| end >= next)
+                && (compacted == compacted_before || compacted <= next)
+        });
+        self.seen = Some((record.epoch(), compacted));
+        holds
+    }
+}
+
+// === impl BatchKind ===
+
+impl BatchKind {
+    fn of(batch: &[u8], decompressed_bytes_max: usize) -> Result<Self, BatchError> {
+        let header = BatchHeader::parse(batch)?;
+        if header.attributes.is_control() {
+            let control = control_type(batch, decompressed_bytes_max)?;
+            let control = control.unwrap_or(ControlType::Other(-1));
+            return Ok(Self::Marker(header.producer_id, control));
+        }
+        Ok(match header.attributes.is_transactional() {
+            true => Self::Transactional(header.producer_id),
+            false => Self::Plain,
+        })
+    }
+}
+
+// === impl InternalTopic ===
+
+impl InternalTopic {
+    /// Whether all of a partition is on this node alone, so that no other can help to read it.
+    pub fn can_load(&self, index: PartitionIndex) -> bool {
+        let (id, image) = (self.partition_id(index), self.core.image());
+        let is_whole = image.partition(id).is_some_and(|record| {
+            let mut segments = record.segments.iter();
+            segments.all(|segment| segment.replicas == [self.core.node_id()])
+        });
+        let is_decided = matches!(self.core.led(id), Ok(_) | Err(NotLed::Failed(_)));
+        is_whole && is_decided && self.is_only_here(index)
+    }
+
+    /// Gives every committed record of a partition to `each`, in order, and returns where it ends. One
+    /// that cannot be read to its end fails: nothing is served of its keys, so that what was kept of
+    /// them is not taken for gone; the rest of the node serves.
+    pub async fn load(
+        &self,
+        index: PartitionIndex,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Option<Offset> {
+        let error = match self.replay_partition(index, each).await {
+            Ok(end) => return Some(end),
+            Err(error) => error,
+        };
+        tracing::error!(
+            partition = %self.partition_name(index),
+            %error,
+            "failed to load coordinator state; the coordinator is unavailable for this partition"
+        );
+        self.broken.write().insert(index);
+        self.core
+            .mark_failed(self.partition_id(index), error.to_string());
+        None
+    }
+
+    /// Gives the records of a led partition to `each`, from `position` on: all that was there
+    /// when it began to lead, so it waits until that is committed. One that cannot be read to its end
+    /// is marked as failed.
+    pub async fn replay_led(
+        &self,
+        index: PartitionIndex,
+        position: &mut Position,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Result<(), NotReplayed> {
+        let partition = self.partition(index).map_err(NotReplayed::NotYet)?;
+        let end = partition.ends().log_end;
+        if !self.is_committed(&partition, end).await {
+            return Err(NotReplayed::NotYet(ErrorCode::NotEnoughReplicas));
+        }
+        let replayed = self.replay_to((&partition, end), position, each);
+        let Err(error) = replayed.await else {
+            return Ok(());
+        };
+        if self.core.leads(partition.id()) && !error.is_transient() {
+            self.core.mark_failed(partition.id(), error.to_string());
+            return Err(NotReplayed::Broken(error));
+        }
+        Err(NotReplayed::NotYet(ErrorCode::NotLeaderOrFollower))
+    }
+
+    /// Gives the committed records of this node's replica to `each`, from `position` on. What cannot be
+    /// read is left to a later call, or to the load, which reports it.
+    pub(super) async fn replay_followed(
+        &self,
+        index: PartitionIndex,
+        position: &mut Position,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) {
+        let Some(partition) = self.core.replication.held(self.partition_id(index)) else {
+            return;
+        };
+        let end = partition.ends().committed_end;
+        if let Err(error) = self.replay_to((&partition, end), position, each).await {
+            let partition = self.partition_name(index);
+            tracing::debug!(%partition, %error, "failed to replay a followed partition; retrying");
+        }
+    }
+
+    /// Waits a while for everything below `end` to be committed.
+    async fn is_committed(&self, partition: &Partition, end: Offset) -> bool {
+        let moved = Arc::new(Notify::new());
+        let _subscription = partition.subscribe(&moved);
+        let committed = async {
+            while partition.ends().committed_end < end {
+                moved.notified().await;
+            }
+        };
+        self.core.env.timeout(COMMIT_WAIT, committed).await.is_ok()
+    }
+
+    async fn replay_partition(
+        &self,
+        index: PartitionIndex,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Result<Offset, BrokerError> {
+        let partition = self
+            .partition(index)
+            .map_err(|code| self.broken(index, &code))?;
+        let end = partition.ends().committed_end;
+        let position = &mut Position::default();
+        self.replay_to((&partition, end), position, each).await?;
+        Ok(end)
+    }
+
+    async fn replay_to(
+        &self,
+        (partition, end): (&Partition, Offset),
+        position: &mut Position,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Result<(), BrokerError> {
+        let index = partition.id().index;
+        let mut from = partition.ends().log_start.max(Offset(position.next));
+        while from < end {
+            let read = Read {
+                from,
+                bytes_max: REPLAY_READ_BYTES,
+                at_least_one_batch: true,
+                end,
+            };
+            let chunk = match self.core.read_replica(partition, read).await {
+                Ok(chunk) => chunk,
+                // Retention or a deletion has been faster.
+                Err(ReadError::OutOfRange { .. }) if from < partition.ends().log_start => {
+                    from = partition.ends().log_start;
+                    continue;
+                }
+                Err(ReadError::NotHeld { .. }) => {
+                    return Err(BrokerError::NotHeld {
+                        topic: self.name.to_owned(),
+                        partition: index,
+                    });
+                }
+                Err(error) => return Err(self.broken(index, &error)),
+            };
+            for run in chunk.batches {
+                for batch in Batches::new(run) {
+                    let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
+                    self.replay_batch(index, &bytes, from, &mut |record| {
+                        position.next = record.offset.0 + 1;
+                        each(record);
+                    })?;
+                }
+            }
+            from = chunk.next;
+            position.next = from.0;
+        }
+        Ok(())
+    }
+
+    /// Gives every committed record of a partition to `each`, in order, from any leader, and goes on
+    /// as they come until the node ends. `reached` is told where it is.
+    pub async fn follow(
+        &self,
+        index: PartitionIndex,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+        reached: &(dyn Fn(Offset) + Sync),
+    ) {
+        self.follow_from((index, Offset::ZERO), each, reached).await;
+    }
+
+    /// As [`InternalTopic::follow`], from an offset on.
+    pub async fn follow_from(
+        &self,
+        (index, mut from): (PartitionIndex, Offset),
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+        reached: &(dyn Fn(Offset) + Sync),
+    ) {
+        while !self.core.stop.is_cancelled() {
+            if let Ok(reader) = self.core.reader_when_open(self.partition_id(index)).await
+                && let Err(error) = self
+                    .follow_by(&reader, (index, &mut from), each, reached)
+                    .await
+            {
+                let name = self.partition_name(index);
+                tracing::warn!(
+                    partition = %name,
+                    %error,
+                    "failed to read internal topic; retrying"
+                );
+            }
+            tokio::select! {
+                biased;
+                () = self.core.stop.cancelled() => {}
+                () = self.core.env.sleep(FOLLOW_PAUSE) => {}
+            }
+        }
+    }
+
+    /// Until the partition is to be read elsewhere.
+    /// Gives the committed records of one read to `each`, from any leader. Returns where the next read
+    /// begins, or `None` if this one has reached the leader's end.
+    pub async fn read_page(
+        &self,
+        (index, from): (PartitionIndex, Offset),
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Result<Option<Offset>, BrokerError> {
+        let (id, failed) = (self.partition_id(index), |code| self.broken(index, &code));
+        let ends = self.core.leader_ends(id).await.map_err(failed)?;
+        let (from, end) = (from.max(ends.log_start), ends.committed_end);
+        if from >= end {
+            return Ok(None);
+        }
+        let reader = self.core.reader_when_open(id).await.map_err(failed)?;
+        let notify = Arc::new(Notify::new());
+        let _subscription = reader.subscribe(&notify);
+        while reader.ends().committed_end < end {
+            if !reader.more(&notify).await {
+                return Ok(Some(from));
+            }
+        }
+        let read = Read {
+            from,
+            bytes_max: REPLAY_READ_BYTES,
+            at_least_one_batch: true,
+            end,
+        };
+        let chunk = reader.read(read).await;
+        let chunk = chunk.map_err(|error| self.broken(index, &error))?;
+        for batch in chunk.batches.into_iter().flat_map(Batches::new) {
+            let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
+            self.replay_batch(index, &bytes, from, each)?;
+        }
+        Ok((chunk.next < end).then_some(chunk.next))
+    }
+
+    async fn follow_by(
+        &self,
+        reader: &Reader,
+        (index, from): (PartitionIndex, &mut Offset),
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+        reached: &(dyn Fn(Offset) + Sync),
+    ) -> Result<(), BrokerError> {
+        let notify = Arc::new(Notify::new());
+        let _subscription = reader.subscribe(&notify);
+        loop {
+            let end = reader.ends().committed_end;
+            if *from >= end {
+                reached(end);
+                let is_more = tokio::select! {
+                    biased;
+                    () = self.core.stop.cancelled() => false,
+                    is_more = reader.more(&notify) => is_more,
+                };
+                match is_more {
+                    true => continue,
+                    false => return Ok(()),
+                }
+            }
+            let read = Read {
+                from: *from,
+                bytes_max: REPLAY_READ_BYTES,
+                at_least_one_batch: true,
+                end,
+            };
+            let chunk = match reader.read(read).await {
+                Ok(chunk) => chunk,
+                Err(ReadError::OutOfRange { log_start, .. }) if log_start > *from => {
+                    *from = log_start;
+                    continue;
+                }
+                Err(error) => return Err(self.broken(index, &error)),
+            };
+            for run in chunk.batches {
+                for batch in Batches::new(run) {
+                    let (_, bytes) = batch.map_err(|error| self.broken(index, &error))?;
+                    self.replay_batch(index, &bytes, *from, each)?;
+                }
+            }
+            if chunk.next <= *from {
+                return Ok(());
+            }
+            *from = chunk.next;
+            reached(*from);
+        }
+    }
+
+    fn replay_batch(
+        &self,
+        index: PartitionIndex,
+        batch: &[u8],
+        from: Offset,
+        each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
+    ) -> Result<(), BrokerError> {
+        let limit = self.core.config.storage.decompressed_batch_bytes_max;
+        let records = records(batch, limit).map_err(|error| self.broken(index, &error))?;
+        let kind = BatchKind::of(batch, limit).map_err(|error| self.broken(index, &error))?;
+        for record in records.iter() {
+            let record = record.map_err(|error| self.broken(index, &error))?;
+            // A record without a key belongs to nobody; the first batch may begin before `from`.
+            if let Some(key) = record.key.filter(|_| record.offset >= from) {
+                each(ReplayRecord {
+                    offset: record.offset,
+                    key,
+                    value: record.value,
+                    batch: kind,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn broken(&self, partition: PartitionIndex, error: &dyn std::error::Error) -> BrokerError {
+        BrokerError::Replay {
+            topic: self.name.to_owned(),
+            partition,
+            reason: error.to_string(),
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! An internal, compacted topic: its creation and appends to it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use mainstem_log::{Ack, Append, AppendError, AppendTicket, Partition};
+use mainstem_metadata::{Topic, TopicOrigin};
+use mainstem_record::{
+    EncodedRecord, LeaderEpoch, PartitionId, PartitionIndex, PartitionName, TimestampMs, TopicId,
+    partition_for_key,
+};
+use parking_lot::RwLock;
+
+use crate::{
+    cluster::brokers::live_brokers,
+    core::{BrokerError, Core, leads_since},
+    error_code::ErrorCode,
+    routing::{AccessTicket, PartitionAccess},
+    topics::{NewTopic, REPLICAS_USUAL, Replicas, TopicError},
+};
+
+/// The segments of internal topics, in bytes. What is not sealed is not compacted and must be replayed
+/// at a start, so they are smaller than those of others (Kafka: 100 MiB).
+const SEGMENT_BYTES: u64 = 32 << 20;
+
+/// How long the first topics wait for as many brokers as the cluster is to have at first.
+const BROKERS_WAIT: Duration = Duration::from_secs(20);
+/// How long a start waits for a leader of the metadata.
+const METADATA_WAIT: Duration = Duration::from_secs(60);
+/// The pause before it is tried again.
+const ENSURE_PAUSE: Duration = Duration::from_millis(100);
+
+/// A key and its value; no value forgets the key.
+#[derive(Debug, Clone)]
+pub struct KeyValue {
+    /// Compaction keeps the last record of each key.
+    pub key: Bytes,
+    /// `None` for a tombstone.
+    pub value: Option<Bytes>,
+}
+
+/// A handle on one internal topic. Cheap to clone.
+#[derive(Clone)]
+pub struct InternalTopic {
+    /// The node that has opened the topic.
+    pub core: Arc<Core>,
+    pub(super) name: &'static str,
+    id: TopicId,
+    partitions: i32,
+    /// Those that could not be read back: nothing is known of their keys.
+    pub(super) broken: Arc<RwLock<BTreeSet<PartitionIndex>>>,
+}
+
+// === impl InternalTopic ===
+
+impl InternalTopic {
+    /// Opens the topic; the first start makes it with `partitions`, which stay fixed.
+    pub async fn open(
+        core: &Arc<Core>,
+        name: &'static str,
+        partitions: i32,
+    ) -> Result<Self, BrokerError> {
+        Self::open_with(core, name, partitions, &[]).await
+    }
+
+    /// As [`InternalTopic::open`]; a new topic also gets the configs `own`.
+    pub async fn open_with(
+        core: &Arc<Core>,
+        name: &'static str,
+        partitions: i32,
+        own: &[(&str, &str)],
+    ) -> Result<Self, BrokerError> {
+        let topic = ensure(core, || new_topic(name, partitions, own));
+        let topic = topic.await.map_err(|error| BrokerError::Internal {
+            topic: name.to_owned(),
+            code: error.code,
+        })?;
+        Ok(Self::of(core, name, &topic))
+    }
+
+    /// Creates the topic in a running cluster, unless one of that name exists.
+    pub async fn create(
+        core: &Arc<Core>,
+        name: &'static str,
+        partitions: i32,
+    ) -> Result<Arc<Topic>, TopicError> {
+        core.ensure_topic(new_topic(name, partitions, &[])).await
+    }
+
+    /// The topic, if it exists.
+    pub fn find(core: &Arc<Core>, name: &'static str) -> Option<Self> {
+        let image = core.image();
+        let topic = image.topic(name).filter(|topic| topic.internal)?;
+        Some(Self::of(core, name, topic))
+    }
+
+    fn of(core: &Arc<Core>, name: &'static str, topic: &Topic) -> Self {
+        Self {
+            core: core.clone(),
+            name,
+            id: topic.id,
+            partitions: i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX),
+            broken: Arc::default(),
+        }
+    }
+
+    /// Where a key's records live.
+    pub fn partition_of(&self, hash_key: &[u8]) -> PartitionIndex {
+        partition_for_key(hash_key, self.partitions)
+    }
+
+    /// How many partitions it has.
+    pub fn partition_count(&self) -> i32 {
+        self.partitions
+    }
+
+    /// Whether the state of a key is known: its partition was read back.
+    pub fn serves(&self, hash_key: &[u8]) -> bool {
+        let broken = self.broken.read();
+        broken.is_empty() || !broken.contains(&self.partition_of(hash_key))
+    }
+
+    /// Whether this node is the only replica of a partition's last segment, and is meant to be.
+    pub fn is_only_here(&self, index: PartitionIndex) -> bool {
+        let image = self.core.image();
+        let is_single = |topic: &Arc<Topic>| topic.replication_factor == 1;
+        let record = image.partition(self.partition_id(index));
+        let last = record.and_then(|record| record.segments.last());
+        image.topic_by_id(self.id).is_some_and(is_single)
+            && last.is_some_and(|last| last.replicas == [self.core.node_id()])
+    }
+
+    /// The id of one of its partitions.
+    pub fn partition_id(&self, index: PartitionIndex) -> PartitionId {
+        PartitionId {
+            topic: self.id,
+            index,
+        }
+    }
+
+    /// A partition's name for messages.
+    pub fn partition_name(&self, index: PartitionIndex) -> PartitionName {
+        PartitionName::new(self.name, index)
+    }
+
+    pub(super) fn partition(&self, index: PartitionIndex) -> Result<Partition, ErrorCode> {
+        self.core.partition(self.partition_id(index))
+    }
+
+    /// The partitions that this node leads, with their leader epochs.
+    pub fn led(&self) -> Vec<(PartitionIndex, LeaderEpoch)> {
+        let image = self.core.image();
+        let me = self.core.me();
+        let indexes = (0..self.partitions).map(PartitionIndex);
+        let led = indexes.filter_map(|index| {
+            let record = image.partition(self.partition_id(index))?;
+            let epoch = record.epoch();
+            leads_since(record, me, epoch).then_some((index, epoch))
+        });
+        led.collect()
+    }
+
+    /// Enqueues the records on the partition; the ticket completes when they are durable.
+    /// All records are in one batch: all or none survives.
+    pub async fn append(
+        &self,
+        index: PartitionIndex,
+        records: Vec<KeyValue>,
+    ) -> Result<AppendTicket, ErrorCode> {
+        let partition = self.core.writable_partition(self.partition_id(index))?;
+        let append = self.append_of(&records, Ack::Durable);
+        partition
+            .append(append)
+            .await
+            .map_err(|error| code_of(&error))
+    }
+
+    /// As [`InternalTopic::append`], whichever node leads the partition.
+    pub async fn append_anywhere(
+        &self,
+        index: PartitionIndex,
+        records: Vec<KeyValue>,
+    ) -> Result<AccessTicket, ErrorCode> {
+        let access = self.writer(index)?;
+        let append = self.append_of(&records, Ack::Durable);
+        access.append(append).await.map_err(|error| code_of(&error))
+    }
+
+    /// Where appends to a partition go.
+    pub fn writer(&self, index: PartitionIndex) -> Result<PartitionAccess, ErrorCode> {
+        self.core.writer(self.partition_id(index))
+    }
+
+    /// One batch of `records`.
+    pub fn append_of(&self, records: &[KeyValue], ack: Ack) -> Append {
+        let records = self.encode(records);
+        Append::Records { records, ack }
+    }
+
+    pub(super) fn encode(&self, records: &[KeyValue]) -> Vec<(EncodedRecord, TimestampMs)> {
+        let now = TimestampMs(self.core.env.wall_ms());
+        let encode = |record: &KeyValue| {
+            let encoded = EncodedRecord::new(Some(&record.key), record.value.as_deref(), []);
+            (encoded, now)
+        };
+        records.iter().map(encode).collect()
+    }
+}
+
+fn new_topic(name: &str, partitions: i32, own: &[(&str, &str)]) -> NewTopic {
+    let mut configs = BTreeMap::from([
+        ("cleanup.policy".to_owned(), "compact".to_owned()),
+        ("segment.bytes".to_owned(), SEGMENT_BYTES.to_string()),
+        // Where there is another replica: what a coordinator has promised outlives one node.
+        ("min.insync.replicas".to_owned(), "2".to_owned()),
+    ]);
+    configs.extend(own.iter().map(|&(key, value)| (key.into(), value.into())));
+    NewTopic {
+        name: name.to_owned(),
+        partitions,
+        replicas: Replicas::Default,
+        origin: TopicOrigin::Internal,
+        configs,
+    }
+}
+
+/// A topic of the broker's own, made if it is not there. In a cluster that is just being made other
+/// nodes may still be on their way, and so may be a leader of the metadata.
+async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topic>, TopicError> {
+    let began = core.env.now();
+    let name = new().name;
+    if core.is_gateway() {
+        return Ok(wait_for(core, &name).await);
+    }
+    let seeds = core.config.cluster.seeds.len();
+    loop {
+        let waited = core.env.now().saturating_sub(began);
+        let image = core.image();
+        let is_there = image.topic(&name).is_some();
+        // Seeds that only vote on metadata hold nothing.
+        let voters = image
+            .brokers
+            .values()
+            .filter(|it| !it.roles.serves_clients());
+        let expected = seeds.saturating_sub(voters.count()).min(REPLICAS_USUAL);
+        let is_complete = live_brokers(&image).count() >= expected;
+        if is_there || is_complete || waited >= BROKERS_WAIT {
+            match core.ensure_topic(new()).await {
+                Err(error) if error.code == ErrorCode::NotController && waited < METADATA_WAIT => {
+                    tracing::info!(
+                        topic = %name,
+                        reason = %error,
+                        "failed to create internal topic; retrying"
+                    );
+                }
+                made => return made,
+            }
+        }
+        core.env.sleep(ENSURE_PAUSE).await;
+    }
+}
+
+/// An internal topic, once a starting broker has created it. A gateway's configuration must not decide
+/// its partitions and replicas.
+async fn wait_for(core: &Core, name: &str) -> Arc<Topic> {
+    let mut is_logged = false;
+    loop {
+        if let Some(topic) = core.image().topic(name) {
+            return topic.clone();
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::info!(topic = %name, "waiting for a broker to create an internal topic");
+        }
+        core.env.sleep(ENSURE_PAUSE).await;
+    }
+}
+
+/// What a failed append is called on the wire.
+pub fn code_of(error: &AppendError) -> ErrorCode {
+    match error {
+        AppendError::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
+        AppendError::InvalidProducerEpoch => ErrorCode::InvalidProducerEpoch,
+        AppendError::InvalidTransactionState => ErrorCode::InvalidTxnState,
+        AppendError::CoordinatorFenced => ErrorCode::TransactionCoordinatorFenced,
+        AppendError::BatchTooLarge => ErrorCode::RecordListTooLarge,
+        AppendError::InvalidBatch => ErrorCode::CorruptMessage,
+        AppendError::Removed => ErrorCode::UnknownTopicOrPartition,
+        AppendError::Closed | AppendError::NotLeader => ErrorCode::NotLeaderOrFollower,
+        // Every client takes it for "not stored, send it again"; Kafka uses it so, too (KIP-890).
+        AppendError::EarlierMissing | AppendError::TooManyTransactions => {
+            ErrorCode::NotEnoughReplicas
+        }
+        AppendError::RollStalled => ErrorCode::RequestTimedOut,
+        // Retriable: the disk may have space again, or another node may lead one day.
+        _ => ErrorCode::KafkaStorageError,
+    }
+}

@@ -1,0 +1,154 @@
+//! Byte streams from the clients of a gateway to brokers.
+//!
+//! ```text
+//!  client A ─ Channel ─┐                        ┌─ Channel ─ served as a connection of A
+//!                      ├─ Link ═ stream ═ Link ─┤
+//!  client B ─ Channel ─┘                        └─ Channel ─ served as a connection of B
+//! ```
+//!
+//! A [`Channel`] stands for a TCP connection that is logged in already: it is ordered, has its own
+//! flow control, and is never resumed, so no byte arrives twice. All channels of one [`Traffic`]
+//! class to one broker share a [`link::Link`], which is one stream between the nodes. A request that
+//! waits therefore holds no call, and a channel that is not read holds up no other.
+
+mod channel;
+mod link;
+mod wire;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_peers::{PeerStream, Rejection, Service};
+use mainstem_record::BrokerId;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+pub use self::channel::Channel;
+use self::{link::Link, wire::Hello};
+use crate::{
+    Caller, Core,
+    calls::{Code, Endpoint, Incoming},
+};
+
+/// What a channel carries. Each class has its own stream, so that heartbeats do not queue behind
+/// batches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Traffic {
+    /// Produce requests.
+    Records,
+    /// All others.
+    Control,
+}
+
+/// Takes over a channel that a gateway has opened for a client. It must not block.
+pub type Acceptor = Box<dyn Fn(Caller, Channel) + Send + Sync>;
+
+/// A gateway's links to the brokers.
+pub struct Tunnels {
+    core: Arc<Core>,
+    has_security: bool,
+    links: Mutex<BTreeMap<(BrokerId, Traffic), Arc<LinkSlot>>>,
+}
+
+/// Locked while the link is being opened.
+type LinkSlot = tokio::sync::Mutex<Option<Arc<Link>>>;
+
+/// Serves [`Service::KAFKA_TUNNEL`] at a broker.
+struct Server {
+    has_security: bool,
+    stop: CancellationToken,
+    accept: Acceptor,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Accepts the channels of gateways from now on.
+    pub fn serve_tunnels(&self, has_security: bool, accept: Acceptor) {
+        let server = Server {
+            has_security,
+            stop: self.stop.clone(),
+            accept,
+        };
+        Endpoint::no_calls("this service has only streams")
+            .streams(Arc::new(server), Server::run)
+            .serve(self, Service::KAFKA_TUNNEL);
+    }
+}
+
+// === impl Tunnels ===
+
+impl Tunnels {
+    /// Links are opened when they are first needed.
+    pub fn new(core: Arc<Core>, has_security: bool) -> Self {
+        let links = Mutex::default();
+        Self {
+            core,
+            has_security,
+            links,
+        }
+    }
+
+    /// A new channel, on which `to` serves `caller`. `None` if that broker is unreachable.
+    pub async fn open(&self, to: BrokerId, traffic: Traffic, caller: &Caller) -> Option<Channel> {
+        let slot = self.links.lock().entry((to, traffic)).or_default().clone();
+        let mut link = slot.lock().await;
+        if let Some(channel) = link.as_ref().and_then(|link| link.open(caller)) {
+            return Some(channel);
+        }
+        *link = self.connect(to).await;
+        link.as_ref()?.open(caller)
+    }
+
+    async fn connect(&self, to: BrokerId) -> Option<Arc<Link>> {
+        let core = &self.core;
+        let has_security = self.has_security;
+        let hello = Hello { has_security }.encode();
+        let opening = core.access()?.peers();
+        let stream = match opening.open(to, Service::KAFKA_TUNNEL, hello).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::debug!(broker = %to, %error, "failed to open a tunnel");
+                return None;
+            }
+        };
+        let (link, stop) = (Link::new(&core.stop), core.stop.clone());
+        let running = link.clone();
+        core.spawn("tunnel", async move {
+            stop.run_until_cancelled(running.run(stream, None)).await;
+        });
+        Some(link)
+    }
+}
+
+// === impl Server ===
+
+impl Server {
+    async fn run(self: Arc<Self>, hello: Incoming, stream: PeerStream) {
+        match self.admit(hello.from, &hello.body) {
+            // It outlasts `stop`, so that accepted requests still get their responses.
+            Ok(()) => Link::new(&self.stop).run(stream, Some(&self.accept)).await,
+            Err(rejection) => stream.reject(rejection),
+        }
+    }
+
+    fn admit(&self, from: BrokerId, hello: &[u8]) -> Result<(), Rejection> {
+        let (code, text) = match Hello::decode(hello) {
+            None => (Code::Malformed, "malformed hello"),
+            Some(_) if self.stop.is_cancelled() => (Code::Stopping, "the broker is stopping"),
+            // The gateway leaves the ACLs of relayed requests to the broker.
+            Some(hello) if hello.has_security && !self.has_security => {
+                tracing::warn!(
+                    gateway = %from,
+                    reason = "security_mismatch",
+                    "rejected a gateway that has security enabled, because this broker has not"
+                );
+                (Code::Unsecured, "the broker has security disabled")
+            }
+            Some(_) => return Ok(()),
+        };
+        Err(code.with(text))
+    }
+}
+
+#[cfg(test)]
+mod tests;

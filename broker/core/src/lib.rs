@@ -1,0 +1,61 @@
+//! The lowest layer of the broker: [`Core`], which every node has, whatever its roles.
+//!
+//! It holds topics and their configs, produce, fetch and offsets, the way to partitions of other
+//! nodes, tiered storage, and the runtime of coordinators. It knows no group, session or user.
+//!
+//! Which partitions are led here, and how segments are sealed, is decided in `mainstem_replication`.
+//! A deletion or compaction is a metadata command first and a call into the log second.
+//!
+//! Protocols use `mainstem_broker`. The public modules here are for the broker's other crates.
+
+mod caller;
+pub mod calls;
+pub mod cluster;
+pub mod codec;
+pub mod coordinator;
+pub mod core;
+mod error_code;
+mod fairness;
+pub mod gateway;
+pub mod gauges;
+pub mod partition;
+pub mod query;
+pub mod routing;
+pub mod share;
+#[cfg(any(test, debug_assertions))]
+pub mod testing;
+pub mod tier;
+pub mod topics;
+pub mod transaction;
+
+pub use crate::{
+    caller::{Caller, Principal, Protocol},
+    cluster::{
+        brokers::{BrokerEndpoint, ClusterInfo, KAFKA_LISTENER, LeaderHint, leader_of},
+        decommission::{DrainState, DrainStatus},
+        election::{Election, replicas_of},
+        log_dir::LogDir,
+        quorum::{Quorum, QuorumReplica},
+        reassign::{Reassignment, replication_factor_of},
+    },
+    core::{BrokerDeps, BrokerError, Core, SecurityError},
+    error_code::ErrorCode,
+    gateway::{
+        tunnel::{Acceptor, Channel, Traffic},
+        view::{GatewayView, Placement},
+    },
+    partition::{
+        fetch::{FetchError, FetchPartition, Isolation},
+        offsets::{FoundOffset, OffsetQuery},
+        produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified},
+        source::FetchSubscription,
+    },
+    tier::{
+        RestoreStatus, TierDown, TierStatus, TopicOutcome, open_store, restore_status, tier_status,
+    },
+    topics::{
+        CreatedTopic, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError, TopicRef,
+        configs::{AlterOp, ConfigEntry, ConfigResource, ConfigSource},
+    },
+    transaction::{Producer, TransactionRef},
+};

@@ -1,0 +1,113 @@
+//! Background work on the log of partitions that are led here: rolls by age, retention, compaction.
+//!
+//! Each change of a chain of segments is a metadata command first; the files follow. The leader of a
+//! partition decides; the other replicas follow what metadata says.
+
+mod budget;
+mod cleaner;
+mod growth;
+mod metrics;
+mod retention;
+pub(crate) mod spans;
+#[cfg(test)]
+mod tests;
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_config::TopicConfig;
+use mainstem_log::SegmentInfo;
+
+use self::{cleaner::Cleaner, metrics::CleanerMetrics};
+use crate::core::Core;
+
+/// How often segments are looked at for their age; retention has its own, configured interval.
+const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Starts retention and compaction, which run until the node stops.
+pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
+    let cleaner = Cleaner::new(core, CleanerMetrics::register(&core.registry)?);
+    core.spawn("retention", keep_retention(core.clone()));
+    core.spawn("segment age", keep_age(core.clone()));
+    core.spawn("cleaner", cleaner.run());
+    core.spawn(
+        "replicas of internal topics",
+        growth::keep_growing(core.clone()),
+    );
+    crate::tier::upload::start(core)?;
+    Ok(())
+}
+
+async fn keep_age(core: Arc<Core>) {
+    while wait(&core, AGE_CHECK_INTERVAL).await {
+        let image = core.image();
+        for partition in core.led_partitions() {
+            let Some(topic) = image.topic_by_id(partition.id().topic) else {
+                continue;
+            };
+            let config = core.topic_config(topic);
+            let now = core.env.wall_ms();
+            // The log tells of full ones by itself, if there is room to listen.
+            let due = partition.segments().into_iter().find(|segment| {
+                let age_ms = now.saturating_sub(segment.created_wall_ms);
+                let is_due =
+                    age_ms >= age_max_ms(&config, segment) || segment.bytes >= config.segment_bytes;
+                segment.end.is_none() && segment.bytes > 0 && is_due
+            });
+            if let Some(segment) = due {
+                // A refusal is logged and tried again at the next check.
+                let _ = core.roll(partition.id(), segment.id).await;
+            }
+        }
+    }
+}
+
+/// The age, in milliseconds, at which an active segment is rolled: `segment.ms`, less a jitter that is
+/// the segment's own, and early enough for its records to be compacted in time.
+fn age_max_ms(config: &TopicConfig, segment: &SegmentInfo) -> i64 {
+    let mut age_max_ms = config.segment_ms;
+    if config.cleanup.compact {
+        age_max_ms = age_max_ms.min(config.max_compaction_lag_ms);
+    }
+    let jitter_max = config.segment_jitter_ms.min(age_max_ms).max(0);
+    // Ids are random.
+    let (_, dice) = segment.id.0.as_u64_pair();
+    let jitter = dice % (jitter_max.unsigned_abs() + 1);
+    age_max_ms.saturating_sub_unsigned(jitter)
+}
+
+async fn keep_retention(core: Arc<Core>) {
+    let interval = Duration::from_millis(core.config.storage.retention_check_ms);
+    while wait(&core, interval).await {
+        core.apply_retention().await;
+        if let Err(error) = core.log.empty_trash().await {
+            tracing::warn!(%error, "failed to empty the trash directory");
+        }
+    }
+}
+
+/// Whether to go on after `interval`.
+pub async fn wait(core: &Core, interval: Duration) -> bool {
+    tokio::select! {
+        biased;
+        () = core.stop.cancelled() => false,
+        () = core.env.sleep(interval) => true,
+    }
+}
+
+/// A chain with a time for the segments of which the log knows none, such as those that this node has
+/// not copied yet: their records were written before the next segment that it holds was created.
+fn dated(mut segments: Vec<SegmentInfo>) -> Vec<SegmentInfo> {
+    let mut next_created_ms = None;
+    for segment in segments.iter_mut().rev() {
+        segment.newest_ms = segment.newest_ms.or(next_created_ms);
+        if segment.held {
+            next_created_ms = Some(segment.created_wall_ms);
+        }
+    }
+    segments
+}
+
+/// The age of the newest record of a segment; 0 if it is unknown.
+fn age_ms(segment: &SegmentInfo, now_ms: i64) -> i64 {
+    now_ms.saturating_sub(segment.newest_ms.unwrap_or(now_ms))
+}

@@ -1,0 +1,276 @@
+//! Offsets: what is at a time, at an epoch, at the ends; deleting records; producer ids.
+
+use std::sync::Arc;
+
+use mainstem_log::Ends;
+use mainstem_metadata::{Applied, Command, PartitionRecord, ProposeError};
+use mainstem_record::{
+    LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId, TimestampMs,
+};
+
+use crate::{
+    Caller, Core, Isolation, TopicError, TopicRef, error_code::ErrorCode,
+    partition::fetch::read_code, routing::is_only_stored,
+};
+
+/// How many producer ids are taken from metadata at once (Kafka's block size).
+const PRODUCER_ID_BLOCK: i32 = 1000;
+
+/// What `ListOffsets` asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OffsetQuery {
+    /// The end of what may be read.
+    Latest,
+    /// The first offset that is still there.
+    Earliest,
+    /// The record with the largest timestamp (KIP-734).
+    MaxTimestamp,
+    /// The first offset on local disks (KIP-405).
+    EarliestLocal,
+    /// The last offset in object storage (KIP-1005).
+    LatestTiered,
+    /// The first record whose timestamp is at least this.
+    Timestamp(TimestampMs),
+}
+
+/// An offset with what is known of its record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FoundOffset {
+    /// The offset, or -1.
+    pub offset: Offset,
+    /// The record's timestamp, or -1.
+    pub timestamp: TimestampMs,
+    /// The epoch of its segment, or -1.
+    pub epoch: LeaderEpoch,
+}
+
+/// Producer ids that this node may give out.
+#[derive(Debug, Default)]
+pub(crate) struct ProducerIds {
+    next: i64,
+    end: i64,
+}
+
+/// `offset`, or the next segment's base if it lies in the gap of an unclean recovery.
+fn past_gap(record: &PartitionRecord, offset: Offset) -> Offset {
+    let mut segments = record.segments.iter();
+    let segment = segments.find(|segment| segment.end.is_none_or(|end| offset < end));
+    segment.map_or(offset, |segment| segment.base.max(offset))
+}
+
+/// Whether the open segment begins at `offset`, behind such a gap or that of a restore.
+fn ends_gap(record: &PartitionRecord, offset: Offset) -> bool {
+    let mut newest_first = record.segments.iter().rev();
+    let begins_there = newest_first.next().is_some_and(|open| open.base == offset);
+    begins_there
+        && match newest_first.next() {
+            Some(before) => before.end != Some(offset),
+            None => record.tiered_holes().any(|hole| hole.next_base == offset),
+        }
+}
+
+/// The epoch of the segment of the chain that holds `offset`.
+fn epoch_of(record: &PartitionRecord, offset: Offset) -> LeaderEpoch {
+    let mut newest_first = record.segments.iter().rev();
+    let segment = newest_first.find(|segment| segment.base <= offset);
+    segment.map_or(LeaderEpoch::NONE, |segment| segment.epoch)
+}
+
+/// The answer for a start or an end of the chain.
+fn boundary(record: &PartitionRecord, ends: &Ends, offset: Offset) -> FoundOffset {
+    FoundOffset {
+        offset,
+        timestamp: TimestampMs::NONE,
+        // As in the marker of a gap: an epoch that stays empty would later be said to end before it.
+        epoch: match offset == ends.committed_end && ends_gap(record, offset) {
+            true => LeaderEpoch::NONE,
+            false => epoch_of(record, offset),
+        },
+    }
+}
+
+// === impl FoundOffset ===
+
+impl FoundOffset {
+    const NONE: Self = Self {
+        offset: Offset(-1),
+        timestamp: TimestampMs::NONE,
+        epoch: LeaderEpoch::NONE,
+    };
+}
+
+// === impl Core ===
+
+impl Core {
+    /// A producer id that nobody in the cluster ever had.
+    pub async fn new_producer_id(&self) -> Result<ProducerId, ErrorCode> {
+        let mut ids = self.producer_ids.lock().await;
+        if ids.next >= ids.end || ids.next < self.image().tier.first_producer_id {
+            let command = Command::AllocateProducerIds {
+                count: PRODUCER_ID_BLOCK,
+            };
+            match self.metadata.propose(command).await {
+                Ok(Applied::ProducerIds { first, count }) => {
+                    *ids = ProducerIds {
+                        next: first,
+                        end: first + i64::from(count),
+                    };
+                }
+                Ok(other) => {
+                    panic!("unexpected metadata response to a producer id allocation: {other:?}")
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to allocate producer ids");
+                    return Err(ErrorCode::CoordinatorLoadInProgress);
+                }
+            }
+        }
+        let id = ids.next;
+        ids.next += 1;
+        Ok(ProducerId(id))
+    }
+
+    /// `ListOffsets` for one partition.
+    pub async fn list_offset(
+        self: &Arc<Self>,
+        _caller: &Caller,
+        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        current_leader_epoch: LeaderEpoch,
+        isolation: Isolation,
+        query: OffsetQuery,
+    ) -> Result<FoundOffset, ErrorCode> {
+        let (partition, record) = self.led_partition(topic, index, current_leader_epoch)?;
+        let (id, ends) = (partition.id(), partition.ends());
+        let end = isolation.end_of(&ends);
+        let log_start = ends.log_start.max(record.log_start);
+        let found = match query {
+            OffsetQuery::MaxTimestamp => self.max_timestamp(&partition).await,
+            OffsetQuery::Timestamp(at_least) => self.find_timestamp(&partition, at_least).await,
+            OffsetQuery::LatestTiered => {
+                let last = record.tiered_range().map(|range| range.end.plus(-1));
+                Ok(last.map(|offset| (offset, TimestampMs::NONE)))
+            }
+            OffsetQuery::Latest => return Ok(boundary(&record, &ends, end)),
+            OffsetQuery::Earliest if is_only_stored(&record, log_start) => {
+                // Consumers find their start while the store is down, too: without its epoch.
+                let located = self.locate_stored(id, log_start).await;
+                let located = located.unwrap_or(Some((log_start, LeaderEpoch::NONE)));
+                return Ok(match located {
+                    Some((offset, epoch)) => FoundOffset {
+                        offset,
+                        epoch,
+                        ..FoundOffset::NONE
+                    },
+                    None => boundary(&record, &ends, past_gap(&record, log_start).min(end)),
+                });
+            }
+            OffsetQuery::Earliest | OffsetQuery::EarliestLocal => {
+                let first = past_gap(&record, log_start);
+                return Ok(boundary(&record, &ends, first.min(end)));
+            }
+        };
+        // The ends are read again: a look-up may find what was committed while it ran.
+        let found = found.map_err(|error| read_code(&error))?;
+        let end = isolation.end_of(&partition.ends());
+        let Some((offset, timestamp)) = found.filter(|(offset, _)| *offset < end) else {
+            return Ok(FoundOffset::NONE);
+        };
+        let epoch = match is_only_stored(&record, offset) {
+            true => {
+                let located = self.locate_stored(id, offset).await.ok().flatten();
+                located.map_or(LeaderEpoch::NONE, |(_, epoch)| epoch)
+            }
+            false => epoch_of(&record, offset),
+        };
+        Ok(FoundOffset {
+            offset,
+            timestamp,
+            epoch,
+        })
+    }
+
+    /// `OffsetForLeaderEpoch`: the largest epoch not above the one asked for, and up to where readers of
+    /// it may be (see [`PartitionRecord::end_of_epoch`]); (-1, -1) if the chain knows none.
+    ///
+    /// [`PartitionRecord::end_of_epoch`]: mainstem_metadata::PartitionRecord::end_of_epoch
+    pub fn epoch_end(
+        &self,
+        _caller: &Caller,
+        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        current_leader_epoch: LeaderEpoch,
+        asked: LeaderEpoch,
+    ) -> Result<(LeaderEpoch, Offset), ErrorCode> {
+        let (_, record) = self.led_partition(topic, index, current_leader_epoch)?;
+        let found = record.end_of_epoch(asked);
+        Ok(found.unwrap_or((LeaderEpoch::NONE, Offset(-1))))
+    }
+
+    /// `DeleteRecords`: everything below `before` (-1: the high watermark) is gone at once for
+    /// readers. Returns the new first offset.
+    pub async fn delete_records(
+        self: &Arc<Self>,
+        _caller: &Caller,
+        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        before: Offset,
+    ) -> Result<Offset, ErrorCode> {
+        let image = self.image();
+        let found = self.find_topic(&image, topic)?;
+        if found.internal {
+            return Err(ErrorCode::InvalidTopicException);
+        }
+        let config = self.topic_config(&found);
+        if config.cleanup.compact && !config.cleanup.delete {
+            return Err(ErrorCode::PolicyViolation);
+        }
+        let (partition, _) = self.led_partition(topic, index, LeaderEpoch::NONE)?;
+        let ends = partition.ends();
+        let log_start = if before == Offset(-1) {
+            ends.committed_end
+        } else {
+            before
+        };
+        if log_start < Offset::ZERO || log_start > ends.committed_end {
+            return Err(ErrorCode::OffsetOutOfRange);
+        }
+        if log_start <= ends.log_start {
+            return Ok(ends.log_start);
+        }
+        let name = || self.partition_name(partition.id());
+        if log_start > ends.synced_end {
+            // After a power cut the log must not end below its start: offsets that are given out
+            // again there would count as deleted.
+            partition.flush().await.map_err(|error| {
+                tracing::warn!(
+                    %error,
+                    partition = %name(),
+                    "failed to flush before advancing log start offset"
+                );
+                ErrorCode::KafkaStorageError
+            })?;
+        }
+        let command = Command::SetLogStart {
+            partition: partition.id(),
+            log_start,
+        };
+        self.metadata.propose(command).await.map_err(|error| {
+            tracing::warn!(%error, partition = %name(), "failed to commit log start offset");
+            match error {
+                // Whoever asks tries again.
+                ProposeError::Unavailable(_) => ErrorCode::RequestTimedOut,
+                error => TopicError::from(error).code,
+            }
+        })?;
+        partition.set_log_start(log_start).await.map_err(|error| {
+            tracing::error!(%error, partition = %name(), "failed to advance log start offset");
+            ErrorCode::KafkaStorageError
+        })?;
+        Ok(partition.ends().log_start)
+    }
+
+    /// `InitProducerId` for an idempotent producer: always a fresh id, as in Kafka.
+    pub async fn init_producer_id(
+        self: &Arc<Self>,
+    ) -> Result<(ProducerId, ProducerEpoch), ErrorCode> {
+        Ok((self.new_producer_id().await?, ProducerEpoch(0)))
+    }
+}

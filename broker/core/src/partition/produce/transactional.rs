@@ -1,0 +1,100 @@
+//! Transactional batches: a partition accepts them only while it is in the producer's transaction.
+//! Otherwise no marker would follow, and the last stable offset would never advance.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_log::VerificationGuard;
+use mainstem_record::{BatchHeader, PartitionId, PartitionIndex};
+
+use super::ProduceError;
+use crate::{Core, ErrorCode, Producer, TopicRef, TransactionRef};
+
+/// Which partitions are in a transaction, for the batches of one request.
+#[derive(Debug)]
+pub struct Verified {
+    producer: Producer,
+    /// With the guard that the append needs, which it does not in transaction version 2.
+    partitions: BTreeMap<PartitionId, Result<Option<VerificationGuard>, ProduceError>>,
+}
+
+/// What a producer is told when the coordinator does not confirm its partitions.
+fn rejection(code: ErrorCode) -> ProduceError {
+    match code {
+        ErrorCode::TransactionAbortable => {
+            ProduceError::with_message(code, "the partition was not added to the transaction")
+        }
+        // Every client sends the batch again after this one, without a metadata refresh.
+        code if code.is_retriable() => ProduceError::with_message(
+            ErrorCode::NotEnoughReplicas,
+            format!("failed to verify the transaction with its coordinator: {code}"),
+        ),
+        code => code.into(),
+    }
+}
+
+// === impl Core ===
+
+impl Core {
+    /// What the partitions know of the transaction, and those of them that have no record of it yet.
+    /// The coordinator must confirm the latter.
+    pub async fn begin_verification(
+        self: &Arc<Self>,
+        transaction: TransactionRef<'_>,
+        targets: &[(TopicRef<'_>, PartitionIndex)],
+    ) -> (Verified, Vec<(PartitionId, VerificationGuard)>) {
+        let producer = transaction.producer;
+        let mut partitions = BTreeMap::new();
+        let mut first = Vec::new();
+        for (topic, index) in targets {
+            let topic = self.topic_to_produce(topic, *index).await;
+            // The produce fails for the same reason.
+            let Some(topic) = topic.ok().filter(|topic| !topic.internal) else {
+                continue;
+            };
+            let id = PartitionId {
+                topic: topic.id,
+                index: *index,
+            };
+            let partition = self.partition_to_produce(id).await;
+            let guard = partition.map(|it| it.verification_guard(producer.id, producer.epoch));
+            first.extend(guard.ok().filter(|it| !it.is_open()).map(|it| (id, it)));
+            let guard = guard.map(|guard| (!transaction.adds).then_some(guard));
+            partitions.insert(id, guard.map_err(ProduceError::from));
+        }
+        (
+            Verified {
+                producer,
+                partitions,
+            },
+            first,
+        )
+    }
+}
+
+// === impl Verified ===
+
+impl Verified {
+    /// The coordinator has not confirmed this partition.
+    pub fn reject(&mut self, id: PartitionId, code: ErrorCode) {
+        self.partitions.insert(id, Err(rejection(code)));
+    }
+
+    /// The guard with which a transactional batch is appended.
+    pub(super) fn guard(
+        &self,
+        id: PartitionId,
+        header: &BatchHeader,
+    ) -> Result<Option<VerificationGuard>, ProduceError> {
+        if (header.producer_id, header.producer_epoch) != (self.producer.id, self.producer.epoch) {
+            return Err(ProduceError::with_message(
+                ErrorCode::InvalidProducerIdMapping,
+                "the transactional batches of a request must have one producer id and epoch",
+            ));
+        }
+        // Its topic has appeared since the verification.
+        let unverified = || Err(ErrorCode::NotLeaderOrFollower.into());
+        self.partitions
+            .get(&id)
+            .map_or_else(unverified, Clone::clone)
+    }
+}

@@ -1,0 +1,219 @@
+//! An operator's requests to other nodes, which are called from feature level 2.
+//!
+//! ```text
+//! call   version, a request as JSON   -> version, an answer or an Error as JSON
+//! ```
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
+use mainstem_peers::{CallError, Service};
+use mainstem_record::BrokerId;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::common::{Error, Unreachable};
+use crate::{
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
+    core::Core,
+};
+
+/// The version of both bodies.
+const VERSION: u8 = 1;
+/// How long the nodes have to answer.
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// Answers one kind of request at each node.
+pub trait Responder: Send + Sync + 'static {
+    /// The service that carries the requests.
+    const SERVICE: Service;
+    /// What a node is asked.
+    type Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
+    /// What it answers.
+    type Answer: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The node that answers.
+    fn core(&self) -> &Arc<Core>;
+
+    /// This node's part of a request.
+    fn answer(
+        self: Arc<Self>,
+        request: Self::Request,
+    ) -> BoxFuture<'static, Result<Self::Answer, Error>>;
+}
+
+/// What the nodes have answered, in the order in which they were asked.
+pub struct Answers<T> {
+    /// Each answer with its node's id.
+    pub answered: Vec<(i32, T)>,
+    /// The nodes that gave none.
+    pub unreachable: Vec<Unreachable>,
+}
+
+/// Why a node has not answered.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// It has not got the request.
+    #[error("{0}")]
+    NotSent(String),
+    /// After [`Error::Unavailable`] it may still act on the request.
+    #[error(transparent)]
+    Failed(#[from] Error),
+}
+
+fn encode(body: &impl Serialize) -> Bytes {
+    let mut bytes = vec![VERSION];
+    // Nothing in these types fails to serialise, and the receiver rejects a part.
+    let _ = serde_json::to_writer(&mut bytes, body);
+    bytes.into()
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
+    serde_json::from_slice(body.strip_prefix(&[VERSION])?).ok()
+}
+
+/// Answers other nodes for as long as `responder` lives.
+pub fn serve<R: Responder>(responder: &Arc<R>) {
+    Endpoint::calls(Arc::downgrade(responder), reply).serve(responder.core(), R::SERVICE);
+}
+
+async fn reply<R: Responder>(responder: Weak<R>, call: Incoming) -> Reply {
+    let request = decode(&call.body).ok_or_else(malformed)?;
+    let responder = responder.upgrade().ok_or_else(stopping)?;
+    Ok(encode(&responder.answer(request).await))
+}
+
+/// Asks all brokers and gateways at once, this one too, in the order of their ids.
+pub async fn ask_all<R: Responder>(responder: &Arc<R>, request: R::Request) -> Answers<R::Answer> {
+    let core = responder.core();
+    let (image, me) = (core.image(), core.node_id());
+    let brokers = image.brokers.values();
+    let mut requests: Vec<_> = brokers
+        .filter(|one| one.roles.serves_clients() && !one.lost)
+        // A fenced gateway holds nothing: brokers have taken over its sessions.
+        .filter(|one| !(one.roles.gateway && one.fenced) || one.id == me)
+        .map(|one| (one.id, request.clone()))
+        .collect();
+    requests.sort_unstable_by_key(|(node, _)| *node);
+    ask_each(responder, requests).await
+}
+
+/// Sends the requests at once. Each node finishes its part even if it is not waited for.
+pub async fn ask_each<R: Responder>(
+    responder: &Arc<R>,
+    requests: Vec<(BrokerId, R::Request)>,
+) -> Answers<R::Answer> {
+    let env = &responder.core().env;
+    let start = |(node, request): (BrokerId, R::Request)| {
+        let asked = call(responder.clone(), node, request);
+        (node.0, env.start("operator request", asked))
+    };
+    let started: Vec<_> = requests.into_iter().map(start).collect();
+    let deadline = env.now() + ANSWER_WAIT;
+    let (mut answered, mut unreachable) = (Vec::new(), Vec::new());
+    for (node, answer) in started {
+        let left = deadline.saturating_sub(env.now());
+        let error = match env.timeout(left, answer).await {
+            Ok(Ok(Ok(answer))) => {
+                answered.push((node, answer));
+                continue;
+            }
+            Ok(Ok(Err(error))) => error.to_string(),
+            _ => "request timed out".to_owned(),
+        };
+        unreachable.push(Unreachable { node, error });
+    }
+    Answers {
+        answered,
+        unreachable,
+    }
+}
+
+/// Asks one node.
+pub async fn ask<R: Responder>(
+    responder: &Arc<R>,
+    node: BrokerId,
+    request: R::Request,
+) -> Result<R::Answer, Failure> {
+    let env = &responder.core().env;
+    let asked = env.start("operator request", call(responder.clone(), node, request));
+    match env.timeout(ANSWER_WAIT, asked).await {
+        Ok(Ok(answer)) => answer,
+        _ => Err(Error::Unavailable("request timed out".to_owned()).into()),
+    }
+}
+
+async fn call<R: Responder>(
+    responder: Arc<R>,
+    node: BrokerId,
+    request: R::Request,
+) -> Result<R::Answer, Failure> {
+    let core = responder.core().clone();
+    if node == core.node_id() {
+        return Ok(responder.answer(request).await?);
+    }
+    let not_sent = |text: &str| Failure::NotSent(text.to_owned());
+    let image = core.image();
+    if image.feature_level < FeatureLevel::V2 {
+        let text = "other nodes are not asked until the whole cluster is upgraded";
+        return Err(not_sent(text));
+    }
+    if image.brokers.get(&node).is_some_and(|it| it.fenced) {
+        return Err(not_sent("node is fenced"));
+    }
+    let access = core.access();
+    let access = access.ok_or_else(|| not_sent("this node has no cluster.listen"))?;
+    let peers = access.peers();
+    let called = peers.call_when_free(node, R::SERVICE, encode(&request), ANSWER_WAIT);
+    let body = called.await.map_err(|error| match error {
+        CallError::Unreachable(_) | CallError::Busy | CallError::NoService => {
+            not_sent(&error.to_string())
+        }
+        _ => Error::Unavailable(error.to_string()).into(),
+    })?;
+    let malformed = || Error::Unavailable("malformed response body".to_owned());
+    Ok(decode::<Result<_, Error>>(&body).ok_or_else(malformed)??)
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::NotSent(text) => Self::Unavailable(text),
+            Failure::Failed(error) => error,
+        }
+    }
+}
+
+// === impl Answers ===
+
+impl<T> Answers<T> {
+    /// Keeps the answers of one kind.
+    pub fn of<U>(self, kind: impl Fn(T) -> Option<U>) -> Answers<U> {
+        let all = self.answered.into_iter();
+        let kept = all.filter_map(|(node, answer)| Some((node, kind(answer)?)));
+        Answers {
+            answered: kept.collect(),
+            unreachable: self.unreachable,
+        }
+    }
+
+    /// The first answer. Without one, what is `missing` is known to be so only if all nodes answered.
+    pub fn first(self, missing: &str) -> Result<(i32, T), Error> {
+        if let Some(first) = self.answered.into_iter().next() {
+            return Ok(first);
+        }
+        if self.unreachable.is_empty() {
+            return Err(Error::NotFound(missing.to_owned()));
+        }
+        let nodes = self.unreachable.iter();
+        let nodes = nodes.map(|one| format!("node {}: {}", one.node, one.error));
+        Err(Error::Unavailable(format!(
+            "{missing} at the nodes that answered; {}",
+            nodes.collect::<Vec<_>>().join("; ")
+        )))
+    }
+}

@@ -1,0 +1,5 @@
+//! An operator's queries: their errors and pages, and how they reach other nodes.
+
+pub mod common;
+pub mod fanout;
+pub mod page;

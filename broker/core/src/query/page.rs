@@ -1,0 +1,242 @@
+//! Paging. Pure.
+//!
+//! Every item has a key, and a cursor is the last key that was examined. Each node scans its own
+//! entries in key order until it has a page or has done its share of work. The merged page ends where
+//! the first of those scans has stopped, so no entry that exists throughout is skipped or repeated.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{
+    common::{Error, PAGE_ITEMS_MAX, Page, Paging},
+    fanout::Answers,
+};
+
+/// The entries that one node examines for one page, whether they are selected or not.
+pub const EXAMINED_MAX: usize = 50_000;
+/// A page ends with the item that takes its JSON beyond this.
+pub const PAGE_BYTES_MAX: usize = 4 << 20;
+
+/// An item of a listing.
+pub trait Item: Serialize {
+    /// Its place in the listing.
+    fn key(&self) -> String;
+
+    /// Whether another node's item with the same key is to be shown instead.
+    fn is_stale(&self) -> bool {
+        false
+    }
+}
+
+/// The part of a listing that is wanted.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Range {
+    /// The last key of the page before.
+    pub after: Option<String>,
+    /// The maximum number of items.
+    pub limit: usize,
+}
+
+/// What one node has found.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Scan<T> {
+    items: Vec<T>,
+    /// The last key that it examined, if more follow.
+    stopped_at: Option<String>,
+}
+
+/// Builds a [`Scan`] within the bounds of a page.
+pub struct Collector<T> {
+    items: Vec<T>,
+    limit: usize,
+    bytes: usize,
+    examined: usize,
+    last: String,
+    is_stopped: bool,
+}
+
+/// The opaque form of a position.
+pub fn encode_cursor(position: &impl Serialize) -> String {
+    URL_SAFE_NO_PAD.encode(serde_json::to_vec(position).unwrap_or_default())
+}
+
+/// Reads a cursor that a client has sent back.
+pub fn decode_cursor<T: DeserializeOwned>(cursor: &str) -> Result<T, Error> {
+    let bytes = URL_SAFE_NO_PAD.decode(cursor).ok();
+    let position = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    position.ok_or_else(|| Error::Invalid("the cursor is not the `next` of a page".to_owned()))
+}
+
+/// One page of what the nodes have found.
+pub fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
+    let stops = answers.answered.iter();
+    let horizon = stops.filter_map(|(_, scan)| scan.stopped_at.clone()).min();
+    let scans = answers.answered.into_iter();
+    let items = scans.flat_map(|(_, scan)| scan.items);
+    let mut items: Vec<_> = items.map(|item| (item.key(), item)).collect();
+    items.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
+    items.sort_by(|one, other| (&one.0, one.1.is_stale()).cmp(&(&other.0, other.1.is_stale())));
+    items.dedup_by(|later, earlier| later.0 == earlier.0);
+    let mut collector = Collector::new(limit);
+    for (key, item) in items {
+        if !collector.examine(&key, || Some(item)) {
+            break;
+        }
+    }
+    let scan = collector.finish();
+    Page {
+        items: scan.items,
+        next: scan.stopped_at.or(horizon).as_ref().map(encode_cursor),
+        unreachable: answers.unreachable,
+    }
+}
+
+// === impl Paging ===
+
+impl Paging {
+    /// Checks the limit and decodes the cursor.
+    pub fn range(&self) -> Result<Range, Error> {
+        let (after, limit) = (self.after()?, self.limit);
+        Ok(Range { after, limit })
+    }
+
+    /// The wanted page of a listing that is at hand, in ascending order of `key`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad limit or cursor.
+    pub fn page<T, K: Ord + Serialize + DeserializeOwned>(
+        &self,
+        all: impl IntoIterator<Item = T>,
+        key: impl Fn(&T) -> K,
+    ) -> Result<Page<T>, Error> {
+        let after = self.after::<K>()?;
+        let is_listed = |item: &T| after.as_ref().is_some_and(|after| key(item) <= *after);
+        let mut rest = all.into_iter().skip_while(is_listed);
+        let items: Vec<_> = rest.by_ref().take(self.limit).collect();
+        let last = rest.next().and_then(|_| items.last());
+        let next = last.map(|last| encode_cursor(&key(last)));
+        Ok(Page::of(items, next))
+    }
+
+    fn after<K: DeserializeOwned>(&self) -> Result<Option<K>, Error> {
+        if !(1..=PAGE_ITEMS_MAX).contains(&self.limit) {
+            let text = format!("the limit must be from 1 to {PAGE_ITEMS_MAX}");
+            return Err(Error::Invalid(text));
+        }
+        self.cursor.as_deref().map(decode_cursor).transpose()
+    }
+}
+
+// === impl Collector ===
+
+impl<T: Item> Collector<T> {
+    /// For a page of at most `limit` items.
+    pub fn new(limit: usize) -> Self {
+        Self {
+            items: Vec::new(),
+            limit,
+            bytes: 0,
+            examined: 0,
+            last: String::new(),
+            is_stopped: false,
+        }
+    }
+
+    /// Takes the next entry, which `select` may make an item of. `false`: the page ended before it.
+    pub fn examine(&mut self, key: &str, select: impl FnOnce() -> Option<T>) -> bool {
+        self.is_stopped |= self.items.len() >= self.limit
+            || self.bytes >= PAGE_BYTES_MAX
+            || self.examined >= EXAMINED_MAX;
+        if self.is_stopped {
+            return false;
+        }
+        self.examined += 1;
+        key.clone_into(&mut self.last);
+        if let Some(item) = select() {
+            self.bytes += serde_json::to_vec(&item).map_or(0, |json| json.len());
+            self.items.push(item);
+        }
+        true
+    }
+
+    /// Counts further work, in entries.
+    pub fn charge(&mut self, entries: usize) {
+        self.examined += entries;
+    }
+
+    /// Ends the page behind `key`, up to which all entries were examined.
+    pub fn stop_at(&mut self, key: &str) {
+        key.clone_into(&mut self.last);
+        self.is_stopped = true;
+    }
+
+    /// What was collected.
+    pub fn finish(self) -> Scan<T> {
+        Scan {
+            items: self.items,
+            stopped_at: self.is_stopped.then_some(self.last),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    impl Item for String {
+        fn key(&self) -> String {
+            self.clone()
+        }
+    }
+
+    /// A node's scan of its keys, each with whether it is selected, that examines at most `work`.
+    fn scan(keys: &BTreeMap<String, bool>, range: &Range, work: usize) -> Scan<String> {
+        let mut collector = Collector::new(range.limit);
+        collector.examined = EXAMINED_MAX - work;
+        let is_left = |key: &String| range.after.as_ref().is_none_or(|after| key > after);
+        for (key, is_selected) in keys.iter().filter(|(key, _)| is_left(key)) {
+            collector.examine(key, || is_selected.then(|| key.clone()));
+        }
+        collector.finish()
+    }
+
+    proptest! {
+        #[test]
+        fn pages_hold_every_selected_key_once_and_in_order(
+            nodes in prop::collection::vec(
+                prop::collection::btree_map("[a-c]{1,3}", any::<bool>(), 0..20), 1..4),
+            limit in 1_usize..6,
+            work in 1_usize..8,
+        ) {
+            let (mut listed, mut paging) = (Vec::new(), Paging { cursor: None, limit });
+            for pages in 0.. {
+                prop_assert!(pages <= 60, "paging does not advance");
+                let range = paging.range().expect("a range");
+                let answered = nodes.iter().map(|keys| (0, scan(keys, &range, work))).collect();
+                let page = merge(Answers { answered, unreachable: Vec::new() }, limit);
+                prop_assert!(page.items.len() <= limit);
+                listed.extend(page.items);
+                paging.cursor = page.next;
+                if paging.cursor.is_none() {
+                    break;
+                }
+            }
+            let selected = nodes.iter().flatten().filter(|(_, is_selected)| **is_selected);
+            let selected: BTreeSet<_> = selected.map(|(key, _)| key.clone()).collect();
+            prop_assert_eq!(listed, Vec::from_iter(selected));
+        }
+    }
+
+    #[test]
+    fn large_items_end_a_page_early() {
+        let mut collector = Collector::new(PAGE_ITEMS_MAX);
+        let large = "x".repeat(PAGE_BYTES_MAX / 2);
+        let taken = ["a", "b", "c"].map(|key| collector.examine(key, || Some(large.clone())));
+        assert_eq!(taken, [true, true, false]);
+        assert_eq!(collector.finish().stopped_at.as_deref(), Some("b"));
+    }
+}

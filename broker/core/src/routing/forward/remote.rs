@@ -1,0 +1,241 @@
+//! The batches of a forwarding queue that are in flight to another node.
+//!
+//! Responses are settled in order. The first failure ends the pipeline: its unanswered appends
+//! return to the front of the queue. The leader's side is in [`crate::routing::sequence`].
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::{MaybeDone, maybe_done};
+use mainstem_env::BoxFuture;
+use mainstem_log::{Ack, AppendError};
+use mainstem_metadata::FeatureLevel;
+use mainstem_peers::{CallError, Service};
+use mainstem_record::BrokerId;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{
+    Waiting,
+    worker::{Worker, WorkerStep},
+};
+use crate::routing::{
+    Access, FORWARDED_CALLS_MAX, Leader,
+    sequence::Position,
+    wire::{ITEMS_MAX, decode_outcomes, encode_batch},
+};
+
+/// Batches of one partition that are in flight.
+const CALLS_MAX: u32 = 4;
+/// The least time between two batches in flight. Over a shorter round trip, waiting for the response
+/// costs little and gives larger batches.
+const SPACING_MIN: Duration = Duration::from_millis(1);
+/// Calls to a leader that only the first batch of a pipeline may use, so that a few paused partitions
+/// do not take them all.
+const FIRST_CALLS_RESERVED: usize = FORWARDED_CALLS_MAX / 2;
+/// A batch is closed at this size.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// How long the leader may take for a batch.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+type Response = Result<Bytes, CallError>;
+
+/// The batches in flight, all to one leader, oldest first.
+#[derive(Default)]
+pub(super) struct Pipeline {
+    calls: VecDeque<Call>,
+    /// How long the last answered batch took.
+    round_trip: Duration,
+}
+
+/// One batch in flight.
+struct Call {
+    leader: BrokerId,
+    number: u64,
+    sent_at: Duration,
+    appends: Vec<Waiting>,
+    response: MaybeDone<BoxFuture<'static, Response>>,
+}
+
+// === impl Pipeline ===
+
+impl Pipeline {
+    pub(super) fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
+    /// Stops waiting for the responses, and returns the appends in order.
+    pub(super) fn abandon(&mut self) -> impl DoubleEndedIterator<Item = Waiting> {
+        self.calls.drain(..).flat_map(|call| call.appends)
+    }
+
+    /// Spreads the batches over a round trip. Sent back to back, they would also be answered together,
+    /// and an append behind them would wait as long as behind a single one.
+    fn spacing(&self) -> Duration {
+        (self.round_trip / CALLS_MAX).max(SPACING_MIN)
+    }
+}
+
+// === impl Worker ===
+
+impl Worker {
+    /// Sends a batch while none is in flight.
+    pub(super) async fn start_pipeline(&mut self, leader: BrokerId) -> WorkerStep {
+        let core = self.core.clone();
+        let Some(access) = core.access().filter(|_| !core.stop.is_cancelled()) else {
+            return WorkerStep::End;
+        };
+        let Ok(credit) = access.call_credit(leader).acquire_owned().await else {
+            return WorkerStep::End;
+        };
+        // The wait may have outlasted a failover.
+        if !self.is_led_by(leader) {
+            return WorkerStep::Go;
+        }
+        self.take_inbox();
+        self.send(access, leader, credit)
+    }
+
+    /// Sends a batch behind those in flight, if its turn has come.
+    pub(super) fn extend_pipeline(&mut self) -> WorkerStep {
+        let core = self.core.clone();
+        let (Some(access), Some(last)) = (core.access(), self.pipeline.calls.back()) else {
+            return WorkerStep::End;
+        };
+        if self.pipeline.calls.len() >= CALLS_MAX as usize {
+            return WorkerStep::Wait(None);
+        }
+        let (leader, due) = (last.leader, last.sent_at + self.pipeline.spacing());
+        let early = due.saturating_sub(core.env.now());
+        if !early.is_zero() {
+            return WorkerStep::Wait(Some(early));
+        }
+        let credits = access.call_credit(leader);
+        if core.image().feature_level >= FeatureLevel::V2
+            && !core.stop.is_cancelled()
+            && self.is_led_by(leader)
+            && credits.available_permits() > FIRST_CALLS_RESERVED
+            && let Ok(credit) = credits.try_acquire_owned()
+        {
+            return self.send(access, leader, credit);
+        }
+        WorkerStep::Wait(None)
+    }
+
+    fn is_led_by(&self, leader: BrokerId) -> bool {
+        matches!(self.core.leader(self.forwarder.id), Leader::At(current) if current == leader)
+    }
+
+    fn send(
+        &mut self,
+        access: &Access,
+        leader: BrokerId,
+        credit: OwnedSemaphorePermit,
+    ) -> WorkerStep {
+        let mut bytes = 0;
+        let fitting = self.queue.iter().take(ITEMS_MAX).take_while(|waiting| {
+            let has_room = bytes < BATCH_BYTES_MAX;
+            bytes += waiting.item.size_bytes();
+            has_room
+        });
+        let count = fitting.count();
+        let appends: Vec<_> = self.queue.drain(..count).collect();
+        let position = Position {
+            incarnation: self.core.me().incarnation,
+            number: access.next_number(),
+            predecessor: self.pipeline.calls.back().map(|call| call.number),
+        };
+        let items = appends.iter().map(|waiting| &waiting.item);
+        let body = encode_batch(self.forwarder.id, position, items);
+        let peers = access.peers.clone();
+        let response: BoxFuture<'static, Response> = Box::pin(async move {
+            let _credit = credit;
+            let call = peers.call(leader, Service::PRODUCE, body, CALL_TIMEOUT);
+            call.await
+        });
+        self.pipeline.calls.push_back(Call {
+            leader,
+            number: position.number,
+            sent_at: self.core.env.now(),
+            appends,
+            response: maybe_done(response),
+        });
+        WorkerStep::Wait((!self.queue.is_empty()).then(|| self.pipeline.spacing()))
+    }
+
+    /// Drives all calls, and settles the first once it has its response.
+    pub(super) fn poll_responses(&mut self, context: &mut Context<'_>) -> Poll<WorkerStep> {
+        let calls = &mut self.pipeline.calls;
+        for call in calls.iter_mut() {
+            let _ = Pin::new(&mut call.response).poll(context);
+        }
+        if let Some(first) = calls.front_mut()
+            && let Some(response) = Pin::new(&mut first.response).take_output()
+            && let Some(call) = calls.pop_front()
+        {
+            return Poll::Ready(match response {
+                Ok(body) => self.settle(call, &body),
+                Err(error) => self.call_failed(call, &error),
+            });
+        }
+        Poll::Pending
+    }
+
+    /// Answers the appends of a call, up to the first that is to be retried.
+    fn settle(&mut self, call: Call, body: &[u8]) -> WorkerStep {
+        let mut appends = VecDeque::from(call.appends);
+        let Some(outcomes) = decode_outcomes(body).filter(|all| all.len() == appends.len()) else {
+            tracing::error!(
+                leader = %call.leader,
+                partition = %self.core.partition_name(self.forwarder.id),
+                "malformed response to forwarded appends; retrying"
+            );
+            self.requeue(appends, Some(AppendError::NotLeader));
+            return WorkerStep::Pause;
+        };
+        let now = self.core.env.now();
+        self.pipeline.round_trip = now.saturating_sub(call.sent_at);
+        for outcome in outcomes {
+            if let Some(error) = outcome.err().filter(AppendError::is_transient) {
+                self.requeue(appends, Some(error));
+                return self.failed(error);
+            }
+            if let Some(waiting) = appends.pop_front() {
+                waiting.answer(outcome);
+            }
+            self.progressed_at = now;
+        }
+        WorkerStep::Go
+    }
+
+    fn call_failed(&mut self, call: Call, error: &CallError) -> WorkerStep {
+        tracing::debug!(
+            leader = %call.leader,
+            partition = %self.core.partition_name(self.forwarder.id),
+            %error,
+            "failed to forward appends; retrying"
+        );
+        // If this batch was not enqueued, the leader enqueues none of its successors.
+        let unknown = error.is_outcome_unknown().then_some(AppendError::NotLeader);
+        self.requeue(call.appends.into(), unknown);
+        match error {
+            CallError::Closed => WorkerStep::End,
+            _ => WorkerStep::Pause,
+        }
+    }
+
+    /// Returns `first` and all that is in flight behind it to the front of the queue. With `unknown` they
+    /// may be stored, so those without an acknowledgement fail with it: their promise is at most once.
+    fn requeue(&mut self, first: VecDeque<Waiting>, unknown: Option<AppendError>) {
+        for waiting in first.into_iter().chain(self.pipeline.abandon()).rev() {
+            match (waiting.item.ack, unknown) {
+                (Ack::None, Some(error)) => waiting.answer(Err(error)),
+                _ => self.queue.push_front(waiting),
+            }
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Reading only the batches that have certain labels, by the dictionary of a sealed segment: a local
+//! one, or one in the store.
+
+use mainstem_log::{Chunk, Read, ReadError};
+use mainstem_record::{BatchHeader, Offset};
+
+use super::{
+    Reader,
+    remote_read::{is_missing_locally, not_held_if_unanswered},
+    stored::segment_at,
+};
+use crate::Isolation;
+
+/// What of the records from an offset on has to be read.
+#[derive(Debug)]
+pub enum Lookup {
+    /// Up to the end of their segment, only these.
+    Hits(Hits),
+    /// Everything up to this offset: there is no dictionary, or too much matches.
+    All(Offset),
+}
+
+/// The batches of one sealed segment that have what was looked for.
+#[derive(Debug)]
+pub enum Hits {
+    Local(mainstem_log::Hits),
+    Stored(mainstem_tier::Hits),
+}
+
+// === impl Lookup ===
+
+impl Lookup {
+    /// Up to where it holds.
+    pub fn end(&self) -> Offset {
+        match self {
+            Self::Hits(Hits::Local(hits)) => hits.end(),
+            Self::Hits(Hits::Stored(hits)) => hits.end(),
+            Self::All(end) => *end,
+        }
+    }
+}
+
+// === impl Reader ===
+
+impl Reader {
+    /// What of the records from `from` on has to be read at all.
+    pub async fn matching(
+        &self,
+        from: Offset,
+        matches: impl FnMut(&[u8]) -> bool + Send + 'static,
+    ) -> Result<Lookup, ReadError> {
+        if self.core.tier().is_some() && self.core.needs_store(self.id, from) {
+            let stored = Box::pin(self.core.matching_stored(self.id, from, matches));
+            return Ok(match stored.await.map_err(not_held_if_unanswered)? {
+                mainstem_tier::Lookup::Hits(hits) => Lookup::Hits(Hits::Stored(hits)),
+                mainstem_tier::Lookup::All(end) => Lookup::All(end),
+            });
+        }
+        let Some(partition) = self.local() else {
+            return Ok(Lookup::All(self.undivided_end(from)));
+        };
+        match partition.matching(from, matches).await {
+            Ok(mainstem_log::Lookup::Hits(hits)) => Ok(Lookup::Hits(Hits::Local(hits))),
+            Ok(mainstem_log::Lookup::All(end)) => Ok(Lookup::All(end)),
+            // Read from another node, without its dictionary.
+            Err(ReadError::NotHeld { end: Some(end), .. }) => Ok(Lookup::All(end)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Up to where no dictionary can be asked without a replica here. A tiered segment after the one at
+    /// `from` may have left the chain when the reader gets there.
+    fn undivided_end(&self, from: Offset) -> Offset {
+        let image = self.core.image();
+        let record = image.partition(self.id).filter(|it| it.tier.is_some());
+        let sealed_end = record.and_then(|it| segment_at(it, from)?.end);
+        sealed_end.unwrap_or_else(|| self.ends().committed_end.max(from.next()))
+    }
+
+    /// As [`Reader::read_isolated`], but only the batches of `hits`, which [`Reader::matching`] has found.
+    pub async fn read_hits_isolated(
+        &self,
+        hits: &Hits,
+        (from, bytes_max): (Offset, usize),
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        let hits = match hits {
+            Hits::Local(hits) => {
+                return self
+                    .read_local_hits(hits, (from, bytes_max), isolation)
+                    .await;
+            }
+            Hits::Stored(hits) => hits,
+        };
+        let stored = Box::pin(self.core.read_stored_hits(self.id, hits, (from, bytes_max)));
+        match stored.await {
+            Ok(Some(chunk)) => Ok(isolation.restrict(chunk)),
+            Err(error) if self.core.needs_store(self.id, from) => {
+                Err(not_held_if_unanswered(error))
+            }
+            // A broker has the segment again, or its pack is replaced or damaged.
+            Ok(None) | Err(_) => {
+                let read = Read {
+                    from,
+                    bytes_max,
+                    at_least_one_batch: true,
+                    end: isolation.end_of(&self.ends()),
+                };
+                self.read_isolated(read, isolation).await
+            }
+        }
+    }
+
+    /// As [`Reader::read_hits`], at an isolation level.
+    async fn read_local_hits(
+        &self,
+        hits: &mainstem_log::Hits,
+        (from, bytes_max): (Offset, usize),
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        let chunk = self.read_hits(hits, (from, bytes_max)).await?;
+        let end = self.ends().stable_end;
+        let is_decided = || chunk.next <= end && !chunk.is_transactional();
+        if isolation == Isolation::ReadUncommitted || is_decided() {
+            return Ok(chunk);
+        }
+        // Read again from the first hit on, with the aborted transactions.
+        let first = chunk
+            .batches
+            .first()
+            .and_then(|run| BatchHeader::parse(run).ok());
+        let first = first.map_or(chunk.next, |header| header.base_offset);
+        if first.max(from) >= end {
+            return Ok(Chunk::empty(end.max(from)));
+        }
+        let read = Read {
+            from: first.max(from),
+            bytes_max,
+            at_least_one_batch: true,
+            end,
+        };
+        self.read_isolated(read, isolation).await
+    }
+
+    /// As [`Reader::read`], but of a sealed segment with a dictionary only the batches of `hits`,
+    /// which [`Reader::matching`] has found.
+    async fn read_hits(
+        &self,
+        hits: &mainstem_log::Hits,
+        (from, bytes_max): (Offset, usize),
+    ) -> Result<Chunk, ReadError> {
+        if let Some(here) = self.local() {
+            match here.read_hits(hits, from, bytes_max).await {
+                Err(error) if is_missing_locally(&error) => {}
+                read => return read,
+            }
+        }
+        // Its file has been lost or given up meanwhile.
+        self.read(Read {
+            from,
+            bytes_max,
+            at_least_one_batch: true,
+            end: self.ends().committed_end,
+        })
+        .await
+    }
+}

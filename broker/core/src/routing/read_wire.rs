@@ -1,0 +1,294 @@
+//! What nodes say to each other about reads. Big-endian, versioned, read without trust.
+//!
+//! ```text
+//! FETCH call     version, 0, partition                         -> version, answer
+//!                version, 1, partition, from, most bytes       -> version, answer
+//!                version, 2, the same for `read_committed`     -> version, answer
+//!                version, 3, partition, timestamp              -> version, answer
+//! FETCH stream   version, partition, from (a tail request)     -> version, partition, found, answer
+//! answer         ends, next, [stable end, aborted transactions,] records
+//! ```
+//!
+//! A tail request is answered once, when there is something behind `from` or the partition is not
+//! led here (any more); so of each partition one answer at most is in flight.
+//!
+//! The fields in brackets are in version 2, which is sent only if they say something. Like question
+//! 2, that takes a transaction, and so feature level 2. Question 3 is asked for MQTT replays, which
+//! need that level too.
+
+use bytes::Bytes;
+use mainstem_log::{AbortedTransaction, Chunk, Ends};
+use mainstem_record::{Batches, Offset, PartitionId, ProducerId, TimestampMs};
+
+use super::wire::{VERSION, open};
+use crate::{
+    Isolation,
+    codec::{Reader, Writer},
+};
+
+/// The version of an answer with transactions.
+const TRANSACTIONS_VERSION: u8 = 2;
+
+/// A question about committed records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadRequest {
+    Ends(PartitionId),
+    /// The answer's `next` is [`crate::core::Core::offset_at`] this time.
+    OffsetAt(PartitionId, TimestampMs),
+    Read {
+        partition: PartitionId,
+        from: Offset,
+        bytes_max: u32,
+        isolation: Isolation,
+    },
+}
+
+/// What is known of a partition where it is led, and some of its records.
+#[derive(Debug, Clone)]
+pub(crate) struct Answer {
+    pub(crate) ends: Ends,
+    /// Where to go on.
+    pub(crate) next: Offset,
+    /// Whole batches.
+    pub(crate) batches: Bytes,
+    /// For `read_committed`: the aborted transactions among them.
+    pub(crate) aborted: Vec<AbortedTransaction>,
+}
+
+/// The response to a tail request.
+#[derive(Debug, Clone)]
+pub(crate) struct TailResponse {
+    pub(crate) partition: PartitionId,
+    /// `None`: it is not led there.
+    pub(crate) answer: Option<Answer>,
+}
+
+// === impl ReadRequest ===
+
+impl ReadRequest {
+    /// The partition that it is about.
+    pub(crate) fn partition(self) -> PartitionId {
+        match self {
+            Self::Ends(partition) | Self::OffsetAt(partition, _) | Self::Read { partition, .. } => {
+                partition
+            }
+        }
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        let mut writer = Writer::new(VERSION);
+        match self {
+            Self::Ends(partition) => {
+                writer.u8(0).partition(partition);
+            }
+            Self::OffsetAt(partition, at_least) => {
+                writer.u8(3).partition(partition).i64(at_least.0);
+            }
+            Self::Read {
+                partition,
+                from,
+                bytes_max,
+                isolation,
+            } => {
+                let kind = match isolation {
+                    Isolation::ReadUncommitted => 1,
+                    Isolation::ReadCommitted => 2,
+                };
+                writer.u8(kind).partition(partition);
+                writer.offset(from).u32(bytes_max);
+            }
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+        let mut reader = open(body)?;
+        match reader.u8()? {
+            0 => Some(Self::Ends(reader.partition()?)),
+            3 => Some(Self::OffsetAt(
+                reader.partition()?,
+                TimestampMs(reader.i64()?),
+            )),
+            kind @ (1 | 2) => Some(Self::Read {
+                partition: reader.partition()?,
+                from: reader.offset()?,
+                bytes_max: reader.u32()?,
+                isolation: match kind {
+                    1 => Isolation::ReadUncommitted,
+                    _ => Isolation::ReadCommitted,
+                },
+            }),
+            _ => None,
+        }
+    }
+}
+
+/// A tail request: what is committed in a partition from an offset on.
+pub(crate) fn encode_tail_request(partition: PartitionId, from: Offset) -> Bytes {
+    let mut writer = Writer::new(VERSION);
+    writer.partition(partition).offset(from);
+    writer.finish()
+}
+
+pub(crate) fn decode_tail_request(body: &[u8]) -> Option<(PartitionId, Offset)> {
+    let mut reader = open(body)?;
+    Some((reader.partition()?, reader.offset()?))
+}
+
+// === impl Answer ===
+
+impl Answer {
+    /// One without records.
+    pub(crate) fn empty(ends: Ends, next: Offset) -> Self {
+        Self {
+            ends,
+            next,
+            batches: Bytes::new(),
+            aborted: Vec::new(),
+        }
+    }
+
+    fn version(&self) -> u8 {
+        match self.ends.stable_end == self.ends.committed_end && self.aborted.is_empty() {
+            true => VERSION,
+            false => TRANSACTIONS_VERSION,
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(self.version());
+        self.write(&mut writer);
+        writer.finish()
+    }
+
+    /// The batches share the memory of `body`.
+    pub(crate) fn decode(body: &Bytes) -> Option<Self> {
+        let (mut reader, version) = open_answer(body)?;
+        Self::read(&mut reader, body, version)
+    }
+
+    fn write(&self, writer: &mut Writer) {
+        let Ends {
+            log_start,
+            log_end,
+            synced_end,
+            committed_end,
+            stable_end,
+        } = self.ends;
+        for offset in [log_start, log_end, synced_end, committed_end, self.next] {
+            writer.offset(offset);
+        }
+        if self.version() == TRANSACTIONS_VERSION {
+            writer.offset(stable_end).varint(self.aborted.len() as u64);
+            for aborted in &self.aborted {
+                writer.i64(aborted.producer_id.0);
+                writer
+                    .offset(aborted.first_offset)
+                    .offset(aborted.last_offset);
+            }
+        }
+        writer.raw(&self.batches);
+    }
+
+    fn read(reader: &mut Reader<'_>, body: &Bytes, version: u8) -> Option<Self> {
+        let mut ends = Ends {
+            log_start: reader.offset()?,
+            log_end: reader.offset()?,
+            synced_end: reader.offset()?,
+            committed_end: reader.offset()?,
+            stable_end: Offset::ZERO,
+        };
+        let next = reader.offset()?;
+        let mut aborted = Vec::new();
+        ends.stable_end = ends.committed_end;
+        if version == TRANSACTIONS_VERSION {
+            ends.stable_end = reader.offset()?;
+            aborted = reader.list(|r| {
+                Some(AbortedTransaction {
+                    producer_id: ProducerId(r.i64()?),
+                    first_offset: r.offset()?,
+                    last_offset: r.offset()?,
+                })
+            })?;
+        }
+        let batches = body.slice_ref(reader.rest());
+        // Readers expect whole ones.
+        let is_whole = Batches::new(batches.clone()).all(|batch| batch.is_ok());
+        is_whole.then_some(Self {
+            ends,
+            next,
+            batches,
+            aborted,
+        })
+    }
+
+    /// As a read of a partition that is here gives it.
+    pub(crate) fn into_chunk(self) -> Chunk {
+        Chunk {
+            bytes: self.batches.len(),
+            batches: match self.batches.is_empty() {
+                true => Vec::new(),
+                false => vec![self.batches],
+            },
+            next: self.next,
+            from_cache: false,
+            aborted: self.aborted,
+        }
+    }
+}
+
+// === impl TailResponse ===
+
+impl TailResponse {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(self.answer.as_ref().map_or(VERSION, Answer::version));
+        writer.partition(self.partition);
+        writer.optional(self.answer.as_ref(), |w, answer| answer.write(w));
+        writer.finish()
+    }
+
+    pub(crate) fn decode(body: &Bytes) -> Option<Self> {
+        let (mut reader, version) = open_answer(body)?;
+        Some(Self {
+            partition: reader.partition()?,
+            answer: reader.optional(|r| Answer::read(r, body, version))?,
+        })
+    }
+}
+
+/// The rest of a body with an answer, and its version.
+fn open_answer(body: &[u8]) -> Option<(Reader<'_>, u8)> {
+    let mut reader = Reader::new(body);
+    let version = reader.u8()?;
+    matches!(version, VERSION | TRANSACTIONS_VERSION).then_some((reader, version))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answer_has_version_1_unless_it_reports_transactions() {
+        let aborted = AbortedTransaction {
+            producer_id: ProducerId(7),
+            first_offset: Offset(1),
+            last_offset: Offset(3),
+        };
+        for (stable, aborted, version) in [(9, vec![], 1), (5, vec![], 2), (9, vec![aborted], 2)] {
+            let ends = Ends {
+                log_start: Offset(0),
+                log_end: Offset(11),
+                synced_end: Offset(10),
+                committed_end: Offset(9),
+                stable_end: Offset(stable),
+            };
+            let mut answer = Answer::empty(ends, Offset(4));
+            answer.aborted = aborted;
+            let body = answer.encode();
+            assert_eq!(body.first(), Some(&version));
+            let decoded = Answer::decode(&body).expect("decodes");
+            assert_eq!((decoded.ends, decoded.aborted), (ends, answer.aborted));
+            assert!(Answer::decode(&body.slice(..body.len() - 1)).is_none());
+        }
+    }
+}

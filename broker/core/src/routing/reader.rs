@@ -1,0 +1,320 @@
+//! Reading a partition wherever its records are.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Subscription};
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+use tokio::sync::Notify;
+
+use super::{
+    CALL_TIMEOUT, Leader,
+    read_wire::ReadRequest,
+    remote_read::not_held_if_unanswered,
+    tail::{Tail, TailSubscription},
+};
+use crate::{Isolation, core::Core, error_code::ErrorCode};
+
+/// A partition for those who read what is committed. Cheap to clone.
+#[derive(Clone)]
+pub struct Reader {
+    pub(super) core: Arc<Core>,
+    pub(super) id: PartitionId,
+    /// The replica that is here: of the open segment if there is no tail, else at most of older ones.
+    here: Option<Partition>,
+    tail: Option<Arc<Tail>>,
+}
+
+/// Wakes whoever asked when there is more to read; ends with it.
+pub struct ReaderSubscription {
+    _here: Option<Subscription>,
+    _tail: Option<TailSubscription>,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// A partition of this or another node, for reading. A node that holds no replica of it begins
+    /// to follow its leader; until that has answered, it is [`ErrorCode::LeaderNotAvailable`], and
+    /// [`Core::opened_partitions`] tells when it is worth asking again.
+    pub fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
+        let here = self.log.partition(id);
+        let Some(access) = self.access() else {
+            return match here {
+                Some(partition) => Ok(Reader::here(self, partition)),
+                None => self.partition(id).map(|led| Reader::here(self, led)),
+            };
+        };
+        if let Some(partition) = &here
+            && self.reads_here(id)
+        {
+            return Ok(Reader::here(self, partition.clone()));
+        }
+        if self.image().partition(id).is_none() {
+            return Err(ErrorCode::UnknownTopicOrPartition);
+        }
+        let tail = access.tails.tail(self, id);
+        if tail.ends().is_none() {
+            return Err(ErrorCode::LeaderNotAvailable);
+        }
+        Ok(Reader {
+            core: self.clone(),
+            id,
+            here,
+            tail: Some(tail),
+        })
+    }
+
+    /// A reader that follows the leader, also before that has answered; see [`Reader::tail_ends`].
+    pub(crate) fn tail_reader(self: &Arc<Self>, id: PartitionId) -> Option<Reader> {
+        Some(Reader {
+            core: self.clone(),
+            id,
+            here: None,
+            tail: Some(self.access()?.tails.tail(self, id)),
+        })
+    }
+
+    /// As [`Core::reader`], and waits until the leader has answered, for a while.
+    pub async fn reader_when_open(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
+        match self.reader(id) {
+            Err(ErrorCode::LeaderNotAvailable) => {}
+            result => return result,
+        }
+        let mut opened = self.opened_partitions();
+        let waiting = async {
+            loop {
+                match self.reader(id) {
+                    Err(ErrorCode::LeaderNotAvailable) => {}
+                    result => return result,
+                }
+                if opened.changed().await.is_err() {
+                    return Err(ErrorCode::LeaderNotAvailable);
+                }
+            }
+        };
+        let waited = self.env.timeout(CALL_TIMEOUT, waiting).await;
+        waited.unwrap_or(Err(ErrorCode::LeaderNotAvailable))
+    }
+
+    /// Whether reading the replica that is here is reading the partition: it is one of the open segment,
+    /// and open itself. A follower without the producer state does not know the last stable offset.
+    pub fn reads_here(&self, id: PartitionId) -> bool {
+        let image = self.image();
+        let open = image.partition(id).and_then(|record| record.active());
+        let holds_open_segment = open.is_some_and(|open| {
+            open.replicas.contains(&self.node_id()) || open.leader == self.node_id()
+        });
+        let is_follower = open.is_some_and(|open| open.leader != self.node_id());
+        let is_usable = |here: Partition| !(is_follower && here.needs_producer_state());
+        holds_open_segment && self.log.partition(id).is_some_and(is_usable)
+    }
+
+    /// The committed end as the leader knows it now: whatever was acknowledged before the call is
+    /// below it.
+    pub async fn leader_end(&self, id: PartitionId) -> Result<Offset, ErrorCode> {
+        Ok(self.leader_ends(id).await?.committed_end)
+    }
+
+    /// An offset below which no record has a timestamp of `at_least` or later: that of the first such
+    /// record, or the committed end. `None` if it cannot be told now. Needs feature level 2.
+    pub async fn offset_at(
+        self: &Arc<Self>,
+        id: PartitionId,
+        at_least: TimestampMs,
+    ) -> Option<Offset> {
+        if let Some(here) = self.reader(id).ok()?.local() {
+            return self.offset_in(here, at_least).await;
+        }
+        self.leader_offset_at(id, at_least).await
+    }
+
+    /// [`Core::offset_at`] by the leader.
+    pub async fn leader_offset_at(&self, id: PartitionId, at_least: TimestampMs) -> Option<Offset> {
+        match self.leader(id) {
+            Leader::Here(partition) => self.offset_in(&partition, at_least).await,
+            Leader::At(leader) => {
+                let answer = self.ask(leader, ReadRequest::OffsetAt(id, at_least)).await;
+                answer.map(|answer| answer.next)
+            }
+            Leader::Nobody | Leader::Unknown => None,
+        }
+    }
+
+    /// [`Core::offset_at`] by the replica here.
+    pub(super) async fn offset_in(
+        &self,
+        here: &Partition,
+        at_least: TimestampMs,
+    ) -> Option<Offset> {
+        let end = here.ends().committed_end;
+        let found = self.find_timestamp(here, at_least).await.ok()?;
+        Some(found.map_or(end, |(offset, _)| offset.min(end)))
+    }
+
+    /// All ends as the leader knows them now.
+    pub async fn leader_ends(&self, id: PartitionId) -> Result<Ends, ErrorCode> {
+        match self.leader(id) {
+            Leader::Here(partition) => Ok(partition.ends()),
+            Leader::At(leader) => {
+                let answer = self.ask(leader, ReadRequest::Ends(id)).await;
+                answer
+                    .map(|answer| answer.ends)
+                    .ok_or(ErrorCode::LeaderNotAvailable)
+            }
+            Leader::Nobody => Err(ErrorCode::LeaderNotAvailable),
+            Leader::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
+        }
+    }
+}
+
+// === impl Reader ===
+
+impl Reader {
+    fn here(core: &Arc<Core>, partition: Partition) -> Self {
+        Self {
+            core: core.clone(),
+            id: partition.id(),
+            here: Some(partition),
+            tail: None,
+        }
+    }
+
+    /// What is known of its ends here; the leader's may be further.
+    pub fn ends(&self) -> Ends {
+        let remote = self.tail.as_ref().and_then(|tail| tail.ends());
+        let here = || self.here.as_ref().map(Partition::ends);
+        remote.or_else(here).unwrap_or(Ends {
+            log_start: Offset::ZERO,
+            log_end: Offset::ZERO,
+            synced_end: Offset::ZERO,
+            committed_end: Offset::ZERO,
+            stable_end: Offset::ZERO,
+        })
+    }
+
+    /// The ends of its tail; `None` until the leader has answered.
+    pub(crate) fn tail_ends(&self) -> Option<Ends> {
+        self.tail.as_ref()?.ends()
+    }
+
+    /// Whether its tail, at a gateway, has had no leader for `limit` or longer.
+    pub(crate) fn is_detached_for(&self, limit: Duration) -> bool {
+        let since = self.tail.as_ref().and_then(|tail| tail.detached_since());
+        since.is_some_and(|since| self.core.env.now().saturating_sub(since) >= limit)
+    }
+
+    /// About how many bytes its tail has between the offsets; `None` if it lacks `from`.
+    pub(crate) fn tail_bytes(&self, from: Offset, end: Offset) -> Option<u64> {
+        self.tail.as_ref()?.bytes(from, end)
+    }
+
+    /// Reads its tail within the limits of `read`; `None` if it lacks the first offset.
+    pub(crate) fn read_tail(&self, read: &Read) -> Option<Chunk> {
+        self.tail.as_ref()?.read_within(&self.core.image(), read)
+    }
+
+    /// Whether what is known of its ends may be long past: the replica here has not caught up yet.
+    pub fn is_catching_up(&self) -> bool {
+        if self.core.access().is_none() || self.local().is_none() {
+            return false;
+        }
+        let image = self.core.image();
+        let open = image.partition(self.id).and_then(|record| record.active());
+        !open.is_some_and(|open| open.isr.contains(&self.core.me()))
+            || self.local().is_some_and(Partition::needs_producer_state)
+    }
+
+    /// Whether it still is the way to read the partition: replicas may have moved.
+    pub fn is_current(&self) -> bool {
+        self.core.access().is_none() || self.core.reads_here(self.id) == self.tail.is_none()
+    }
+
+    /// Waits until `notify`, which is subscribed, tells of more to read; `false`: it is to be read
+    /// another way from now on.
+    pub async fn more(&self, notify: &Notify) -> bool {
+        let changes = || (self.core.metadata.changes(), self.core.opened_partitions());
+        let mut moves = self.core.access().map(|_| changes());
+        loop {
+            if !self.is_current() {
+                return false;
+            }
+            let moved = async {
+                let Some((placed, opened)) = &mut moves else {
+                    return std::future::pending().await;
+                };
+                tokio::select! {
+                    biased;
+                    placed = placed.changed() => placed.is_ok(),
+                    opened = opened.changed() => opened.is_ok(),
+                }
+            };
+            tokio::select! {
+                biased;
+                () = notify.notified() => return true,
+                is_open = moved => if !is_open { return false },
+            }
+        }
+    }
+
+    /// Reads what is committed, as [`Partition::read`] does, wherever it is.
+    ///
+    /// # Errors
+    /// As [`Core::read_replica`].
+    pub async fn read(&self, read: Read) -> Result<Chunk, ReadError> {
+        if let Some(tail) = &self.tail
+            && let Some(chunk) = tail.read(&self.core.image(), read.from)
+        {
+            return Ok(chunk);
+        }
+        if let Some(here) = &self.here {
+            // A replica may not know yet what its leader has acknowledged and another node has seen.
+            let is_known = read.from < here.ends().committed_end;
+            if is_known || self.core.access().is_none() || self.core.leads(self.id) {
+                return self.core.read_replica(here, read).await;
+            }
+        }
+        let remote = Box::pin(self.core.read_remote(self.id, read));
+        remote.await.map_err(not_held_if_unanswered)
+    }
+
+    /// As [`Reader::read`]; for `read_committed` as [`Partition::read_committed`].
+    pub async fn read_isolated(
+        &self,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        if isolation == Isolation::ReadUncommitted {
+            return self.read(read).await;
+        }
+        let end = read.end.min(self.ends().stable_end);
+        let read = Read { end, ..read };
+        let is_leader = || self.core.access().is_none() || self.core.leads(self.id);
+        if let Some(here) = self.local().filter(|_| read.from < end || is_leader()) {
+            return self.core.read_replica_isolated(here, read, isolation).await;
+        }
+        if read.from >= end {
+            return Ok(Chunk::empty(read.from));
+        }
+        let found = if self.core.tier().is_some() && self.core.needs_store(self.id, read.from) {
+            Box::pin(self.core.read_stored(self.id, read, isolation)).await
+        } else {
+            let chunk = self.read(read).await?;
+            self.core.decided(self.id, chunk, read).await
+        };
+        found.map_err(not_held_if_unanswered)
+    }
+
+    /// The replica here, if its dictionaries can be asked: they are of no use while the open end is
+    /// elsewhere.
+    pub fn local(&self) -> Option<&Partition> {
+        self.here.as_ref().filter(|_| self.tail.is_none())
+    }
+
+    /// Wakes `notify` when the committed end moves, until what is returned is dropped.
+    pub fn subscribe(&self, notify: &Arc<Notify>) -> ReaderSubscription {
+        ReaderSubscription {
+            _here: self.local().map(|partition| partition.subscribe(notify)),
+            _tail: self.tail.as_ref().map(|tail| tail.subscribe(notify)),
+        }
+    }
+}

@@ -1,0 +1,367 @@
+//! Remote reads: records that are missing locally, from the brokers that have them or from the store.
+//!
+//! Whoever leads a partition need not hold the older segments of its chain: the replicas of the next
+//! segment may be any brokers (seal protocol R31), and what is sealed is read from whoever is complete
+//! (R32), or else from the object store ([`super::stored`]). So all who read a partition of this node read it by [`Core::read_replica`], and look up
+//! times by [`Core::find_timestamp`] and [`Core::max_timestamp`].
+
+mod time;
+
+use mainstem_log::{Chunk, Partition, Read, ReadError};
+use mainstem_metadata::SegmentState;
+use mainstem_peers::{CallError, Service};
+use mainstem_record::{Batches, BrokerId, PartitionId};
+
+use super::{
+    CALL_TIMEOUT, is_reachable,
+    read_wire::{Answer, ReadRequest},
+    serve_reads,
+    stored::{UNKNOWN_SEGMENT, is_only_stored, segment_at},
+};
+use crate::{Isolation, calls::Code, core::Core};
+
+/// Other brokers or the store have the records, or may have them, and have not sent them.
+pub(super) const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
+
+// === impl Core ===
+
+impl Core {
+    /// Reads what is committed of a partition: as [`Partition::read`] of the replica that is here,
+    /// and what is missing or damaged in it from other brokers or the store.
+    ///
+    /// # Errors
+    /// [`ReadError::NotHeld`] if no broker that has it answers, nor the store: they may later. What is damaged
+    /// everywhere is [`ReadError::Damaged`].
+    pub(crate) async fn read_replica(
+        &self,
+        here: &Partition,
+        read: Read,
+    ) -> Result<Chunk, ReadError> {
+        self.read_replica_isolated(here, read, Isolation::ReadUncommitted)
+            .await
+    }
+
+    /// As [`Core::read_replica`]; for `read_committed` as [`Partition::read_committed`].
+    pub async fn read_replica_isolated(
+        &self,
+        here: &Partition,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        let mut passed: Option<Chunk> = None;
+        let mut ahead = read;
+        if isolation == Isolation::ReadCommitted {
+            ahead.end = read.end.min(here.ends().stable_end);
+        }
+        loop {
+            let found = match isolation.read(here, ahead).await {
+                Err(local_error) if is_missing_locally(&local_error) => {
+                    // Boxed: it is rare, and would enlarge the future of every read.
+                    let remote = Box::pin(self.read_missing(here, ahead, isolation)).await;
+                    remote.map_err(|error| worse(local_error, error))
+                }
+                found => found,
+            };
+            let chunk = match found {
+                Ok(chunk) => chunk,
+                Err(error) => return passed.ok_or(error),
+            };
+            let is_gap = chunk.batches.is_empty();
+            if is_gap && !(ahead.from < chunk.next && chunk.next < ahead.end) {
+                let has_batch = |passed: &Chunk| !passed.batches.is_empty();
+                return Ok(passed.filter(has_batch).unwrap_or(chunk));
+            }
+            // What follows may be held by others, so the log has not looked for it.
+            if chunk.next >= ahead.end || !(is_gap || chunk.is_without_records()) {
+                return Ok(chunk);
+            }
+            ahead.from = chunk.next;
+            passed = Some(chunk);
+        }
+    }
+
+    async fn read_missing(
+        &self,
+        here: &Partition,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        let id = here.id();
+        if isolation == Isolation::ReadUncommitted {
+            return self.read_remote(id, read).await;
+        }
+        match self.read_sealed_isolated(here, read, isolation).await? {
+            Some(chunk) => Ok(chunk),
+            None => {
+                let chunk = self.read_open(id, read, Isolation::ReadUncommitted).await?;
+                self.decided(id, chunk, read).await
+            }
+        }
+    }
+
+    /// As [`Core::read_sealed`]; for `read_committed` below the last stable offset of `here`, with all
+    /// aborted transactions.
+    pub(super) async fn read_sealed_isolated(
+        &self,
+        here: &Partition,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Option<Chunk>, ReadError> {
+        let clean_end = here.clean_end();
+        Ok(match self.read_sealed(here.id(), read, isolation).await? {
+            Some(Sealed::Replica(mut chunk)) if isolation == Isolation::ReadCommitted => {
+                here.add_spanning_aborted(&mut chunk, read.from, clean_end)?;
+                Some(chunk)
+            }
+            Some(Sealed::Replica(chunk) | Sealed::Store(chunk)) => Some(chunk),
+            None => None,
+        })
+    }
+
+    /// What `read_committed` gets for a chunk whose aborted transactions are not known; `read` ends
+    /// at or below the last stable offset. A chunk with transactions is read again from a replica of
+    /// the open segment, which knows them.
+    pub(super) async fn decided(
+        &self,
+        id: PartitionId,
+        chunk: Chunk,
+        read: Read,
+    ) -> Result<Chunk, ReadError> {
+        let read = Read {
+            at_least_one_batch: true,
+            ..read
+        };
+        let chunk = within(chunk, &read);
+        if !chunk.is_transactional() {
+            return Ok(chunk);
+        }
+        let chunk = self.read_open(id, read, Isolation::ReadCommitted).await?;
+        Ok(within(chunk, &read))
+    }
+
+    /// Reads from other brokers and the store: what is sealed as [`Core::read_sealed`] does, what is
+    /// open from its leader and its other replicas.
+    ///
+    /// # Errors
+    /// [`ReadError::NotHeld`] if nobody else has it, [`ReadError::Io`] if nobody who has it answers;
+    /// [`ReadError::Damaged`] if only the store has it, and damaged; [`ReadError::OutOfRange`],
+    /// [`ReadError::Removed`].
+    pub(super) async fn read_remote(
+        &self,
+        id: PartitionId,
+        read: Read,
+    ) -> Result<Chunk, ReadError> {
+        let isolation = Isolation::ReadUncommitted;
+        match self.read_sealed(id, read, isolation).await? {
+            Some(Sealed::Replica(chunk) | Sealed::Store(chunk)) => Ok(chunk),
+            None => self.read_open(id, read, isolation).await,
+        }
+    }
+
+    /// Reads from a broker that has all of a sealed segment, or else from the store. `None` if the
+    /// leader has to be asked: the segment is open, or tiering is off on this node.
+    async fn read_sealed(
+        &self,
+        id: PartitionId,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Option<Sealed>, ReadError> {
+        let image = self.image();
+        let record = image.partition(id).ok_or(ReadError::Removed)?;
+        let (from, log_start, log_end) = (read.from, record.log_start, read.end);
+        if from < log_start {
+            return Err(ReadError::OutOfRange { log_start, log_end });
+        }
+        if record.tier.is_some() && (record.tier_end()..record.local_start()).contains(&from) {
+            // A gap between the store and the chain.
+            let next = record.local_start().min(read.end).max(from);
+            return Ok(Some(Sealed::Store(Chunk::empty(next))));
+        }
+        if !self.is_left_to_store(id, from) {
+            let segment = segment_at(record, from);
+            let lost = segment.filter(|it| !is_only_stored(record, from) && record.is_lost(it));
+            if let Some(end) = lost.and_then(|it| it.end) {
+                let next = end.min(read.end).max(from);
+                return Ok(Some(Sealed::Store(Chunk::empty(next))));
+            }
+            if segment.is_none_or(|segment| segment.state != SegmentState::Sealed) {
+                return Ok(None);
+            }
+            let found = self.replication.read_remote(id, from, read.bytes_max).await;
+            // The segment may have left the chain meanwhile, and another one have been read.
+            let image = self.image();
+            let record = image.partition(id).ok_or(ReadError::Removed)?;
+            match found {
+                Ok(chunk) if !is_only_stored(record, from) => {
+                    return Ok(Some(Sealed::Replica(within(chunk, &read))));
+                }
+                _ if from < record.tier_end() => {}
+                // Another image has been newer.
+                Ok(_) | Err(ReadError::OutOfRange { .. }) => return Err(UNANSWERED),
+                Err(error) => return Err(error),
+            }
+        }
+        if self.tier().is_none() {
+            return Ok(None);
+        }
+        let chunk = self.read_stored(id, read, isolation).await?;
+        Ok(Some(Sealed::Store(chunk)))
+    }
+
+    /// Reads from the replicas of the open segment, which may know more than this node.
+    async fn read_open(
+        &self,
+        id: PartitionId,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        let image = self.image();
+        let record = image.partition(id).ok_or(ReadError::Removed)?;
+        let segment = record.segments.last().ok_or(ReadError::Removed)?;
+        let me = self.node_id();
+        let others = segment.replicas.iter().copied();
+        let others = others.filter(|node| *node != segment.leader);
+        // The leader knows most.
+        let nodes = std::iter::once(segment.leader).chain(others);
+        let nodes = nodes.filter(|node| *node != me);
+        let bytes_max = u32::try_from(read.bytes_max).unwrap_or(u32::MAX);
+        let question = ReadRequest::Read {
+            partition: id,
+            from: read.from,
+            bytes_max: bytes_max.min(serve_reads::READ_BYTES_MAX),
+            isolation,
+        };
+        // Replicas that are offline, silent or behind may have it later.
+        let mut may_come = false;
+        for node in nodes {
+            let answer = match is_reachable(&image, node) {
+                true => self.try_ask(node, question).await,
+                false => Err(NoAnswer::Other),
+            };
+            may_come |= !matches!(answer, Err(NoAnswer::Corrupt));
+            let Ok(answer) = answer else {
+                continue;
+            };
+            let log_start = answer.ends.log_start;
+            if read.from < log_start {
+                let log_end = answer.ends.log_end;
+                return Err(ReadError::OutOfRange { log_start, log_end });
+            }
+            // One that is behind the others knows nothing of it yet.
+            if answer.next > read.from {
+                return Ok(answer.into_chunk());
+            }
+        }
+        if may_come {
+            return Err(UNANSWERED);
+        }
+        Err(ReadError::NotHeld {
+            segment: segment.id,
+            end: segment.end,
+        })
+    }
+
+    /// `None` if there is no answer, or none that helps.
+    pub(super) async fn ask(&self, node: BrokerId, question: ReadRequest) -> Option<Answer> {
+        self.try_ask(node, question).await.ok()
+    }
+
+    async fn try_ask(&self, node: BrokerId, question: ReadRequest) -> Result<Answer, NoAnswer> {
+        let peers = self.access().ok_or(NoAnswer::Other)?.peers();
+        let call = peers.call_when_free(node, Service::FETCH, question.encode(), CALL_TIMEOUT);
+        let body = call.await.map_err(|error| {
+            tracing::debug!(
+                %node,
+                partition = %self.partition_name(question.partition()),
+                %error,
+                "remote read failed"
+            );
+            match error {
+                CallError::Rejected { code, .. } if code == Code::Corrupt.number() => {
+                    NoAnswer::Corrupt
+                }
+                _ => NoAnswer::Other,
+            }
+        })?;
+        Answer::decode(&body).ok_or(NoAnswer::Other)
+    }
+}
+
+/// Records of a sealed segment, by where they come from.
+enum Sealed {
+    /// Aborted transactions that span segments are not listed.
+    Replica(Chunk),
+    Store(Chunk),
+}
+
+/// Why another node has not answered a question.
+enum NoAnswer {
+    /// Its replica is corrupt there.
+    Corrupt,
+    /// It may answer later.
+    Other,
+}
+
+/// Whether the records are missing or corrupt here, so that a remote read may succeed.
+pub(crate) fn is_missing_locally(error: &ReadError) -> bool {
+    matches!(error, ReadError::NotHeld { .. } | ReadError::Damaged { .. })
+}
+
+/// What to say of records that failed here with `local_error`, and on other brokers with `error`.
+fn worse(local_error: ReadError, error: ReadError) -> ReadError {
+    match (&local_error, error) {
+        (_, error @ (ReadError::OutOfRange { .. } | ReadError::Removed)) => error,
+        // Only the store has it.
+        (ReadError::NotHeld { .. }, error @ ReadError::Damaged { .. }) => error,
+        // Others have it and do not answer now. What is damaged here is not lost.
+        (ReadError::Damaged { segment, end, .. }, ReadError::Io(_)) => ReadError::NotHeld {
+            segment: *segment,
+            end: Some(*end),
+        },
+        _ => local_error,
+    }
+}
+
+/// What to say of records that failed with `error` and that this node does not hold.
+pub(super) fn not_held_if_unanswered(error: ReadError) -> ReadError {
+    match error {
+        UNANSWERED => ReadError::NotHeld {
+            segment: UNKNOWN_SEGMENT,
+            end: None,
+        },
+        error => error,
+    }
+}
+
+/// What of `chunk` a read may give: it comes from somebody who knows only how much was asked for.
+fn within(chunk: Chunk, read: &Read) -> Chunk {
+    // Whoever has read further than this node knows of must not be led back.
+    let is_ahead = read.from >= read.end;
+    if is_ahead || chunk.bytes > read.bytes_max && !read.at_least_one_batch {
+        return Chunk::empty(read.from);
+    }
+    if chunk.next <= read.end {
+        return chunk;
+    }
+    let (mut kept, mut next) = (Vec::new(), read.from);
+    let batches = chunk.batches.into_iter().flat_map(Batches::new).flatten();
+    for (header, bytes) in batches {
+        if header.base_offset >= read.end {
+            // All before it was compacted away.
+            next = read.end;
+            break;
+        }
+        kept.push(bytes);
+        next = header.next_offset();
+    }
+    Chunk {
+        bytes: kept.iter().map(|batch| batch.len()).sum(),
+        batches: kept,
+        next,
+        from_cache: false,
+        aborted: chunk.aborted,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,135 @@
+//! Appends that other nodes forward to the partitions that this node leads.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use dashmap::DashMap;
+use mainstem_peers::{Rejection, Service};
+use mainstem_record::{BrokerId, PartitionId};
+use tokio::sync::{Mutex, Notify, oneshot};
+
+use super::{
+    AccessTicket, Appender, Enqueued, Outcome,
+    sequence::{OutOfTurn, Sequence},
+    wire::{ForwardedBatch, encode_outcomes},
+};
+use crate::{
+    calls::{Code, Endpoint, Incoming, Reply, malformed, stopping},
+    core::Core,
+};
+
+/// How long a batch waits for its predecessor, which was sent before it on the same connection.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The batches of one sender for one partition.
+#[derive(Default)]
+struct Pipeline {
+    /// Locked while a batch is enqueued.
+    sequence: Mutex<Sequence>,
+    /// Wakes the batches that wait for their predecessors.
+    advanced: Notify,
+}
+
+/// Serves [`Service::PRODUCE`].
+struct Appends {
+    core: Weak<Core>,
+    pipelines: DashMap<(PartitionId, BrokerId), Arc<Pipeline>>,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// From now on, forwarded appends of this node and of others go through `appender`.
+    pub fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
+        self.set_appender(appender);
+        let appends = Appends {
+            core: Arc::downgrade(self),
+            pipelines: DashMap::new(),
+        };
+        Endpoint::calls(Arc::new(appends), Appends::append).serve(self, Service::PRODUCE);
+    }
+}
+
+// === impl Appends ===
+
+impl Appends {
+    async fn append(self: Arc<Self>, call: Incoming) -> Reply {
+        let serving = self.core.upgrade().and_then(|core| {
+            let appender = core.appender().filter(|appender| !appender.is_closing())?;
+            Some((core, appender))
+        });
+        let (core, appender) = serving.ok_or_else(stopping)?;
+        let batch = ForwardedBatch::decode(&call.body).ok_or_else(malformed)?;
+        let id = batch.partition;
+        if !core.leads(id) {
+            // Unlike an outcome, this tells the sender that nothing was appended: it keeps QoS 0 too.
+            return Err(Code::NotLeader.with("this node does not lead the partition"));
+        }
+        let pipeline = self.pipelines.entry((id, call.from)).or_default().clone();
+        let appends = pipeline.enqueue(&core, &*appender, batch).await?;
+        Ok(encode_outcomes(&outcomes(&core, appends).await))
+    }
+}
+
+/// Waits for `appends`, and for what follows each of them, which runs concurrently.
+async fn outcomes(core: &Core, appends: Vec<Enqueued>) -> Vec<Outcome> {
+    let mut outcomes = Vec::with_capacity(appends.len());
+    let mut unfinished = Vec::new();
+    for Enqueued { ticket, follow_up } in appends {
+        let outcome = match ticket {
+            Ok(ticket) => ticket.await,
+            Err(error) => Err(error),
+        };
+        if follow_up.is_some() {
+            let (reply, receiver) = oneshot::channel();
+            core.finish(outcome, follow_up, reply);
+            unfinished.push((outcomes.len(), AccessTicket::Remote(receiver)));
+        }
+        outcomes.push(outcome);
+    }
+    for (index, ticket) in unfinished {
+        outcomes[index] = ticket.await;
+    }
+    outcomes
+}
+
+// === impl Pipeline ===
+
+impl Pipeline {
+    /// Enqueues `batch` in its turn. If it is rejected, nothing of it is appended.
+    async fn enqueue(
+        &self,
+        core: &Core,
+        appender: &dyn Appender,
+        batch: ForwardedBatch,
+    ) -> Result<Vec<Enqueued>, Rejection> {
+        let gap = || Code::OutOfSequence.with("the preceding batch is not stored");
+        loop {
+            let mut sequence = self.sequence.lock().await;
+            match sequence.admit(batch.position) {
+                Ok(chain) => {
+                    self.advanced.notify_waiters();
+                    let items: Vec<_> = batch.items.iter().collect();
+                    let appends = appender.enqueue(batch.partition, &items, &chain).await;
+                    if !appends.iter().any(Enqueued::is_to_be_retried) {
+                        sequence.enqueued(chain);
+                    }
+                    return Ok(appends);
+                }
+                Err(OutOfTurn::Early) => {
+                    let advanced = self.advanced.notified();
+                    drop(sequence);
+                    let waited = core.env.timeout(PREDECESSOR_TIMEOUT, advanced).await;
+                    waited.map_err(|_| gap())?;
+                }
+                Err(OutOfTurn::Gap) => return Err(gap()),
+                Err(OutOfTurn::Stale) => {
+                    let text = "stale forwarded batch: a later one was already appended";
+                    return Err(Code::Stale.with(text));
+                }
+            }
+        }
+    }
+}

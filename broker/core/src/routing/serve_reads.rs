@@ -1,0 +1,234 @@
+//! Reads for other nodes.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
+
+use bytes::BytesMut;
+use mainstem_log::{Ends, Partition, Read, ReadError, Subscription};
+use mainstem_metadata::FeatureLevel;
+use mainstem_peers::{PeerStream, Peers, Rejection, Service, StreamSender};
+use mainstem_record::{Offset, PartitionId};
+use tokio::sync::Notify;
+
+use super::{
+    Leader, is_missing_locally,
+    read_wire::{Answer, ReadRequest, TailResponse, decode_tail_request},
+};
+use crate::{
+    Isolation,
+    calls::{Code, Endpoint, Incoming, Reply, malformed},
+    core::Core,
+};
+
+/// Bytes of records in one answer; a longer batch comes alone.
+pub(super) const READ_BYTES_MAX: u32 = 1 << 20;
+
+/// A tail request that waits for records.
+struct PendingRequest {
+    from: Offset,
+    partition: Partition,
+    _subscription: Subscription,
+}
+
+/// Serves [`Service::FETCH`].
+pub(super) fn serve(core: &Arc<Core>, peers: &Peers) {
+    Endpoint::calls(Arc::downgrade(core), reply)
+        .streams(Arc::downgrade(core), |core, _, stream| follow(core, stream))
+        .serve_on(peers, Service::FETCH);
+}
+
+async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+    let core = core.upgrade().ok_or_else(not_here)?;
+    let question = ReadRequest::decode(&call.body).ok_or_else(malformed)?;
+    match question {
+        // Only the leader knows what is acknowledged.
+        ReadRequest::Ends(id) => match core.leader(id) {
+            Leader::Here(partition) => {
+                let ends = partition.ends();
+                Ok(Answer::empty(ends, ends.committed_end).encode())
+            }
+            _ => Err(not_here()),
+        },
+        ReadRequest::OffsetAt(id, at_least) => {
+            let partition = core.log.partition(id).ok_or_else(not_here)?;
+            let offset = core.offset_in(&partition, at_least).await;
+            let offset = offset.ok_or_else(|| Code::ReadFailed.with("read failed"))?;
+            Ok(Answer::empty(partition.ends(), offset).encode())
+        }
+        ReadRequest::Read {
+            partition,
+            from,
+            bytes_max,
+            isolation,
+        } => {
+            let held = core.log.partition(partition);
+            let partition = held.ok_or_else(not_here)?;
+            let bytes_max = bytes_max.min(READ_BYTES_MAX);
+            // The asker may have tiering off.
+            let is_tiered = core.is_left_to_store(partition.id(), from);
+            // It has no producer state with which to complete a remote read of its own.
+            let goes_on = is_tiered || isolation == Isolation::ReadCommitted;
+            let answer = read(&core, &partition, (from, bytes_max), isolation, goes_on).await;
+            match answer {
+                Ok(answer) => Ok(answer.encode()),
+                Err(error @ ReadError::Damaged { .. }) => {
+                    Err(Code::Corrupt.with(&error.to_string()))
+                }
+                Err(error) => Err(Code::ReadFailed.with(&error.to_string())),
+            }
+        }
+    }
+}
+
+async fn follow(core: Weak<Core>, stream: PeerStream) {
+    let Some(core) = core.upgrade() else {
+        return;
+    };
+    let (sender, mut receiver) = stream.split();
+    let notify = Arc::new(Notify::new());
+    let mut changes = core.metadata.changes();
+    // At most one for each partition that is led here.
+    let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            biased;
+            () = core.stop.cancelled() => return,
+            message = receiver.recv() => {
+                let request = message.and_then(|body| decode_tail_request(&body));
+                let Some((id, from)) = request else {
+                    return;
+                };
+                match core.leader(id) {
+                    Leader::Here(partition) => {
+                        let subscription = partition.subscribe(&notify);
+                        let request =
+                            PendingRequest { from, partition, _subscription: subscription };
+                        requests.insert(id, request);
+                    }
+                    _ => if send(&sender, id, None).await.is_none() { return },
+                }
+                if respond(&core, &mut requests, &sender, Some(id)).await.is_none() { return }
+            }
+            () = notify.notified() => {
+                if respond(&core, &mut requests, &sender, None).await.is_none() { return }
+            }
+            changed = changes.changed() => {
+                if changed.is_err() { return }
+                let lost: Vec<PartitionId> =
+                    requests.keys().copied().filter(|id| !core.leads(*id)).collect();
+                for id in lost {
+                    requests.remove(&id);
+                    if send(&sender, id, None).await.is_none() { return }
+                }
+            }
+        }
+    }
+}
+
+/// Answers the requests (or the one) that can be; `None` if nobody listens any more.
+async fn respond(
+    core: &Core,
+    requests: &mut BTreeMap<PartitionId, PendingRequest>,
+    sender: &StreamSender,
+    only: Option<PartitionId>,
+) -> Option<()> {
+    let is_ready = |(_, request): &(&PartitionId, &PendingRequest)| {
+        let ends = request.partition.ends();
+        ends.committed_end > request.from || ends.log_start > request.from
+    };
+    let ready: Vec<PartitionId> = match only {
+        Some(id) => requests
+            .get_key_value(&id)
+            .filter(|entry| is_ready(entry))
+            .map(|(id, _)| *id)
+            .into_iter()
+            .collect(),
+        None => requests
+            .iter()
+            .filter(is_ready)
+            .map(|(id, _)| *id)
+            .collect(),
+    };
+    for id in ready {
+        let Some(request) = requests.remove(&id) else {
+            continue;
+        };
+        let range = (request.from, READ_BYTES_MAX);
+        let isolation = Isolation::ReadUncommitted;
+        let answer = match core.leads(id) {
+            true => match read(core, &request.partition, range, isolation, false).await {
+                Ok(answer) => Some(answer),
+                Err(error) => passing(request.partition.ends(), &error),
+            },
+            false => None,
+        };
+        send(sender, id, answer).await?;
+    }
+    Some(())
+}
+
+/// What a leader tells that lacks the records itself: where it goes on. Others have them, and are asked by
+/// whoever wants to read them.
+fn passing(ends: Ends, error: &ReadError) -> Option<Answer> {
+    let (ReadError::NotHeld { end: Some(end), .. } | ReadError::Damaged { end, .. }) = error else {
+        return None;
+    };
+    Some(Answer::empty(ends, ends.committed_end.min(*end)))
+}
+
+async fn send(sender: &StreamSender, partition: PartitionId, answer: Option<Answer>) -> Option<()> {
+    let response = TailResponse { partition, answer };
+    sender.send(response.encode()).await.ok()
+}
+
+/// With `goes_on`, what is missing locally is read from other brokers or the store.
+async fn read(
+    core: &Core,
+    partition: &Partition,
+    (from, bytes_max): (Offset, u32),
+    isolation: Isolation,
+    goes_on: bool,
+) -> Result<Answer, ReadError> {
+    let mut ends = partition.ends();
+    if core.image().feature_level < FeatureLevel::V2 {
+        // There are no transactions yet, and the asker may not know the answer that has them.
+        ends.stable_end = ends.committed_end;
+    }
+    let read = Read {
+        from: from.max(ends.log_start),
+        bytes_max: bytes_max as usize,
+        at_least_one_batch: true,
+        end: isolation.end_of(&ends),
+    };
+    if read.from >= read.end {
+        // Nothing there, or not yet.
+        return Ok(Answer::empty(ends, read.from));
+    }
+    let chunk = match isolation.read(partition, read).await {
+        Err(error) if goes_on && is_missing_locally(&error) => {
+            let remote = Box::pin(core.read_sealed_isolated(partition, read, isolation));
+            remote.await?.ok_or(error)?
+        }
+        found => found?,
+    };
+    let batches = match chunk.batches.as_slice() {
+        [one] => one.clone(),
+        many => {
+            let mut joined = BytesMut::with_capacity(chunk.bytes);
+            many.iter().for_each(|run| joined.extend_from_slice(run));
+            joined.freeze()
+        }
+    };
+    Ok(Answer {
+        ends,
+        next: chunk.next,
+        batches,
+        aborted: chunk.aborted,
+    })
+}
+
+fn not_here() -> Rejection {
+    Code::NotHere.with("this node does not lead the partition or has no replica of it")
+}

@@ -1,0 +1,335 @@
+//! Reads from the object store: when a reader needs it, and what its failures mean.
+//!
+//! MQTT sessions skip what is [`ReadError::Damaged`], so nothing else may be taken for damage. An object
+//! that is wrong twice or missing counts only if a fresh image still names it. One that is missing must
+//! also be missing again between two reads of `store.json`: the whole store may have been away.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+
+use mainstem_config::Config;
+use mainstem_env::Env;
+use mainstem_log::{Chunk, Read, ReadError, Sought, TimeFound};
+use mainstem_metadata::{Image, PartitionRecord, SegmentRecord};
+use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionId, SegmentId};
+use mainstem_tier::{
+    CacheOptions, Failure, Fault, Key, Kind, Store, TierMetrics, Tiered, TimeSearch,
+};
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use super::{is_reachable, remote_read::UNANSWERED};
+use crate::{Isolation, core::Core, tier::Tier};
+
+/// The cache's directory, in the data directory.
+const CACHE_DIR: &str = "tier-cache";
+/// How long a read waits for the store, at least. Its downloads go on, so the next read gets further.
+const READ_LIMIT: Duration = Duration::from_secs(2);
+/// The same for a look-up by time, which not every client repeats.
+const TIME_LIMIT: Duration = Duration::from_secs(10);
+/// How often a read starts again, with a newer manifest or to confirm that an object is missing.
+const ATTEMPTS_MAX: usize = 4;
+/// A damaged object is logged and counted once in this time.
+const DAMAGE_MEMORY: Duration = Duration::from_secs(60);
+/// How long readers wait for the leader to replace a damaged manifest by the copy in its memory.
+const MANIFEST_GRACE: Duration = Duration::from_secs(10);
+/// Damaged objects that are remembered.
+const DAMAGED_MAX: usize = 1024;
+/// Stands for the segment in an error: only the manifest knows its id.
+pub(super) const UNKNOWN_SEGMENT: SegmentId = SegmentId(Uuid::nil());
+
+/// A node's reads from the store.
+pub(crate) struct StoreReads {
+    reader: mainstem_tier::Reader,
+    /// The objects that were found damaged: how, and when.
+    damaged: Mutex<BTreeMap<Key, (Fault, Duration)>>,
+}
+
+/// Whether `from` is tiered and its segment has left the chain.
+pub(crate) fn is_only_stored(record: &PartitionRecord, from: Offset) -> bool {
+    from < record.tier_end() && from < record.local_start()
+}
+
+/// The segment of the chain that holds `from`, or else begins after it.
+pub(super) fn segment_at(record: &PartitionRecord, from: Offset) -> Option<&SegmentRecord> {
+    // Most readers are near the end.
+    let newest_first = record.segments.iter().rev();
+    newest_first
+        .take_while(|segment| segment.end.is_none_or(|end| from < end))
+        .last()
+}
+
+// === impl StoreReads ===
+
+impl StoreReads {
+    pub(crate) fn start(
+        env: &Env,
+        config: &Config,
+        store: Arc<dyn Store>,
+        metrics: &TierMetrics,
+    ) -> Self {
+        let cache = CacheOptions {
+            dir: config.data_dir.join(CACHE_DIR),
+            bytes_max: config.tier.cache_bytes,
+            // Well above the mark at which appends are rejected.
+            free_bytes_min: config.storage.low_space_bytes.saturating_mul(4),
+        };
+        let size = metrics.cache_bytes.clone();
+        Self {
+            reader: mainstem_tier::Reader::start(env.clone(), store, &cache, size),
+            damaged: Mutex::default(),
+        }
+    }
+
+    /// Whether this very fault is confirmed: a corrupt pack may also seem missing in an outage.
+    fn is_confirmed(&self, failure: &Failure, now: Duration) -> bool {
+        let damaged = self.damaged.lock();
+        let found = damaged.get(&failure.key);
+        found.is_some_and(|(fault, at)| *fault == failure.fault && now < *at + DAMAGE_MEMORY)
+    }
+
+    /// Whether it is a manifest that may yet be replaced. A session that skipped what it names would
+    /// lose all tiered history.
+    fn awaits_repair(&self, key: Key, now: Duration) -> bool {
+        let confirmed = self.damaged.lock().get(&key).map(|(_, at)| *at);
+        key.kind == Kind::Manifest && confirmed.is_none_or(|at| now < at + MANIFEST_GRACE)
+    }
+
+    fn confirm(&self, failure: &Failure, now: Duration) {
+        let mut damaged = self.damaged.lock();
+        damaged.retain(|_, (_, at)| now < *at + DAMAGE_MEMORY);
+        if damaged.len() >= DAMAGED_MAX {
+            damaged.pop_first();
+        }
+        damaged.insert(failure.key, (failure.fault.clone(), now));
+    }
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Whether `from` is tiered and no other broker that is up holds it.
+    pub(crate) fn is_left_to_store(&self, id: PartitionId, from: Offset) -> bool {
+        let image = self.image();
+        let Some(record) = image.partition(id).filter(|it| from < it.tier_end()) else {
+            return false;
+        };
+        let mut others = holders(&image, record, from).filter(|node| *node != self.node_id());
+        !others.any(|node| is_reachable(&image, node))
+    }
+
+    /// Whether a read from `from` on is expected to go to the store, and so may have to wait for it.
+    pub fn needs_store(&self, id: PartitionId, from: Offset) -> bool {
+        let image = self.image();
+        let record = image.partition(id).filter(|it| from < it.tier_end());
+        record.is_some_and(|it| !holders(&image, it, from).any(|node| is_reachable(&image, node)))
+    }
+
+    /// How long a Fetch waits for the store.
+    pub(crate) fn store_wait(&self) -> Duration {
+        Duration::from_millis(self.config.tier.fetch_wait_ms_max)
+    }
+
+    /// As [`Core::read_replica_isolated`], from the store. Tiered records are below the last stable
+    /// offset, and their index lists all their aborted transactions.
+    ///
+    /// # Errors
+    /// [`ReadError::Io`] while the store fails; [`ReadError::Damaged`], [`ReadError::OutOfRange`],
+    /// [`ReadError::Removed`].
+    pub(super) async fn read_stored(
+        &self,
+        id: PartitionId,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        let reader = self.store_reader()?;
+        let ask = |tiered| async move { reader.read(&tiered, read).await };
+        let chunk = self
+            .ask_store((id, read.from), self.read_limit(), ask)
+            .await?;
+        Ok(isolation.restrict(chunk))
+    }
+
+    /// What the dictionary in the store says of the segment at `from`.
+    pub(super) async fn matching_stored(
+        &self,
+        id: PartitionId,
+        from: Offset,
+        matches: impl FnMut(&[u8]) -> bool + Send + 'static,
+    ) -> Result<mainstem_tier::Lookup, ReadError> {
+        let (reader, tiered) = (self.store_reader()?, self.tiered(id, from)?);
+        let lookup = self
+            .try_store(reader.matching(&tiered, from, matches))
+            .await?;
+        // A plain read finds out what is wrong.
+        Ok(lookup.unwrap_or(mainstem_tier::Lookup::All(from.next())))
+    }
+
+    /// The batches of `hits` from `from` on; `None` if they cannot be found any more.
+    pub(super) async fn read_stored_hits(
+        &self,
+        id: PartitionId,
+        hits: &mainstem_tier::Hits,
+        (from, bytes_max): (Offset, usize),
+    ) -> Result<Option<Chunk>, ReadError> {
+        let reader = self.store_reader()?;
+        self.tiered(id, from)?;
+        self.try_store(reader.read_hits(hits, from, bytes_max))
+            .await
+    }
+
+    /// Looks for a tiered record by its timestamp, as [`mainstem_tier::Reader::find`].
+    pub(super) async fn find_stored(
+        &self,
+        id: PartitionId,
+        offsets: Range<Offset>,
+        sought: Sought,
+    ) -> Result<TimeFound, ReadError> {
+        let (reader, from) = (self.store_reader()?, offsets.start);
+        let search = &TimeSearch {
+            sought,
+            offsets,
+            decompressed_bytes_max: self.config.storage.decompressed_batch_bytes_max,
+        };
+        let ask = |tiered| async move { reader.find(&tiered, search).await };
+        self.ask_store((id, from), TIME_LIMIT, ask).await
+    }
+
+    /// As [`mainstem_tier::Reader::locate`]. It waits no longer than a Fetch does.
+    pub(crate) async fn locate_stored(
+        &self,
+        id: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<(Offset, LeaderEpoch)>, ReadError> {
+        let reader = self.store_reader()?;
+        let ask = |tiered| async move { reader.locate(&tiered, offset).await };
+        self.ask_store((id, offset), self.store_wait(), ask).await
+    }
+
+    fn read_limit(&self) -> Duration {
+        READ_LIMIT.max(self.store_wait().saturating_mul(2))
+    }
+
+    fn store_reader(&self) -> Result<&mainstem_tier::Reader, ReadError> {
+        Ok(&self.tier().ok_or(UNANSWERED)?.reads.reader)
+    }
+
+    /// The manifest for a read from `from` on, if the store may be used.
+    fn tiered(&self, id: PartitionId, from: Offset) -> Result<Tiered, ReadError> {
+        let image = self.image();
+        let record = image.partition(id).ok_or(ReadError::Removed)?;
+        let (log_start, end) = (record.log_start, record.tier_end());
+        if from < log_start {
+            let log_end = end.max(log_start);
+            return Err(ReadError::OutOfRange { log_start, log_end });
+        }
+        let is_up = self.tier().is_some_and(|tier| tier.store().is_ok());
+        let manifest = record.manifest().filter(|_| is_up && from < end);
+        let manifest = manifest.ok_or(UNANSWERED)?;
+        Ok(Tiered {
+            manifest: Key::parse(&manifest.key).ok_or(UNANSWERED)?,
+            digest: u128::from_be_bytes(manifest.digest),
+            end,
+        })
+    }
+
+    /// One attempt; `None` if an object is missing or corrupt.
+    async fn try_store<T>(
+        &self,
+        asking: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<Option<T>, ReadError> {
+        let answer = self.env.timeout(self.read_limit(), Box::pin(asking)).await;
+        match answer.map_err(|_| UNANSWERED)? {
+            Err(failure) if matches!(failure.fault, Fault::Unavailable(_)) => Err(UNANSWERED),
+            answer => Ok(answer.ok()),
+        }
+    }
+
+    /// Runs `ask` with the current manifest, and again where that decides what a failure means.
+    async fn ask_store<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        (id, from): (PartitionId, Offset),
+        limit: Duration,
+        ask: impl Fn(Tiered) -> F,
+    ) -> Result<T, ReadError> {
+        let tier = self.tier().ok_or(UNANSWERED)?;
+        let attempts = async {
+            let mut missing = None;
+            for _ in 0..ATTEMPTS_MAX {
+                let tiered = self.tiered(id, from)?;
+                let failure = match ask(tiered).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(failure) => failure,
+                };
+                if let Fault::Unavailable(error) = &failure.fault {
+                    tracing::debug!(key = %failure.key, error, "failed to read from the store");
+                    break;
+                }
+                self.metadata.barrier().await.map_err(|_| UNANSWERED)?;
+                if self.tiered(id, from)? != tiered {
+                    continue;
+                }
+                if !tier.reads.is_confirmed(&failure, self.env.now()) {
+                    if failure.fault == Fault::Missing {
+                        tier.check().await.map_err(|_| UNANSWERED)?;
+                        if missing.replace(failure.key) != Some(failure.key) {
+                            continue;
+                        }
+                    }
+                    self.report_damage(tier, id, &failure);
+                }
+                if tier.reads.awaits_repair(failure.key, self.env.now()) {
+                    break;
+                }
+                return Err(self.damage_at(id, from, failure.end));
+            }
+            Err(UNANSWERED)
+        };
+        let answer = self.env.timeout(limit, Box::pin(attempts)).await;
+        answer.unwrap_or(Err(UNANSWERED))
+    }
+
+    fn report_damage(&self, tier: &Tier, id: PartitionId, failure: &Failure) {
+        tier.reads.confirm(failure, self.env.now());
+        tier.metrics.damaged.inc();
+        self.report_tier_damage(failure.key);
+        tracing::error!(
+            partition = %self.partition_name(id), key = %failure.key, error = %failure.fault,
+            "failed to read tiered records"
+        );
+    }
+
+    /// The error for records from `from` up to `end` that are damaged in the store. It ends where a
+    /// broker may have them.
+    fn damage_at(&self, id: PartitionId, from: Offset, end: Offset) -> ReadError {
+        let image = self.image();
+        let Some(record) = image.partition(id) else {
+            return ReadError::Removed;
+        };
+        if holders(&image, record, from).any(|node| node != self.node_id()) {
+            return UNANSWERED;
+        }
+        let bound = match is_only_stored(record, from) {
+            true => Some(record.local_start()),
+            false => segment_at(record, from).and_then(|segment| segment.end),
+        };
+        ReadError::Damaged {
+            segment: UNKNOWN_SEGMENT,
+            base: from,
+            end: end.min(bound.unwrap_or(end)).max(from.next()),
+        }
+    }
+}
+
+/// The brokers, up or not, that have all of the sealed segment at `from`.
+fn holders<'a>(
+    image: &'a Image,
+    record: &'a PartitionRecord,
+    from: Offset,
+) -> impl Iterator<Item = BrokerId> + 'a {
+    let segment = (from >= record.local_start()).then(|| segment_at(record, from));
+    let complete = segment.flatten().into_iter().flat_map(|it| &it.complete);
+    let members = complete.map(|copy| copy.member());
+    members
+        .filter(|member| image.is_current(*member))
+        .map(|member| member.broker)
+}

@@ -1,0 +1,418 @@
+//! The tails of partitions of which no replica is here: one stream to each leader carries all that
+//! it leads, one tail per partition serves all who read it.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use mainstem_log::{Chunk, Ends, Read};
+use mainstem_metadata::{Image, PartitionRecord};
+use mainstem_peers::{PeerStream, Service};
+use mainstem_record::{BatchHeader, BrokerId, Offset, PartitionId};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc, oneshot};
+
+use super::{
+    Leader,
+    read_wire::{Answer, ReadRequest, TailResponse, encode_tail_request},
+};
+use crate::core::Core;
+
+/// Bytes of records that a tail keeps for those who are a little behind.
+const TAIL_BYTES_MAX: usize = 2 << 20;
+/// About how much all tails of a gateway keep together. It may follow every partition of the cluster.
+const GATEWAY_TAILS_BYTES_MAX: usize = 512 << 20;
+/// The pause before a leader is looked for again.
+const PAUSE: Duration = Duration::from_millis(50);
+/// How often a tail that nothing happens to looks whether somebody still reads it.
+const IDLE: Duration = Duration::from_secs(30);
+/// Requests that wait for the stream to a leader.
+const REQUESTS_QUEUED_MAX: usize = 1024;
+
+/// All tails, and the streams that feed them.
+#[derive(Default)]
+pub(super) struct Tails {
+    tails: Mutex<HashMap<PartitionId, Weak<Tail>>>,
+    streams: Mutex<HashMap<BrokerId, mpsc::Sender<TailRequest>>>,
+}
+
+/// The committed end of one partition, as its leader tells it.
+pub(super) struct Tail {
+    id: PartitionId,
+    state: Mutex<State>,
+    subscribers: Mutex<Subscribers>,
+    /// Whether a reader has come since the last look. A Fetch holds it only while it runs.
+    is_wanted: AtomicBool,
+}
+
+/// Who is woken.
+#[derive(Default)]
+struct Subscribers {
+    last_number: u64,
+    list: Vec<(u64, Arc<Notify>)>,
+}
+
+/// Wakes a reader of a tail until it is dropped.
+pub(super) struct TailSubscription {
+    tail: Arc<Tail>,
+    number: u64,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` until the leader has answered for the first time.
+    ends: Option<Ends>,
+    /// Where each begins and ends, and its batches. These may repeat batches of earlier chunks: a
+    /// request that is sent again after [`IDLE`] can get two responses.
+    chunks: VecDeque<(Offset, Offset, Bytes)>,
+    bytes: usize,
+    /// See [`Tail::detached_since`].
+    detached_since: Option<Duration>,
+}
+
+/// What a tail wants of a leader.
+struct TailRequest {
+    partition: PartitionId,
+    from: Offset,
+    /// Dropped without an answer if the stream has ended.
+    reply: oneshot::Sender<Option<Answer>>,
+}
+
+// === impl Tails ===
+
+impl Tails {
+    /// The tail of a partition, begun if nobody reads it yet.
+    pub(super) fn tail(self: &Arc<Self>, core: &Arc<Core>, id: PartitionId) -> Arc<Tail> {
+        let mut tails = self.tails.lock();
+        if let Some(tail) = tails.get(&id).and_then(Weak::upgrade) {
+            tail.is_wanted.store(true, Ordering::Relaxed);
+            return tail;
+        }
+        let tail = Arc::new(Tail::new(id));
+        tails.insert(id, Arc::downgrade(&tail));
+        let running = run(core.clone(), self.clone(), tail.clone());
+        core.spawn("partition tail", running);
+        tail
+    }
+
+    /// Asks over the stream to `leader`; `None` if it ends, or the partition is not led there.
+    async fn request(
+        self: &Arc<Self>,
+        core: &Arc<Core>,
+        leader: BrokerId,
+        (partition, from): (PartitionId, Offset),
+    ) -> Option<Answer> {
+        let (reply, receiver) = oneshot::channel();
+        let request = TailRequest {
+            partition,
+            from,
+            reply,
+        };
+        let sender = self.stream(core, leader);
+        sender.send(request).await.ok()?;
+        receiver.await.ok().flatten()
+    }
+
+    fn stream(self: &Arc<Self>, core: &Arc<Core>, leader: BrokerId) -> mpsc::Sender<TailRequest> {
+        let mut streams = self.streams.lock();
+        if let Some(sender) = streams.get(&leader).filter(|sender| !sender.is_closed()) {
+            return sender.clone();
+        }
+        let (sender, requests) = mpsc::channel(REQUESTS_QUEUED_MAX);
+        streams.insert(leader, sender.clone());
+        core.spawn("tails of a leader", carry(core.clone(), leader, requests));
+        sender
+    }
+}
+
+/// Carries requests to one leader and answers back, until either ends.
+async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<TailRequest>) {
+    let Some(access) = core.access() else { return };
+    let opening = access.peers.open(leader, Service::FETCH, Bytes::new());
+    let mut stream: PeerStream = match opening.await {
+        Ok(stream) => stream,
+        Err(error) => {
+            tracing::debug!(%leader, %error, "failed to open fetch stream to leader");
+            return;
+        }
+    };
+    let mut open: HashMap<PartitionId, oneshot::Sender<Option<Answer>>> = HashMap::new();
+    loop {
+        tokio::select! {
+            biased;
+            () = core.stop.cancelled() => return,
+            request = requests.recv() => {
+                let Some(request) = request else { return };
+                let message = encode_tail_request(request.partition, request.from);
+                open.insert(request.partition, request.reply);
+                if stream.send(message).await.is_err() {
+                    return;
+                }
+            }
+            message = stream.recv() => {
+                let Some(response) = message.as_ref().and_then(TailResponse::decode) else {
+                    return;
+                };
+                if let Some(reply) = open.remove(&response.partition) {
+                    // Nobody reads it any more.
+                    let _ = reply.send(response.answer);
+                }
+            }
+        }
+    }
+}
+
+/// Follows one partition as long as somebody reads it.
+async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
+    let (id, mut looked) = (tail.id, core.env.now());
+    loop {
+        let known = tail.ends().map(|ends| ends.committed_end);
+        let step = async {
+            match (core.leader(id), known) {
+                (Leader::At(leader), None) => core.ask(leader, ReadRequest::Ends(id)).await,
+                (Leader::At(leader), Some(from)) => {
+                    // The request may wait for records, so it does not show that the leader is back.
+                    if tail.detached_since().is_some() {
+                        core.ask(leader, ReadRequest::Ends(id)).await?;
+                        tail.state.lock().detached_since = None;
+                    }
+                    tails.request(&core, leader, (id, from)).await
+                }
+                // It may come here, and is then read here.
+                (Leader::Here(_) | Leader::Nobody, _) => None,
+                (Leader::Unknown, _) => None,
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            () = core.stop.cancelled() => return,
+            answer = core.env.timeout(IDLE, step) => answer,
+        };
+        match answer {
+            Ok(Some(answer)) => {
+                let is_first = known.is_none();
+                tail.take(answer);
+                if is_first {
+                    core.note_opened();
+                }
+            }
+            Ok(None) => {
+                if core.is_gateway() && known.is_some() {
+                    let now = core.env.now();
+                    tail.state.lock().detached_since.get_or_insert(now);
+                }
+                tokio::select! {
+                    biased;
+                    () = core.stop.cancelled() => return,
+                    () = core.env.sleep(PAUSE) => {}
+                }
+            }
+            Err(_) => {}
+        }
+        if core.is_gateway() {
+            let share = GATEWAY_TAILS_BYTES_MAX / tails.tails.lock().len().max(1);
+            tail.state.lock().trim(share, 0);
+        }
+        // Whoever asked for it first may wait until it is known.
+        if core.env.now().saturating_sub(looked) >= IDLE {
+            if tails.end_if_unread(&tail) {
+                return;
+            }
+            looked = core.env.now();
+        }
+    }
+}
+
+impl Tails {
+    /// Under the lock under which readers come, so that none comes to a tail that has ended.
+    fn end_if_unread(&self, tail: &Arc<Tail>) -> bool {
+        let mut tails = self.tails.lock();
+        // One is the task's own.
+        let was_wanted = tail.is_wanted.swap(false, Ordering::Relaxed);
+        let is_unread = Arc::strong_count(tail) == 1 && !was_wanted;
+        if is_unread {
+            tails.remove(&tail.id);
+        }
+        is_unread
+    }
+}
+
+// === impl Tail ===
+
+impl Tail {
+    fn new(id: PartitionId) -> Self {
+        Self {
+            id,
+            state: Mutex::default(),
+            subscribers: Mutex::default(),
+            is_wanted: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn ends(&self) -> Option<Ends> {
+        self.state.lock().ends
+    }
+
+    /// At a gateway, since when no leader has responded.
+    pub(super) fn detached_since(&self) -> Option<Duration> {
+        self.state.lock().detached_since
+    }
+
+    /// What is remembered from `from` on; `None` if it must be read elsewhere.
+    pub(super) fn read(&self, image: &Image, from: Offset) -> Option<Chunk> {
+        let state = self.state.lock();
+        if state.ends.is_some_and(|ends| ends.committed_end <= from) {
+            return Some(Chunk::empty(from));
+        }
+        if !is_as_appended(image.partition(self.id)?, from) {
+            return None;
+        }
+        let (_, next, batches) = state
+            .chunks
+            .iter()
+            .find(|(base, next, _)| *base <= from && from < *next)?;
+        Some(Chunk {
+            bytes: batches.len(),
+            batches: vec![batches.clone()],
+            next: *next,
+            from_cache: true,
+            aborted: Vec::new(),
+        })
+    }
+
+    /// As [`Tail::read`], from the batch that holds `read.from` and up to the limits of `read`.
+    pub(super) fn read_within(&self, image: &Image, read: &Read) -> Option<Chunk> {
+        if !is_as_appended(image.partition(self.id)?, read.from) {
+            return None;
+        }
+        self.state.lock().read(read)
+    }
+
+    /// About how many bytes lie between the offsets; `None` if `from` must be read elsewhere.
+    pub(super) fn bytes(&self, from: Offset, end: Offset) -> Option<u64> {
+        let state = self.state.lock();
+        let chunks = state.chunks.range(state.position(from)?..);
+        let chunks = chunks.take_while(|(base, ..)| *base < end);
+        Some(chunks.map(|(.., batches)| batches.len() as u64).sum())
+    }
+
+    pub(super) fn subscribe(self: &Arc<Self>, notify: &Arc<Notify>) -> TailSubscription {
+        let mut subscribers = self.subscribers.lock();
+        subscribers.last_number += 1;
+        let number = subscribers.last_number;
+        subscribers.list.push((number, notify.clone()));
+        TailSubscription {
+            tail: self.clone(),
+            number,
+        }
+    }
+
+    fn take(&self, answer: Answer) {
+        {
+            let mut state = self.state.lock();
+            let State {
+                ends,
+                chunks,
+                bytes,
+                ..
+            } = &mut *state;
+            let mut reported = answer.ends;
+            if let Some(known) = *ends {
+                let from = known.committed_end;
+                // Only what was sent is here; more may be committed, and is asked for next.
+                reported.committed_end = answer.next.max(from);
+                let stable = reported.stable_end.min(reported.committed_end);
+                reported.stable_end = stable.max(known.stable_end);
+                if answer.next > from && !answer.batches.is_empty() {
+                    *bytes += answer.batches.len();
+                    chunks.push_back((from.max(reported.log_start), answer.next, answer.batches));
+                }
+            }
+            *ends = Some(reported);
+            state.trim(TAIL_BYTES_MAX, 1);
+        }
+        for (_, notify) in &self.subscribers.lock().list {
+            notify.notify_one();
+        }
+    }
+}
+
+// === impl State ===
+
+impl State {
+    /// Drops the oldest chunks until the rest fits, or only `chunks_min` are left.
+    fn trim(&mut self, bytes_max: usize, chunks_min: usize) {
+        while self.bytes > bytes_max
+            && self.chunks.len() > chunks_min
+            && let Some((_, _, oldest)) = self.chunks.pop_front()
+        {
+            self.bytes -= oldest.len();
+        }
+    }
+
+    /// The place of the chunk that holds `offset`.
+    fn position(&self, offset: Offset) -> Option<usize> {
+        let at = self.chunks.partition_point(|(_, next, _)| *next <= offset);
+        let (base, ..) = self.chunks.get(at)?;
+        (*base <= offset).then_some(at)
+    }
+
+    fn read(&self, read: &Read) -> Option<Chunk> {
+        let mut found = Chunk::empty(read.from);
+        found.from_cache = true;
+        for (base, _, run) in self.chunks.range(self.position(read.from)?..) {
+            // The leader has skipped what it lacked.
+            if *base > found.next {
+                break;
+            }
+            let (mut start, mut end) = (0, 0);
+            while let Some(Ok(header)) = run.get(end..).map(BatchHeader::parse) {
+                let bytes = header.size_bytes();
+                let is_owed = found.bytes == 0 && read.at_least_one_batch;
+                let fits = is_owed || found.bytes + bytes <= read.bytes_max;
+                if header.next_offset() <= found.next {
+                    start += bytes;
+                } else if fits && header.base_offset < read.end && end + bytes <= run.len() {
+                    (found.bytes, found.next) = (found.bytes + bytes, header.next_offset());
+                } else {
+                    break;
+                }
+                end += bytes;
+            }
+            found
+                .batches
+                .extend((start < end).then(|| run.slice(start..end)));
+            if end < run.len() {
+                return Some(found);
+            }
+        }
+        // Offsets without records are left to a remote read.
+        (found.bytes > 0).then_some(found)
+    }
+}
+
+/// Whether the log still has from `from` on what was appended: nothing is deleted, compacted or lost.
+fn is_as_appended(record: &PartitionRecord, from: Offset) -> bool {
+    // Most readers are near the end.
+    let newest_first = record.segments.iter().rev();
+    let mut unchanged = newest_first.take_while(|s| s.compaction.is_none() && !s.lossy);
+    from >= record.log_start && unchanged.any(|segment| segment.base <= from)
+}
+
+impl Drop for TailSubscription {
+    fn drop(&mut self) {
+        let mut subscribers = self.tail.subscribers.lock();
+        subscribers
+            .list
+            .retain(|(number, _)| *number != self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,495 @@
+//! What nodes say to each other about appends. Big-endian, versioned, read without trust.
+//!
+//! ```text
+//! PRODUCE call   version, partition, incarnation, number, items, [predecessor] -> version, outcomes
+//! ```
+
+use bytes::Bytes;
+use mainstem_log::{Ack, Append, AppendError, Appended, BURST_BYTES_MAX, Qos2Id};
+use mainstem_record::{
+    BrokerId, EncodedRecord, EncodedRecords, Incarnation, Member, Offset, PartitionId, TimestampMs,
+};
+
+use super::sequence::Position;
+use crate::codec::{Reader, Writer};
+
+/// The version of all bodies.
+pub(super) const VERSION: u8 = 1;
+/// Appends of one batch.
+pub(crate) const ITEMS_MAX: usize = 1024;
+
+/// Who owns an MQTT session: the claim with the highest term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Claim {
+    /// One more at each change of owner.
+    pub term: u32,
+    /// The owner.
+    pub owner: Member,
+}
+
+/// Under what condition the leader appends records of a session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Guard {
+    /// Whose session it is.
+    pub client: String,
+    /// Who writes; nobody if nobody has ever claimed it.
+    pub claim: Option<Claim>,
+    /// How the claim must relate to the session's present one.
+    pub kind: GuardKind,
+}
+
+/// What an append is to the claim on a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GuardKind {
+    /// It needs the claim to be the present one.
+    Present,
+    /// It is the claim itself, and needs it to be newer than any before.
+    New,
+    /// It ends the session, and the claim with it, which must be the present one.
+    Last,
+}
+
+/// One append.
+#[derive(Debug, Clone)]
+pub struct Item {
+    /// The records.
+    pub payload: Payload,
+    pub(crate) ack: Ack,
+    /// The condition on which records of a session are admitted.
+    pub guard: Option<Guard>,
+}
+
+/// What is appended.
+#[derive(Debug, Clone)]
+pub enum Payload {
+    /// A publish.
+    Record {
+        /// Its key, value and headers.
+        record: EncodedRecord,
+        /// The record's attribute byte.
+        attributes: u8,
+        /// When the broker received it.
+        timestamp: TimestampMs,
+        /// The identity under which a QoS 2 publish is stored once.
+        qos2: Option<Qos2Id>,
+    },
+    /// Publishes that a client sent together. From feature level 2.
+    Burst {
+        /// The records, in order.
+        records: EncodedRecords,
+        /// The attribute byte of each.
+        attributes: u8,
+        /// When the broker received them.
+        timestamp: TimestampMs,
+    },
+    /// Records of the broker's own, in one batch.
+    Records(Vec<(EncodedRecord, TimestampMs)>),
+}
+
+/// Appends to one partition, in order.
+#[derive(Debug)]
+pub(crate) struct ForwardedBatch {
+    pub(crate) partition: PartitionId,
+    pub(crate) position: Position,
+    pub(crate) items: Vec<Item>,
+}
+
+// === impl Item ===
+
+impl Item {
+    /// Fails for a kind of append that cannot be forwarded.
+    pub fn new(append: Append, guard: Option<Guard>) -> Result<Self, AppendError> {
+        let (payload, ack) = match append {
+            Append::Record {
+                record,
+                attributes,
+                timestamp,
+                qos2,
+                ack,
+            } => {
+                let payload = Payload::Record {
+                    record,
+                    attributes,
+                    timestamp,
+                    qos2,
+                };
+                (payload, ack)
+            }
+            Append::Records { records, ack } => (Payload::Records(records), ack),
+            Append::Burst {
+                records,
+                attributes,
+                timestamp,
+                ack,
+            } => {
+                let payload = Payload::Burst {
+                    records,
+                    attributes,
+                    timestamp,
+                };
+                (payload, ack)
+            }
+            // Kafka's producers and coordinators find the leader themselves.
+            Append::Batch { .. }
+            | Append::TransactionalBatch { .. }
+            | Append::TransactionalRecords { .. }
+            | Append::Marker { .. } => return Err(AppendError::NotLeader),
+        };
+        Ok(Self {
+            payload,
+            ack,
+            guard,
+        })
+    }
+
+    /// The append that it stands for.
+    pub fn append(&self) -> Append {
+        let ack = self.ack;
+        match self.payload.clone() {
+            Payload::Record {
+                record,
+                attributes,
+                timestamp,
+                qos2,
+            } => Append::Record {
+                record,
+                attributes,
+                timestamp,
+                qos2,
+                ack,
+            },
+            Payload::Burst {
+                records,
+                attributes,
+                timestamp,
+            } => Append::Burst {
+                records,
+                attributes,
+                timestamp,
+                ack,
+            },
+            Payload::Records(records) => Append::Records { records, ack },
+        }
+    }
+
+    /// About how long it is.
+    pub(crate) fn size_bytes(&self) -> usize {
+        /// What an item takes besides its records.
+        const FRAME_BYTES: usize = 128;
+        let records = match &self.payload {
+            Payload::Record { record, .. } => record.size_bytes(),
+            Payload::Burst { records, .. } => {
+                records.size_bytes() + records.len() * size_of::<usize>()
+            }
+            Payload::Records(records) => {
+                records.iter().map(|(record, _)| record.size_bytes()).sum()
+            }
+        };
+        FRAME_BYTES + records
+    }
+
+    fn write(&self, writer: &mut Writer) {
+        writer.u8(match self.ack {
+            Ack::None => 0,
+            Ack::Written => 1,
+            Ack::Durable | Ack::Unhurried => 2,
+        });
+        writer.optional(self.guard.as_ref(), |w, guard| {
+            w.text(&guard.client).u8(guard.kind as u8);
+            w.optional(guard.claim, |w, claim| {
+                write_claim(w, claim);
+            });
+        });
+        match &self.payload {
+            Payload::Record {
+                record,
+                attributes,
+                timestamp,
+                qos2,
+            } => {
+                writer.u8(0).u8(*attributes).i64(timestamp.0);
+                writer.optional(*qos2, |w, id| {
+                    w.raw(&id.session).u32(id.epoch).u64(id.sequence);
+                });
+                writer.bytes(record.bytes());
+            }
+            Payload::Burst {
+                records,
+                attributes,
+                timestamp,
+            } => {
+                writer.u8(2).u8(*attributes).i64(timestamp.0);
+                writer.varint(records.len() as u64);
+                for record in records.iter() {
+                    writer.bytes(record);
+                }
+            }
+            Payload::Records(records) => {
+                writer.u8(1).varint(records.len() as u64);
+                for (record, timestamp) in records {
+                    writer.i64(timestamp.0).bytes(record.bytes());
+                }
+            }
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>, body: &Bytes) -> Option<Self> {
+        let ack = match reader.u8()? {
+            0 => Ack::None,
+            1 => Ack::Written,
+            2 => Ack::Durable,
+            _ => return None,
+        };
+        let guard = reader.optional(|r| {
+            Some(Guard {
+                client: r.text()?.to_owned(),
+                kind: match r.u8()? {
+                    0 => GuardKind::Present,
+                    1 => GuardKind::New,
+                    2 => GuardKind::Last,
+                    _ => return None,
+                },
+                claim: r.optional(read_claim)?,
+            })
+        })?;
+        let payload = match reader.u8()? {
+            0 => Payload::Record {
+                attributes: reader.u8()?,
+                timestamp: TimestampMs(reader.i64()?),
+                qos2: reader.optional(|r| {
+                    Some(Qos2Id {
+                        session: r.id()?,
+                        epoch: r.u32()?,
+                        sequence: r.u64()?,
+                    })
+                })?,
+                record: read_record(reader, body)?,
+            },
+            1 => Payload::Records(reader.list(|r| {
+                let timestamp = TimestampMs(r.i64()?);
+                Some((read_record(r, body)?, timestamp))
+            })?),
+            2 => Payload::Burst {
+                attributes: reader.u8()?,
+                timestamp: TimestampMs(reader.i64()?),
+                records: read_burst(reader)?,
+            },
+            _ => return None,
+        };
+        Some(Self {
+            payload,
+            ack,
+            guard,
+        })
+    }
+}
+
+/// A slice of `body`, which `reader` reads.
+fn read_record(reader: &mut Reader<'_>, body: &Bytes) -> Option<EncodedRecord> {
+    EncodedRecord::from_bytes(body.slice_ref(reader.bytes()?))
+}
+
+fn read_burst(reader: &mut Reader<'_>) -> Option<EncodedRecords> {
+    let count = reader
+        .count()
+        .filter(|it| (1..=BURST_BYTES_MAX).contains(it))?;
+    let mut measured = Reader::new(reader.rest());
+    let bytes = (0..count).map(|_| measured.bytes().map(<[u8]>::len));
+    let bytes = bytes
+        .sum::<Option<usize>>()
+        .filter(|it| *it <= BURST_BYTES_MAX)?;
+    let mut records = EncodedRecords::default();
+    records.reserve(count, bytes);
+    for _ in 0..count {
+        records.push_bytes(reader.bytes()?)?;
+    }
+    Some(records)
+}
+
+/// Writes a claim, as calls and session records hold it.
+pub fn write_claim(writer: &mut Writer, claim: Claim) {
+    writer.u32(claim.term).u32(claim.owner.broker.0 as u32);
+    writer.u64(claim.owner.incarnation.0);
+}
+
+/// Reads what [`write_claim`] wrote.
+pub fn read_claim(reader: &mut Reader<'_>) -> Option<Claim> {
+    let term = reader.u32()?;
+    let broker = BrokerId(i32::try_from(reader.u32()?).ok()?);
+    let owner = Member::new(broker, Incarnation(reader.u64()?));
+    Some(Claim { term, owner })
+}
+
+/// The body of a [`ForwardedBatch`].
+pub(super) fn encode_batch<'a>(
+    partition: PartitionId,
+    position: Position,
+    items: impl ExactSizeIterator<Item = &'a Item> + Clone,
+) -> Bytes {
+    let mut writer = Writer::new(VERSION);
+    writer.reserve(items.clone().map(Item::size_bytes).sum());
+    writer.partition(partition).u64(position.incarnation.0);
+    writer.u64(position.number).varint(items.len() as u64);
+    for item in items {
+        item.write(&mut writer);
+    }
+    if let Some(predecessor) = position.predecessor {
+        writer.u64(predecessor);
+    }
+    writer.finish()
+}
+
+// === impl ForwardedBatch ===
+
+impl ForwardedBatch {
+    pub(crate) fn decode(body: &Bytes) -> Option<Self> {
+        let mut reader = open(body)?;
+        let partition = reader.partition()?;
+        let (incarnation, number) = (Incarnation(reader.u64()?), reader.u64()?);
+        let items = reader.list(|reader| Item::read(reader, body))?;
+        let predecessor = match reader.rest() {
+            [] => None,
+            _ => Some(reader.u64()?),
+        };
+        let position = Position {
+            incarnation,
+            number,
+            predecessor,
+        };
+        let is_whole = reader.rest().is_empty() && items.len() <= ITEMS_MAX;
+        is_whole.then_some(Self {
+            partition,
+            position,
+            items,
+        })
+    }
+}
+
+/// What became of the appends of a batch, in their order.
+pub(crate) fn encode_outcomes(outcomes: &[Result<Appended, AppendError>]) -> Bytes {
+    /// The most that one outcome takes.
+    const OUTCOME_BYTES: usize = 35;
+    let mut writer = Writer::new(VERSION);
+    writer.reserve((outcomes.len() + 1) * OUTCOME_BYTES);
+    writer.varint(outcomes.len() as u64);
+    for outcome in outcomes {
+        match outcome {
+            Ok(appended) => {
+                writer.u8(0).i64(appended.base_offset.0);
+                writer
+                    .i64(appended.last_offset.0)
+                    .offset(appended.log_start);
+                writer.optional(appended.log_append_time, |w, time| {
+                    w.i64(time.0);
+                });
+                writer.u8(appended.duplicate.into());
+            }
+            Err(error) => {
+                writer.u8(error_code(error));
+            }
+        }
+    }
+    writer.finish()
+}
+
+pub(crate) fn decode_outcomes(body: &[u8]) -> Option<Vec<Result<Appended, AppendError>>> {
+    open(body)?.list(|reader| {
+        let code = reader.u8()?;
+        if code != 0 {
+            return Some(Err(error_of(code)));
+        }
+        Some(Ok(Appended {
+            base_offset: Offset(reader.i64()?),
+            last_offset: Offset(reader.i64()?),
+            log_start: reader.offset()?,
+            log_append_time: reader.optional(|r| r.i64().map(TimestampMs))?,
+            duplicate: reader.bool()?,
+        }))
+    })
+}
+
+fn error_code(error: &AppendError) -> u8 {
+    match error {
+        AppendError::BatchTooLarge => 1,
+        AppendError::InvalidBatch => 2,
+        AppendError::InvalidProducerEpoch => 3,
+        AppendError::Removed => 4,
+        AppendError::NoSpace => 5,
+        AppendError::RollStalled => 6,
+        AppendError::PartitionFailed => 7,
+        AppendError::ShardFailed | AppendError::Io(_) => 8,
+        AppendError::SegmentFull => 9,
+        _ => 10,
+    }
+}
+
+fn error_of(code: u8) -> AppendError {
+    match code {
+        1 => AppendError::BatchTooLarge,
+        2 => AppendError::InvalidBatch,
+        3 => AppendError::InvalidProducerEpoch,
+        4 => AppendError::Removed,
+        5 => AppendError::NoSpace,
+        6 => AppendError::RollStalled,
+        7 => AppendError::PartitionFailed,
+        8 => AppendError::ShardFailed,
+        9 => AppendError::SegmentFull,
+        _ => AppendError::NotLeader,
+    }
+}
+
+pub(super) fn open(body: &[u8]) -> Option<Reader<'_>> {
+    let mut reader = Reader::new(body);
+    (reader.u8()? == VERSION).then_some(reader)
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{PartitionIndex, TopicId};
+
+    use super::*;
+
+    fn burst_body(values: &[&[u8]]) -> Bytes {
+        let mut records = EncodedRecords::default();
+        for value in values {
+            records.push(None, Some(value), []);
+        }
+        let burst = Append::Burst {
+            records,
+            attributes: 1,
+            timestamp: TimestampMs(2),
+            ack: Ack::Durable,
+        };
+        let partition = PartitionId {
+            topic: TopicId(uuid::Uuid::from_u128(3)),
+            index: PartitionIndex(4),
+        };
+        let position = Position {
+            incarnation: Incarnation(5),
+            number: 7,
+            predecessor: Some(6),
+        };
+        let item = Item::new(burst, None).unwrap();
+        encode_batch(partition, position, [item].iter())
+    }
+
+    #[test]
+    fn burst_and_predecessor_survive_the_wire() {
+        let body = burst_body(&[b"one", b"two"]);
+        let batch = ForwardedBatch::decode(&body).unwrap();
+        assert_eq!(batch.position.predecessor, Some(6));
+        let again = encode_batch(batch.partition, batch.position, batch.items.iter());
+        assert_eq!(again, body);
+    }
+
+    #[test]
+    fn empty_oversized_and_truncated_bursts_are_malformed() {
+        assert!(ForwardedBatch::decode(&burst_body(&[])).is_none());
+        let long = vec![0; BURST_BYTES_MAX];
+        assert!(ForwardedBatch::decode(&burst_body(&[&long])).is_none());
+        let body = burst_body(&[b"one", b"two"]);
+        let is_read = |length: &usize| ForwardedBatch::decode(&body.slice(..*length)).is_some();
+        let read: Vec<_> = (0..body.len()).filter(is_read).collect();
+        assert_eq!(read, [body.len() - 8], "only without its predecessor");
+    }
+}

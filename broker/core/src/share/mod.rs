@@ -1,0 +1,276 @@
+//! Which records of its partitions a share group has handed out, and to which member. Pure: no I/O,
+//! no clock, and nothing of a protocol. It follows the share partitions of Kafka's KIP-932.
+//!
+//! ```text
+//!              acquire                acknowledge
+//!   available ────────> acquired ───────────────> done
+//!       ^  │               │                        ^
+//!       │  └───────────────│── skip_to ─────────────┘
+//!       └──── release ─────┘
+//! ```
+//!
+//! The caller reads a partition from [`Ledger::fetch_offset`], acquires the available records for
+//! members in offset order, and passes over those that are for no member with [`Ledger::skip_to`].
+//! Only offsets are kept here; a released record is read from the log again.
+//!
+//! I-SHARE-1: a record is acquired by at most one member at a time, and is done only once it is
+//! acknowledged or skipped. [`Ledger::progress`] names every record that is not done.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use mainstem_record::{Offset, PartitionId};
+
+/// A member of a share group. An id is never reused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemberId(pub u64);
+
+/// What a member reports of a record that it has acquired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The record is done.
+    Acknowledged,
+    /// The record is available again, to any member.
+    Released,
+    /// The record is available again, to the other members.
+    Declined,
+}
+
+/// The part of a partition's state that survives its coordinator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Progress {
+    /// The record's partition.
+    pub partition: PartitionId,
+    /// No record at or above it is done.
+    pub next: Offset,
+    /// The records below `next` that are not done, in ascending order.
+    pub pending: Vec<Offset>,
+}
+
+/// The state of all partitions of one group.
+#[derive(Debug)]
+pub struct Ledger {
+    partitions: BTreeMap<PartitionId, SharePartition>,
+    /// The acquired records, by member and sequence.
+    held: BTreeMap<(MemberId, u64), (PartitionId, Offset)>,
+    /// The records that are acquired or released, in all partitions.
+    in_flight: usize,
+    in_flight_max: usize,
+}
+
+#[derive(Debug)]
+struct SharePartition {
+    /// Every record below it is acquired, released or done.
+    next: Offset,
+    acquired: BTreeMap<Offset, Acquired>,
+    /// With the members that have declined each.
+    released: BTreeMap<Offset, Vec<MemberId>>,
+}
+
+#[derive(Debug)]
+struct Acquired {
+    member: MemberId,
+    sequence: u64,
+    declined_by: Vec<MemberId>,
+}
+
+// === impl Progress ===
+
+impl Progress {
+    /// Every record below `next` is done.
+    pub fn at(partition: PartitionId, next: Offset) -> Self {
+        Self {
+            partition,
+            next,
+            pending: Vec::new(),
+        }
+    }
+
+    /// The start offset: the lowest one that is not done.
+    pub fn start(&self) -> Offset {
+        self.pending.first().copied().unwrap_or(self.next)
+    }
+}
+
+// === impl Ledger ===
+
+impl Ledger {
+    /// Continues from `progress`, whose pending records are available. No new record is acquired while
+    /// `in_flight_max` are acquired or released.
+    pub fn new(progress: &[Progress], in_flight_max: usize) -> Self {
+        let restore = |progress: &Progress| {
+            let mut partition = SharePartition::new(progress.next);
+            let pending = progress.pending.iter().map(|offset| (*offset, Vec::new()));
+            partition.released = pending.collect();
+            (progress.partition, partition)
+        };
+        let partitions: BTreeMap<_, _> = progress.iter().map(restore).collect();
+        Self {
+            in_flight: partitions.values().map(SharePartition::in_flight).sum(),
+            partitions,
+            held: BTreeMap::new(),
+            in_flight_max,
+        }
+    }
+
+    /// Adds a partition that starts at `start`, unless it is known.
+    pub fn add_partition(&mut self, id: PartitionId, start: Offset) {
+        let fresh = || SharePartition::new(start);
+        self.partitions.entry(id).or_insert_with(fresh);
+    }
+
+    /// Forgets the partitions that `keep` rejects.
+    pub fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
+        self.partitions.retain(|id, _| keep(*id));
+        self.held.retain(|_, (id, _)| keep(*id));
+        let kept = self.partitions.values();
+        self.in_flight = kept.map(SharePartition::in_flight).sum();
+    }
+
+    /// The partitions that the ledger follows.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.partitions.keys().copied()
+    }
+
+    /// The number of records that are acquired or released.
+    pub fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    /// The lowest offset of a partition that may be available.
+    pub fn fetch_offset(&self, id: PartitionId) -> Option<Offset> {
+        let partition = self.partitions.get(&id)?;
+        let released = partition.released.keys().next();
+        Some(released.map_or(partition.next, |first| partition.next.min(*first)))
+    }
+
+    /// The members that have declined a record, if it is available.
+    pub fn available(&self, id: PartitionId, offset: Offset) -> Option<&[MemberId]> {
+        let partition = self.partitions.get(&id)?;
+        let is_new = offset >= partition.next && !partition.acquired.contains_key(&offset);
+        let released = partition.released.get(&offset).map(Vec::as_slice);
+        released.or(is_new.then_some(&[]))
+    }
+
+    /// Acquires an available record and skips the available ones below it. `sequence` must be above
+    /// those of the records that the member holds. Returns `false` if the record is not
+    /// available or the window is full.
+    pub fn acquire(
+        &mut self,
+        (id, offset): (PartitionId, Offset),
+        member: MemberId,
+        sequence: u64,
+    ) -> bool {
+        if self.available(id, offset).is_none() {
+            return false;
+        }
+        self.skip_to(id, offset);
+        let Some(partition) = self.partitions.get_mut(&id) else {
+            return false;
+        };
+        let declined_by = match partition.released.remove(&offset) {
+            Some(declined_by) => declined_by,
+            None if self.in_flight >= self.in_flight_max => return false,
+            None => {
+                self.in_flight += 1;
+                Vec::new()
+            }
+        };
+        let acquired = Acquired {
+            member,
+            sequence,
+            declined_by,
+        };
+        partition.acquired.insert(offset, acquired);
+        self.held.insert((member, sequence), (id, offset));
+        partition.next = partition.next.max(offset.next());
+        true
+    }
+
+    /// Marks the available records below `end` as done.
+    pub fn skip_to(&mut self, id: PartitionId, end: Offset) {
+        let Some(partition) = self.partitions.get_mut(&id) else {
+            return;
+        };
+        partition.next = partition.next.max(end);
+        while let Some(first) = partition.released.first_entry()
+            && *first.key() < end
+        {
+            first.remove();
+            self.in_flight -= 1;
+        }
+    }
+
+    /// Makes the records from `start` on available again, except the acquired ones.
+    pub fn rewind(&mut self, id: PartitionId, start: Offset) {
+        if let Some(partition) = self.partitions.get_mut(&id) {
+            partition.next = partition.next.min(start);
+        }
+    }
+
+    /// Applies a member's report. Returns `false`, and changes nothing, if the member does not hold
+    /// the record.
+    pub fn settle(
+        &mut self,
+        (id, offset): (PartitionId, Offset),
+        member: MemberId,
+        outcome: Outcome,
+    ) -> bool {
+        let Some(partition) = self.partitions.get_mut(&id) else {
+            return false;
+        };
+        let mut acquired = match partition.acquired.entry(offset) {
+            Entry::Occupied(held) if held.get().member == member => held.remove(),
+            _ => return false,
+        };
+        self.held.remove(&(member, acquired.sequence));
+        if outcome == Outcome::Acknowledged {
+            self.in_flight -= 1;
+            return true;
+        }
+        if outcome == Outcome::Declined {
+            acquired.declined_by.push(member);
+        }
+        partition.released.insert(offset, acquired.declined_by);
+        true
+    }
+
+    /// The records that a member holds, from its acquisition `sequence` on.
+    pub fn held_by(&self, member: MemberId, sequence: u64) -> Vec<(PartitionId, Offset)> {
+        let held = self.held.range((member, sequence)..=(member, u64::MAX));
+        held.map(|(_, record)| *record).collect()
+    }
+
+    /// What a successor needs to deliver every record that is not done, by partition.
+    pub fn progress(&self) -> Vec<Progress> {
+        let of = |(id, partition): (&PartitionId, &SharePartition)| {
+            let all = partition.acquired.keys().chain(partition.released.keys());
+            let mut pending: Vec<_> = all.copied().filter(|at| *at < partition.next).collect();
+            pending.sort_unstable();
+            Progress {
+                partition: *id,
+                next: partition.next,
+                pending,
+            }
+        };
+        self.partitions.iter().map(of).collect()
+    }
+}
+
+// === impl SharePartition ===
+
+impl SharePartition {
+    fn new(next: Offset) -> Self {
+        Self {
+            next,
+            acquired: BTreeMap::new(),
+            released: BTreeMap::new(),
+        }
+    }
+
+    fn in_flight(&self) -> usize {
+        self.acquired.len() + self.released.len()
+    }
+}

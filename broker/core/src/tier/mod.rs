@@ -1,0 +1,159 @@
+//! Tiered storage: this node's access to the object store.
+//!
+//! [`Tier`] exists only with `remote.log.storage.system.enable`. Everything that uses the store gets it
+//! from [`Tier::store`], which fails unless `store.json` named this cluster at the last health check.
+
+pub(crate) mod describe;
+mod health;
+mod open;
+mod peers;
+mod producer_state;
+mod restore;
+mod retention;
+mod status;
+mod sweep;
+pub mod upload;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+};
+
+use mainstem_env::Env;
+use mainstem_metadata::{Image, Metadata};
+use mainstem_record::PartitionId;
+use mainstem_tier::{Store, TierMetrics, TimedStore};
+use parking_lot::Mutex;
+
+use self::health::Health;
+pub(crate) use self::status::tiered_topics;
+pub use self::{
+    health::TierDown,
+    open::open_store,
+    restore::{RestoreStatus, TopicOutcome, restore_status, start_restore},
+    status::{TierStatus, tier_status},
+};
+use crate::{
+    core::{BrokerDeps, BrokerError, Core},
+    routing::StoreReads,
+};
+
+/// The object store, its health and its metrics.
+pub struct Tier {
+    env: Env,
+    metadata: Metadata,
+    /// Where the store is, for the log.
+    location: String,
+    timed: TimedStore,
+    /// `timed`, as callers take it.
+    store: Arc<dyn Store>,
+    pub(crate) metrics: TierMetrics,
+    /// The uploads of the partitions that this node leads.
+    pub uploads: upload::Uploads,
+    health: Health,
+    /// Another node has found an object of this node's store.
+    is_shared: AtomicBool,
+    pub(crate) reads: StoreReads,
+    restore: restore::LatestRestore,
+    /// What is wrong with single partitions, by the part that reports it.
+    degraded: Mutex<BTreeMap<(PartitionId, &'static str), String>>,
+}
+
+/// Starts the background work of tiering, on a node of any role.
+pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
+    peers::serve(core);
+    core.spawn("tier health", health::watch(core.clone(), tier.clone()));
+    let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
+    core.replication.set_tiered_indexes(Box::new(indexes));
+    core.spawn(
+        "tier gauges",
+        status::refresh_gauges(core.clone(), tier.clone()),
+    );
+}
+
+/// What does not work, for people: the store first, then partitions. Each line begins with `tier: `.
+pub(crate) fn degraded(core: &Core, image: &Image) -> Vec<String> {
+    match core.tier() {
+        Some(tier) => tier.degraded(image),
+        None if image.tier.store_marked && tiered_topics(image).next().is_some() => {
+            let line = "tier: topics are tiered, but remote.log.storage.system.enable is false";
+            vec![line.to_owned()]
+        }
+        None => Vec::new(),
+    }
+}
+
+// === impl Tier ===
+
+impl Tier {
+    /// `None` while tiering is off. It sends no request, so the store cannot delay the start.
+    pub(crate) async fn open(deps: &BrokerDeps) -> Result<Option<Arc<Self>>, BrokerError> {
+        if !deps.config.tier.enable {
+            return Ok(None);
+        }
+        let back_end = match &deps.tier_store {
+            Some(injected) => injected.clone(),
+            None => open::back_end_of_node(&deps.env, &deps.config).await?,
+        };
+        let metrics = TierMetrics::register(&deps.registry)?;
+        let timed = TimedStore::new(deps.env.clone(), back_end, metrics.clone());
+        let store: Arc<dyn Store> = Arc::new(timed.clone());
+        Ok(Some(Arc::new(Self {
+            reads: StoreReads::start(&deps.env, &deps.config, store.clone(), &metrics),
+            env: deps.env.clone(),
+            metadata: deps.metadata.clone(),
+            location: open::location(&deps.config),
+            store,
+            timed,
+            metrics,
+            uploads: upload::Uploads::new(&deps.env, &deps.config),
+            health: Health::default(),
+            is_shared: AtomicBool::new(false),
+            restore: restore::LatestRestore::default(),
+            degraded: Mutex::default(),
+        })))
+    }
+
+    /// The store, if it may be used. Every request has a time-out, and fails at once when the node stops.
+    pub(crate) fn store(&self) -> Result<&Arc<dyn Store>, TierDown> {
+        self.health.get().map(|()| &self.store)
+    }
+
+    /// The store, whichever cluster owns it and whether it is up or not.
+    pub(crate) fn unchecked_store(&self) -> &Arc<dyn Store> {
+        &self.store
+    }
+
+    /// Reports a problem of one partition in `/readyz` and `/status` until `source` clears it.
+    pub(crate) fn set_degraded(&self, id: PartitionId, source: &'static str, reason: String) {
+        self.degraded.lock().insert((id, source), reason);
+    }
+
+    /// Ends [`Self::set_degraded`].
+    pub(crate) fn clear_degraded(&self, id: PartitionId, source: &'static str) {
+        self.degraded.lock().remove(&(id, source));
+    }
+
+    fn degraded(&self, image: &Image) -> Vec<String> {
+        let store = self.health.get().err();
+        let store = store.filter(|down| *down != TierDown::NotChecked);
+        let mut lines: Vec<_> = store.iter().map(|down| format!("tier: {down}")).collect();
+        for ((id, _), reason) in &*self.degraded.lock() {
+            if image.topic_by_id(id.topic).is_some() {
+                let name = image.partition_name(*id);
+                lines.push(format!("tier: partition {name}: {reason}"));
+            }
+        }
+        lines
+    }
+
+    fn forget_deleted(&self, image: &Image) {
+        let mut degraded = self.degraded.lock();
+        degraded.retain(|(id, _), _| image.topic_by_id(id.topic).is_some());
+    }
+
+    /// Fails every request, so that no task waits for the store while the node stops.
+    pub(crate) fn close(&self) {
+        self.timed.close();
+    }
+}

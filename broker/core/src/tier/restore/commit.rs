@@ -1,0 +1,239 @@
+//! The changes of a restore: the marker, the MQTT routes, and the topics.
+
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use mainstem_metadata::{
+    Command, Hole, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord, Topic,
+    mqtt_routes::RouteChange,
+};
+use mainstem_record::{LeaderEpoch, Offset, TopicId, UNCLEAN_GAP};
+use mainstem_tier::{Key, Marker, Origin, Recovered, TopicDescription};
+
+use super::{
+    PARTITIONS_AT_ONCE, Restore, TopicOutcome,
+    plan::{Plan, StoredTopic},
+    rejected,
+    routes::{self, TopicRoutes},
+    store_failed,
+};
+use crate::{
+    cluster::brokers::data_brokers,
+    tier::describe::{self, Retention},
+    topics::{History, TopicError},
+};
+
+/// How far a partition's `seq` jumps, so that the old cluster finds the store ahead of it.
+const SEQ_GAP: u64 = 1 << 32;
+
+fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
+    let tiers = topic.partitions.iter().flat_map(|it| &it.tier);
+    TopicOutcome {
+        topic: topic.name.clone(),
+        restored,
+        partitions: topic.partitions.len(),
+        replicas: topic.replication_factor,
+        tier_bytes: tiers.map(|tier| tier.bytes).sum(),
+    }
+}
+
+impl Restore {
+    /// Writes `store.json`, after which the old cluster drops no more segments.
+    pub(super) async fn take_over(&self) -> Result<(), TopicError> {
+        let marker = Marker::new(&self.core.image().cluster_id);
+        marker.write(self.store()).await.map_err(store_failed)?;
+        self.audit("take-over-store", Marker::KEY);
+        Ok(())
+    }
+
+    /// Returns the selected topics, whether they were restored or present.
+    pub(super) async fn commit(&self, plan: Plan) -> Result<Vec<TopicId>, TopicError> {
+        let total = plan.topics.iter().map(|topic| topic.partitions.len()).sum();
+        self.begin_step("restoring partitions", total);
+        if !self.core.image().tier.store_marked {
+            self.core.metadata.propose(Command::MarkTierStore).await?;
+        }
+        self.tier.check().await.map_err(store_failed)?;
+        // Before the topics: a record's MQTT topic depends on them, and so does each new manifest.
+        self.restore_routes(&plan).await?;
+        let (image, mut ids) = (self.core.image(), plan.present);
+        let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
+        self.update(|status| status.topics = present.map(|it| outcome(it, false)).collect());
+        for topic in plan.topics {
+            ids.push(topic.id);
+            let name = topic.description.name.clone();
+            let restored = self.restore_topic(topic, plan.first_producer_id).await;
+            restored.map_err(|error| rejected(format!("topic {name}: {}", error.message)))?;
+        }
+        Ok(ids)
+    }
+
+    async fn restore_routes(&self, plan: &Plan) -> Result<(), TopicError> {
+        let topics = plan.topics.iter().map(|topic| TopicRoutes {
+            id: topic.id,
+            routes: &topic.details.routes,
+            ends: topic
+                .partitions
+                .iter()
+                .map(|it| it.manifest.end())
+                .collect(),
+        });
+        let mut wanted = routes::merged(&topics.collect::<Vec<_>>());
+        // A publish would create the topic of any other route, and take its name.
+        let is_planned = |name: &String| plan.topics.iter().any(|it| it.description.name == *name);
+        wanted.retain(|route| !plan.is_partial || is_planned(&route.topic));
+        for (at, route) in wanted.iter().enumerate() {
+            let table = self.core.image().mqtt_routes.clone();
+            let existing = routes::existing(&wanted, at, table.all());
+            let described = format!("route {} to {}", route.pattern.filter(), route.topic);
+            let is_taken = || {
+                table
+                    .active()
+                    .any(|it| it.pattern.plain() == route.pattern.plain())
+            };
+            if existing.is_none() && route.is_active() && is_taken() {
+                self.warn(format!("skipped {described}: another route has its filter"));
+                continue;
+            }
+            let change = RouteChange::Restore {
+                expected: table.version(),
+                route: Box::new(route.clone()),
+                existing,
+            };
+            let command = Command::AlterMqttRoutes { change };
+            self.core.metadata.propose(command).await?;
+            self.audit("restore-route", &described);
+        }
+        Ok(())
+    }
+
+    async fn restore_topic(
+        &self,
+        topic: StoredTopic,
+        first_producer_id: i64,
+    ) -> Result<(), TopicError> {
+        let (image, mut description) = (self.core.image(), topic.description);
+        self.keep_retention(&mut description, topic.details.retention);
+        let origin = Origin {
+            next_producer_id: first_producer_id.max(image.next_producer_id),
+            ..describe::origin(&self.core.env, &image)
+        };
+        let writes = topic.partitions.into_iter();
+        let writes = writes.map(|it| {
+            self.write_manifest(it, &description, origin.clone())
+                .boxed()
+        });
+        let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
+        let histories: Vec<History> = writes.try_collect().await?;
+        let (name, wanted) = (description.name, description.replication_factor);
+        let brokers = i16::try_from(data_brokers(&image).count()).unwrap_or(i16::MAX);
+        if brokers < wanted {
+            self.warn(format!(
+                "topic {name}: lowered the replication factor from {wanted} to the number of \
+                 brokers, {brokers}"
+            ));
+        }
+        let restored = RestoredTopic {
+            id: topic.id,
+            name,
+            origin: topic.details.origin,
+            replication_factor: wanted.min(brokers).max(1),
+            configs: description.configs,
+            partitions: Vec::new(),
+            overflow_levels: topic.details.overflow_levels,
+            first_producer_id,
+        };
+        let created = self.core.restore_topic(restored, histories.clone()).await?;
+        self.withdraw_unused(&created, &histories).await;
+        self.audit("restore-topic", &format!("topic {}", created.name));
+        self.update(|status| status.topics.push(outcome(&created, true)));
+        Ok(())
+    }
+
+    /// Sets the retention that a topic had from the old cluster's defaults, where this cluster's are
+    /// shorter: they would delete its history at once.
+    fn keep_retention(&self, topic: &mut TopicDescription, old: Option<Retention>) {
+        let Some(old) = old else { return };
+        let new = Retention::of(&self.core.resolve_topic_config(&topic.configs, false));
+        for (name, old, new) in [
+            ("retention.ms", old.ms, new.ms),
+            ("retention.bytes", old.bytes, new.bytes),
+        ] {
+            if new >= 0 && (old < 0 || new < old) {
+                topic.configs.insert(name.to_owned(), old.to_string());
+                self.warn(format!(
+                    "topic {}: set {name}={old} as in the old cluster, because this cluster's \
+                     default of {new} would delete records",
+                    topic.name
+                ));
+            }
+        }
+    }
+
+    /// Writes the manifest that the partition continues from. It records all three jumps, so that a
+    /// later restore jumps further.
+    async fn write_manifest(
+        &self,
+        recovered: Recovered,
+        description: &TopicDescription,
+        origin: Origin,
+    ) -> Result<History, TopicError> {
+        let mut manifest = recovered.manifest;
+        for flaw in recovered.flaws {
+            self.warn(format!("topic {}: damage {flaw}", description.name));
+        }
+        let (end, base) = (manifest.end(), recovered.reached.plus(UNCLEAN_GAP));
+        let epoch = LeaderEpoch(manifest.epoch().0.saturating_add(crate::topics::EPOCH_GAP));
+        let seq = recovered.seq.saturating_add(SEQ_GAP);
+        let mut gaps = recovered.gaps.into_iter().peekable();
+        let first = gaps.next_if(|(start, _)| *start == Offset::ZERO);
+        let log_start = manifest
+            .log_start()
+            .max(first.map_or(Offset::ZERO, |it| it.1.base));
+        (manifest.topic, manifest.restored_base) = (description.clone(), base);
+        let raised = manifest.append(&[], end, epoch);
+        raised.map_err(|error| rejected(error.to_string()))?;
+        let written = manifest.write(&self.core.env, self.store(), seq, origin);
+        let written = written.await.map_err(store_failed)?;
+        self.count_done();
+        let holes = gaps.map(|(start, next)| Hole {
+            start,
+            next_base: next.base,
+            next_epoch: next.epoch,
+        });
+        let mut holes: Vec<Hole> = holes.collect();
+        holes.drain(..holes.len().saturating_sub(TIER_HOLES_MAX));
+        let is_readable = manifest.segments() > 0 && log_start < end;
+        Ok(History {
+            base,
+            epoch,
+            log_start: if is_readable { log_start } else { base },
+            tier: Some(TierRecord {
+                seq,
+                manifest: Some(ManifestRef {
+                    key: written.key.to_string(),
+                    digest: written.digest.to_be_bytes(),
+                }),
+                end,
+                bytes: manifest.bytes(),
+                max_timestamp: manifest.newest(),
+                holes,
+            }),
+        })
+    }
+
+    /// If a restore at another node has created the topic first, this one's manifests may be ahead of
+    /// the commits, which would stop the uploads.
+    async fn withdraw_unused(&self, topic: &Topic, histories: &[History]) {
+        let pairs = topic
+            .partitions
+            .iter()
+            .zip(histories.iter().flat_map(|it| &it.tier));
+        let ahead = pairs.filter(|(record, tier)| tier.seq > record.tier_seq());
+        let manifests = ahead.filter_map(|(_, tier)| tier.manifest.as_ref());
+        let keys: Vec<Key> = manifests.filter_map(|it| Key::parse(&it.key)).collect();
+        for key in keys {
+            if let Err(error) = self.store().delete(&key.to_string()).await {
+                self.warn(format!("failed to delete the unused {key}: {error}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! `mainstem tier restore`: creates the topics that the store has and the cluster lacks (decision 0069).
+//!
+//! 1. [`plan`] reads the store and checks everything that can reject the restore. It changes nothing.
+//! 2. [`commit`] takes over `store.json`, plans again, and restores the MQTT [`routes`] and each topic.
+//! 3. [`serve`] waits until the nodes and the partitions' leaders have caught up.
+//!
+//! Every step may be repeated. A restore can outlast an admin connection, so it runs as a task whose
+//! status the caller polls.
+
+mod commit;
+mod plan;
+mod routes;
+mod serve;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use mainstem_tier::Store;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::Tier;
+use crate::{core::Core, error_code::ErrorCode, topics::TopicError};
+
+/// Partitions that are read or written at once.
+const PARTITIONS_AT_ONCE: usize = 16;
+
+/// Warnings of one restore that are kept for the caller. The log has all.
+const WARNINGS_MAX: usize = 1000;
+
+/// The state of a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreStatus {
+    /// Tells it from other restores.
+    pub id: String,
+    /// What it is doing; `None` once it has ended.
+    pub step: Option<String>,
+    /// Partitions that have passed this step.
+    pub done: usize,
+    /// Partitions that have to.
+    pub total: usize,
+    /// The topics so far.
+    pub topics: Vec<TopicOutcome>,
+    /// What was left out or changed.
+    pub warnings: Vec<String>,
+    /// Why it has failed.
+    pub error: Option<String>,
+}
+
+/// A topic of the store that the cluster has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicOutcome {
+    /// Its name.
+    pub topic: String,
+    /// Whether this restore has created it.
+    pub restored: bool,
+    /// Its partitions.
+    pub partitions: usize,
+    /// Its replication factor.
+    pub replicas: i16,
+    /// Bytes of its tiered segments.
+    pub tier_bytes: u64,
+}
+
+/// The latest restore at this node.
+#[derive(Default)]
+pub(super) struct LatestRestore(Mutex<Option<RestoreStatus>>);
+
+/// Records an operation on a resource in the audit log.
+type AuditChange = Box<dyn Fn(&'static str, &str) + Send + Sync>;
+
+/// A restore that is running.
+struct Restore {
+    core: Arc<Core>,
+    tier: Arc<Tier>,
+    audit: AuditChange,
+}
+
+/// Starts a restore of the named topics, or of all if there is no name. The caller is authorized.
+///
+/// # Errors
+/// Tiered storage is off, or a restore is running at this node.
+pub fn start_restore(
+    core: &Arc<Core>,
+    audit: AuditChange,
+    names: BTreeSet<String>,
+) -> Result<RestoreStatus, TopicError> {
+    let off = || rejected("remote.log.storage.system.enable is false at this node");
+    let tier = core.tier().ok_or_else(off)?;
+    let mut latest = tier.restore.0.lock();
+    if latest.as_ref().is_some_and(|status| status.step.is_some()) {
+        let message = "a restore is already running at this node";
+        return Err(TopicError::new(ErrorCode::DuplicateResource, message));
+    }
+    let status = latest.insert(RestoreStatus {
+        id: Uuid::from_bytes(core.env.random_uuid()).to_string(),
+        step: Some("listing the store".to_owned()),
+        ..RestoreStatus::default()
+    });
+    let restore = Restore {
+        core: core.clone(),
+        tier: tier.clone(),
+        audit,
+    };
+    core.spawn("tier restore", async move {
+        let run = Box::pin(restore.run(&names));
+        let result = restore.core.stop.run_until_cancelled(run).await;
+        restore.end(result.unwrap_or_else(|| Err(rejected("the node is stopping"))));
+    });
+    Ok(status.clone())
+}
+
+/// The status of the latest restore since this node started.
+pub fn restore_status(core: &Core) -> Option<RestoreStatus> {
+    core.tier()?.restore.0.lock().clone()
+}
+
+fn rejected(message: impl Into<String>) -> TopicError {
+    TopicError::new(ErrorCode::InvalidRequest, message)
+}
+
+fn store_failed(error: impl std::fmt::Display) -> TopicError {
+    rejected(format!("the store failed: {error}"))
+}
+
+// === impl Restore ===
+
+impl Restore {
+    async fn run(&self, names: &BTreeSet<String>) -> Result<(), TopicError> {
+        let mut plan = self.plan(names).await.map_err(|mut error| {
+            error.message.push_str("; nothing was changed");
+            error
+        })?;
+        let committed = async {
+            if plan.takes_over {
+                self.take_over().await?;
+                // An old cluster that still runs may have tiered and dropped more until this moment.
+                // Packs that the plan lacks would be swept.
+                self.begin_step("listing the store again", 0);
+                self.update(|status| status.warnings.clear());
+                plan = self.plan(names).await?;
+            }
+            let topics = self.commit(plan).await?;
+            self.wait_until_served(&topics).await
+        };
+        committed.await.map_err(|mut error| {
+            error.message.push_str("; the restore may be repeated");
+            error
+        })
+    }
+
+    fn store(&self) -> &dyn Store {
+        &**self.tier.unchecked_store()
+    }
+
+    fn update(&self, change: impl FnOnce(&mut RestoreStatus)) {
+        if let Some(status) = &mut *self.tier.restore.0.lock() {
+            change(status);
+        }
+    }
+
+    fn begin_step(&self, step: &str, total: usize) {
+        self.update(|status| {
+            (status.step, status.done, status.total) = (Some(step.to_owned()), 0, total);
+        });
+    }
+
+    fn count_done(&self) {
+        self.update(|status| status.done += 1);
+    }
+
+    fn warn(&self, warning: String) {
+        tracing::warn!(%warning, "restore from the store is incomplete");
+        self.update(|status| match status.warnings.len() {
+            ..WARNINGS_MAX => status.warnings.push(warning),
+            WARNINGS_MAX => status
+                .warnings
+                .push("more warnings follow in the log".into()),
+            _ => {}
+        });
+    }
+
+    fn audit(&self, operation: &'static str, resource: &str) {
+        tracing::info!(operation, %resource, "restoring from the store");
+        (self.audit)(operation, resource);
+    }
+
+    fn end(&self, result: Result<(), TopicError>) {
+        let error = result.err().map(|error| error.message);
+        if let Some(error) = &error {
+            tracing::warn!(%error, "restore from the store failed");
+        }
+        self.update(|status| {
+            status
+                .topics
+                .sort_by(|one, other| one.topic.cmp(&other.topic));
+            (status.step, status.error) = (None, error);
+        });
+    }
+}

@@ -1,0 +1,283 @@
+//! Which topics a restore creates. Only reads.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use mainstem_metadata::{Command, Image, apply::PARTITIONS_PER_TOPIC_MAX};
+use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+use mainstem_tier::{
+    Key, Listing, Manifest, Marker, MarkerError, Origin, Recovered, TopicDescription,
+    list_partitions, recover_partition,
+};
+
+use super::{PARTITIONS_AT_ONCE, Restore, rejected, store_failed};
+use crate::{
+    cluster::brokers::data_brokers,
+    core::is_legal_topic_name,
+    tier::describe::Details,
+    topics::{TopicError, configs::validate, limits},
+};
+
+/// How far producer ids jump: the old cluster may have assigned more since its last manifest.
+const PRODUCER_ID_GAP: i64 = 1 << 32;
+
+type Listings = BTreeMap<PartitionId, Listing>;
+
+/// What a restore is going to do.
+pub(super) struct Plan {
+    /// Whether `store.json` must be written.
+    pub(super) takes_over: bool,
+    /// Whether topics were selected by name.
+    pub(super) is_partial: bool,
+    /// The topics to create, the most recently written first.
+    pub(super) topics: Vec<StoredTopic>,
+    /// The selected topics that the cluster has already.
+    pub(super) present: Vec<TopicId>,
+    pub(super) first_producer_id: i64,
+}
+
+/// A topic that only the store has.
+pub(super) struct StoredTopic {
+    pub(super) id: TopicId,
+    /// From its newest manifest.
+    pub(super) description: TopicDescription,
+    pub(super) details: Details,
+    origin: Origin,
+    /// By index.
+    pub(super) partitions: Vec<Recovered>,
+}
+
+/// Whether `one` was written after `other`. Clocks decide only between clusters.
+fn is_newer(one: &Origin, other: &Origin) -> bool {
+    match one.cluster_id == other.cluster_id {
+        true => one.metadata_version > other.metadata_version,
+        false => one.wall_ms > other.wall_ms,
+    }
+}
+
+/// Rejects a cluster whose own topics have moved on in the store: it is the one that was replaced.
+fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), TopicError> {
+    for (id, listing) in listings {
+        let next = image
+            .partition(*id)
+            .map(|it| it.tier_seq().saturating_add(1));
+        if next.is_some() && listing.newest_seq() > next {
+            return Err(rejected(format!(
+                "another cluster has continued partition {} in the store: restore into a new cluster",
+                image.partition_name(*id)
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a store that has none of the cluster's own manifests. With a marker in it, all history would
+/// count as damaged, and MQTT sessions would skip it.
+fn check_not_mistaken(image: &Image, listings: &Listings) -> Result<(), TopicError> {
+    let records = image.topics_by_id.values().flat_map(|it| &it.partitions);
+    let keys = records.filter_map(|record| Key::parse(&record.manifest()?.key));
+    let keys: Vec<Key> = keys.collect();
+    let is_listed = |key: &Key| {
+        let listing = listings.get(&key.partition);
+        listing.is_some_and(|listing| listing.objects.contains_key(key))
+    };
+    if keys.is_empty() || keys.iter().any(is_listed) {
+        return Ok(());
+    }
+    Err(rejected(
+        "the store has nothing of this cluster's tiered topics: check mainstem.tier.url, or turn \
+         their tiering off first if their store is lost",
+    ))
+}
+
+// === impl Restore ===
+
+impl Restore {
+    pub(super) async fn plan(&self, names: &BTreeSet<String>) -> Result<Plan, TopicError> {
+        let marker = match Marker::read(self.store()).await {
+            Err(MarkerError::Corrupt) => None,
+            marker => marker.map_err(store_failed)?,
+        };
+        let listed = list_partitions(self.store(), Key::TOPICS_PREFIX).await;
+        let mut listings = listed.map_err(store_failed)?;
+        // After the listing, so that the image has every commit of this cluster that precedes it.
+        self.core.metadata.barrier().await?;
+        let image = self.core.image();
+        if Command::MarkTierStore.feature_level() > image.feature_level {
+            return Err(rejected("a restore needs all nodes to be upgraded"));
+        }
+        let takes_over = marker.is_none_or(|marker| marker.cluster_id != image.cluster_id);
+        if takes_over {
+            check_not_replaced(&image, &listings)?;
+            check_not_mistaken(&image, &listings)?;
+        }
+        let is_selected = |name: &String| names.is_empty() || names.contains(name);
+        let ids: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
+        let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
+        let present = present.filter(|topic| is_selected(&topic.name));
+        let present: BTreeMap<String, TopicId> =
+            present.map(|it| (it.name.clone(), it.id)).collect();
+        listings.retain(|id, _| {
+            image.topic_by_id(id.topic).is_none() && !image.tier.deleted_topics.contains(&id.topic)
+        });
+        let mut topics = self.read_topics(listings).await?;
+        let manifests = topics.iter().flat_map(|topic| &topic.partitions);
+        let assigned = manifests
+            .map(|it| it.manifest.origin.next_producer_id)
+            .max();
+        topics.retain(|topic| is_selected(&topic.description.name));
+        let topics = self.newest_of_each_name(topics, &present);
+        let stored: BTreeSet<&String> = topics.iter().map(|it| &it.description.name).collect();
+        let is_unknown = |name: &&String| !stored.contains(name) && !present.contains_key(*name);
+        if let Some(name) = names.iter().find(is_unknown) {
+            return Err(rejected(format!("the store has no topic named {name}")));
+        }
+        self.check(&image, &topics)?;
+        Ok(Plan {
+            takes_over,
+            is_partial: !names.is_empty(),
+            topics,
+            present: present.into_values().collect(),
+            first_producer_id: assigned.unwrap_or(0).saturating_add(PRODUCER_ID_GAP),
+        })
+    }
+
+    /// The topics that have a readable manifest.
+    async fn read_topics(&self, mut listings: Listings) -> Result<Vec<StoredTopic>, TopicError> {
+        // Of a deleted topic, the manifests are deleted first.
+        let with_manifest = listings.iter().filter(|it| it.1.newest_seq().is_some());
+        let alive: BTreeSet<TopicId> = with_manifest.map(|(id, _)| id.topic).collect();
+        let all: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
+        for id in all.difference(&alive) {
+            let prefix = Key::topic_prefix(*id);
+            self.warn(format!("skipped {prefix}: it has no manifest"));
+        }
+        listings.retain(|id, _| alive.contains(&id.topic) && id.index.0 < PARTITIONS_PER_TOPIC_MAX);
+        self.begin_step("reading manifests", listings.len());
+        let reads = listings
+            .into_iter()
+            .map(|(id, it)| self.read_partition(id, it).boxed());
+        let reads = stream::iter(reads.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
+        let partitions: Vec<Recovered> = reads.try_collect().await?;
+        let mut by_topic: BTreeMap<TopicId, Vec<Recovered>> = BTreeMap::new();
+        for partition in partitions {
+            let id = partition.manifest.partition.topic;
+            by_topic.entry(id).or_default().push(partition);
+        }
+        let topics = by_topic.into_iter().filter_map(|(id, partitions)| {
+            let topic = StoredTopic::new(id, partitions);
+            if topic.is_none() {
+                let prefix = Key::topic_prefix(id);
+                self.warn(format!(
+                    "skipped {prefix}: none of its manifests is readable"
+                ));
+            }
+            topic
+        });
+        Ok(topics.collect())
+    }
+
+    async fn read_partition(
+        &self,
+        id: PartitionId,
+        listing: Listing,
+    ) -> Result<Recovered, TopicError> {
+        let recovered = recover_partition(&self.core.env, self.store(), id, &listing).await;
+        self.count_done();
+        recovered.map_err(store_failed)
+    }
+
+    /// A name is in the store twice if its topic was deleted and created again before the old prefix was
+    /// emptied. The older objects are left alone.
+    fn newest_of_each_name(
+        &self,
+        topics: Vec<StoredTopic>,
+        present: &BTreeMap<String, TopicId>,
+    ) -> Vec<StoredTopic> {
+        let skip = |older: &StoredTopic| {
+            let (prefix, name) = (Key::topic_prefix(older.id), &older.description.name);
+            self.warn(format!("skipped {prefix}: an older topic named {name}"));
+        };
+        let mut by_name: BTreeMap<String, StoredTopic> = BTreeMap::new();
+        for topic in topics {
+            let name = topic.description.name.clone();
+            let rival = by_name.get(&name);
+            if present.contains_key(&name)
+                || rival.is_some_and(|rival| is_newer(&rival.origin, &topic.origin))
+            {
+                skip(&topic);
+            } else if let Some(older) = by_name.insert(name, topic) {
+                skip(&older);
+            }
+        }
+        let mut topics: Vec<StoredTopic> = by_name.into_values().collect();
+        topics.sort_by_key(|topic| std::cmp::Reverse(topic.origin.wall_ms));
+        topics
+    }
+
+    fn check(&self, image: &Image, topics: &[StoredTopic]) -> Result<(), TopicError> {
+        let names = topics.iter().map(|topic| topic.description.name.as_str());
+        let taken: BTreeSet<&str> = names.filter(|name| image.topic(name).is_some()).collect();
+        if !taken.is_empty() {
+            return Err(rejected(format!(
+                "the cluster has other topics with these names: {}; delete them, or select topics \
+                 with --topic",
+                Vec::from_iter(taken).join(", ")
+            )));
+        }
+        for topic in topics {
+            let TopicDescription { name, configs, .. } = &topic.description;
+            if !is_legal_topic_name(name) {
+                return Err(rejected(format!("invalid topic name in the store: {name}")));
+            }
+            let checked = validate::check_values(configs);
+            checked.map_err(|error| rejected(format!("topic {name}: {}", error.message)))?;
+        }
+        if !topics.is_empty() && data_brokers(image).next().is_none() {
+            return Err(rejected("the cluster has no broker"));
+        }
+        let counted = topics.iter();
+        let counted = counted.filter(|topic| limits::is_counted(&topic.description.name, false));
+        match counted.map(|topic| topic.partitions.len()).sum() {
+            0 => Ok(()),
+            added => self.core.check_cluster_partitions(image, added),
+        }
+    }
+}
+
+// === impl StoredTopic ===
+
+impl StoredTopic {
+    /// `None` if no partition has a description. `found` is in the order of the indexes.
+    fn new(id: TopicId, found: Vec<Recovered>) -> Option<Self> {
+        let manifests = found.iter().map(|partition| &partition.manifest);
+        let newest = manifests
+            .filter(|manifest| !manifest.topic.name.is_empty())
+            .reduce(
+                |newest, other| match is_newer(&other.origin, &newest.origin) {
+                    true => other,
+                    false => newest,
+                },
+            )?;
+        let (mut description, origin) = (newest.topic.clone(), newest.origin.clone());
+        let details = serde_json::from_str(&description.details).ok()?;
+        let listed = found.last()?.manifest.partition.index.0 + 1;
+        description.partitions = description
+            .partitions
+            .clamp(listed, PARTITIONS_PER_TOPIC_MAX);
+        let mut found = found.into_iter().peekable();
+        let partitions = (0..description.partitions).map(|index| {
+            let (topic, index) = (id, PartitionIndex(index));
+            let partition = PartitionId { topic, index };
+            let stored = found.next_if(|it| it.manifest.partition == partition);
+            stored.unwrap_or_else(|| Manifest::new(partition, TopicDescription::default()).into())
+        });
+        Some(Self {
+            id,
+            partitions: partitions.collect(),
+            description,
+            details,
+            origin,
+        })
+    }
+}

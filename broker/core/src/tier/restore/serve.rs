@@ -1,0 +1,52 @@
+//! Waits until restored topics are served. Left alone, a node would notice the new `store.json` only
+//! after its back-off.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mainstem_record::{BrokerId, PartitionId, TopicId};
+
+use super::{Restore, rejected};
+use crate::{
+    tier::peers,
+    topics::{TopicError, partition_ids},
+};
+
+/// How long each partition is given to get a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const LEADER_PAUSE: Duration = Duration::from_millis(50);
+
+impl Restore {
+    pub(super) async fn wait_until_served(&self, topics: &[TopicId]) -> Result<(), TopicError> {
+        let image = self.core.image();
+        let topics = topics.iter().filter_map(|id| image.topic_by_id(*id));
+        let partitions = topics.flat_map(|topic| {
+            let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
+            partition_ids(topic.id, 0..count)
+        });
+        let partitions: Vec<PartitionId> = partitions.collect();
+        self.begin_step("waiting for leaders", partitions.len());
+        let others = peers::live_others(&self.core, &image).into_iter();
+        let asked: Vec<_> = others.map(|it| self.ask(it.id, image.version)).collect();
+        join_all(asked).await;
+        for id in partitions {
+            let led = async {
+                while self.core.leader_ends(id).await.is_err() {
+                    self.core.env.sleep(LEADER_PAUSE).await;
+                }
+            };
+            if self.core.env.timeout(LEADER_TIMEOUT, led).await.is_err() {
+                let name = image.partition_name(id);
+                return Err(rejected(format!("partition {name} has no leader yet")));
+            }
+            self.count_done();
+        }
+        Ok(())
+    }
+
+    async fn ask(&self, node: BrokerId, version: u64) {
+        if let Err(error) = peers::ask(&self.core, node, version, None).await {
+            self.warn(format!("node {node} does not read the store yet: {error}"));
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! How far each tiered partition is, for `mainstem tier status` and the gauges by topic. It all comes from
+//! the image, so every node gives the same answer.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use mainstem_metadata::{Image, PartitionRecord, Topic};
+use mainstem_record::Offset;
+use serde::{Deserialize, Serialize};
+
+use super::Tier;
+use crate::{
+    core::Core,
+    gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count},
+};
+
+/// One tiered partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TierStatus {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: usize,
+    /// The first offset that can be read.
+    pub log_start: Offset,
+    /// The first offset on the brokers' disks.
+    pub local_start: Offset,
+    /// The offset after the last tiered record; 0 if there is none.
+    pub tier_end: Offset,
+    /// Bytes of the tiered segments.
+    pub tier_bytes: u64,
+    /// Bytes of the sealed segments that are not tiered.
+    pub pending_bytes: u64,
+    /// Segments in the chain, with the active one.
+    pub segments: usize,
+}
+
+/// Every partition of a topic with `remote.storage.enable`, by topic name and index.
+pub fn tier_status(image: &Image) -> Vec<TierStatus> {
+    let rows = tiered_topics(image).flat_map(|topic| {
+        let partitions = topic.partitions.iter().enumerate();
+        partitions.map(|(partition, record)| TierStatus {
+            topic: topic.name.clone(),
+            partition,
+            log_start: record.log_start,
+            local_start: record.local_start(),
+            tier_end: record.tier_end(),
+            tier_bytes: tier_bytes(record),
+            pending_bytes: pending_bytes(record),
+            segments: record.segments.len(),
+        })
+    });
+    rows.collect()
+}
+
+/// By name.
+pub(crate) fn tiered_topics(image: &Image) -> impl Iterator<Item = &Arc<Topic>> {
+    let ids = image.topics.values();
+    let topics = ids.filter_map(|id| image.topic_by_id(*id));
+    topics.filter(|topic| topic.is_tiered())
+}
+
+fn tier_bytes(record: &PartitionRecord) -> u64 {
+    record.tier.as_ref().map_or(0, |tier| tier.bytes)
+}
+
+fn pending_bytes(record: &PartitionRecord) -> u64 {
+    record.untiered().map(|segment| segment.bytes).sum()
+}
+
+/// Each partition counts at its leader only, so that a sum over nodes is the cluster's.
+pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
+    let interval = Duration::from_millis(core.config.tier.task_interval_ms).min(REFRESH_INTERVAL);
+    let (bytes, pending) = (&tier.metrics.bytes, &tier.metrics.pending_bytes);
+    let is_led = |record: &PartitionRecord| {
+        let active = record.active();
+        active.is_some_and(|active| active.leader == core.node_id())
+    };
+    let rounds = async {
+        let mut labels = BTreeSet::new();
+        loop {
+            let mut stale = std::mem::take(&mut labels);
+            for topic in tiered_topics(&core.image()).take(TOPIC_LABELS_MAX) {
+                let led = || topic.partitions.iter().filter(|record| is_led(record));
+                let sum = |of: fn(&PartitionRecord) -> u64| led().map(|it| of(it)).sum::<u64>();
+                let label = [&topic.name];
+                bytes.with_label_values(&label).set(count(sum(tier_bytes)));
+                let pending = pending.with_label_values(&label);
+                pending.set(count(sum(pending_bytes)));
+                stale.remove(&topic.name);
+                labels.insert(topic.name.clone());
+            }
+            for name in stale {
+                // It fails only for a label that is not there.
+                let _ = bytes.remove_label_values(&[&name]);
+                let _ = pending.remove_label_values(&[&name]);
+            }
+            core.env.sleep(interval).await;
+        }
+    };
+    core.stop.run_until_cancelled(rounds).await;
+}

@@ -1,0 +1,195 @@
+//! Deleting objects: those that a commit has released, orphans, and those of deleted topics.
+//!
+//! The leader of a partition lists its objects when it takes over, after an upload has failed, and every
+//! `mainstem.tier.sweep.interval.ms`. [`survey`] says what each object is.
+
+mod deletions;
+mod survey;
+mod topics;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use mainstem_record::Offset;
+use mainstem_tier::{Flaw, Key, Manifest, ObjectError, Store, StoreError};
+
+use self::survey::{Name, Survey};
+pub(super) use self::{deletions::Deletions, topics::empty_deleted_topics};
+use super::upload::{Catalog, Failure, NextRun, View, Worker, round};
+
+/// What a worker remembers for the sweep.
+#[derive(Default)]
+pub(super) struct SweepState {
+    /// When the next sweep is due; `None` until a listing has shown that the store is not ahead.
+    due: Option<Duration>,
+    /// Tiering was turned off, so no reader needs what the next sweep finds.
+    is_turned_off: bool,
+    /// The store has objects of this `seq`, which was not committed.
+    leftovers: Option<u64>,
+    /// The tier end before it was taken back. The packs that this released may be all that is left of a
+    /// segment, should its local copies be corrupt too. So nothing is swept until they are replaced.
+    rewound_from: Option<Offset>,
+}
+
+/// Calls `visit` with each of our objects under `prefix`.
+async fn list(
+    store: &dyn Store,
+    prefix: &str,
+    mut visit: impl FnMut(Name),
+) -> Result<(), StoreError> {
+    let mut token = None;
+    loop {
+        let page = store.list(prefix, token).await?;
+        let objects = page.objects.into_iter();
+        objects
+            .filter_map(|it| Name::parse(it.key))
+            .for_each(&mut visit);
+        token = page.next;
+        if token.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+// === impl SweepState ===
+
+impl SweepState {
+    /// Whether the store may be ahead of the metadata.
+    pub(super) fn is_store_unknown(&self) -> bool {
+        self.due.is_none()
+    }
+
+    /// Whether commit `seq + 1` is needed to make orphans of what an interrupted upload has left.
+    pub(super) fn has_leftovers(&self, seq: u64) -> bool {
+        self.leftovers > Some(seq)
+    }
+
+    /// The manifest has changed, and not by this worker.
+    pub(super) fn start_over(&mut self, is_turned_off: bool) {
+        *self = Self {
+            is_turned_off,
+            ..Self::default()
+        };
+    }
+
+    pub(super) fn note_rewind(&mut self, from: Offset) {
+        self.rewound_from = self.rewound_from.max(Some(from));
+    }
+
+    pub(super) fn rewound_from(&self) -> Option<Offset> {
+        self.rewound_from
+    }
+}
+
+// === impl Worker ===
+
+impl Worker {
+    fn sweep_interval(&self) -> Duration {
+        Duration::from_millis(self.core.config.tier.sweep_interval_ms)
+    }
+
+    /// Brings the next sweep forward to the next round, as there may be orphans.
+    pub(super) fn sweep_soon(&mut self) {
+        let soon = self.core.env.now().saturating_add(round(&self.core.config));
+        self.sweep.due = self.sweep.due.map(|due| due.min(soon));
+    }
+
+    pub(super) async fn sweep_if_due(
+        &mut self,
+        view: &View,
+        catalog: &Catalog,
+    ) -> Result<NextRun, Failure> {
+        let has_passed = self.sweep.leftovers.is_some_and(|seq| seq <= catalog.seq);
+        let now = self.core.env.now();
+        if let Some(due) = self.sweep.due.filter(|due| now < *due && !has_passed) {
+            return Ok(NextRun::After(due - now));
+        }
+        let replaced_until = view.record.tier_end().max(view.record.log_start);
+        if Some(replaced_until) < self.sweep.rewound_from {
+            return Ok(NextRun::Round);
+        }
+        let tier = self.tier.clone();
+        let _turn = tier.turn().await;
+        match self.survey(view).await? {
+            Some(damage) => Err(damage.into()),
+            None => Ok(NextRun::Now),
+        }
+    }
+
+    /// Lists the partition's objects, and queues the orphans for deletion. Returns what is wrong if the
+    /// manifest or one of its pages is corrupt: nothing is an orphan then.
+    pub(super) async fn survey(&mut self, view: &View) -> Result<Option<ObjectError>, Failure> {
+        let (named, damage) = match self.named().await {
+            Err(error @ ObjectError::Unavailable(_)) => return Err(error.into()),
+            Err(damage) if !self.sweep.is_store_unknown() => {
+                self.confirm_damage(view, &damage).await?;
+                return Ok(Some(damage));
+            }
+            // A listing must still show that the store is not ahead.
+            Err(damage) => (None, Some(damage)),
+            Ok(named) => (named, None),
+        };
+        let mut survey = Survey::new(view.record.tier_seq(), named);
+        let prefix = Key::partition_prefix(self.id);
+        list(&*self.store, &prefix, |name| survey.add(name)).await?;
+        if let Some(found) = survey.ahead() {
+            return Err(self.confirm_ahead(found).await);
+        }
+        let missing = survey.missing().map(|key| Flaw::Missing.of(key));
+        let flawed: Vec<_> = damage.iter().cloned().chain(missing).collect();
+        for error in &flawed {
+            self.confirm_damage(view, error).await?;
+        }
+        // A new leader does not know since when the former one has waited to delete an object.
+        let is_first = self.sweep.is_store_unknown() && !self.sweep.is_turned_off;
+        let delay = match is_first {
+            true => self.delete_delay().min(self.sweep_interval()),
+            false => Duration::ZERO,
+        };
+        let pause = match survey.is_complete() {
+            true => self.sweep_interval(),
+            false => round(&self.core.config).min(self.sweep_interval()),
+        };
+        let now = self.core.env.now();
+        self.sweep.due = Some(now.saturating_add(pause));
+        self.sweep.leftovers = survey.leftovers();
+        self.deletions
+            .extend(now.saturating_add(delay), survey.into_orphans());
+        if damage.is_some() {
+            self.sweep_soon();
+        }
+        Ok(damage)
+    }
+
+    /// Every object that the committed manifest names, itself included, read from the store if it is there;
+    /// `None` if the manifest is not loaded.
+    async fn named(&self) -> Result<Option<BTreeSet<Key>>, ObjectError> {
+        let Some(catalog) = &self.catalog else {
+            return Ok(None);
+        };
+        let mut named = catalog.manifest.keys(&*self.store).await?;
+        if let Some((key, digest)) = catalog.object {
+            // A new leader has only just loaded it.
+            if !self.sweep.is_store_unknown() {
+                Manifest::load(&*self.store, key, Some(digest)).await?;
+            }
+            named.insert(key);
+        }
+        Ok(Some(named))
+    }
+
+    /// A writer of commit `n + 1` has seen commit `n`. So objects two ahead of a fresh image come from
+    /// metadata that this cluster has lost, or from a cluster that was restored from its store.
+    async fn confirm_ahead(&mut self, found: u64) -> Failure {
+        if let Err(error) = self.core.metadata.barrier().await {
+            return error.into();
+        }
+        match self.view().map(|view| view.record.tier_seq()) {
+            Ok(committed) if found > committed.saturating_add(1) => {
+                self.sweep.due = None;
+                self.deletions = Deletions::default();
+                Failure::Ahead { committed, found }
+            }
+            _ => Failure::Stale,
+        }
+    }
+}

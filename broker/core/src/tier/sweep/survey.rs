@@ -1,0 +1,194 @@
+//! What the objects in a listing of a partition are. Pure.
+//!
+//! | `seq` of an object        | the manifest names it | it does not |
+//! |---------------------------|-----------------------|-------------|
+//! | at most the committed one | in use                | an orphan: no later manifest can name it |
+//! | the next one              |                       | in flight or left over; an orphan after the next commit |
+//! | higher                    |                       | the store is ahead of the metadata |
+
+use std::collections::BTreeSet;
+
+use mainstem_tier::{Key, Kind};
+
+/// Orphans that one sweep deletes; the next one follows within a round if there are more.
+pub(super) const ORPHANS_MAX: usize = 10_000;
+/// Missing objects that one sweep reports. The newest count, since brokers may still have their segments.
+const MISSING_MAX: usize = 16;
+
+/// One of our objects, or a temporary file of one. Manifests sort first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::tier) struct Name {
+    pub(super) kind: Kind,
+    seq: u64,
+    pub(super) text: String,
+}
+
+/// The first [`ORPHANS_MAX`] names of a listing, in their order.
+#[derive(Default)]
+pub(super) struct Orphans {
+    pub(super) names: BTreeSet<Name>,
+    pub(super) has_more: bool,
+}
+
+/// A listing, compared with the committed manifest.
+pub(super) struct Survey {
+    committed: u64,
+    /// What the manifest names; `None` if that is unknown.
+    named: Option<BTreeSet<Key>>,
+    seen: BTreeSet<Key>,
+    highest: u64,
+    orphans: Orphans,
+}
+
+// === impl Name ===
+
+impl Name {
+    /// `None` for a name that is not ours.
+    pub(super) fn parse(text: String) -> Option<Self> {
+        let Key { kind, seq, .. } = Key::parse(&text).or_else(|| Key::parse_temporary(&text))?;
+        Some(Self { kind, seq, text })
+    }
+}
+
+impl From<Key> for Name {
+    fn from(key: Key) -> Self {
+        Self {
+            kind: key.kind,
+            seq: key.seq,
+            text: key.to_string(),
+        }
+    }
+}
+
+// === impl Orphans ===
+
+impl Orphans {
+    pub(super) fn add(&mut self, name: Name) {
+        self.names.insert(name);
+        if self.names.len() > ORPHANS_MAX {
+            self.names.pop_last();
+            self.has_more = true;
+        }
+    }
+}
+
+// === impl Survey ===
+
+impl Survey {
+    pub(super) fn new(committed: u64, named: Option<BTreeSet<Key>>) -> Self {
+        Self {
+            committed,
+            named,
+            seen: BTreeSet::new(),
+            highest: 0,
+            orphans: Orphans::default(),
+        }
+    }
+
+    pub(super) fn add(&mut self, name: Name) {
+        self.highest = self.highest.max(name.seq);
+        let Some(named) = &self.named else { return };
+        match Key::parse(&name.text).filter(|key| named.contains(key)) {
+            Some(key) => drop(self.seen.insert(key)),
+            None if name.seq <= self.committed => self.orphans.add(name),
+            None => {}
+        }
+    }
+
+    /// The highest `seq`, if it is two or more above the committed one.
+    pub(super) fn ahead(&self) -> Option<u64> {
+        Some(self.highest).filter(|highest| *highest > self.committed.saturating_add(1))
+    }
+
+    /// The `seq` that must be committed before all unnamed objects are orphans.
+    pub(super) fn leftovers(&self) -> Option<u64> {
+        Some(self.highest).filter(|highest| *highest > self.committed)
+    }
+
+    /// Objects that are named and were not listed.
+    pub(super) fn missing(&self) -> impl Iterator<Item = Key> {
+        let named = self.named.iter().flatten().rev().copied();
+        named
+            .filter(|key| !self.seen.contains(key))
+            .take(MISSING_MAX)
+    }
+
+    /// Whether it has kept all orphans.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.orphans.has_more
+    }
+
+    pub(super) fn into_orphans(self) -> BTreeSet<Name> {
+        self.orphans.names
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn key(seq: u64, id: u128, kind: Kind) -> Key {
+        let (topic, index) = (TopicId(Uuid::from_u128(1)), PartitionIndex(0));
+        Key {
+            partition: PartitionId { topic, index },
+            seq,
+            id: Uuid::from_u128(id),
+            kind,
+        }
+    }
+
+    fn survey(named: Option<&[Key]>, listed: impl IntoIterator<Item = String>) -> Survey {
+        let mut survey = Survey::new(5, named.map(|keys| keys.iter().copied().collect()));
+        for name in listed.into_iter().filter_map(Name::parse) {
+            survey.add(name);
+        }
+        survey
+    }
+
+    #[test]
+    fn orphans_are_ours_unnamed_and_of_a_committed_seq_manifests_first() {
+        let named = [
+            key(2, 1, Kind::Pack),
+            key(3, 1, Kind::Pack),
+            key(5, 1, Kind::Manifest),
+        ];
+        let orphans = [
+            key(5, 2, Kind::Manifest).to_string(),
+            key(1, 1, Kind::Pack).to_string(),
+            format!("{}.00000000000000ff.tmp", named[0]),
+        ];
+        let others = [
+            named[0].to_string(),
+            named[0].to_string(),
+            named[2].to_string(),
+            key(6, 1, Kind::Pack).to_string(),
+            format!("{}.bak", key(1, 1, Kind::Pack)),
+        ];
+        let found = survey(Some(&named), orphans.iter().rev().cloned().chain(others));
+        assert_eq!((found.leftovers(), found.ahead()), (Some(6), None));
+        assert_eq!(found.missing().collect::<Vec<_>>(), [named[1]]);
+        let texts = found.into_orphans().into_iter().map(|name| name.text);
+        assert_eq!(texts.collect::<Vec<_>>(), orphans);
+    }
+
+    #[test]
+    fn without_a_manifest_nothing_is_an_orphan_but_the_store_may_be_ahead() {
+        let found = survey(None, [1, 7].map(|seq| key(seq, 1, Kind::Pack).to_string()));
+        assert_eq!(found.ahead(), Some(7));
+        assert!(found.into_orphans().is_empty());
+    }
+
+    #[test]
+    fn too_many_orphans_keep_the_manifests_among_them() {
+        let packs = (0..ORPHANS_MAX as u128).map(|id| key(1, id, Kind::Pack));
+        let listed = packs.chain([key(4, 1, Kind::Manifest)]);
+        let found = survey(Some(&[]), listed.map(|key| key.to_string()));
+        assert!(!found.is_complete());
+        let orphans = found.into_orphans();
+        assert_eq!(orphans.len(), ORPHANS_MAX);
+        assert_eq!(orphans.first().map(|name| name.kind), Some(Kind::Manifest));
+    }
+}

@@ -1,0 +1,117 @@
+//! The objects of deleted topics, which the controller deletes.
+//!
+//! An upload that was in flight when its topic was deleted may still create an object. So the id stays in
+//! the metadata until its prefix is found empty a sweep interval after it was emptied.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_metadata::Command;
+use mainstem_record::TopicId;
+use mainstem_tier::Key;
+
+use super::{
+    deletions::{batch, delete},
+    list,
+    survey::Orphans,
+};
+use crate::{
+    core::Core,
+    tier::{
+        Tier,
+        upload::{Backoff, Failure, round},
+    },
+};
+
+/// What the controller knows of a deleted topic. A new controller starts over.
+#[derive(Default)]
+struct Progress {
+    due: Duration,
+    /// The prefix was empty a sweep interval before `due`.
+    was_emptied: bool,
+    backoff: Backoff,
+}
+
+/// Empties the prefixes of deleted topics while this node is the controller.
+pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tier>) {
+    let (mut changes, mut leadership) = (core.metadata.changes(), core.metadata.leadership());
+    let mut topics = BTreeMap::<TopicId, Progress>::new();
+    loop {
+        tier.wait_up().await;
+        changes.mark_unchanged();
+        let deleted = core.image().tier.deleted_topics.clone();
+        topics.retain(|id, _| deleted.contains(id));
+        let mut next = core.env.now().saturating_add(round(&core.config));
+        for id in &deleted {
+            if !leadership.borrow_and_update().leads || tier.store().is_err() {
+                break;
+            }
+            let progress = topics.entry(*id).or_default();
+            if progress.due <= core.env.now() {
+                let pause = visit(&core, &tier, *id, progress).await;
+                progress.due = core.env.now().saturating_add(pause);
+            }
+            next = next.min(progress.due);
+        }
+        // Of all changes of the metadata, only one of the deleted topics matters.
+        let deletion = changes.wait_for(|_| !core.image().tier.deleted_topics.ptr_eq(&deleted));
+        let is_closed = tokio::select! {
+            biased;
+            is_closed = async { deletion.await.is_err() } => is_closed,
+            changed = leadership.changed() => changed.is_err(),
+            () = core.env.sleep(next.saturating_sub(core.env.now())) => false,
+        };
+        if is_closed {
+            return;
+        }
+    }
+}
+
+/// Returns the pause until the topic's next visit.
+async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut Progress) -> Duration {
+    let config = &core.config.tier;
+    let visited = async {
+        let doomed = objects_of(tier, id).await?;
+        let has_more = doomed.has_more;
+        if progress.was_emptied && doomed.names.is_empty() {
+            let forget = Command::ForgetTieredTopic { id };
+            core.metadata.propose(forget).await?;
+        }
+        progress.was_emptied = false;
+        delete_all(tier, doomed).await?;
+        tier.store()?.prune(&Key::topic_prefix(id)).await?;
+        progress.was_emptied = !has_more;
+        Ok::<_, Failure>(())
+    };
+    match visited.await {
+        Ok(()) if progress.was_emptied => Duration::from_millis(config.sweep_interval_ms),
+        Ok(()) => Duration::ZERO,
+        Err(error) => {
+            tracing::warn!(
+                topic_id = %id.0, %error,
+                "failed to delete the objects of a deleted topic; will retry"
+            );
+            let max = Duration::from_millis(config.retry_backoff_ms_max);
+            progress.backoff.next(max)
+        }
+    }
+}
+
+async fn objects_of(tier: &Tier, id: TopicId) -> Result<Orphans, Failure> {
+    tier.check().await?;
+    let mut doomed = Orphans::default();
+    let prefix = Key::topic_prefix(id);
+    list(&**tier.store()?, &prefix, |name| doomed.add(name)).await?;
+    Ok(doomed)
+}
+
+/// All manifests go first, so that a restore never brings back a topic that lacks packs.
+async fn delete_all(tier: &Tier, mut doomed: Orphans) -> Result<(), Failure> {
+    while !doomed.names.is_empty() {
+        let batch = batch(doomed.names.iter());
+        delete(&**tier.store()?, &batch).await?;
+        for name in &batch {
+            doomed.names.remove(name);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! The uploader: what the leader of a tiered partition writes to the store, and deletes from it.
+//!
+//! [`scheduler`] runs one [`worker`] for each such partition that this node leads. The worker is the only
+//! part of the node that commits manifests of its partition, and does so one at a time. It also carries out
+//! local retention ([`super::retention`]) and the sweep ([`super::sweep`]).
+//!
+//! ```text
+//! put pack ─> read it back ─> put and read back the manifest ─> CommitTier ─> look ─> DropLocal
+//! ```
+//!
+//! Safety rests on the metadata alone: a commit needs the next `seq`, and every key carries the `seq` that
+//! it was written for. So an object that the manifest of that `seq` or of a later one does not name is never
+//! named again, and any node may delete it at any time, even one that has lost the leadership.
+
+mod catalog;
+mod commit;
+mod notices;
+mod pack;
+mod plan;
+mod repair;
+mod scheduler;
+#[cfg(test)]
+mod tests;
+mod worker;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use mainstem_config::Config;
+use mainstem_env::Env;
+use mainstem_record::{Offset, PartitionId};
+use mainstem_replication::Throttle;
+use mainstem_tier::Key;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+pub(super) use self::{
+    catalog::Catalog,
+    plan::SEGMENTS_MAX,
+    repair::is_on_a_broker,
+    worker::{Failure, NextRun, View, Worker},
+};
+use self::{commit::CommitMetrics, notices::Outbox};
+use super::{retention, sweep};
+use crate::{core::Core, partition::maintenance::spans::Span};
+
+/// Packs that a node uploads at once. Each holds one part of a multipart upload in memory.
+const PACKS_IN_FLIGHT_MAX: usize = 6;
+/// Partitions of a node that do any other work in the store at once.
+const OTHERS_IN_FLIGHT_MAX: usize = 32;
+/// Objects of a partition that are reported as corrupt and not yet dealt with. A reader reports more again.
+const SUSPECTS_MAX: usize = 64;
+/// The first pause after a failure, and while a worker waits for something that does not wake it.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+
+/// What the workers of a node share.
+pub struct Uploads {
+    /// First come, first served, and taken anew for each commit: a backlog starves no other partition.
+    packs: Semaphore,
+    others: Semaphore,
+    throttle: Throttle,
+    workers: Mutex<BTreeMap<PartitionId, Arc<Handle>>>,
+    outbox: Outbox,
+    local_reader: OnceLock<Weak<dyn LocalReader>>,
+}
+
+/// A part of the broker that should never have to wait for the store: the retained messages.
+pub trait LocalReader: Send + Sync {
+    /// The offset from which it may still read a partition, if any. It tries to get to `wanted`.
+    fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset>;
+}
+
+/// What a worker shares with the rest of the node.
+pub(super) struct Handle {
+    wake: Notify,
+    stop: CancellationToken,
+    pub(super) state: Mutex<HandleState>,
+}
+
+#[derive(Default)]
+pub(super) struct HandleState {
+    /// Objects that were found corrupt or missing.
+    pub(super) suspects: BTreeSet<Key>,
+    /// A disk needs the space of the segments that begin at or below it.
+    pub(super) released: Option<Offset>,
+    /// The tiered segments for total retention, as of the last manifest that was loaded.
+    history: Arc<[Span]>,
+}
+
+/// A pause that doubles.
+#[derive(Default)]
+pub(super) struct Backoff(Duration);
+
+/// Starts the uploader, if tiering is on. The broker's [`LocalReader`] is set by then.
+pub(crate) fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
+    let Some(tier) = core.tier() else {
+        return Ok(());
+    };
+    let metrics = CommitMetrics::register(&core.registry)?;
+    notices::serve(core);
+    let (core, tier) = (|| core.clone(), || tier.clone());
+    spawn(
+        &core(),
+        "tier uploads",
+        scheduler::run(core(), tier(), metrics),
+    );
+    spawn(&core(), "tier notices", notices::forward(core(), tier()));
+    spawn(&core(), "tier low space", retention::watch_space(core()));
+    spawn(
+        &core(),
+        "tier deleted topics",
+        sweep::empty_deleted_topics(core(), tier()),
+    );
+    Ok(())
+}
+
+fn spawn(core: &Core, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    let task = core.stop.clone().run_until_cancelled_owned(Box::pin(task));
+    core.spawn(name, async {
+        task.await;
+    });
+}
+
+/// The time between rounds.
+pub(super) fn round(config: &Config) -> Duration {
+    Duration::from_millis(config.tier.task_interval_ms)
+}
+
+// === impl Uploads ===
+
+impl Uploads {
+    pub(super) fn new(env: &Env, config: &Config) -> Self {
+        Self {
+            packs: Semaphore::new(PACKS_IN_FLIGHT_MAX),
+            others: Semaphore::new(OTHERS_IN_FLIGHT_MAX),
+            throttle: Throttle::new(env, config.tier.copy_bytes_per_second),
+            workers: Mutex::default(),
+            outbox: Outbox::default(),
+            local_reader: OnceLock::new(),
+        }
+    }
+
+    /// Only the first counts.
+    pub fn set_local_reader(&self, reader: Weak<dyn LocalReader>) {
+        self.local_reader.get_or_init(|| reader);
+    }
+
+    /// See [`LocalReader::needs_from`].
+    pub(super) fn needed_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
+        self.local_reader.get()?.upgrade()?.needs_from(id, wanted)
+    }
+
+    /// What this node knows of a partition's manifest; empty unless it leads it and has loaded one.
+    pub(super) fn history(&self, id: PartitionId) -> Arc<[Span]> {
+        let handle = self.handle(id);
+        handle.map_or_else(Arc::default, |it| it.state.lock().history.clone())
+    }
+
+    fn handle(&self, id: PartitionId) -> Option<Arc<Handle>> {
+        self.workers.lock().get(&id).cloned()
+    }
+}
+
+// === impl Handle ===
+
+impl Handle {
+    /// Has the worker deal with an object that is corrupt or missing.
+    pub(super) fn suspect(&self, key: Key) {
+        let suspects = &mut self.state.lock().suspects;
+        if suspects.len() < SUSPECTS_MAX && suspects.insert(key) {
+            self.wake.notify_one();
+        }
+    }
+
+    fn release(&self, through: Offset) {
+        let released = &mut self.state.lock().released;
+        if *released < Some(through) {
+            *released = Some(through);
+            self.wake.notify_one();
+        }
+    }
+}
+
+// === impl Backoff ===
+
+impl Backoff {
+    /// The next pause.
+    pub(super) fn next(&mut self, max: Duration) -> Duration {
+        self.0 = self.0.saturating_mul(2).max(PAUSE_MIN).min(max);
+        self.0
+    }
+}

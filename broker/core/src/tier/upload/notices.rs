@@ -1,0 +1,180 @@
+//! What any node tells the leader of a tiered partition. Sent from feature level 2.
+//!
+//! ```text
+//! TIER_UPLOAD call  version, (partition, 1, key | partition, 2, offset)s   -> nothing
+//! ```
+//! A notice that is lost is repeated by its cause: a reader that retries, a disk that stays full.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use mainstem_metadata::FeatureLevel;
+use mainstem_peers::Service;
+use mainstem_record::{BrokerId, Offset, PartitionId};
+use mainstem_tier::Key;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::round;
+use crate::{
+    calls::{Endpoint, Incoming, Reply, malformed},
+    codec::{Reader, Writer},
+    core::Core,
+    leader_of,
+    tier::Tier,
+};
+
+const VERSION: u8 = 1;
+const KIND_DAMAGED: u8 = 1;
+const KIND_RELEASE: u8 = 2;
+
+/// Notices that wait to be sent.
+const NOTICES_MAX: usize = 4096;
+/// How long a leader may take to answer.
+const CALL_LIMIT: Duration = Duration::from_secs(2);
+/// The least time between two calls to a leader, unless a round is shorter.
+const PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Notice {
+    /// The object is corrupt or missing.
+    Damaged(Key),
+    /// A disk needs the space of the segments that begin at or below the offset.
+    Release(Offset),
+}
+
+/// The notices that wait to be sent.
+#[derive(Default)]
+pub(super) struct Outbox {
+    notices: Mutex<BTreeSet<(PartitionId, Notice)>>,
+    wake: Notify,
+}
+
+pub(super) fn serve(core: &Arc<Core>) {
+    Endpoint::calls(Arc::downgrade(core), reply).serve(core, Service::TIER_UPLOAD);
+}
+
+async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+    let notices = decode(&call.body).ok_or_else(malformed)?;
+    let core = core.upgrade();
+    if let Some(tier) = core.as_ref().and_then(|core| core.tier()) {
+        deliver(tier, notices);
+    }
+    Ok(Bytes::new())
+}
+
+/// Delivers the outbox.
+pub(super) async fn forward(core: Arc<Core>, tier: Arc<Tier>) {
+    let outbox = &tier.uploads.outbox;
+    loop {
+        outbox.wake.notified().await;
+        let (image, notices) = (core.image(), std::mem::take(&mut *outbox.notices.lock()));
+        let mut by_leader = BTreeMap::<BrokerId, Vec<_>>::new();
+        for (id, notice) in notices {
+            if let Some(leader) = image.partition(id).and_then(|it| leader_of(&image, it)) {
+                by_leader.entry(leader).or_default().push((id, notice));
+            }
+        }
+        deliver(&tier, by_leader.remove(&core.node_id()).unwrap_or_default());
+        if let Some(access) = core
+            .access()
+            .filter(|_| image.feature_level >= FeatureLevel::V2)
+        {
+            let calls = by_leader.iter().map(|(leader, notices)| {
+                let peers = access.peers();
+                peers.call_when_free(*leader, Service::TIER_UPLOAD, encode(notices), CALL_LIMIT)
+            });
+            let calls: Vec<_> = calls.collect();
+            join_all(calls).await;
+        }
+        core.env.sleep(PAUSE.min(round(&core.config))).await;
+    }
+}
+
+fn deliver(tier: &Tier, notices: Vec<(PartitionId, Notice)>) {
+    for (id, notice) in notices {
+        match (tier.uploads.handle(id), notice) {
+            (Some(handle), Notice::Damaged(key)) => handle.suspect(key),
+            (Some(handle), Notice::Release(through)) => handle.release(through),
+            (None, _) => {}
+        }
+    }
+}
+
+fn encode(notices: &[(PartitionId, Notice)]) -> Bytes {
+    let mut out = Writer::new(VERSION);
+    out.varint(notices.len() as u64);
+    for (id, notice) in notices {
+        match notice {
+            Notice::Damaged(key) => out.partition(*id).u8(KIND_DAMAGED).text(&key.to_string()),
+            Notice::Release(through) => out.partition(*id).u8(KIND_RELEASE).offset(*through),
+        };
+    }
+    out.finish()
+}
+
+fn decode(body: &[u8]) -> Option<Vec<(PartitionId, Notice)>> {
+    let mut reader = Reader::versioned(body, VERSION)?;
+    reader.list(|reader| {
+        let id = reader.partition()?;
+        let notice = match reader.u8()? {
+            KIND_DAMAGED => Notice::Damaged(Key::parse(reader.text()?)?),
+            KIND_RELEASE => Notice::Release(reader.offset()?),
+            _ => return None,
+        };
+        Some((id, notice))
+    })
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Reports that an object is corrupt or missing. The partition's leader uploads again what brokers
+    /// still have of it. Does not wait, and may be repeated.
+    pub(crate) fn report_tier_damage(&self, key: Key) {
+        self.notify_uploader(key.partition, Notice::Damaged(key));
+    }
+
+    /// Has the segments of a tiered partition that begin at or below `through` uploaded and dropped.
+    pub(crate) fn release_local(&self, id: PartitionId, through: Offset) {
+        self.notify_uploader(id, Notice::Release(through));
+    }
+
+    fn notify_uploader(&self, id: PartitionId, notice: Notice) {
+        let Some(outbox) = self.tier().map(|tier| &tier.uploads.outbox) else {
+            return;
+        };
+        let mut notices = outbox.notices.lock();
+        if notices.len() < NOTICES_MAX && notices.insert((id, notice)) {
+            outbox.wake.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_env::Env;
+    use mainstem_record::{PartitionIndex, TopicId};
+    use mainstem_tier::Kind;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn notices_round_trip_and_truncated_ones_are_rejected() {
+        let (topic, index) = (TopicId(Uuid::from_u128(1)), PartitionIndex(2));
+        let id = PartitionId { topic, index };
+        let key = Key::random(&Env::real(), id, 7, Kind::Pack);
+        let notices = vec![(id, Notice::Damaged(key)), (id, Notice::Release(Offset(9)))];
+        let body = encode(&notices);
+        assert_eq!(decode(&body), Some(notices));
+        for length in 0..body.len() {
+            assert_eq!(decode(&body[..length]), None);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Uploading the packs that are due.
+
+use futures_util::{FutureExt, future::join_all};
+use mainstem_config::TierUrl;
+use mainstem_log::SegmentInfo;
+use mainstem_metadata::SegmentRecord;
+use mainstem_tier::{Entry, Key, Kind, PackError, PackSegment, verify_pack, write_pack};
+
+use super::{
+    Failure, NextRun, View, Worker,
+    commit::Change,
+    plan::{Plan, SEGMENTS_MAX, Waiting, plan},
+};
+
+/// The segments of a pack.
+type Pack<'a> = Vec<&'a SegmentRecord>;
+
+/// The time at which a segment was sealed, at the latest: when the next one that is held here was created.
+fn sealed_ms(later: &[SegmentInfo]) -> Option<i64> {
+    let next = later.iter().find(|segment| segment.held);
+    next.map(|segment| segment.created_wall_ms)
+}
+
+impl Worker {
+    /// Uploads and verifies the packs that are due, and commits them together.
+    pub(super) async fn upload(&mut self, view: &View) -> Result<NextRun, Failure> {
+        if let Err(next) = self.choose(view) {
+            return next;
+        }
+        let tier = self.tier.clone();
+        let _turn = tier.uploads.packs.acquire().await;
+        // More may have been sealed during the wait.
+        tier.store()?;
+        let view = self.view()?;
+        let catalog = self.catalog_of(&view)?;
+        let mut packs = match self.choose(&view) {
+            Ok(packs) => packs,
+            Err(next) => return next,
+        };
+        // A backlog takes only the turns that no other partition waits for.
+        let spare = (1..packs.len()).map_while(|_| tier.uploads.packs.try_acquire().ok());
+        let spare: Vec<_> = spare.collect();
+        packs.truncate(1 + spare.len());
+        self.check_room(&packs.concat())?;
+        let (entries, failure) = self.put_packs(&view, catalog.seq + 1, &packs).await;
+        if let Some(last) = entries.last().copied() {
+            let (segments, epoch) = (entries.len(), last.epoch);
+            self.commit(&catalog, Change::Append { entries, epoch })
+                .await?;
+            tracing::info!(
+                partition = %self.core.partition_name(self.id),
+                segments,
+                tier_end = %last.end,
+                "segments uploaded"
+            );
+        }
+        failure.map_or(Ok(NextRun::Now), Err)
+    }
+
+    /// Uploads and verifies packs at once. Returns the entries of those before the first failure.
+    async fn put_packs(
+        &mut self,
+        view: &View,
+        seq: u64,
+        packs: &[Pack<'_>],
+    ) -> (Vec<Entry>, Option<Failure>) {
+        let (mut keys, mut puts) = (Vec::new(), Vec::new());
+        for pack in packs {
+            let key = Key::random(&self.core.env, self.id, seq, Kind::Pack);
+            keys.push(key);
+            puts.push(self.put_pack(view, key, pack).boxed());
+        }
+        let results = join_all(puts).await;
+        let mut entries = Vec::new();
+        for (place, result) in results.into_iter().enumerate() {
+            match result {
+                Ok(verified) => entries.extend(verified),
+                Err(failure) => {
+                    // No manifest will name them.
+                    let unused = keys.split_off(place);
+                    self.deletions.extend(self.core.env.now(), unused);
+                    self.sweep_soon();
+                    return (entries, Some(failure));
+                }
+            }
+        }
+        (entries, None)
+    }
+
+    /// The packs that are due, or else the result of this turn.
+    fn choose<'a>(&self, view: &'a View) -> Result<Vec<Pack<'a>>, Result<NextRun, Failure>> {
+        let mut untiered: Vec<_> = view.record.untiered().take(SEGMENTS_MAX).collect();
+        let is_enabled = view.topic.is_tiered() && !view.config.remote_log_copy_disable;
+        let Some(first) = untiered.first().copied().filter(|_| is_enabled) else {
+            return Err(Ok(NextRun::Round));
+        };
+        let waiting = self.waiting(view, &untiered);
+        match plan(&waiting, self.core.config.tier.pack_bytes) {
+            Plan::Packs(counts) => {
+                let packs = counts
+                    .into_iter()
+                    .map(|count| untiered.drain(..count).collect());
+                Ok(packs.collect())
+            }
+            Plan::Wait => Err(Ok(NextRun::Round)),
+            Plan::Blocked if first.complete.is_empty() => Err(Err(Failure::Local(format!(
+                "no broker has the segment at offset {}",
+                first.base
+            )))),
+            // Repair copies a missing segment to the leader.
+            Plan::Blocked => Err(Ok(NextRun::Soon)),
+        }
+    }
+
+    fn waiting(&self, view: &View, untiered: &[&SegmentRecord]) -> Vec<Waiting> {
+        let (local, stable_end) = (view.partition.segments(), view.partition.ends().stable_end);
+        let mut damages = self.core.log.damages();
+        damages.retain(|damage| damage.partition == self.id);
+        let unwanted = self.last_unwanted(view).map(|span| span.base);
+        let wait_ms = self.core.config.tier.pack_wait_ms;
+        let now_ms = self.core.env.wall_ms();
+        let overdue_ms = now_ms.saturating_sub_unsigned(wait_ms);
+        // After the clock was set back, the age of a segment is unknown.
+        let is_overdue = |sealed_ms| sealed_ms <= overdue_ms || sealed_ms > now_ms;
+        let waiting = untiered.iter().map(|segment| {
+            let place = local.partition_point(|it| it.base <= segment.base);
+            let (until, later) = local.split_at(place);
+            let here = until.last().filter(|it| it.id == segment.id && it.held);
+            let end = here.and_then(|it| it.end);
+            Waiting {
+                bytes: segment.bytes,
+                is_ready: end.is_some_and(|end| end <= stable_end),
+                is_damaged: damages.iter().any(|it| it.segment == segment.id),
+                is_urgent: Some(segment.base) <= unwanted
+                    || Some(segment.base) < self.sweep.rewound_from()
+                    || sealed_ms(later).is_none_or(is_overdue),
+            }
+        });
+        waiting.collect()
+    }
+
+    /// The default store shares the disk of the log, and must leave the metadata its reserve.
+    fn check_room(&self, segments: &[&SegmentRecord]) -> Result<(), Failure> {
+        let config = &self.core.config;
+        if config.tier.url != TierUrl::Default {
+            return Ok(());
+        }
+        let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+        let needed = bytes.saturating_add(config.storage.low_space_bytes);
+        match self.core.env.fs.space(&config.data_dir) {
+            Ok(space) if space.available < needed => Err(Failure::Local(format!(
+                "the disk of the store has too little space for a pack of {bytes} bytes"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    async fn put_pack(
+        &self,
+        view: &View,
+        key: Key,
+        segments: &[&SegmentRecord],
+    ) -> Result<Vec<Entry>, Failure> {
+        let (env, store, partition) = (&self.core.env, &*self.store, &view.partition);
+        let mut parts = Vec::with_capacity(segments.len());
+        for segment in segments {
+            self.core.log.settle_dictionary(partition, segment.id).await;
+            parts.push(PackSegment {
+                id: segment.id,
+                digest: segment.digest.map(u128::from_be_bytes),
+            });
+        }
+        let tier = self.tier.clone();
+        let pace = move |bytes: u64| {
+            let (tier, bytes) = (tier.clone(), usize::try_from(bytes).unwrap_or(usize::MAX));
+            async move { tier.uploads.throttle.take(bytes).await }
+        };
+        let written = write_pack(env, store, key, partition, &parts, pace).await;
+        let entries = written.map_err(|error| match error {
+            PackError::Store(error) => error.into(),
+            local => Failure::Local(local.to_string()),
+        })?;
+        verify_pack(env, store, &entries).await?;
+        Ok(entries)
+    }
+}

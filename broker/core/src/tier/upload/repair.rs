@@ -1,0 +1,132 @@
+//! Replacing objects that are corrupt or missing, as far as the brokers still have their content.
+//!
+//! | object   | what the leader does |
+//! |----------|----------------------|
+//! | pack     | takes the tier end back to its first segment that a broker has, and uploads again |
+//! | page     | the same, if brokers have all its segments |
+//! | manifest | commits the copy in its memory; without one, starts over once nothing is only in the store |
+
+use mainstem_metadata::PartitionRecord;
+use mainstem_record::Offset;
+use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError};
+
+use super::{Catalog, Failure, NextRun, View, Worker, commit::Change};
+
+/// Whether a broker has the readable records of `entry`.
+pub(in crate::tier) fn is_on_a_broker(record: &PartitionRecord, entry: &Entry) -> bool {
+    let chain = &record.segments;
+    let found = chain.binary_search_by(|segment| segment.base.cmp(&entry.base));
+    let segment = found.ok().and_then(|place| chain.get(place));
+    entry.end > record.log_start && segment.is_some_and(|it| !it.complete.is_empty())
+}
+
+/// The rewind that removes from `manifest` all that begins at `offset` or later, if the metadata allows it.
+fn rewind_to(record: &PartitionRecord, offset: Offset) -> Option<Change> {
+    let readable = offset.max(record.log_start);
+    let mut segments = record.segments.iter();
+    let first = segments.find(|segment| segment.end.is_none_or(|end| end > readable))?;
+    let base = Some(first.base).filter(|base| *base <= readable)?;
+    let end = record.tier_end_after_rewind(base)?;
+    Some(Change::Rewind { base, end })
+}
+
+impl Worker {
+    /// Deals with the newest of the objects that were reported.
+    pub(super) async fn repair(
+        &mut self,
+        view: &View,
+        catalog: &Catalog,
+    ) -> Result<NextRun, Failure> {
+        let Some(key) = self.handle.state.lock().suspects.last().copied() else {
+            return Ok(NextRun::Round);
+        };
+        let tier = self.tier.clone();
+        let _turn = tier.turn().await;
+        if let Some(change) = self.remedy(view, catalog, key).await? {
+            self.replace(view, catalog, change).await?;
+        }
+        self.handle.state.lock().suspects.remove(&key);
+        Ok(NextRun::Now)
+    }
+
+    /// `None` if the object is no longer named, or if nothing can be done.
+    async fn remedy(
+        &self,
+        view: &View,
+        catalog: &Catalog,
+        key: Key,
+    ) -> Result<Option<Change>, Failure> {
+        let (record, store) = (&*view.record, &*self.store);
+        let from = match key.kind {
+            Kind::Manifest => {
+                let Some((key, digest)) = catalog.object.filter(|(named, _)| *named == key) else {
+                    return Ok(None);
+                };
+                return match Manifest::load(store, key, Some(digest)).await {
+                    Err(ObjectError::Damaged { .. }) => Ok(Some(Change::Keep)),
+                    loaded => Ok(loaded.map(|_| None)?),
+                };
+            }
+            Kind::Page => {
+                let mut pages = catalog.manifest.pages().iter();
+                pages.find(|page| page.key == key).map(|page| page.base)
+            }
+            Kind::Pack => {
+                let local = record.local_start()..record.tier_end();
+                let entries = match catalog.entries_in(local, store).await {
+                    Err(ObjectError::Damaged { key: page, .. }) => {
+                        self.handle.suspect(page);
+                        catalog.manifest.entries().to_vec()
+                    }
+                    entries => entries?,
+                };
+                let mut entries = entries.iter();
+                let first = entries.find(|it| it.pack == key && is_on_a_broker(record, it));
+                first.map(|entry| entry.base)
+            }
+        };
+        let change = from.and_then(|from| rewind_to(record, from));
+        if key.kind == Kind::Pack && from.is_some() && change.is_none() {
+            // It stays reported, which keeps its segments on the brokers.
+            let why = format!("{key}: a later segment is only in the store");
+            return Err(Failure::Local(why));
+        }
+        Ok(change)
+    }
+
+    /// Replaces a committed manifest that cannot be loaded by an empty one, if brokers have all readable
+    /// records. Otherwise the partition uploads, drops and sweeps nothing until the object is put back, or
+    /// until the log start has passed what only the store has.
+    pub(super) async fn start_over(
+        &mut self,
+        view: &View,
+        damage: ObjectError,
+    ) -> Result<(), Failure> {
+        let record = &*view.record;
+        let (change, end) = match rewind_to(record, record.log_start) {
+            _ if record.tiered_range().is_none() => (Change::Keep, record.tier_end()),
+            Some(Change::Rewind { base, end }) => (Change::Rewind { base, end }, end),
+            _ => return Err(damage.into()),
+        };
+        self.replace(view, &Catalog::empty(self, view, end), change)
+            .await
+    }
+
+    async fn replace(
+        &mut self,
+        view: &View,
+        base: &Catalog,
+        change: Change,
+    ) -> Result<(), Failure> {
+        if let Change::Rewind { end, .. } = change {
+            self.sweep.note_rewind(view.record.tier_end());
+            tracing::warn!(
+                partition = %self.core.partition_name(self.id),
+                from = %end,
+                "uploading segments again to replace a corrupt or missing object"
+            );
+        }
+        self.sweep_soon();
+        self.commit(base, change).await
+    }
+}

@@ -1,0 +1,376 @@
+//! The task of one partition: it goes through its duties whenever it is woken, and once a round.
+//!
+//! A duty that has nothing to do sends no request. One that fails backs off by itself, so a store that
+//! rejects deletions still takes uploads, and a corrupt local segment does not keep older ones on the disk.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::FutureExt;
+use mainstem_config::TopicConfig;
+use mainstem_log::Partition;
+use mainstem_metadata::{Image, PartitionRecord, ProposeError, Topic};
+use mainstem_record::PartitionId;
+use mainstem_tier::{Entry, Key, ObjectError, Store, StoreError};
+use tokio::sync::SemaphorePermit;
+
+use super::{
+    Backoff, Catalog, Handle,
+    commit::{CommitMetrics, Proposal},
+    round,
+};
+use crate::{
+    core::Core,
+    tier::{
+        Tier, TierDown,
+        retention::LocalState,
+        sweep::{Deletions, SweepState},
+    },
+};
+
+/// Failures of a duty in a row before its partition counts as degraded.
+const FAILURES_DEGRADED: u32 = 3;
+
+/// The uploader of one partition, for one unbroken leadership.
+pub(in crate::tier) struct Worker {
+    pub(in crate::tier) core: Arc<Core>,
+    pub(in crate::tier) tier: Arc<Tier>,
+    pub(in crate::tier) store: Arc<dyn Store>,
+    pub(in crate::tier) id: PartitionId,
+    pub(in crate::tier) handle: Arc<Handle>,
+    pub(super) metrics: CommitMetrics,
+    /// The committed manifest; `None` until it is loaded.
+    pub(in crate::tier) catalog: Option<Arc<Catalog>>,
+    /// Its oldest page, which total retention reaches next.
+    pub(super) first_page: Option<(Key, Arc<[Entry]>)>,
+    /// A commit whose outcome is unknown. Nothing else is done until it is settled.
+    pub(super) in_doubt: Option<Proposal>,
+    pub(in crate::tier) local: LocalState,
+    pub(in crate::tier) sweep: SweepState,
+    pub(in crate::tier) deletions: Deletions,
+    /// The object that was last logged and counted as corrupt.
+    last_damaged: Option<Key>,
+    retries: [Retry; DUTIES.len()],
+}
+
+/// The partition in one image.
+pub(in crate::tier) struct View {
+    pub(in crate::tier) image: Arc<Image>,
+    pub(in crate::tier) topic: Arc<Topic>,
+    pub(in crate::tier) record: Arc<PartitionRecord>,
+    pub(in crate::tier) config: Arc<TopicConfig>,
+    pub(in crate::tier) partition: Partition,
+}
+
+/// When a duty wants its next turn, unless the worker is woken before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::tier) enum NextRun {
+    /// It did something, and there may be more.
+    Now,
+    /// It waits for something that does not wake the worker.
+    Soon,
+    After(Duration),
+    Round,
+}
+
+/// Why a duty was not done.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::tier) enum Failure {
+    /// The metadata has changed meanwhile.
+    #[error("the partition has changed")]
+    Stale,
+    #[error(transparent)]
+    Down(#[from] TierDown),
+    #[error(transparent)]
+    Metadata(#[from] ProposeError),
+    #[error(transparent)]
+    Object(#[from] ObjectError),
+    #[error("{0}")]
+    Local(String),
+    #[error(
+        "the store has objects of commit {found}, but the metadata ends at commit {committed}; \
+         nothing of this partition is written or deleted"
+    )]
+    Ahead { committed: u64, found: u64 },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Duty {
+    Prepare,
+    Repair,
+    Drop,
+    Upload,
+    Refresh,
+    Sweep,
+    Delete,
+}
+
+/// In the order of a pass. The others need [`Duty::Prepare`].
+const DUTIES: [Duty; 7] = [
+    Duty::Prepare,
+    Duty::Repair,
+    Duty::Drop,
+    Duty::Upload,
+    Duty::Refresh,
+    Duty::Sweep,
+    Duty::Delete,
+];
+
+#[derive(Default)]
+struct Retry {
+    failures: u32,
+    backoff: Backoff,
+    not_before: Duration,
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        Self::Object(ObjectError::Unavailable(error.to_string()))
+    }
+}
+
+// === impl Duty ===
+
+impl Duty {
+    /// Completes "failed to".
+    fn name(self) -> &'static str {
+        match self {
+            Self::Prepare => "start uploading",
+            Self::Repair => "replace a corrupt object",
+            Self::Drop => "drop local segments",
+            Self::Upload => "upload segments",
+            Self::Refresh => "update the manifest",
+            Self::Sweep => "sweep",
+            Self::Delete => "delete objects",
+        }
+    }
+}
+
+// === impl Worker ===
+
+impl Worker {
+    pub(super) fn new(
+        core: &Arc<Core>,
+        tier: &Arc<Tier>,
+        id: PartitionId,
+        handle: Arc<Handle>,
+        metrics: CommitMetrics,
+    ) -> Self {
+        Self {
+            core: core.clone(),
+            tier: tier.clone(),
+            store: tier.unchecked_store().clone(),
+            id,
+            handle,
+            metrics,
+            catalog: None,
+            first_page: None,
+            in_doubt: None,
+            local: LocalState::default(),
+            sweep: SweepState::default(),
+            deletions: Deletions::default(),
+            last_damaged: None,
+            retries: Default::default(),
+        }
+    }
+
+    /// Works until it is stopped. What it leaves undone is found by the next leader's sweep.
+    pub(super) async fn run(mut self) {
+        let stop = self.handle.stop.clone();
+        stop.run_until_cancelled(self.work()).await;
+        for duty in DUTIES {
+            self.tier.clear_degraded(self.id, duty.name());
+        }
+    }
+
+    async fn work(&mut self) {
+        let mut poll = Backoff::default();
+        loop {
+            if self.tier.store().is_err() {
+                self.tier.wait_up().await;
+                for retry in &mut self.retries {
+                    retry.not_before = Duration::ZERO;
+                }
+            }
+            let pause = self.pass(&mut poll).await;
+            if pause.is_zero() {
+                tokio::task::yield_now().await;
+            }
+            let woken = self.core.env.timeout(pause, self.handle.wake.notified());
+            if woken.await.is_ok() {
+                poll = Backoff::default();
+            }
+        }
+    }
+
+    /// Gives each duty one turn, and returns the pause until the next pass.
+    async fn pass(&mut self, poll: &mut Backoff) -> Duration {
+        let round = round(&self.core.config);
+        let (mut pause, mut is_polling) = (round, false);
+        for duty in DUTIES {
+            let next = self.attempt(duty).await;
+            match next {
+                NextRun::Now => pause = Duration::ZERO,
+                NextRun::Soon => is_polling = true,
+                NextRun::After(after) => pause = pause.min(after),
+                NextRun::Round => {}
+            }
+            let is_prepared = duty != Duty::Prepare || next == NextRun::Round;
+            if !is_prepared || self.in_doubt.is_some() || self.sweep.is_store_unknown() {
+                is_polling |= duty != Duty::Prepare;
+                break;
+            }
+        }
+        if is_polling {
+            return pause.min(poll.next(round));
+        }
+        *poll = Backoff::default();
+        pause
+    }
+
+    async fn attempt(&mut self, duty: Duty) -> NextRun {
+        let now = self.core.env.now();
+        let not_before = self.retries[duty as usize].not_before;
+        if now < not_before {
+            return NextRun::After(not_before - now);
+        }
+        match self.perform(duty).await {
+            Ok(next) => {
+                if std::mem::take(&mut self.retries[duty as usize]).failures > 0 {
+                    self.tier.clear_degraded(self.id, duty.name());
+                }
+                next
+            }
+            Err(Failure::Stale | Failure::Down(_)) => NextRun::Soon,
+            Err(failure) => NextRun::After(self.note_failure(duty, &failure)),
+        }
+    }
+
+    async fn perform(&mut self, duty: Duty) -> Result<NextRun, Failure> {
+        self.tier.store()?;
+        let view = self.view()?;
+        if duty == Duty::Prepare {
+            return self.prepare().boxed().await;
+        }
+        let catalog = self.catalog_of(&view)?;
+        let turn = match duty {
+            Duty::Sweep => self.sweep_if_due(&view, &catalog).boxed(),
+            Duty::Delete => self.delete_due().boxed(),
+            _ if !view.topic.is_tiered() => return Ok(NextRun::Round),
+            Duty::Repair => self.repair(&view, &catalog).boxed(),
+            Duty::Drop => self.apply_local_retention(&view, &catalog).boxed(),
+            Duty::Upload => self.upload(&view).boxed(),
+            Duty::Prepare | Duty::Refresh => self.refresh(&view, &catalog).boxed(),
+        };
+        turn.await
+    }
+
+    /// Returns the pause before the duty is tried again.
+    fn note_failure(&mut self, duty: Duty, failure: &Failure) -> Duration {
+        let retry = &mut self.retries[duty as usize];
+        let max = Duration::from_millis(self.core.config.tier.retry_backoff_ms_max);
+        let pause = retry.backoff.next(max);
+        retry.not_before = self.core.env.now().saturating_add(pause);
+        retry.failures = retry.failures.saturating_add(1);
+        if self.core.stop.is_cancelled() {
+            return pause;
+        }
+        tracing::warn!(
+            partition = %self.core.partition_name(self.id),
+            reason = duty.name(),
+            error = %failure,
+            "a step of tiered storage failed; will retry"
+        );
+        if retry.failures >= FAILURES_DEGRADED || matches!(failure, Failure::Ahead { .. }) {
+            let reason = format!("failed to {}: {failure}", duty.name());
+            self.tier.set_degraded(self.id, duty.name(), reason);
+        }
+        pause
+    }
+
+    /// Settles a commit in doubt, loads the committed manifest, and makes sure that the store is not ahead.
+    async fn prepare(&mut self) -> Result<NextRun, Failure> {
+        let view = self.view()?;
+        let is_loaded = self.catalog_of(&view).is_ok();
+        if is_loaded && self.in_doubt.is_none() && !self.sweep.is_store_unknown() {
+            return Ok(NextRun::Round);
+        }
+        let tier = self.tier.clone();
+        let _turn = tier.turn().await;
+        if self.in_doubt.is_some() {
+            self.settle().await?;
+            return Ok(NextRun::Now);
+        }
+        let view = self.view()?;
+        let damage = match self.load_catalog(&view).await {
+            Err(ObjectError::Unavailable(why)) => return Err(ObjectError::Unavailable(why).into()),
+            loaded => loaded.err(),
+        };
+        if self.sweep.is_store_unknown() {
+            self.survey(&view).await?;
+        }
+        if let Some(damage) = damage {
+            self.confirm_damage(&view, &damage).await?;
+            self.start_over(&view, damage).await?;
+        }
+        Ok(NextRun::Now)
+    }
+
+    /// The partition in the newest image, if it is open here.
+    pub(in crate::tier) fn view(&self) -> Result<View, Failure> {
+        let image = self.core.image();
+        let view = || {
+            let topic = image.topic_by_id(self.id.topic)?;
+            Some(View {
+                record: image.partition(self.id)?.clone(),
+                config: self.core.topic_config(topic),
+                partition: self.core.partition(self.id).ok()?,
+                topic: topic.clone(),
+                image: image.clone(),
+            })
+        };
+        view().ok_or(Failure::Stale)
+    }
+
+    /// The manifest that `view` names, if it is loaded.
+    pub(super) fn catalog_of(&self, view: &View) -> Result<Arc<Catalog>, Failure> {
+        let catalog = self.catalog.clone();
+        let current = catalog.filter(|catalog| catalog.seq == view.record.tier_seq());
+        current.ok_or(Failure::Stale)
+    }
+
+    /// Logs and counts a corrupt or missing object that the manifest of `view` names. Fails if the store is
+    /// not the cluster's, or if a later commit may have released the object.
+    pub(in crate::tier) async fn confirm_damage(
+        &mut self,
+        view: &View,
+        error: &ObjectError,
+    ) -> Result<(), Failure> {
+        let ObjectError::Damaged { key, flaw } = error else {
+            return Err(error.clone().into());
+        };
+        self.tier.check().await?;
+        self.core.metadata.barrier().await?;
+        if self.view()?.record.tier_seq() != view.record.tier_seq() {
+            return Err(Failure::Stale);
+        }
+        if self.last_damaged.replace(*key) != Some(*key) {
+            self.tier.metrics.damaged.inc();
+            tracing::error!(
+                partition = %self.core.partition_name(self.id), %key, %flaw,
+                "an object in the store is corrupt or missing"
+            );
+        }
+        self.handle.suspect(*key);
+        Ok(())
+    }
+}
+
+// === impl Tier ===
+
+impl Tier {
+    /// Waits until this node may do more work in the store, other than uploading a pack.
+    pub(in crate::tier) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        // The semaphore is never closed.
+        self.uploads.others.acquire().await.ok()
+    }
+}

@@ -1,0 +1,123 @@
+//! Applies the creations, growths and deletions of one request in batches.
+//!
+//! Opening or removing a topic's partitions takes several fsyncs. A batch proposes its changes one
+//! after the other, so that each is checked and placed with the earlier ones in the image, and then
+//! waits once for all their partitions.
+
+use std::{ops::Range, sync::Arc};
+
+use mainstem_metadata::Topic;
+use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+
+use super::TopicError;
+use crate::{core::Core, error_code::ErrorCode};
+
+/// The changes of one batch. Other requests, and MQTT subscriptions to new topics, wait for a batch.
+const BATCH_CHANGES_MAX: usize = 8;
+
+/// A change that is in the metadata.
+pub(super) struct Committed {
+    pub(super) topic: Arc<Topic>,
+    /// The partitions that it has added or deleted.
+    pub(super) partitions: Vec<PartitionId>,
+}
+
+/// The topic of a change that is complete on this node.
+pub(super) type Changed = Result<Arc<Topic>, TopicError>;
+
+/// The partitions of a topic with these indexes.
+pub(crate) fn partition_ids(topic: TopicId, indexes: Range<i32>) -> Vec<PartitionId> {
+    let id = |index| PartitionId {
+        topic,
+        index: PartitionIndex(index),
+    };
+    indexes.map(id).collect()
+}
+
+// === impl Committed ===
+
+impl Committed {
+    /// A change of all partitions of `topic`.
+    pub(super) fn whole(topic: Arc<Topic>) -> Self {
+        let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
+        let partitions = partition_ids(topic.id, 0..count);
+        Self { topic, partitions }
+    }
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Runs the changes that have passed their checks, and returns a result for each item, in order.
+    /// By then the new partitions that this node leads take appends, and deleted ones are gone here.
+    pub(super) async fn change_topics<F>(
+        self: &Arc<Self>,
+        changes: Vec<Result<F, TopicError>>,
+    ) -> Vec<Changed>
+    where
+        F: Future<Output = Result<Committed, TopicError>> + Send + 'static,
+    {
+        let mut results = Vec::with_capacity(changes.len());
+        let mut changes = changes.into_iter().peekable();
+        while changes.peek().is_some() {
+            let batch: Vec<_> = changes.by_ref().take(BATCH_CHANGES_MAX).collect();
+            if batch.iter().all(Result::is_err) {
+                results.extend(batch.into_iter().filter_map(Result::err).map(Err));
+                continue;
+            }
+            let (core, count) = (self.clone(), batch.len());
+            let apply = async move { Ok(core.apply_batch(batch).await) };
+            match self.to_the_end("change topics", apply).await {
+                Ok(applied) => results.extend(applied),
+                Err(error) => results.extend(vec![Err(error); count]),
+            }
+        }
+        results
+    }
+
+    async fn apply_batch<F>(&self, batch: Vec<Result<F, TopicError>>) -> Vec<Changed>
+    where
+        F: Future<Output = Result<Committed, TopicError>>,
+    {
+        let _guard = self.topics_change.lock().await;
+        let (mut results, mut partitions) = (Vec::with_capacity(batch.len()), Vec::new());
+        // Without a metadata leader, each further proposal would wait for its own timeout.
+        let mut unavailable: Option<TopicError> = None;
+        for change in batch {
+            let result = match change {
+                Ok(change) => match unavailable.clone() {
+                    None => change.await,
+                    Some(error) => Err(error),
+                },
+                Err(error) => Err(error),
+            };
+            match result {
+                Ok(committed) => {
+                    partitions.extend(committed.partitions);
+                    results.push(Ok(committed.topic));
+                }
+                Err(error) => {
+                    if error.code == ErrorCode::NotController {
+                        unavailable = Some(error.clone());
+                    }
+                    results.push(Err(error));
+                }
+            }
+        }
+        self.settled(&partitions).await;
+        results
+    }
+
+    /// Runs a change to completion even if the caller is cancelled: what is in the metadata must
+    /// be done to the log too.
+    pub async fn to_the_end<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        change: impl Future<Output = Result<T, TopicError>> + Send + 'static,
+    ) -> Result<T, TopicError> {
+        self.env.start(name, change).await.unwrap_or_else(|_| {
+            let message = "the node is shutting down";
+            Err(TopicError::new(ErrorCode::UnknownServerError, message))
+        })
+    }
+}

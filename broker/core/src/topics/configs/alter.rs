@@ -1,0 +1,316 @@
+//! IncrementalAlterConfigs and AlterConfigs: each changes one layer, all or nothing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_config::{
+    ConfigKind, THROTTLE_KEYS, TopicKey, broker_key, topic_key, topic_key_of_synonym,
+};
+use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG};
+
+use super::{
+    AlterOp, ConfigResource, Scope,
+    tier::check_default_cleanup,
+    validate::{check_feature_level, check_values},
+};
+use crate::{
+    Caller, Core, TopicRef,
+    error_code::ErrorCode,
+    topics::{TopicError, check_name},
+};
+
+const RETENTION_MS: &str = "log.retention.ms";
+
+/// A change of one config.
+type Op = (String, AlterOp, Option<String>);
+
+/// What happens to a layer.
+#[derive(Default)]
+struct Changes {
+    set: BTreeMap<String, String>,
+    delete: Vec<String>,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Changes some configs of a resource and leaves the others.
+    pub async fn alter_configs(
+        self: &Arc<Self>,
+        _caller: &Caller,
+        resource: &ConfigResource,
+        ops: Vec<Op>,
+        validate_only: bool,
+    ) -> Result<(), TopicError> {
+        check_ops(&ops)?;
+        let image = self.image();
+        let command = match resource {
+            ConfigResource::Topic(name) => Some(self.topic_command(&image, name, ops)?),
+            ConfigResource::Broker(name) => self.broker_command(&image, self.scope(name)?, ops)?,
+            ConfigResource::Group(name) => Some(self.group_command(&image, name, ops)?),
+            ConfigResource::BrokerLogger(_) => {
+                let message = "log levels cannot change at run time: set mainstem.log.level and \
+                               restart the node";
+                return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+            }
+        };
+        match command {
+            Some(command) if !validate_only => self.commit(command).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Replaces all configs of a resource: those that are not named are removed from its layer. Other
+    /// layers stay as they are.
+    pub async fn replace_configs(
+        self: &Arc<Self>,
+        caller: &Caller,
+        resource: &ConfigResource,
+        configs: Vec<(String, Option<String>)>,
+        validate_only: bool,
+    ) -> Result<(), TopicError> {
+        let image = self.image();
+        let layer = match resource {
+            ConfigResource::Topic(name) => image.topic(name).map(|topic| &topic.configs),
+            ConfigResource::Broker(name) => match self.scope(name)? {
+                Scope::Cluster => Some(&image.broker_configs),
+                Scope::Broker(id) => image.per_broker_configs.get(&id),
+            },
+            ConfigResource::Group(name) => image.group_configs.get(name),
+            ConfigResource::BrokerLogger(_) => None,
+        };
+        let mut omitted: BTreeSet<&String> = layer.into_iter().flat_map(|it| it.keys()).collect();
+        for (name, _) in &configs {
+            omitted.remove(name);
+        }
+        if matches!(resource, ConfigResource::Broker(_))
+            && omitted.iter().any(|name| *name == MIN_INSYNC_CONFIG)
+        {
+            // As in Kafka: changing another key must not weaken the durability of every topic.
+            let message = "AlterConfigs would remove the cluster-wide min.insync.replicas: \
+                           include it, or use IncrementalAlterConfigs";
+            return Err(TopicError::new(ErrorCode::InvalidConfig, message));
+        }
+        let deleted = omitted.into_iter();
+        let deleted = deleted.map(|name| (name.clone(), AlterOp::Delete, None));
+        let set = configs.into_iter();
+        let set = set.map(|(name, value)| (name, AlterOp::Set, value));
+        let ops = set.chain(deleted).collect();
+        self.alter_configs(caller, resource, ops, validate_only)
+            .await
+    }
+
+    fn topic_command(
+        &self,
+        image: &Image,
+        name: &str,
+        ops: Vec<Op>,
+    ) -> Result<Command, TopicError> {
+        if name.is_empty() {
+            let message = "topics have no default resource: set the default on the brokers";
+            return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+        }
+        check_name(name)?;
+        let topic = self.find_topic(image, &TopicRef::Name(name));
+        let own = topic.iter().flat_map(|topic| topic.configs.clone());
+        let mut after: BTreeMap<String, String> = own.collect();
+        let defaults = self.topic_defaults();
+        let Changes { set, delete } = Changes::of(ops, topic_key, |key| {
+            let own = after.get(key.name).cloned();
+            own.or_else(|| defaults.value_of(key.name))
+        })?;
+        for name in &delete {
+            after.remove(name);
+        }
+        after.extend(set.clone());
+        // Kafka reports an invalid value before an unknown topic.
+        check_values(&after)?;
+        check_feature_level(image, &set)?;
+        let topic = topic?;
+        self.check_tiering(Some(&topic), &after)?;
+        let topic = topic.id;
+        Ok(Command::AlterTopicConfigs { topic, set, delete })
+    }
+
+    /// `None` if there is nothing to change.
+    fn broker_command(
+        &self,
+        image: &Image,
+        scope: Scope,
+        ops: Vec<Op>,
+    ) -> Result<Option<Command>, TopicError> {
+        if scope != Scope::Cluster && ops.iter().any(|(name, ..)| name == MIN_INSYNC_CONFIG) {
+            // Leader, followers and controller must agree on it. Kafka has the same rule.
+            let message = "min.insync.replicas cannot be altered for one broker: set it for the \
+                           topic or as the cluster default";
+            return Err(TopicError::new(ErrorCode::InvalidConfig, message));
+        }
+        let Changes {
+            mut set,
+            mut delete,
+        } = Changes::of(ops, topic_key_of_synonym, |key| {
+            let name = key.broker_synonym?;
+            let dynamic = match scope {
+                Scope::Cluster => image.broker_configs.get(name),
+                Scope::Broker(id) => image.dynamic_config(id, name),
+            };
+            dynamic.cloned().or_else(|| self.config.value_of(name))
+        })?;
+        if let Some(value) = set.get_mut(RETENTION_MS) {
+            normalize_retention(value)?;
+        }
+        for (name, value) in &set {
+            check_broker_value(image, name, value)?;
+        }
+        if let Scope::Broker(broker) = scope {
+            let is_idle = set.is_empty() && !image.per_broker_configs.contains_key(&broker);
+            let command = Command::AlterPerBrokerConfigs {
+                broker,
+                set,
+                delete,
+            };
+            if command.feature_level() > image.feature_level && !is_idle {
+                let message = "configs for one broker need all nodes of the cluster to be \
+                               upgraded: until then, set the cluster default";
+                return Err(TopicError::new(ErrorCode::InvalidConfig, message));
+            }
+            return Ok((!is_idle).then_some(command));
+        }
+        // Metadata does not know the configuration file, whose value is the default.
+        if let Some(at) = delete.iter().position(|name| name == MIN_INSYNC_CONFIG)
+            && let Some(configured) = self.config.topic.changed_value_of(MIN_INSYNC_CONFIG)
+        {
+            set.insert(delete.remove(at), configured);
+        }
+        Ok(Some(Command::AlterBrokerConfigs { set, delete }))
+    }
+
+    /// Commits a change of configs and tells the log, also if the caller goes away in between: a
+    /// flush policy that is in the metadata must be in force.
+    async fn commit(self: &Arc<Self>, command: Command) -> Result<(), TopicError> {
+        let core = self.clone();
+        let alter = async move {
+            core.metadata.propose(command).await?;
+            core.settle_configs().await;
+            Ok(())
+        };
+        self.to_the_end("alter configs", alter).await
+    }
+}
+
+// === impl Changes ===
+
+impl Changes {
+    /// `key_of` looks a name up, and `present` is the value that a list operation starts from. The
+    /// names and values to set are not validated yet.
+    fn of(
+        ops: Vec<Op>,
+        key_of: fn(&str) -> Option<&'static TopicKey>,
+        present: impl Fn(&TopicKey) -> Option<String>,
+    ) -> Result<Self, TopicError> {
+        let mut changes = Self::default();
+        for (name, op, value) in ops {
+            let value = value.unwrap_or_default();
+            match (op, key_of(&name)) {
+                (AlterOp::Delete, Some(_)) => changes.delete.push(name),
+                (AlterOp::Delete, None) if THROTTLE_KEYS.contains(&&*name) => {
+                    changes.delete.push(name);
+                }
+                // As in Kafka, deleting what cannot be set succeeds.
+                (AlterOp::Delete, None) => {}
+                (AlterOp::Set, _) => {
+                    changes.set.insert(name, value);
+                }
+                (_, Some(key)) if key.kind == ConfigKind::List => {
+                    let list = changed_list(&present(key).unwrap_or_default(), op, &value);
+                    changes.set.insert(name, list);
+                }
+                _ => {
+                    let message =
+                        format!("config {name} is not a list: it can only be set or deleted");
+                    return Err(TopicError::new(ErrorCode::InvalidConfig, message));
+                }
+            }
+        }
+        Ok(changes)
+    }
+}
+
+/// Each key once, and a value wherever one is needed.
+fn check_ops(ops: &[Op]) -> Result<(), TopicError> {
+    let mut seen = BTreeSet::new();
+    for (name, op, value) in ops {
+        let message = if !seen.insert(name) {
+            format!("duplicate config key {name}")
+        } else if value.is_none() && *op != AlterOp::Delete {
+            format!("null value is not supported for config {name}")
+        } else {
+            continue;
+        };
+        return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+    }
+    Ok(())
+}
+
+/// Kafka answers INVALID_REQUEST for a broker where it answers INVALID_CONFIG for a topic.
+fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), TopicError> {
+    let invalid = |message| TopicError::new(ErrorCode::InvalidRequest, message);
+    if THROTTLE_KEYS.contains(&name) {
+        return match value.trim().parse::<i64>() {
+            Ok(1..) if image.feature_level >= mainstem_metadata::FeatureLevel::V2 => Ok(()),
+            Ok(1..) => Err(invalid(format!(
+                "{name} cannot be updated dynamically until all nodes are upgraded"
+            ))),
+            _ => Err(invalid(format!(
+                "{name} must be a number of bytes per second, at least 1"
+            ))),
+        };
+    }
+    let Some(key) = topic_key_of_synonym(name) else {
+        return Err(invalid(match broker_key(name) {
+            Some(_) => format!(
+                "cannot update config {name} dynamically: change it in the node's configuration \
+                 and restart"
+            ),
+            None => format!("unknown broker config {name}"),
+        }));
+    };
+    let as_topic = BTreeMap::from([(key.name.to_owned(), value.to_owned())]);
+    check_values(&as_topic).map_err(|error| invalid(error.message))?;
+    if key.name == "cleanup.policy" {
+        check_default_cleanup(image, value)?;
+    }
+    check_feature_level(image, &as_topic)
+}
+
+/// Kafka's broker key has another range than `retention.ms`: 0 is invalid, and every negative value
+/// means no limit.
+fn normalize_retention(value: &mut String) -> Result<(), TopicError> {
+    match value.trim().parse::<i64>() {
+        Ok(0) => {
+            let message = format!("{RETENTION_MS} must be at least 1, or -1 for no limit");
+            return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+        }
+        Ok(..0) => "-1".clone_into(value),
+        _ => {}
+    }
+    Ok(())
+}
+
+fn changed_list(present: &str, op: AlterOp, value: &str) -> String {
+    fn items(list: &str) -> impl Iterator<Item = &str> {
+        let items = list.split(',').map(str::trim);
+        items.filter(|item| !item.is_empty())
+    }
+    let mut list: Vec<&str> = items(present).collect();
+    if op == AlterOp::Append {
+        let mut seen: BTreeSet<&str> = list.iter().copied().collect();
+        list.extend(items(value).filter(|item| seen.insert(*item)));
+    } else {
+        let removed: BTreeSet<&str> = items(value).collect();
+        list.retain(|item| !removed.contains(item));
+    }
+    list.join(",")
+}

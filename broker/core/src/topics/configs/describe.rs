@@ -1,0 +1,232 @@
+//! DescribeConfigs: each value in force, and the layers that it was chosen from.
+
+use std::collections::BTreeMap;
+
+use mainstem_config::{
+    BrokerKey, ConfigKind, TopicConfig, TopicKey, broker_key, broker_keys, topic_key_of_synonym,
+    topic_keys,
+};
+use mainstem_metadata::Image;
+
+use super::{ConfigEntry, ConfigResource, ConfigSource, INTERNAL_SEGMENT_BYTES, Scope};
+use crate::{
+    Caller, Core, TopicRef,
+    error_code::ErrorCode,
+    topics::{TopicError, check_name},
+};
+
+/// Kafka's names of our keys, which its tools read: the name, our key and Kafka's type.
+const ALIASES: [(&str, &str, ConfigKind); 3] = [
+    ("broker.id", "node.id", ConfigKind::Int),
+    ("log.dir", "data.dir", ConfigKind::List),
+    ("log.dirs", "data.dir", ConfigKind::List),
+];
+
+/// Kafka's number of a value that has no type.
+const KIND_UNKNOWN: i8 = 0;
+
+/// A setting in one layer: the key's name there, its value and the layer.
+type Synonym = (String, Option<String>, ConfigSource);
+
+// === impl Core ===
+
+impl Core {
+    /// All configs of a resource, or those of `keys` that exist. The cluster default has only those
+    /// that were set.
+    pub fn describe_configs(
+        &self,
+        _caller: &Caller,
+        resource: &ConfigResource,
+        keys: Option<&[String]>,
+    ) -> Result<Vec<ConfigEntry>, TopicError> {
+        let image = self.image();
+        let mut entries = match resource {
+            ConfigResource::Topic(name) => {
+                check_name(name)?;
+                let topic = self.find_topic(&image, &TopicRef::Name(name))?;
+                let overrides = topic.configs.clone().into_iter().collect();
+                self.topic_config_entries(&overrides, topic.internal)
+            }
+            ConfigResource::Broker(name) => match self.scope(name)? {
+                Scope::Cluster => cluster_entries(&image),
+                Scope::Broker(_) => self.broker_entries(&image),
+            },
+            ConfigResource::Group(name) => self.group_entries(&image, name)?,
+            ConfigResource::BrokerLogger(name) if self.scope(name)? == Scope::Cluster => {
+                let message = "the broker id of a logger must not be empty";
+                return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+            }
+            ConfigResource::BrokerLogger(_) => {
+                let levels = self.config.value_of("mainstem.log.level");
+                logger_entries(&levels.unwrap_or_default())
+            }
+        };
+        if let Some(keys) = keys {
+            entries.retain(|entry| keys.contains(&entry.name));
+        }
+        Ok(entries)
+    }
+
+    /// Every config of a topic with these overrides, on this broker.
+    pub(crate) fn topic_config_entries(
+        &self,
+        overrides: &BTreeMap<String, String>,
+        is_internal: bool,
+    ) -> Vec<ConfigEntry> {
+        let image = self.image();
+        let resolved = self.resolve_topic_config(overrides, is_internal);
+        let is_shown = |key: &&TopicKey| {
+            key.name != INTERNAL_SEGMENT_BYTES || overrides.contains_key(key.name)
+        };
+        let entries = topic_keys().iter().filter(is_shown).map(|key| {
+            let own = synonym(
+                key.name,
+                overrides.get(key.name),
+                ConfigSource::DynamicTopic,
+            );
+            let inherited = key.broker_synonym.and_then(broker_key);
+            let inherited = inherited.map(|key| self.broker_synonyms(&image, key));
+            let synonyms: Vec<Synonym> = own
+                .into_iter()
+                .chain(inherited.unwrap_or_default())
+                .collect();
+            ConfigEntry {
+                name: key.name.to_owned(),
+                value: shown(key.kind, resolved.value_of(key.name), &synonyms),
+                read_only: false,
+                source: source_of(&synonyms),
+                sensitive: false,
+                kind: key.kind.code(),
+                doc: key.doc,
+                synonyms,
+            }
+        });
+        entries.collect()
+    }
+
+    fn broker_entries(&self, image: &Image) -> Vec<ConfigEntry> {
+        let defaults = self.topic_defaults();
+        let entry = |key: &BrokerKey| {
+            let value = match topic_key_of_synonym(key.name) {
+                Some(of_topics) => defaults.value_of(of_topics.name),
+                None => (image.dynamic_config(self.node_id(), key.name).cloned())
+                    .or_else(|| self.config.value_of(key.name)),
+            };
+            broker_entry(key, value, self.broker_synonyms(image, key))
+        };
+        let aliases = ALIASES.into_iter().filter_map(|(name, ours, kind)| {
+            Some(ConfigEntry {
+                name: name.to_owned(),
+                kind: kind.code(),
+                ..entry(broker_key(ours)?)
+            })
+        });
+        broker_keys().iter().map(entry).chain(aliases).collect()
+    }
+
+    /// The layers that have a value for a broker key, the one in force first.
+    pub(super) fn broker_synonyms(&self, image: &Image, key: &BrokerKey) -> Vec<Synonym> {
+        let own = image.per_broker_configs.get(&self.node_id());
+        let own = own.and_then(|configs| configs.get(key.name));
+        let cluster = image.broker_configs.get(key.name);
+        let configured = self.config.configured_value_of(key.name);
+        let layers = [
+            (own, ConfigSource::DynamicBroker),
+            (cluster, ConfigSource::DynamicDefaultBroker),
+            (configured.as_ref(), ConfigSource::StaticBroker),
+            (Some(&key.default), ConfigSource::Default),
+        ];
+        let layers = layers.into_iter();
+        layers
+            .filter_map(|(value, source)| synonym(key.name, value, source))
+            .collect()
+    }
+}
+
+/// What was set for all brokers, whatever this one has of its own.
+fn cluster_entries(image: &Image) -> Vec<ConfigEntry> {
+    let entries = image.broker_configs.iter().filter_map(|(name, text)| {
+        let value = topic_key_of_synonym(name).map_or(Some(text.clone()), |of_topics| {
+            let only = std::iter::once((of_topics.name, text.as_str()));
+            TopicConfig::resolve(&TopicConfig::default(), only).value_of(of_topics.name)
+        });
+        let layer = synonym(name, Some(text), ConfigSource::DynamicDefaultBroker)?;
+        Some(broker_entry(broker_key(name)?, value, vec![layer]))
+    });
+    entries.collect()
+}
+
+fn broker_entry(key: &BrokerKey, value: Option<String>, synonyms: Vec<Synonym>) -> ConfigEntry {
+    ConfigEntry {
+        name: key.name.to_owned(),
+        value: shown(key.kind, value, &synonyms),
+        read_only: key.read_only,
+        source: source_of(&synonyms),
+        sensitive: key.kind == ConfigKind::Password,
+        kind: key.kind.code(),
+        doc: key.doc,
+        synonyms,
+    }
+}
+
+/// The directives of `mainstem.log.level` as Kafka's loggers: `root`, and one for each module.
+fn logger_entries(directives: &str) -> Vec<ConfigEntry> {
+    let directives = directives.split(',').map(str::trim);
+    let levels: BTreeMap<&str, &str> = directives
+        .filter(|directive| !directive.is_empty())
+        .map(|directive| directive.rsplit_once('=').unwrap_or(("root", directive)))
+        .collect();
+    let entries = levels.into_iter().map(|(logger, level)| ConfigEntry {
+        name: logger.to_owned(),
+        value: Some(level.to_ascii_uppercase()),
+        read_only: true,
+        source: ConfigSource::DynamicBrokerLogger,
+        sensitive: false,
+        kind: KIND_UNKNOWN,
+        doc: "The log level, from `mainstem.log.level`.",
+        synonyms: Vec::new(),
+    });
+    entries.collect()
+}
+
+fn synonym(name: &str, value: Option<&String>, source: ConfigSource) -> Option<Synonym> {
+    value.map(|value| (name.to_owned(), Some(value.clone()), source))
+}
+
+pub(super) fn source_of(synonyms: &[Synonym]) -> ConfigSource {
+    let first = synonyms.first();
+    first.map_or(ConfigSource::Default, |(_, _, source)| *source)
+}
+
+/// A value as Kafka prints it. Tools that reconcile configs compare it with what they have set.
+fn shown(kind: ConfigKind, value: Option<String>, synonyms: &[Synonym]) -> Option<String> {
+    match (kind, synonyms.first()) {
+        (ConfigKind::List, Some((_, Some(list), source))) if *source != ConfigSource::Default => {
+            Some(java_list(list))
+        }
+        (ConfigKind::Double, _) => value.map(java_double),
+        _ => value,
+    }
+}
+
+/// The items in the order in which they were set, without blanks and repetitions.
+fn java_list(list: &str) -> String {
+    let mut seen = std::collections::BTreeSet::new();
+    let items = list.split(',').map(str::trim);
+    let items: Vec<&str> = items.filter(|item| seen.insert(*item)).collect();
+    items.join(",")
+}
+
+/// `Double.toString`, which has an exponent below 10^-3 and from 10^7 on.
+fn java_double(text: String) -> String {
+    match text.parse::<f64>() {
+        Ok(number) if number.is_normal() && !(1e-3..1e7).contains(&number) => {
+            let scientific = format!("{number:E}");
+            match scientific.contains('.') {
+                true => scientific,
+                false => scientific.replace('E', ".0E"),
+            }
+        }
+        _ => text,
+    }
+}

@@ -1,0 +1,113 @@
+//! Configs of topics, brokers and groups.
+//!
+//! A topic config has the value of the first of these layers that sets it, as in Kafka: the topic,
+//! this broker, the cluster default, the node's configuration, the built-in default. The first
+//! three are in the metadata, and a request changes exactly one of them.
+
+mod alter;
+mod describe;
+mod group;
+pub mod group_keys;
+pub(super) mod tier;
+pub(crate) mod validate;
+
+use mainstem_record::BrokerId;
+
+use crate::{core::Core, error_code::ErrorCode, topics::TopicError};
+
+/// A topic config that Kafka accepts, and describes only where it is set.
+const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
+
+/// Whose configs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConfigResource {
+    /// A topic, by name.
+    Topic(String),
+    /// A broker, by id in decimal; empty for the default of all brokers.
+    Broker(String),
+    /// The log levels of a broker, by id in decimal.
+    BrokerLogger(String),
+    /// A consumer group, by id.
+    Group(String),
+}
+
+/// Which layer of broker configs a request names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Cluster,
+    Broker(BrokerId),
+}
+
+/// Where a value comes from; numbers as in `DescribeConfigs`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(i8)]
+pub enum ConfigSource {
+    /// Set for this topic.
+    DynamicTopic = 1,
+    /// Set for this broker at run time.
+    DynamicBroker = 2,
+    /// Set for all brokers at run time.
+    DynamicDefaultBroker = 3,
+    /// From the node's file, environment or flags.
+    StaticBroker = 4,
+    /// Built in.
+    Default = 5,
+    /// A log level.
+    DynamicBrokerLogger = 6,
+    /// Set for this group.
+    DynamicGroup = 8,
+}
+
+/// One config as it stands.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigEntry {
+    /// The key.
+    pub name: String,
+    /// The value in force.
+    pub value: Option<String>,
+    /// Whether it can't be changed at run time.
+    pub read_only: bool,
+    /// Where the value comes from.
+    pub source: ConfigSource,
+    /// Whether the value is hidden.
+    pub sensitive: bool,
+    /// Kafka's number of the value's type.
+    pub kind: i8,
+    /// One line of documentation.
+    pub doc: &'static str,
+    /// The same setting under the names and in the order in which it is looked up.
+    pub synonyms: Vec<(String, Option<String>, ConfigSource)>,
+}
+
+/// How a config is changed (`IncrementalAlterConfigs`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AlterOp {
+    /// Set it.
+    Set,
+    /// Back to the default.
+    Delete,
+    /// Add to a list.
+    Append,
+    /// Take from a list.
+    Subtract,
+}
+
+// === impl Core ===
+
+impl Core {
+    /// As in Kafka, a broker answers only for itself and for the cluster default.
+    fn scope(&self, name: &str) -> Result<Scope, TopicError> {
+        let id = self.node_id();
+        if name.is_empty() {
+            return Ok(Scope::Cluster);
+        }
+        if name.parse() == Ok(id.0) {
+            return Ok(Scope::Broker(id));
+        }
+        let message = format!(
+            "unexpected broker id '{name}': expected {} or an empty string",
+            id.0
+        );
+        Err(TopicError::new(ErrorCode::InvalidRequest, message))
+    }
+}

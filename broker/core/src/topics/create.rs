@@ -1,0 +1,323 @@
+//! Making, growing and deleting topics: the metadata commands.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_metadata::{
+    ApplyError, Command, Image, MIN_INSYNC_CONFIG, NewSegment, ProposeError, SegmentFlush, Topic,
+    TopicOrigin,
+};
+use mainstem_record::{BrokerId, TopicId};
+use mainstem_replication::NewPartitions;
+use uuid::Uuid;
+
+use super::{
+    TopicError, TopicRef,
+    changes::{Committed, partition_ids},
+    configs::tier::REMOTE_STORAGE,
+    limits,
+};
+use crate::{
+    cluster::brokers::data_brokers,
+    core::{Core, flush_of},
+    error_code::ErrorCode,
+};
+
+/// Replicas of a topic if nobody says how many and there are enough brokers.
+pub(crate) const REPLICAS_USUAL: usize = 3;
+
+/// How many of them must be in sync then.
+const MIN_INSYNC_USUAL: usize = 2;
+
+/// How often a placement is tried anew because a broker's session ended meanwhile.
+pub(super) const PLACEMENTS_MAX: usize = 3;
+
+/// Which brokers hold the partitions of a new topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Replicas {
+    /// As many as `default.replication.factor` says, chosen by load.
+    Default,
+    /// So many, chosen by load.
+    Count(i16),
+    /// Those, for each partition; the first that is alive leads.
+    Assigned(Vec<Vec<BrokerId>>),
+}
+
+/// A topic that the broker makes, already checked.
+pub struct NewTopic {
+    /// Its name.
+    pub name: String,
+    /// The number of its partitions.
+    pub partitions: i32,
+    /// How many replicas they have, or on which brokers.
+    pub replicas: Replicas,
+    /// What caused its creation.
+    pub origin: TopicOrigin,
+    /// The configs that override the broker's defaults.
+    pub configs: BTreeMap<String, String>,
+}
+
+/// Partitions to add to a topic, already checked.
+pub(super) struct Growth {
+    pub(super) topic: Arc<Topic>,
+    pub(super) present: i32,
+    pub(super) total: i32,
+    pub(super) replicas: Replicas,
+}
+
+/// The `min.insync.replicas` of a topic that has `factor` replicas without anybody having asked for a number:
+/// two, if it has three or more and the cluster has no value for all.
+pub(crate) fn usual_min_insync(image: &Image, factor: i16) -> Option<String> {
+    let is_usual = usize::try_from(factor).is_ok_and(|factor| factor >= REPLICAS_USUAL);
+    let is_open = !image.broker_configs.contains_key(MIN_INSYNC_CONFIG);
+    (is_usual && is_open).then(|| MIN_INSYNC_USUAL.to_string())
+}
+
+/// Whether another placement may be taken where this one was refused.
+pub(super) fn is_outdated(error: &ProposeError) -> bool {
+    matches!(
+        error,
+        ProposeError::Apply(ApplyError::Fenced { .. } | ApplyError::UnknownBroker { .. })
+    )
+}
+
+// === impl Core ===
+
+impl Core {
+    /// How many replicas a topic gets if whoever makes it does not say.
+    fn usual_replicas(&self, image: &Image, origin: TopicOrigin) -> usize {
+        let configured = self.config.kafka.default_replication_factor;
+        match usize::try_from(configured) {
+            Ok(count) if origin != TopicOrigin::Internal => count,
+            // Who is away now is to have it too: the factor stays as it is.
+            _ => data_brokers(image).count().clamp(1, REPLICAS_USUAL),
+        }
+    }
+
+    /// Replicas per partition, as a number.
+    pub(super) fn replication_factor(
+        &self,
+        image: &Image,
+        replicas: &Replicas,
+        origin: TopicOrigin,
+    ) -> i16 {
+        let count = match replicas {
+            Replicas::Default => self.usual_replicas(image, origin),
+            Replicas::Count(count) => return *count,
+            Replicas::Assigned(assigned) => assigned.first().map_or(0, Vec::len),
+        };
+        i16::try_from(count).unwrap_or(i16::MAX)
+    }
+
+    /// Refuses more replicas than there are brokers to hold them.
+    pub(super) fn check_replication_factor(
+        &self,
+        image: &Image,
+        factor: i16,
+    ) -> Result<(), TopicError> {
+        let brokers = data_brokers(image).count();
+        if usize::try_from(factor).is_ok_and(|factor| (1..=brokers.max(1)).contains(&factor)) {
+            return Ok(());
+        }
+        let message = format!(
+            "replication factor {factor} must be between 1 and the number of brokers ({brokers})"
+        );
+        Err(TopicError::new(
+            ErrorCode::InvalidReplicationFactor,
+            message,
+        ))
+    }
+
+    /// Rejects a topic that does not fit into the cluster together with `pending` more partitions.
+    pub(super) fn check_room(
+        &self,
+        image: &Image,
+        new: &NewTopic,
+        pending: usize,
+    ) -> Result<(), TopicError> {
+        let is_counted = limits::is_counted(&new.name, new.origin == TopicOrigin::Internal);
+        // If somebody else was first, the caller must learn that the topic exists.
+        if !is_counted || image.topic(&new.name).is_some() {
+            return Ok(());
+        }
+        let count = usize::try_from(new.partitions).unwrap_or(0);
+        self.check_cluster_partitions(image, pending + count)
+    }
+
+    /// The first segments of new partitions.
+    pub(super) fn first_segments(
+        &self,
+        (count, factor): (i32, i16),
+        replicas: &Replicas,
+        flush: SegmentFlush,
+    ) -> Result<Vec<NewSegment>, TopicError> {
+        if let Replicas::Assigned(assigned) = replicas {
+            let segments = assigned.iter().map(|replicas| NewSegment {
+                id: self.new_segment_id(),
+                replicas: replicas.clone(),
+                leader: None,
+                flush,
+            });
+            return Ok(segments.collect());
+        }
+        let placed = self.replication.place(NewPartitions {
+            count: usize::try_from(count).unwrap_or(0),
+            replication_factor: usize::try_from(factor).unwrap_or(0),
+            flush,
+        });
+        placed.map_err(|error| {
+            TopicError::new(ErrorCode::InvalidReplicationFactor, error.to_string())
+        })
+    }
+
+    /// The configs of a new topic.
+    pub(super) fn first_configs(
+        &self,
+        image: &Image,
+        new: &NewTopic,
+        factor: i16,
+    ) -> BTreeMap<String, String> {
+        let mut configs = new.configs.clone();
+        if new.replicas == Replicas::Default
+            && let Some(min_insync) = usual_min_insync(image, factor)
+        {
+            let entry = configs.entry(MIN_INSYNC_CONFIG.to_owned());
+            entry.or_insert(min_insync);
+        }
+        if self.tiers_new_topic(image, new) {
+            let entry = configs.entry(REMOTE_STORAGE.to_owned());
+            entry.or_insert_with(|| "true".to_owned());
+        }
+        configs
+    }
+
+    /// If a topic of that name exists, [`ErrorCode::TopicAlreadyExists`].
+    pub(super) async fn commit_topic(&self, new: NewTopic) -> Result<Committed, TopicError> {
+        let id = TopicId(Uuid::from_bytes(self.env.random_uuid()));
+        let config = self.resolve_topic_config(&new.configs, new.origin == TopicOrigin::Internal);
+        for attempt in 1.. {
+            let image = self.image();
+            self.check_room(&image, &new, 0)?;
+            if image.is_restoring() && new.origin != TopicOrigin::Internal {
+                let message = "a backup is being restored";
+                return Err(TopicError::new(ErrorCode::LeaderNotAvailable, message));
+            }
+            let factor = self.replication_factor(&image, &new.replicas, new.origin);
+            let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
+            let shape = (new.partitions, factor);
+            let command = Command::CreateTopic {
+                id,
+                name: new.name.clone(),
+                internal: new.origin == TopicOrigin::Internal,
+                origin: new.origin,
+                replication_factor: factor,
+                configs: self.first_configs(&image, &new, factor),
+                partitions: self.first_segments(shape, &new.replicas, flush)?,
+                leader: self.node_id(),
+            };
+            match self.metadata.propose(command).await {
+                Ok(_) => break,
+                // An earlier try of unknown outcome.
+                Err(ProposeError::Apply(ApplyError::TopicExists { id: made })) if made == id => {
+                    break;
+                }
+                Err(error) if is_outdated(&error) && attempt < PLACEMENTS_MAX => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if let Replicas::Assigned(assigned) = &new.replicas {
+            self.keep_assigned(id, 0, assigned).await;
+        }
+        let image = self.image();
+        let topic = image.topic_by_id(id).cloned().ok_or_else(|| {
+            TopicError::new(
+                ErrorCode::LeaderNotAvailable,
+                "the topic was deleted while it was being created",
+            )
+        })?;
+        tracing::info!(
+            topic = %new.name,
+            partitions = new.partitions,
+            replicas = topic.replication_factor,
+            "topic created"
+        );
+        Ok(Committed::whole(topic))
+    }
+
+    /// As [`Self::commit_topic`], but a topic that somebody else has created first is as good.
+    pub(super) async fn commit_topic_if_absent(
+        &self,
+        new: NewTopic,
+    ) -> Result<Committed, TopicError> {
+        let name = new.name.clone();
+        let existing = || self.image().topic(&name).cloned().map(Committed::whole);
+        if let Some(topic) = existing() {
+            return Ok(topic);
+        }
+        match self.commit_topic(new).await {
+            Err(error) if error.code == ErrorCode::TopicAlreadyExists => existing().ok_or(error),
+            created => created,
+        }
+    }
+
+    pub(super) async fn commit_deletion(&self, id: TopicId) -> Result<Committed, TopicError> {
+        let topic = self.find_topic(&self.image(), &TopicRef::Id(id))?;
+        self.metadata.propose(Command::DeleteTopic { id }).await?;
+        tracing::info!(topic = %topic.name, "topic deleted");
+        let deleted = Committed::whole(topic);
+        for id in &deleted.partitions {
+            self.forget_failed(*id);
+        }
+        Ok(deleted)
+    }
+
+    pub(super) async fn commit_growth(
+        &self,
+        Growth {
+            topic,
+            present,
+            total,
+            replicas,
+        }: Growth,
+    ) -> Result<Committed, TopicError> {
+        let id = topic.id;
+        for attempt in 1.. {
+            let image = self.image();
+            let topic = image
+                .topic_by_id(id)
+                .ok_or(ErrorCode::UnknownTopicOrPartition)?;
+            self.check_cluster_partitions(&image, usize::try_from(total - present).unwrap_or(0))?;
+            let shape = (total - present, topic.replication_factor);
+            let flush = self.configured_flush(topic);
+            let command = Command::CreatePartitions {
+                topic: id,
+                // Refused if somebody else was first.
+                expected_count: present,
+                add: self.first_segments(shape, &replicas, flush)?,
+            };
+            match self.metadata.propose(command).await {
+                Ok(_) => break,
+                Err(error) if is_outdated(&error) && attempt < PLACEMENTS_MAX => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if let Replicas::Assigned(assigned) = &replicas {
+            self.keep_assigned(id, present, assigned).await;
+        }
+        let partitions = partition_ids(id, present..total);
+        Ok(Committed { topic, partitions })
+    }
+
+    /// A topic by name, made as `new` says if it is not there.
+    pub async fn ensure_topic(self: &Arc<Self>, new: NewTopic) -> Result<Arc<Topic>, TopicError> {
+        let found = self.image().topic(&new.name).cloned();
+        if let Some(Committed { topic, partitions }) = found.map(Committed::whole)
+            && !partitions.iter().any(|id| self.is_opening(*id))
+        {
+            return Ok(topic);
+        }
+        let core = self.clone();
+        let create = async move { core.commit_topic_if_absent(new).await };
+        let result = self.change_topics(vec![Ok(create)]).await.pop();
+        result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
+    }
+}

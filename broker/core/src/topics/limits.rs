@@ -1,0 +1,59 @@
+//! How many partitions a topic, a request and the cluster may have.
+
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_metadata::{Image, apply::PARTITIONS_PER_TOPIC_MAX};
+
+use super::TopicError;
+use crate::{core::Core, error_code::ErrorCode};
+
+/// The partitions of all topics of one CreateTopics request, as in Kafka.
+const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
+
+/// Whether a topic counts towards `mainstem.partitions.max`. The broker cannot work without the
+/// others, so they can always be created.
+pub(crate) fn is_counted(name: &str, is_internal: bool) -> bool {
+    !is_internal && name != OVERFLOW_TOPIC
+}
+
+/// Checks the partition count of one topic.
+pub fn check_topic(count: i32) -> Result<(), TopicError> {
+    let code = match count {
+        1..=PARTITIONS_PER_TOPIC_MAX => return Ok(()),
+        ..=0 => ErrorCode::InvalidPartitions,
+        _ => ErrorCode::PolicyViolation,
+    };
+    let message =
+        format!("partition count {count} must be between 1 and {PARTITIONS_PER_TOPIC_MAX}");
+    Err(TopicError::new(code, message))
+}
+
+pub(super) fn check_request(count: usize) -> Result<(), TopicError> {
+    if count <= PARTITIONS_PER_REQUEST_MAX {
+        return Ok(());
+    }
+    let message = format!(
+        "the request would create {count} partitions; the limit is {PARTITIONS_PER_REQUEST_MAX} \
+         per request"
+    );
+    Err(TopicError::new(ErrorCode::PolicyViolation, message))
+}
+
+// === impl Core ===
+
+impl Core {
+    /// Rejects `added` more partitions if the cluster would exceed `mainstem.partitions.max`.
+    pub fn check_cluster_partitions(&self, image: &Image, added: usize) -> Result<(), TopicError> {
+        let topics = image.topics_by_id.values();
+        let counted = topics.filter(|topic| is_counted(&topic.name, topic.internal));
+        let total = added + counted.map(|topic| topic.partitions.len()).sum::<usize>();
+        let limit = self.config.kafka.partitions_max;
+        if total <= limit {
+            return Ok(());
+        }
+        let message = format!(
+            "the cluster would have {total} partitions, which exceeds mainstem.partitions.max \
+             ({limit})"
+        );
+        Err(TopicError::new(ErrorCode::PolicyViolation, message))
+    }
+}

@@ -1,0 +1,489 @@
+//! Topics: making, growing and deleting them.
+
+mod changes;
+pub mod configs;
+mod create;
+mod grow;
+pub mod limits;
+mod restore;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_metadata::{ApplyError, Image, ProposeError, Topic, TopicOrigin};
+use mainstem_record::{BrokerId, PartitionIndex, TopicId};
+use uuid::Uuid;
+
+pub(crate) use self::{
+    changes::partition_ids,
+    create::{REPLICAS_USUAL, usual_min_insync},
+};
+pub use self::{
+    create::{NewTopic, Replicas},
+    grow::NewPartitionsRequest,
+    restore::{EPOCH_GAP, History},
+};
+use crate::{
+    Caller, Core,
+    cluster::brokers::holds_data,
+    core::is_legal_topic_name,
+    error_code::ErrorCode,
+    topics::configs::{ConfigEntry, validate},
+    transaction::STATE_TOPIC,
+};
+
+/// Kafka's metadata log, whose name no topic may have.
+const KRAFT_TOPIC: &str = "__cluster_metadata";
+
+/// A topic as a request names it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TopicRef<'a> {
+    /// By name.
+    Name(&'a str),
+    /// By id (KIP-516).
+    Id(TopicId),
+}
+
+/// A topic to make (`CreateTopics`).
+#[derive(Debug, Clone)]
+pub struct NewTopicRequest {
+    /// The name.
+    pub name: String,
+    /// Partitions; -1 for the default (`num.partitions`), or as `assignments` say.
+    pub partitions: i32,
+    /// Replicas; -1 for the default (`default.replication.factor`), or as `assignments` say.
+    pub replication_factor: i16,
+    /// Explicit replicas per partition; empty for automatic placement.
+    pub assignments: Vec<(PartitionIndex, Vec<BrokerId>)>,
+    /// Configs that differ from the defaults.
+    pub configs: Vec<(String, Option<String>)>,
+}
+
+/// A topic that was made, or would be.
+#[derive(Debug, Clone)]
+pub struct CreatedTopic {
+    /// The new id; as in Kafka, an unused one if only validated.
+    pub id: TopicId,
+    /// Its partitions.
+    pub partitions: i32,
+    /// Its replicas.
+    pub replication_factor: i16,
+    /// All its configs.
+    pub configs: Vec<ConfigEntry>,
+}
+
+/// Why an administrative request was refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{code}: {message}")]
+pub struct TopicError {
+    /// Kafka's code.
+    pub code: ErrorCode,
+    /// For people: what is wrong and what is allowed.
+    pub message: String,
+}
+
+/// Limits how fast a client creates and deletes partitions (KIP-599).
+pub trait MutationQuota: Sync {
+    /// Whether the client may change one more topic.
+    fn check(&self) -> Result<(), TopicError>;
+    /// Charges the partitions that a valid change creates or deletes.
+    fn charge(&self, partitions: usize);
+}
+
+/// No quota.
+impl MutationQuota for () {
+    fn check(&self) -> Result<(), TopicError> {
+        Ok(())
+    }
+
+    fn charge(&self, _: usize) {}
+}
+
+// === impl TopicError ===
+
+impl TopicError {
+    /// An error with this code and message.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            message: message.into(),
+        }
+    }
+}
+
+impl From<ErrorCode> for TopicError {
+    fn from(code: ErrorCode) -> Self {
+        Self::new(code, code.text())
+    }
+}
+
+impl From<ProposeError> for TopicError {
+    fn from(error: ProposeError) -> Self {
+        let code = match &error {
+            ProposeError::Apply(ApplyError::TopicExists { .. }) => ErrorCode::TopicAlreadyExists,
+            ProposeError::Apply(ApplyError::UnknownTopic) => ErrorCode::UnknownTopicOrPartition,
+            ProposeError::Apply(
+                ApplyError::TieredAndCompacted | ApplyError::TierDeletionNotAllowed,
+            ) => ErrorCode::InvalidConfig,
+            ProposeError::Apply(_) => ErrorCode::InvalidRequest,
+            ProposeError::Unavailable(_) => ErrorCode::NotController,
+            ProposeError::Fatal => ErrorCode::UnknownServerError,
+        };
+        Self {
+            code,
+            message: error.to_string(),
+        }
+    }
+}
+
+// === impl Core ===
+
+impl Core {
+    /// The topic in `image`, or Kafka's code for an unknown name or id.
+    pub fn find_topic(&self, image: &Image, topic: &TopicRef<'_>) -> Result<Arc<Topic>, ErrorCode> {
+        match topic {
+            TopicRef::Name(name) => image
+                .topic(name)
+                .cloned()
+                .ok_or(ErrorCode::UnknownTopicOrPartition),
+            TopicRef::Id(id) => image
+                .topic_by_id(*id)
+                .cloned()
+                .ok_or(ErrorCode::UnknownTopicId),
+        }
+    }
+
+    /// Makes topics, each on its own: one refusal does not touch the others.
+    pub async fn create_topics(
+        self: &Arc<Self>,
+        caller: &Caller,
+        requests: Vec<NewTopicRequest>,
+        validate_only: bool,
+    ) -> Vec<Result<CreatedTopic, TopicError>> {
+        self.create_topics_within(caller, requests, validate_only, &())
+            .await
+    }
+
+    /// As [`Self::create_topics`], for as long as `quota` allows.
+    pub async fn create_topics_within(
+        self: &Arc<Self>,
+        _caller: &Caller,
+        requests: Vec<NewTopicRequest>,
+        validate_only: bool,
+        quota: &dyn MutationQuota,
+    ) -> Vec<Result<CreatedTopic, TopicError>> {
+        let counts = requests.iter().map(|it| self.requested_partitions(it));
+        if let Err(error) = limits::check_request(counts.sum()) {
+            return vec![Err(error); requests.len()];
+        }
+        // Partitions that are not in the image yet count for the topics after them.
+        let mut pending = 0;
+        let check = |request| -> Result<NewTopic, TopicError> {
+            quota.check()?;
+            let count = self.requested_partitions(&request);
+            let new = self.check_new_topic(request, pending)?;
+            pending += count;
+            if !validate_only {
+                quota.charge(count);
+            }
+            Ok(new)
+        };
+        let checked = requests.into_iter().map(check);
+        if validate_only {
+            return checked.map(|new| Ok(self.validated(&new?))).collect();
+        }
+        let create = |new: NewTopic| {
+            let core = self.clone();
+            async move {
+                // It may collide with an earlier topic of this request.
+                check_new_name(&core.image(), &new.name)?;
+                core.commit_topic(new).await
+            }
+        };
+        let changes = checked.map(|new| new.map(create)).collect();
+        let results = self.change_topics(changes).await;
+        results
+            .into_iter()
+            .map(|topic| Ok(self.created(&*topic?)))
+            .collect()
+    }
+
+    fn requested_partitions(&self, request: &NewTopicRequest) -> usize {
+        let count = match request.partitions {
+            _ if !request.assignments.is_empty() => return request.assignments.len(),
+            -1 => self.config.kafka.num_partitions,
+            count => count,
+        };
+        usize::try_from(count).unwrap_or(0)
+    }
+
+    fn check_new_topic(
+        &self,
+        request: NewTopicRequest,
+        pending: usize,
+    ) -> Result<NewTopic, TopicError> {
+        let image = self.image();
+        check_new_name(&image, &request.name)?;
+        if image.topic(&request.name).is_some() {
+            let message = format!("topic '{}' already exists", request.name);
+            return Err(TopicError::new(ErrorCode::TopicAlreadyExists, message));
+        }
+        let configs = checked_configs(&image, &request.configs)?;
+        let (partitions, replicas) = self.check_shape(&image, &request)?;
+        let new = NewTopic {
+            name: request.name,
+            partitions,
+            replicas,
+            origin: TopicOrigin::Admin,
+            configs,
+        };
+        let configs = self.first_configs(&image, &new, 1);
+        self.check_tiering(None, &configs)?;
+        self.check_room(&image, &new, pending)?;
+        Ok(new)
+    }
+
+    fn validated(&self, new: &NewTopic) -> CreatedTopic {
+        let image = self.image();
+        let factor = self.replication_factor(&image, &new.replicas, new.origin);
+        CreatedTopic {
+            id: TopicId(Uuid::from_bytes(self.env.random_uuid())),
+            partitions: new.partitions,
+            replication_factor: factor,
+            configs: self.echoed_configs(&self.first_configs(&image, new, factor)),
+        }
+    }
+
+    fn created(&self, topic: &Topic) -> CreatedTopic {
+        CreatedTopic {
+            id: topic.id,
+            partitions: i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX),
+            replication_factor: topic.replication_factor,
+            configs: self.echoed_configs(&topic.configs.clone().into_iter().collect()),
+        }
+    }
+
+    fn echoed_configs(&self, overrides: &BTreeMap<String, String>) -> Vec<ConfigEntry> {
+        let mut configs = self.topic_config_entries(overrides, false);
+        for entry in &mut configs {
+            // Kafka echoes what was set as it was written.
+            if let Some(written) = overrides.get(&entry.name) {
+                entry.value = Some(written.clone());
+            }
+        }
+        configs
+    }
+
+    /// Partitions and replicas of a request against what this cluster has.
+    fn check_shape(
+        &self,
+        image: &Image,
+        request: &NewTopicRequest,
+    ) -> Result<(i32, Replicas), TopicError> {
+        if !request.assignments.is_empty() {
+            if request.partitions != -1 || request.replication_factor != -1 {
+                let message = "specify either replica assignments or a partition count and \
+                               replication factor, not both";
+                return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+            }
+            return check_numbered(image, &request.assignments);
+        }
+        let partitions = match request.partitions {
+            -1 => self.config.kafka.num_partitions,
+            count => count,
+        };
+        let replicas = match request.replication_factor {
+            -1 => Replicas::Default,
+            factor => Replicas::Count(factor),
+        };
+        let factor = self.replication_factor(image, &replicas, TopicOrigin::Admin);
+        self.check_replication_factor(image, factor)?;
+        limits::check_topic(partitions)?;
+        Ok((partitions, replicas))
+    }
+
+    /// Creates topics because a client asked for their metadata (`auto.create.topics.enable`).
+    pub async fn auto_create_topics(
+        self: &Arc<Self>,
+        _caller: &Caller,
+        names: &[String],
+    ) -> Vec<Result<Arc<Topic>, TopicError>> {
+        let create = |new: NewTopic| {
+            let core = self.clone();
+            async move {
+                // It may collide with an earlier topic of this request.
+                check_new_name(&core.image(), &new.name)?;
+                core.commit_topic_if_absent(new).await
+            }
+        };
+        let changes = names
+            .iter()
+            .map(|name| self.check_auto_creation(name).map(create))
+            .collect();
+        self.change_topics(changes).await
+    }
+
+    fn check_auto_creation(&self, name: &str) -> Result<NewTopic, TopicError> {
+        check_new_name(&self.image(), name)?;
+        if !self.config.kafka.auto_create_topics {
+            let message =
+                format!("topic '{name}' does not exist and auto.create.topics.enable is false");
+            return Err(TopicError::new(ErrorCode::UnknownTopicOrPartition, message));
+        }
+        let new = NewTopic {
+            name: name.to_owned(),
+            partitions: self.config.kafka.num_partitions,
+            replicas: Replicas::Default,
+            origin: TopicOrigin::AutoCreated,
+            configs: BTreeMap::new(),
+        };
+        self.check_room(&self.image(), &new, 0)?;
+        Ok(new)
+    }
+
+    /// Deletes topics with all their records, each on its own and for as long as `quota` allows.
+    /// An item that the caller has rejected already is passed through.
+    pub async fn delete_topics(
+        self: &Arc<Self>,
+        _caller: &Caller,
+        topics: Vec<Result<TopicRef<'_>, TopicError>>,
+        quota: &dyn MutationQuota,
+    ) -> Vec<Result<Arc<Topic>, TopicError>> {
+        let mut changes = Vec::with_capacity(topics.len());
+        for topic in topics {
+            changes.push(topic.and_then(|topic| {
+                quota.check()?;
+                let topic = self.check_deletion(&topic)?;
+                quota.charge(topic.partitions.len());
+                let (core, id) = (self.clone(), topic.id);
+                Ok(async move { core.commit_deletion(id).await })
+            }));
+        }
+        self.change_topics(changes).await
+    }
+
+    fn check_deletion(&self, topic: &TopicRef<'_>) -> Result<Arc<Topic>, TopicError> {
+        if !self.config.kafka.delete_topic_enable {
+            let message = "topic deletion is disabled: delete.topic.enable is false";
+            return Err(TopicError::new(ErrorCode::TopicDeletionDisabled, message));
+        }
+        let topic = self.find_topic(&self.image(), topic)?;
+        if topic.internal {
+            let message = format!("cannot delete internal topic '{}'", topic.name);
+            return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
+        }
+        Ok(topic)
+    }
+}
+
+fn check_name(name: &str) -> Result<(), TopicError> {
+    if is_legal_topic_name(name) {
+        return Ok(());
+    }
+    let message = "invalid topic name: it must consist of 1 to 249 of the characters \
+                   a-z A-Z 0-9 . _ - and must not be '.' or '..'";
+    Err(TopicError::new(ErrorCode::InvalidTopicException, message))
+}
+
+fn check_new_name(image: &Image, name: &str) -> Result<(), TopicError> {
+    check_name(name)?;
+    // The broker creates the transaction log when it is first needed.
+    if name == KRAFT_TOPIC || (name == STATE_TOPIC && image.topic(name).is_none()) {
+        let message = format!("the topic name '{name}' is reserved");
+        return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+    }
+    // As in Kafka: such names would be one in the metrics of most tools.
+    let fold = |byte| if byte == b'.' { b'_' } else { byte };
+    let collides = |other: &&String| {
+        other.len() == name.len()
+            && *other != name
+            && other.bytes().map(fold).eq(name.bytes().map(fold))
+    };
+    if let Some(other) = image.topics.keys().find(collides) {
+        let message = format!(
+            "topic '{name}' collides with existing topic '{other}': '.' and '_' are equivalent"
+        );
+        return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
+    }
+    Ok(())
+}
+
+/// Assignments of a new topic, in any order: of the partitions 0, 1, 2, …
+fn check_numbered(
+    image: &Image,
+    assignments: &[(PartitionIndex, Vec<BrokerId>)],
+) -> Result<(i32, Replicas), TopicError> {
+    let mut sorted = assignments.to_vec();
+    sorted.sort_by_key(|(index, _)| *index);
+    let contiguous = sorted
+        .iter()
+        .zip(0..)
+        .all(|((have, _), want)| have.0 == want);
+    if !contiguous {
+        let message = "assigned partitions must be a consecutive sequence starting at 0";
+        return Err(TopicError::new(
+            ErrorCode::InvalidReplicaAssignment,
+            message,
+        ));
+    }
+    let assigned: Vec<Vec<BrokerId>> = sorted.into_iter().map(|(_, replicas)| replicas).collect();
+    check_assigned(image, &assigned, None)?;
+    let count = i32::try_from(assigned.len()).unwrap_or(i32::MAX);
+    limits::check_topic(count)?;
+    Ok((count, Replicas::Assigned(assigned)))
+}
+
+/// Whether these brokers can hold partitions: registered, each named once, equally many everywhere
+/// (`factor`, if it is given), and one of each partition alive to lead it.
+fn check_assigned(
+    image: &Image,
+    assigned: &[Vec<BrokerId>],
+    factor: Option<i16>,
+) -> Result<(), TopicError> {
+    let wanted = factor
+        .and_then(|factor| usize::try_from(factor).ok())
+        .or_else(|| assigned.first().map(Vec::len))
+        .unwrap_or(0);
+    let is_legal = |replicas: &Vec<BrokerId>| {
+        let distinct: BTreeSet<BrokerId> = replicas.iter().copied().collect();
+        let is = |id: &BrokerId, is: fn(&mainstem_metadata::Broker) -> bool| {
+            image.brokers.get(id).is_some_and(is)
+        };
+        !replicas.is_empty()
+            && replicas.len() == wanted
+            && distinct.len() == replicas.len()
+            && distinct.iter().all(|id| is(id, holds_data))
+            && distinct.iter().any(|id| is(id, |broker| !broker.fenced))
+    };
+    if assigned.iter().all(is_legal) {
+        return Ok(());
+    }
+    let message = format!(
+        "each partition must be assigned to {wanted} distinct registered broker(s), \
+         at least one of them alive"
+    );
+    Err(TopicError::new(
+        ErrorCode::InvalidReplicaAssignment,
+        message,
+    ))
+}
+
+/// Configs of a new topic: no null values, all known and legal.
+fn checked_configs(
+    image: &Image,
+    configs: &[(String, Option<String>)],
+) -> Result<BTreeMap<String, String>, TopicError> {
+    let mut checked = BTreeMap::new();
+    for (name, value) in configs {
+        let Some(value) = value else {
+            let message = format!("null value is not supported for config {name}");
+            return Err(TopicError::new(ErrorCode::InvalidConfig, message));
+        };
+        checked.insert(name.clone(), value.clone());
+    }
+    validate::check_values(&checked)?;
+    validate::check_feature_level(image, &checked)?;
+    Ok(checked)
+}

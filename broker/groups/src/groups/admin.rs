@@ -1,0 +1,227 @@
+//! ListGroups, DescribeGroups, DeleteGroups, and the lag of groups.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_broker_core::{Caller, ErrorCode};
+use mainstem_record::{Offset, PartitionId, murmur2};
+use tokio::sync::oneshot;
+
+use super::{
+    Groups,
+    coordinator::{Coordinator, check_group_id_length},
+    group::Group,
+    machine::{CONSUMER_PROTOCOL_TYPE, GroupState},
+    requests::{DescribedGroup, ListedGroup},
+};
+
+/// The types of groups.
+const CLASSIC: &str = "classic";
+const CONSUMER: &str = "consumer";
+
+/// Groups whose lag is computed: each becomes a time series.
+const LAG_GROUPS_MAX: usize = 1000;
+
+/// The longest group id that is its own metric label, in bytes.
+const LABEL_BYTES_MAX: usize = 255;
+
+/// A group id as a metric label. One that is too long or has control characters is escaped and cut,
+/// and ends in a hash that keeps it apart from others.
+fn label(group: &str) -> String {
+    if group.len() <= LABEL_BYTES_MAX && !group.contains(char::is_control) {
+        return group.to_owned();
+    }
+    let hash = format!("#{:08x}", murmur2(group.as_bytes()));
+    let mut label = String::new();
+    for character in group.chars().take(LABEL_BYTES_MAX) {
+        match character.is_control() {
+            true => label.extend(character.escape_default()),
+            false => label.push(character),
+        }
+    }
+    label.truncate(label.floor_char_boundary(LABEL_BYTES_MAX - hash.len()));
+    label + &hash
+}
+
+// === impl Groups ===
+
+impl Groups {
+    /// All groups in one of these states and of one of these types; none given = all. Upper and
+    /// lower case are the same. Fails while groups that this node coordinates are not loaded.
+    pub fn list(
+        &self,
+        _caller: &Caller,
+        states: &[String],
+        types: &[String],
+    ) -> Result<Vec<ListedGroup>, ErrorCode> {
+        let wanted = |filter: &[String], value: &str| {
+            let names = |one: &String| one.trim().eq_ignore_ascii_case(value);
+            filter.is_empty() || filter.iter().any(names)
+        };
+        let terms = self.coordinator.runtime.serving_all()?;
+        let groups = self.coordinator.all();
+        // The groups of a term go with it, perhaps before they were collected.
+        if terms.iter().any(|term| term.is_over()) {
+            return Err(ErrorCode::CoordinatorLoadInProgress);
+        }
+        let listed = groups.into_iter().filter_map(|group| {
+            let data = group.data.lock();
+            let machine = &data.machine;
+            let (group_type, state, protocol_type) = match &data.consumer {
+                Some(group) => (CONSUMER, group.state_name(), Some(CONSUMER_PROTOCOL_TYPE)),
+                None => (CLASSIC, machine.state().name(), machine.protocol_type()),
+            };
+            let shown = !data.is_dead() && wanted(states, state) && wanted(types, group_type);
+            shown.then(|| ListedGroup {
+                group: group.name.to_string(),
+                protocol_type: protocol_type.unwrap_or_default().to_owned(),
+                state,
+                group_type,
+            })
+        });
+        Ok(listed.collect())
+    }
+
+    /// One classic group with its members. As in Kafka, a consumer group is reported as unknown.
+    pub fn describe(&self, _caller: &Caller, group: &str) -> DescribedGroup {
+        let without = |error| DescribedGroup {
+            error,
+            exists: false,
+            state: GroupState::Dead.name(),
+            protocol_type: String::new(),
+            protocol: String::new(),
+            members: Vec::new(),
+        };
+        let checked = self
+            .coordinator
+            .check_served(group)
+            .and_then(|()| check_group_id_length(group));
+        if let Err(error) = checked {
+            return without(error);
+        }
+        let group = match self.coordinator.group(group) {
+            Ok(Some(group)) => group,
+            Ok(None) => return without(ErrorCode::None),
+            Err(error) => return without(error),
+        };
+        let data = group.data.lock();
+        if data.is_dead() || data.consumer.is_some() {
+            return without(ErrorCode::None);
+        }
+        let (protocol, members) = data.machine.describe();
+        DescribedGroup {
+            error: ErrorCode::None,
+            exists: true,
+            state: data.machine.state().name(),
+            protocol_type: data.machine.protocol_type().unwrap_or_default().to_owned(),
+            protocol,
+            members,
+        }
+    }
+
+    /// Deletes a group without members, and its offsets.
+    pub async fn delete(&self, _caller: &Caller, group: &str) -> ErrorCode {
+        let coordinator = &self.coordinator;
+        let checked = coordinator
+            .check_served(group)
+            .and_then(|()| check_group_id_length(group));
+        if let Err(error) = checked {
+            return error;
+        }
+        let group = match coordinator.group(group) {
+            Ok(Some(group)) => group,
+            Ok(None) => return ErrorCode::GroupIdNotFound,
+            Err(error) => return error,
+        };
+        let (sender, receiver) = oneshot::channel();
+        let task = coordinator.clone();
+        let run = async move {
+            let result = task.delete(&group).await;
+            let _ = sender.send(result.err().unwrap_or(ErrorCode::None));
+        };
+        coordinator.world.spawn("group delete", Box::pin(run));
+        receiver.await.unwrap_or(ErrorCode::CoordinatorNotAvailable)
+    }
+
+    /// How many records each group has not committed yet, summed over its partitions, by metric
+    /// label. At most 1000 groups. `remote_ends` has the ends of partitions that other nodes hold; a
+    /// partition whose end is unknown does not count.
+    pub fn lag(&self, remote_ends: &BTreeMap<PartitionId, Offset>) -> Vec<(String, i64)> {
+        let world = &self.coordinator.world;
+        let behind = |(id, committed): (PartitionId, Offset)| {
+            let end = remote_ends.get(&id).copied();
+            let end = end.or_else(|| world.readable_end(id))?;
+            Some(end.0.saturating_sub(committed.0.max(0)).max(0))
+        };
+        let lags = self.commits().map(|(group, commits)| {
+            let lags = commits.into_iter().filter_map(behind);
+            (label(&group.name), lags.fold(0, i64::saturating_add))
+        });
+        lags.collect()
+    }
+
+    /// The partitions whose ends [`Groups::lag`] needs, each once.
+    pub fn committed_partitions(&self) -> Vec<PartitionId> {
+        let commits = self.commits().flat_map(|(_, commits)| commits);
+        let ids: BTreeSet<_> = commits.map(|(id, _)| id).collect();
+        ids.into_iter().collect()
+    }
+
+    /// The first groups that have committed offsets, with those of the topics that exist.
+    fn commits(&self) -> impl Iterator<Item = (Arc<Group>, Vec<(PartitionId, Offset)>)> {
+        let groups = self.coordinator.all().into_iter();
+        groups
+            .filter_map(|group| self.commits_of(&group).map(|commits| (group, commits)))
+            .take(LAG_GROUPS_MAX)
+    }
+
+    /// None for a group without commits.
+    fn commits_of(&self, group: &Group) -> Option<Vec<(PartitionId, Offset)>> {
+        let data = group.data.lock();
+        if data.offsets.is_empty() {
+            return None;
+        }
+        let mut commits = Vec::new();
+        for (topic, partitions) in data.offsets.topics() {
+            let Some(view) = self.coordinator.world.topic(topic) else {
+                continue;
+            };
+            for (index, committed) in partitions {
+                let partition = PartitionId {
+                    topic: view.id,
+                    index: *index,
+                };
+                commits.push((partition, committed.stored.offset));
+            }
+        }
+        Some(commits)
+    }
+}
+
+// === impl Coordinator ===
+
+impl Coordinator {
+    /// Deletes a group without members: nobody can come in from here on, and it comes back only if
+    /// the log refuses.
+    pub(super) async fn delete(self: &Arc<Self>, group: &Arc<Group>) -> Result<(), ErrorCode> {
+        let _alone = group.order.write().await;
+        let (places, was_stored) = {
+            let mut data = group.data.lock();
+            if data.is_dead() {
+                return Err(ErrorCode::GroupIdNotFound);
+            }
+            if !data.kill() {
+                return Err(ErrorCode::NonEmptyGroup);
+            }
+            (data.offsets.places(), data.was_stored())
+        };
+        if let Err(error) = self.bury(group, places, was_stored).await {
+            group.data.lock().machine.revive();
+            return Err(error);
+        }
+        self.forget(group);
+        Ok(())
+    }
+}

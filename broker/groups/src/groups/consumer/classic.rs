@@ -1,0 +1,225 @@
+//! JoinGroup, SyncGroup, Heartbeat and LeaveGroup in a consumer group, during a migration.
+//!
+//! A classic member's generation is its member epoch. Its JoinGroup reports what it owns and
+//! reconciles it, its SyncGroup returns the assignment, and its Heartbeat asks it to join again when
+//! it can make progress. No member is a leader, and no request waits for another member.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::ErrorCode;
+use mainstem_record::PartitionId;
+
+use super::{
+    ConsumerGroup, Context,
+    heartbeat::SUBSCRIPTION_BYTES_MAX,
+    messages::by_topic,
+    state::{Classic, Member, Profile, Progress, sorted},
+};
+use crate::groups::{
+    machine::{CONSUMER_PROTOCOL_TYPE, MEMBER_PROTOCOLS_MAX},
+    requests::{JoinAnswer, JoinRequest, LeaveMember, SyncAnswer, SyncRequest},
+    subscription::{self, NamedPartitions, Subscription},
+    world::Catalog,
+};
+
+// === impl ConsumerGroup ===
+
+impl ConsumerGroup {
+    /// `new_member_id` is used if the request has none.
+    pub(crate) fn classic_join(
+        &mut self,
+        context: &Context,
+        request: &JoinRequest,
+        new_member_id: String,
+    ) -> Result<JoinAnswer, ErrorCode> {
+        let subscription = self.check_protocols(request)?;
+        let (is_new, instance_id) = (request.member_id.is_empty(), request.instance_id.as_deref());
+        if is_new && instance_id.is_none() && request.require_member_id {
+            self.check_room(context).map_err(|error| error.code)?;
+            let error = ErrorCode::MemberIdRequired;
+            return Ok(JoinAnswer::rejected(error, new_member_id));
+        }
+        let id = match is_new {
+            true => new_member_id,
+            false => request.member_id.clone(),
+        };
+        if !is_new && instance_id.is_some() {
+            self.state.identify(&id, instance_id)?;
+        }
+        let topics = sorted(subscription.topics);
+        let known = self.predecessor(&id, instance_id).map(|(id, _)| &**id);
+        (self.check_topic_count(known, (topics.as_slice(), ""), None))
+            .map_err(|error| error.code)?;
+        (self.admit(context, &id, instance_id, true)).map_err(|error| error.code)?;
+        let owned = partition_ids(&subscription.owned, &*context.catalog);
+        let profile = Profile {
+            instance_id: request.instance_id.clone(),
+            rack_id: subscription.rack_id,
+            client_id: request.client_id.clone(),
+            client_host: request.client_host.clone(),
+            topics: Arc::new(topics),
+            rebalance_timeout_ms: match request.rebalance_timeout_ms {
+                ..0 => request.session_timeout_ms,
+                timeout_ms => timeout_ms,
+            },
+            classic: Some(Classic {
+                session_timeout_ms: request.session_timeout_ms,
+                protocols: request.protocols.clone(),
+            }),
+            ..Profile::default()
+        };
+        let is_outdated = self.set_profile(context, &id, profile);
+        self.refresh(context, is_outdated);
+        self.reconcile(context, &id, Some(&owned));
+        self.touch(context, &id);
+        self.end_rebalance(&id);
+        self.await_rebalance(context, &id);
+        Ok(JoinAnswer {
+            error: ErrorCode::None,
+            generation: self.state.member(&id)?.current.epoch,
+            protocol_type: Some(CONSUMER_PROTOCOL_TYPE.to_owned()),
+            protocol: request.protocols.first().map(|(name, _)| name.clone()),
+            leader: String::new(),
+            skip_assignment: false,
+            member_id: id,
+            members: Vec::new(),
+        })
+    }
+
+    /// The classic members must keep a protocol in common, for the group's conversion back.
+    fn check_protocols(&self, request: &JoinRequest) -> Result<Subscription, ErrorCode> {
+        let protocols = &request.protocols;
+        let bytes: usize = protocols.iter().map(|(_, metadata)| metadata.len()).sum();
+        if protocols.len() > MEMBER_PROTOCOLS_MAX || bytes > SUBSCRIPTION_BYTES_MAX {
+            return Err(ErrorCode::InvalidRequest);
+        }
+        let is_common = protocols.iter().any(|(name, _)| self.all_support(name));
+        let first = protocols.first();
+        first
+            .filter(|_| is_common && request.protocol_type == CONSUMER_PROTOCOL_TYPE)
+            .and_then(|(_, metadata)| subscription::parse(metadata))
+            .ok_or(ErrorCode::InconsistentGroupProtocol)
+    }
+
+    /// Whether every classic member has this protocol.
+    pub(super) fn all_support(&self, protocol: &str) -> bool {
+        let members = self.state.members.values();
+        let mut classic = members.filter_map(|member| member.profile.classic.as_ref());
+        classic.all(|classic| classic.metadata(protocol).is_some())
+    }
+
+    pub(crate) fn classic_sync(
+        &mut self,
+        context: &Context,
+        request: &SyncRequest,
+    ) -> Result<SyncAnswer, ErrorCode> {
+        let (id, instance_id) = (&*request.member_id, request.instance_id.as_deref());
+        let (member, classic) = self.classic_member(id, instance_id, request.generation)?;
+        let first = classic.protocols.first();
+        let (protocol, metadata) = first.ok_or(ErrorCode::InconsistentGroupProtocol)?;
+        let differs = |sent: &Option<String>, own| sent.as_deref().is_some_and(|sent| sent != own);
+        if differs(&request.protocol_type, CONSUMER_PROTOCOL_TYPE)
+            || differs(&request.protocol, protocol)
+        {
+            return Err(ErrorCode::InconsistentGroupProtocol);
+        }
+        // A member learns from this response what it must revoke, even if its target is outdated.
+        let current = &member.current;
+        if current.epoch < self.state.assignment_epoch && current.progress != Progress::Unrevoked {
+            return Err(ErrorCode::RebalanceInProgress);
+        }
+        let topics = by_topic(&current.assigned_partitions(), &*context.catalog);
+        let answer = SyncAnswer {
+            error: ErrorCode::None,
+            protocol_type: Some(CONSUMER_PROTOCOL_TYPE.to_owned()),
+            protocol: Some(protocol.clone()),
+            assignment: subscription::assignment(metadata, &topics)
+                .map_err(|_| ErrorCode::UnknownServerError)?,
+        };
+        self.touch(context, id);
+        self.end_rebalance(id);
+        Ok(answer)
+    }
+
+    pub(crate) fn classic_heartbeat(
+        &mut self,
+        context: &Context,
+        generation: i32,
+        id: &str,
+        instance_id: Option<&str>,
+    ) -> Result<(), ErrorCode> {
+        self.classic_member(id, instance_id, generation)?;
+        self.touch(context, id);
+        self.refresh(context, false);
+        let member = self.state.member(id)?;
+        let must_join = generation < self.state.epoch
+            || match member.current.progress {
+                Progress::Stable => false,
+                Progress::Unrevoked => true,
+                Progress::Unreleased => self.free_partitions(id, member).1,
+            };
+        if must_join {
+            self.await_rebalance(context, id);
+            return Err(ErrorCode::RebalanceInProgress);
+        }
+        Ok(())
+    }
+
+    /// One result for each member. Administrators remove members of either protocol this way.
+    pub(crate) fn classic_leave(
+        &mut self,
+        context: &Context,
+        leaving: &[LeaveMember],
+    ) -> Vec<ErrorCode> {
+        let results = leaving.iter().map(|member| self.leave_one(member));
+        let results: Vec<_> = results.collect();
+        if results.iter().any(Result::is_ok) {
+            self.refresh(context, true);
+        }
+        let codes = results.into_iter();
+        codes
+            .map(|it| it.err().unwrap_or(ErrorCode::None))
+            .collect()
+    }
+
+    fn leave_one(&mut self, leaving: &LeaveMember) -> Result<(), ErrorCode> {
+        let id = match leaving.instance_id.as_deref() {
+            Some(instance_id) if leaving.member_id.is_empty() => {
+                let found = self.state.static_member(instance_id);
+                found.ok_or(ErrorCode::UnknownMemberId)?.0.clone()
+            }
+            instance_id => {
+                self.state.identify(&leaving.member_id, instance_id)?;
+                leaving.member_id.as_str().into()
+            }
+        };
+        self.remove(&id);
+        Ok(())
+    }
+
+    fn classic_member(
+        &self,
+        id: &str,
+        instance_id: Option<&str>,
+        generation: i32,
+    ) -> Result<(&Member, &Classic), ErrorCode> {
+        let member = self.state.identify(id, instance_id)?;
+        let classic = member.profile.classic.as_ref();
+        let classic = classic.ok_or(ErrorCode::UnknownMemberId)?;
+        match member.current.epoch == generation {
+            true => Ok((member, classic)),
+            false => Err(ErrorCode::IllegalGeneration),
+        }
+    }
+}
+
+/// The partitions of the topics that exist, in ascending order.
+pub(super) fn partition_ids(named: &NamedPartitions, catalog: &dyn Catalog) -> Vec<PartitionId> {
+    let mut partitions = Vec::new();
+    for (name, indexes) in named {
+        if let Some(topic) = catalog.topic(name).map(|view| view.id) {
+            partitions.extend(indexes.iter().map(|&index| PartitionId { topic, index }));
+        }
+    }
+    sorted(partitions)
+}

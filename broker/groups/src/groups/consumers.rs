@@ -1,0 +1,204 @@
+//! ConsumerGroupHeartbeat and ConsumerGroupDescribe, and the conversions between the two group types.
+
+use std::{sync::Arc, time::Duration};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use mainstem_broker_core::{
+    Caller, ErrorCode,
+    topics::configs::group_keys::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
+};
+use mainstem_config::Assignor;
+
+use super::{
+    Groups,
+    consumer::{
+        ConsumerGroup, ConsumerHeartbeat, ConsumerHeartbeatAnswer, Context, DescribedConsumerGroup,
+        GroupError, MEMBERS_MAX,
+    },
+    coordinator::Coordinator,
+    group::{Group, GroupData},
+    journal::{durable, fits_classic, fits_consumer},
+    machine::{Clocks, GroupState},
+    membership::truncate,
+};
+
+// === impl Groups ===
+
+impl Groups {
+    /// Joins or leaves a consumer group, or keeps a member in it. The answer is durable.
+    pub async fn consumer_heartbeat(
+        &self,
+        caller: &Caller,
+        mut request: ConsumerHeartbeat,
+    ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
+        let coordinator = &self.coordinator;
+        self.check_consumer_protocol()?;
+        request.check(&coordinator.config.consumer_assignors)?;
+        let group = match request.is_join() {
+            true => coordinator.group_or_new(caller, &request.group)?,
+            false => coordinator.group(&request.group)?.ok_or_else(not_found)?,
+        };
+        if request.member_id.is_empty() {
+            request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
+        }
+        request.sort();
+        truncate(&mut request.client_id);
+        truncate(&mut request.client_host);
+        let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
+            coordinator.consumer_heartbeat(&group, data, now, &request)
+        });
+        if answer.is_err() {
+            coordinator.drop_if_vacant(&group);
+        }
+        durable(&group, ticket).await?;
+        answer
+    }
+
+    /// The regular expression that the caller must resolve for this heartbeat: the member's, unless
+    /// the group has its topics at the present `stamp`.
+    pub fn unresolved_regex(
+        &self,
+        request: &ConsumerHeartbeat,
+        stamp: impl FnOnce() -> u64,
+    ) -> Option<String> {
+        if request.epoch < 0 {
+            return None;
+        }
+        // The group may be loaded by the time of the heartbeat, which must not store an invalid one.
+        let group = self.coordinator.group(&request.group).ok().flatten();
+        let data = group.as_ref().map(|group| group.data.lock());
+        match data.as_ref().and_then(|data| data.consumer.as_ref()) {
+            Some(group) => {
+                group.unresolved_regex(&request.member_id, request.regex.as_deref(), stamp)
+            }
+            None => request.regex.clone().filter(|regex| !regex.is_empty()),
+        }
+    }
+
+    /// Whether this is a member that uses the consumer protocol.
+    pub fn is_consumer_protocol_member(&self, group: &str, member_id: &str) -> bool {
+        let group = self.coordinator.group(group).ok().flatten();
+        group.is_some_and(|group| {
+            let data = group.data.lock();
+            (data.consumer.as_ref()).is_some_and(|group| group.has_consumer(member_id))
+        })
+    }
+
+    /// One consumer group with its members, as it is stored.
+    pub async fn describe_consumer_group(
+        &self,
+        _caller: &Caller,
+        group: &str,
+    ) -> Result<DescribedConsumerGroup, GroupError> {
+        let coordinator = &self.coordinator;
+        self.check_consumer_protocol()?;
+        coordinator.check_request(group)?;
+        let group = coordinator.group(group)?.ok_or_else(not_found)?;
+        let (described, ticket) = coordinator.act_durably(&group, |data, now| {
+            let consumer = data.live_consumer();
+            consumer.map(|consumer| consumer.describe(&coordinator.context(&group.name, now)))
+        });
+        durable(&group, ticket).await?;
+        described.ok_or_else(classic_group)
+    }
+
+    /// Until all nodes support the protocol, fails as Kafka does when it is disabled.
+    pub fn check_consumer_protocol(&self) -> Result<(), GroupError> {
+        if self.coordinator.world.catalog().has_consumer_groups() {
+            return Ok(());
+        }
+        let message = "the consumer protocol needs all nodes of the cluster to be upgraded: until \
+                       then, use group.protocol=classic";
+        Err(GroupError::new(ErrorCode::UnsupportedVersion, message))
+    }
+}
+
+// === impl Coordinator ===
+
+impl Coordinator {
+    /// What a consumer group needs to handle an event.
+    pub(super) fn context(&self, group: &str, now: Clocks) -> Context {
+        let (config, catalog) = (&self.config, self.world.catalog());
+        let value = |name| catalog.group_config(group, name);
+        let session_ms = SESSION_TIMEOUT.in_force(config, value(SESSION_TIMEOUT.name));
+        let interval_ms = HEARTBEAT_INTERVAL.in_force(config, value(HEARTBEAT_INTERVAL.name));
+        Context {
+            now: now.mono,
+            session_timeout: Duration::from_millis(session_ms.unsigned_abs().into()),
+            heartbeat_interval_ms: interval_ms,
+            size_max: config.consumer_size_max.min(MEMBERS_MAX),
+            assignor: *(config.consumer_assignors.first()).unwrap_or(&Assignor::Uniform),
+            catalog,
+        }
+    }
+
+    /// A member that joins a classic group converts it, unless the member is rejected.
+    fn consumer_heartbeat(
+        &self,
+        group: &Group,
+        data: &mut GroupData,
+        now: Clocks,
+        request: &ConsumerHeartbeat,
+    ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
+        if data.is_dead() {
+            return Err(ErrorCode::CoordinatorNotAvailable.into());
+        }
+        let context = self.context(&group.name, now);
+        if let Some(consumer) = &mut data.consumer {
+            return consumer.heartbeat(&context, request);
+        }
+        if !request.is_join() {
+            return Err(classic_group());
+        }
+        let has_members = data.machine.state() != GroupState::Empty;
+        let mut consumer = if !has_members {
+            ConsumerGroup::new(&context)
+        } else if self.config.consumer_migration.allows_upgrade() {
+            ConsumerGroup::upgraded(&context, &data.machine)?
+        } else {
+            let message = "the group has classic members, and group.consumer.migration.policy \
+                           does not allow an upgrade";
+            return Err(GroupError::new(ErrorCode::GroupIdNotFound, message));
+        };
+        let answer = consumer.heartbeat(&context, request)?;
+        // A conversion that fails in the log reloads all groups of its partition.
+        if has_members && !fits_consumer(&group.name, consumer.state()) {
+            let message = "the classic group is too large to convert to a consumer group";
+            return Err(GroupError::new(ErrorCode::GroupIdNotFound, message));
+        }
+        data.consumer = Some(Box::new(consumer));
+        if has_members {
+            (data.machine).replace(now, None, ErrorCode::RebalanceInProgress);
+            data.journal.migrate(None);
+            tracing::info!(group = %group.name, "converted classic group to consumer group");
+        }
+        Ok(answer)
+    }
+
+    /// Converts a consumer group back when only classic members are left.
+    pub(super) fn downgrade_if_due(&self, group: &Arc<Group>, data: &mut GroupData, now: Clocks) {
+        let Some(consumer) = &data.consumer else {
+            return;
+        };
+        if !self.config.consumer_migration.allows_downgrade() || !consumer.is_all_classic() {
+            return;
+        }
+        let snapshot = consumer.downgraded(&self.context(&group.name, now), now.wall_ms);
+        let snapshot = snapshot.filter(|it| it.members.len() <= self.config.size_max);
+        if let Some(snapshot) = snapshot.filter(fits_classic) {
+            data.consumer = None;
+            data.journal.migrate(Some(snapshot.clone()));
+            (data.machine).replace(now, Some(snapshot), ErrorCode::RebalanceInProgress);
+            tracing::info!(group = %group.name, "converted consumer group to classic group");
+        }
+    }
+}
+
+fn not_found() -> GroupError {
+    ErrorCode::GroupIdNotFound.into()
+}
+
+fn classic_group() -> GroupError {
+    let message = "the group does not use the consumer protocol";
+    GroupError::new(ErrorCode::GroupIdNotFound, message)
+}

@@ -1,0 +1,152 @@
+//! One group as the coordinator holds it: the machine, the offsets, and who waits.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use mainstem_broker_core::coordinator::Term;
+use parking_lot::Mutex;
+use tokio::sync::{RwLock, oneshot};
+
+use super::{
+    consumer::ConsumerGroup,
+    journal::Journal,
+    machine::{GroupState, Machine, Token},
+    offsets::{OffsetTable, Retention},
+    requests::{JoinAnswer, SyncAnswer},
+};
+
+/// One group.
+pub(crate) struct Group {
+    pub(crate) name: Arc<str>,
+    /// The time for which all this holds.
+    pub(crate) term: Arc<Term>,
+    /// Held shared while something of the group is being appended and applied, and alone while
+    /// offsets or the group itself are deleted: no tombstone may overtake a commit or be overtaken.
+    pub(crate) order: RwLock<()>,
+    pub(crate) data: Mutex<GroupData>,
+}
+
+/// What a group's lock protects.
+pub(crate) struct GroupData {
+    /// The classic group. While there is a consumer group, it has no members and only says whether
+    /// the group is deleted.
+    pub(crate) machine: Machine,
+    pub(crate) consumer: Option<Box<ConsumerGroup>>,
+    pub(super) journal: Journal,
+    pub(crate) offsets: OffsetTable,
+    waiters: HashMap<Token, Waiter>,
+    next_token: Token,
+    /// The earliest entry of this group in the timers' heap.
+    pub(crate) scheduled: Option<Duration>,
+}
+
+/// Who waits for an answer.
+enum Waiter {
+    Join(oneshot::Sender<JoinAnswer>),
+    Sync(oneshot::Sender<SyncAnswer>),
+}
+
+// === impl Group ===
+
+impl Group {
+    pub(crate) fn new(name: &str, term: Arc<Term>, machine: Machine, offsets: OffsetTable) -> Self {
+        Self {
+            name: Arc::from(name),
+            term,
+            order: RwLock::new(()),
+            data: Mutex::new(GroupData {
+                machine,
+                offsets,
+                waiters: HashMap::new(),
+                next_token: 0,
+                consumer: None,
+                journal: Journal::default(),
+                scheduled: None,
+            }),
+        }
+    }
+}
+
+// === impl GroupData ===
+
+impl GroupData {
+    pub(crate) fn await_join(&mut self) -> (Token, oneshot::Receiver<JoinAnswer>) {
+        let (sender, receiver) = oneshot::channel();
+        (self.register(Waiter::Join(sender)), receiver)
+    }
+
+    pub(crate) fn await_sync(&mut self) -> (Token, oneshot::Receiver<SyncAnswer>) {
+        let (sender, receiver) = oneshot::channel();
+        (self.register(Waiter::Sync(sender)), receiver)
+    }
+
+    fn register(&mut self, waiter: Waiter) -> Token {
+        let token = self.next_token;
+        self.next_token += 1;
+        self.waiters.insert(token, waiter);
+        token
+    }
+
+    /// Answers a join. Whoever asked may be gone: then nobody wants the answer.
+    pub(crate) fn answer_join(&mut self, token: Token, answer: JoinAnswer) {
+        if let Some(Waiter::Join(sender)) = self.waiters.remove(&token) {
+            let _ = sender.send(answer);
+        }
+    }
+
+    /// Answers a sync. Whoever asked may be gone: then nobody wants the answer.
+    pub(crate) fn answer_sync(&mut self, token: Token, answer: SyncAnswer) {
+        if let Some(Waiter::Sync(sender)) = self.waiters.remove(&token) {
+            let _ = sender.send(answer);
+        }
+    }
+
+    /// Whether nothing would be lost with this group.
+    pub(crate) fn is_vacant(&self) -> bool {
+        self.machine.is_vacant() && self.offsets.is_empty() && !self.was_stored()
+    }
+
+    /// Whether the group has no members and no offsets, and nobody is about to come in.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.offsets.is_empty() && self.machine.can_be_forgotten() && !self.has_consumers()
+    }
+
+    /// Whether a record of the group may be in the log.
+    pub(crate) fn was_stored(&self) -> bool {
+        self.machine.was_stored() || self.consumer.is_some() || self.journal.has_consumer_group()
+    }
+
+    /// Marks a group without members as deleted. False, and no change, when it has members.
+    pub(crate) fn kill(&mut self) -> bool {
+        !self.has_consumers() && self.machine.kill()
+    }
+
+    fn has_consumers(&self) -> bool {
+        (self.consumer.as_ref()).is_some_and(|group| !group.is_empty())
+    }
+
+    /// The consumer group, unless it is deleted.
+    pub(crate) fn live_consumer(&mut self) -> Option<&mut ConsumerGroup> {
+        let is_dead = self.is_dead();
+        self.consumer.as_deref_mut().filter(|_| !is_dead)
+    }
+
+    pub(crate) fn is_dead(&self) -> bool {
+        self.machine.state() == GroupState::Dead
+    }
+
+    /// By which rule the group's offsets expire (KIP-211).
+    pub(crate) fn retention(&self) -> Retention {
+        if let Some(group) = &self.consumer {
+            return Retention::Unsubscribed(group.subscribed_topics());
+        }
+        match (self.machine.state(), self.machine.protocol_type()) {
+            (GroupState::Empty, None) => Retention::SinceCommit,
+            (GroupState::Empty, Some(_)) => Retention::SinceEmpty(self.machine.state_since_ms()),
+            (GroupState::Stable, Some(_)) => self
+                .machine
+                .subscribed_topics()
+                .map_or(Retention::Keep, Retention::Unsubscribed),
+            _ => Retention::Keep,
+        }
+    }
+}

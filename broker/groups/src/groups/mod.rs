@@ -1,0 +1,137 @@
+//! Consumer groups: membership, generations and committed offsets.
+//!
+//! ```text
+//!   Groups (this file) ─── membership.rs  join, sync, heartbeat, leave
+//!      │                   consumers.rs   the consumer protocol (KIP-848), conversions
+//!      │                   commits.rs     commit, fetch, delete offsets
+//!      │                   transactional.rs  offsets in transactions
+//!      │                   admin.rs       list, describe, delete, lag
+//!      ▼
+//!   Coordinator (coordinator.rs) ─ one Group (group.rs) per group: a lock around
+//!      │                                machine/   the classic state machine, without I/O
+//!      │                                consumer/  that of the consumer protocol
+//!      │                                journal.rs what is stored of them
+//!      │                                offsets.rs the committed offsets
+//!      ├─ upkeep.rs       retention of offsets, topics that are gone
+//!      ├─ replay.rs       loading and unloading, for the runtime in `mainstem_broker_core::coordinator`
+//!      └─ world.rs        the seam to the metadata
+//!   store.rs              the records of `__consumer_offsets`, in Kafka's own format
+//! ```
+//!
+//! Rules that hold everywhere here:
+//! - An answer that promises something is given after the record is durable: commits, a leader's
+//!   assignment, a replaced static member, a deletion, and every answer of a consumer group.
+//! - A group's lock is never held while anything is awaited, so that groups do not block each other.
+//! - A client that goes away cancels its wait, never the work: what is appended is also applied.
+//!
+//! No wire format of requests lives here, and nothing about connections.
+
+mod admin;
+mod commits;
+mod consumer;
+mod consumers;
+mod coordinator;
+mod group;
+mod journal;
+mod machine;
+mod membership;
+mod metrics;
+mod offsets;
+mod replay;
+mod requests;
+mod store;
+mod subscription;
+mod transactional;
+mod upkeep;
+mod world;
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    BrokerError, Core, ErrorCode,
+    coordinator::{InternalTopic, follow_leadership, load_all},
+};
+use mainstem_record::BrokerId;
+
+pub use self::{
+    consumer::{
+        ConsumerHeartbeat, ConsumerHeartbeatAnswer, DescribedConsumer, DescribedConsumerGroup,
+        GroupError, ResolvedRegex, TopicAssignment,
+    },
+    requests::{
+        CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, DeleteOffsetsTopic,
+        DescribedGroup, DescribedMember, JoinAnswer, JoinMember, JoinRequest, LeaveMember,
+        ListedGroup, OffsetPartition, OffsetTopic, SyncAnswer, SyncRequest,
+    },
+};
+use self::{coordinator::Coordinator, metrics::Metrics, world::World};
+
+/// The topic that is the coordinator's log.
+pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
+
+/// The consumer groups that this node coordinates. Cheap to clone.
+#[derive(Clone)]
+pub struct Groups {
+    coordinator: Arc<Coordinator>,
+}
+
+// === impl Groups ===
+
+impl Groups {
+    /// Opens `__consumer_offsets`, brings back the groups that are coordinated here, and starts timers,
+    /// upkeep and whatever follows the leadership.
+    pub async fn start(core: &Arc<Core>) -> Result<Self, BrokerError> {
+        let config = &core.config.group;
+        let log = InternalTopic::open(core, OFFSETS_TOPIC, config.offsets_partitions).await?;
+        let metrics = Metrics::new();
+        metrics.register(&core.registry)?;
+        let groups = Self::with_world(Arc::new(log), config.clone(), metrics);
+        load_all(&groups.coordinator).await;
+        groups.follow();
+        Ok(groups)
+    }
+
+    fn with_world(
+        world: Arc<dyn World>,
+        config: mainstem_config::GroupConfig,
+        metrics: Metrics,
+    ) -> Self {
+        let coordinator = Arc::new(Coordinator::new(world, config, metrics));
+        Self { coordinator }
+    }
+
+    fn follow(&self) {
+        let task = self.coordinator.clone();
+        let timers = async move {
+            let tick = |group, due| task.tick(&group, due);
+            task.timers.run(&*task.world, tick).await;
+        };
+        self.coordinator
+            .world
+            .spawn("group timers", Box::pin(timers));
+        upkeep::start(&self.coordinator);
+        follow_leadership(&self.coordinator);
+    }
+
+    /// Takes no more requests and answers those that wait: their clients look for the coordinator
+    /// again.
+    pub async fn close(&self) {
+        self.coordinator.close();
+    }
+
+    /// The broker that coordinates `group`: the leader of its partition of the group log. What
+    /// FindCoordinator asks, on any node.
+    pub fn coordinator_of(&self, group: &str) -> Result<BrokerId, ErrorCode> {
+        self.coordinator.runtime.check_open()?;
+        coordinator::check_group_id_length(group)?;
+        self.coordinator.runtime.coordinator_of(group)
+    }
+
+    /// How many groups there are.
+    pub fn count(&self) -> usize {
+        self.coordinator.count()
+    }
+}

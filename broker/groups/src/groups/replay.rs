@@ -1,0 +1,161 @@
+//! How groups and offsets come back from the log, and go with their term.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_broker_core::{
+    ErrorCode,
+    coordinator::{BatchKind, Coordinated, ReplayRecord, Runtime, Term},
+};
+use mainstem_record::{ControlType, Offset, ProducerId};
+
+use super::{
+    consumer::State,
+    coordinator::Coordinator,
+    machine::Snapshot,
+    offsets::{Committed, OffsetTable},
+    store::{self, Entry},
+};
+
+/// What the log says of all groups.
+#[derive(Default)]
+pub(crate) struct Replayed {
+    pub(crate) groups: BTreeMap<String, StoredGroup>,
+    /// The groups in which each open transaction has offsets.
+    open: BTreeMap<ProducerId, BTreeSet<Arc<str>>>,
+    /// Records that were not understood.
+    unreadable: u64,
+}
+
+/// What the log says of one group.
+#[derive(Default)]
+pub(crate) struct StoredGroup {
+    pub(crate) classic: Option<Snapshot>,
+    pub(crate) consumer: State,
+    pub(crate) offsets: OffsetTable,
+}
+
+// === impl Coordinator ===
+
+impl Coordinated for Coordinator {
+    type Replayed = Replayed;
+
+    fn runtime(&self) -> &Runtime {
+        &self.runtime
+    }
+
+    fn replay(replayed: &mut Replayed, record: &ReplayRecord<'_>) {
+        let producer = match record.batch {
+            BatchKind::Plain => None,
+            BatchKind::Transactional(producer) => Some(producer),
+            BatchKind::Marker(_, ControlType::Other(_)) => return,
+            BatchKind::Marker(producer, control) => {
+                return replayed.end_transaction(producer, control == ControlType::Commit);
+            }
+        };
+        replayed.take(record.offset, record.key, record.value, producer);
+    }
+
+    fn load(self: &Arc<Self>, term: &Arc<Term>, replayed: Replayed) {
+        let partition = self.runtime.partition_name(term);
+        if replayed.unreadable > 0 {
+            // They passed their checksums, so a newer program wrote them. What it kept beyond our
+            // knowledge stays in the log.
+            tracing::error!(
+                records = replayed.unreadable,
+                topic = super::OFFSETS_TOPIC,
+                %partition,
+                "skipped records with an unknown format"
+            );
+        }
+        self.open.load(term, replayed.open);
+        let count = replayed.groups.len();
+        for (name, kept) in replayed.groups {
+            self.restore(term, &name, kept);
+        }
+        if count > 0 && !term.is_over() {
+            tracing::info!(%partition, groups = count, "consumer groups loaded");
+        }
+    }
+
+    fn unload(self: &Arc<Self>, term: &Arc<Term>) {
+        self.open.unload(term);
+        let mut count = 0usize;
+        for group in self.all() {
+            if Arc::ptr_eq(&group.term, term) {
+                self.forget(&group);
+                self.act(&group, |data, _| {
+                    data.machine.abandon(ErrorCode::NotCoordinator);
+                });
+                count += 1;
+            }
+        }
+        tracing::info!(
+            partition = %self.runtime.partition_name(term),
+            groups = count,
+            "consumer groups unloaded"
+        );
+    }
+}
+
+// === impl Replayed ===
+
+impl Replayed {
+    fn end_transaction(&mut self, producer: ProducerId, commit: bool) {
+        for name in self.open.remove(&producer).unwrap_or_default() {
+            if let Some(group) = self.groups.get_mut(&*name) {
+                group.offsets.end_transaction(producer, commit);
+            }
+        }
+    }
+
+    /// Takes the next record over. With a `producer`, it is pending until that one's marker.
+    fn take(&mut self, at: Offset, key: &[u8], value: Option<&[u8]>, producer: Option<ProducerId>) {
+        match store::decode(key, value) {
+            Err(error) => {
+                self.unreadable += 1;
+                tracing::debug!(offset = at.0, %error, "failed to decode group record");
+            }
+            Ok(Entry::Group { group, value }) => {
+                self.groups.entry(group).or_default().classic = value;
+            }
+            Ok(Entry::Consumer { group, record }) => {
+                self.groups
+                    .entry(group)
+                    .or_default()
+                    .consumer
+                    .replay(record);
+            }
+            Ok(Entry::Offset {
+                group,
+                topic,
+                partition,
+                value,
+            }) => {
+                if let Some(producer) = producer {
+                    self.open
+                        .entry(producer)
+                        .or_default()
+                        .insert(group.as_str().into());
+                }
+                let table = &mut self.groups.entry(group).or_default().offsets;
+                match value {
+                    None => table.remove(&topic, partition),
+                    Some(stored) => {
+                        let committed = Committed {
+                            stored,
+                            topic: None,
+                            at,
+                        };
+                        match producer {
+                            Some(by) => table.add_pending(by, &topic, partition, committed),
+                            None => table.commit(&topic, partition, committed),
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! What the group coordinator needs of the rest of the broker besides its log, as a seam: the tests
+//! of the service run without log and metadata.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::coordinator::{InternalTopic, StateLog};
+use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_record::{Offset, PartitionId, TopicId};
+use tokio::sync::watch;
+
+/// A topic as commits need to know it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TopicView {
+    pub(crate) id: TopicId,
+    pub(crate) partitions: i32,
+}
+
+/// One version of the metadata, as consumer groups need it.
+pub(crate) trait Catalog: Send + Sync {
+    /// Differs between any two that differ.
+    fn version(&self) -> u64;
+    fn topic(&self, name: &str) -> Option<TopicView>;
+    fn name(&self, topic: TopicId) -> Option<&str>;
+    /// A config that was set for this group.
+    fn group_config(&self, group: &str, name: &str) -> Option<&str>;
+    /// Whether every node can read the records of consumer groups.
+    fn has_consumer_groups(&self) -> bool;
+}
+
+/// What the group coordinator needs of the rest of the broker.
+pub(crate) trait World: StateLog {
+    /// The newest metadata.
+    fn catalog(&self) -> Arc<dyn Catalog>;
+    /// The topic that has this name now.
+    fn topic(&self, name: &str) -> Option<TopicView> {
+        self.catalog().topic(name)
+    }
+    /// Moves when topics may have come or gone.
+    fn topic_changes(&self) -> watch::Receiver<u64>;
+    /// The end of what consumers of a partition may read, where this node knows it.
+    fn readable_end(&self, partition: PartitionId) -> Option<Offset>;
+}
+
+// === impl Image ===
+
+impl Catalog for Image {
+    fn version(&self) -> u64 {
+        self.version
+    }
+
+    fn topic(&self, name: &str) -> Option<TopicView> {
+        let topic = Self::topic(self, name)?;
+        Some(TopicView {
+            id: topic.id,
+            partitions: i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX),
+        })
+    }
+
+    fn name(&self, topic: TopicId) -> Option<&str> {
+        Some(&self.topic_by_id(topic)?.name)
+    }
+
+    fn group_config(&self, group: &str, name: &str) -> Option<&str> {
+        Self::group_config(self, group, name)
+    }
+
+    fn has_consumer_groups(&self) -> bool {
+        self.feature_level >= FeatureLevel::V2
+    }
+}
+
+// === impl InternalTopic ===
+
+impl World for InternalTopic {
+    fn catalog(&self) -> Arc<dyn Catalog> {
+        self.core.image()
+    }
+
+    fn topic_changes(&self) -> watch::Receiver<u64> {
+        self.core.metadata.changes()
+    }
+
+    fn readable_end(&self, partition: PartitionId) -> Option<Offset> {
+        let partition = self.core.log.partition(partition)?;
+        Some(partition.ends().committed_end)
+    }
+}

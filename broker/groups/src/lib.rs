@@ -1,0 +1,21 @@
+//! The coordinators of consumer groups ([`Groups`]) and of [`Transactions`].
+//!
+//! They share a crate because they need each other: offsets are committed in transactions, and a
+//! transaction's markers go to the group log.
+
+pub mod groups;
+mod transactions;
+
+pub use crate::{
+    groups::{
+        CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ConsumerHeartbeat,
+        ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
+        DescribedGroup, DescribedMember, GroupError, Groups, JoinAnswer, JoinMember, JoinRequest,
+        LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex, SyncAnswer,
+        SyncRequest, TopicAssignment,
+    },
+    transactions::{
+        DescribedTransaction, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES, TransactionFilter,
+        Transactions,
+    },
+};

@@ -1,0 +1,186 @@
+//! What operators ask: the state of transactions and producers, and the abort of a hanging one.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use mainstem_broker_core::{Caller, ErrorCode, Producer, TopicRef, transaction::TransactionMarker};
+use mainstem_log::ProducerSnapshot;
+use mainstem_record::{PartitionId, PartitionIndex, ProducerId};
+
+use super::{Transactions, check_id, machine::State};
+
+/// Kafka's names of the states of a transactional id. The last two are never reported.
+pub const TRANSACTION_STATES: [&str; 8] = [
+    "Empty",
+    "Ongoing",
+    "PrepareCommit",
+    "PrepareAbort",
+    "CompleteCommit",
+    "CompleteAbort",
+    "Dead",
+    "PrepareEpochFence",
+];
+
+/// A transactional id and its latest transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DescribedTransaction {
+    /// The transactional id.
+    pub id: Arc<str>,
+    /// Its producer.
+    pub producer: Producer,
+    /// One of [`TRANSACTION_STATES`].
+    pub state: &'static str,
+    /// The producer's `transaction.timeout.ms`.
+    pub timeout_ms: i32,
+    /// When the transaction began, in milliseconds since the Unix epoch, or -1.
+    pub started_ms: i64,
+    /// The partitions of an open transaction, by topic name.
+    pub topics: Vec<(Arc<str>, Vec<PartitionIndex>)>,
+}
+
+/// Which transactional ids to list. What is empty accepts all.
+#[derive(Clone, Debug, Default)]
+pub struct TransactionFilter {
+    /// Names of states; see [`TRANSACTION_STATES`].
+    pub states: BTreeSet<String>,
+    /// Producer ids.
+    pub producers: BTreeSet<ProducerId>,
+    /// Only transactions that began more than so many milliseconds ago (KIP-994).
+    pub older_than_ms: Option<i64>,
+}
+
+// === impl TransactionFilter ===
+
+impl TransactionFilter {
+    fn accepts(&self, state: &State, now_ms: i64) -> bool {
+        let age_ms = now_ms.saturating_sub(state.started_ms);
+        (self.states.is_empty() || self.states.contains(state.status.name()))
+            && (self.producers.is_empty() || self.producers.contains(&state.producer.id))
+            && self.older_than_ms.is_none_or(|limit| age_ms > limit)
+    }
+}
+
+fn described(id: Arc<str>, state: &State) -> DescribedTransaction {
+    let topics = state.partitions.0.values();
+    let topics = topics.map(|it| (it.name.clone(), it.indexes.iter().copied().collect()));
+    let mut topics: Vec<_> = topics.collect();
+    topics.sort();
+    DescribedTransaction {
+        id,
+        producer: state.producer,
+        state: state.status.name(),
+        timeout_ms: state.timeout_ms,
+        started_ms: state.started_ms,
+        topics,
+    }
+}
+
+// === impl Transactions ===
+
+impl Transactions {
+    /// Describes an id that this node coordinates.
+    pub fn describe(&self, id: &str) -> Result<DescribedTransaction, ErrorCode> {
+        check_id(id)?;
+        let coordinator = self.shared.coordinator()?;
+        let term = coordinator.runtime.serving(id)?;
+        let entry = coordinator.table.get(&term, id)?;
+        match entry.and_then(|entry| entry.state()) {
+            Some(state) => Ok(described(id.into(), &state)),
+            None if term.is_over() => Err(ErrorCode::NotCoordinator),
+            None => Err(ErrorCode::TransactionalIdNotFound),
+        }
+    }
+
+    /// The ids that this node coordinates, in order. Fails while some are not loaded.
+    pub fn list(&self, filter: &TransactionFilter) -> Result<Vec<DescribedTransaction>, ErrorCode> {
+        let now_ms = self.shared.core.env.wall_ms();
+        let Ok(coordinator) = self.shared.coordinator() else {
+            return Ok(Vec::new());
+        };
+        let terms = coordinator.runtime.serving_all()?;
+        let entries = coordinator.table.select(|entry| !entry.term.is_over());
+        let listed = entries.into_iter().filter_map(|entry| {
+            let state = entry
+                .state()
+                .filter(|state| filter.accepts(state, now_ms))?;
+            Some(described(entry.id.clone(), &state))
+        });
+        let listed = listed.collect();
+        match terms.iter().any(|term| term.is_over()) {
+            true => Err(ErrorCode::CoordinatorLoadInProgress),
+            false => Ok(listed),
+        }
+    }
+
+    /// The producer state of a partition that this node leads, by producer id.
+    pub fn producers(
+        &self,
+        topic: &str,
+        index: PartitionIndex,
+    ) -> Result<Vec<ProducerSnapshot>, ErrorCode> {
+        let partition = self.shared.core.partition(self.partition(topic, index)?)?;
+        let mut producers = partition.producers();
+        producers.sort_by_key(|producer| producer.id);
+        Ok(producers)
+    }
+
+    /// Writes an abort marker to partitions that this node leads, without the coordinator: for a
+    /// transaction that hangs there. Returns a code for each partition.
+    pub async fn abort_hanging(
+        &self,
+        caller: &Caller,
+        producer: Producer,
+        coordinator_epoch: i32,
+        partitions: &[PartitionId],
+    ) -> Vec<ErrorCode> {
+        let marker = TransactionMarker {
+            producer,
+            commit: false,
+            coordinator_epoch,
+            bumps_epoch: false,
+        };
+        let check = |_, ()| match producer.id.0 < 0 || producer.epoch.0 < 0 {
+            true => Err(ErrorCode::InvalidRequest),
+            false if !self.is_enabled() => Err(ErrorCode::UnsupportedForMessageFormat),
+            false => Ok(()),
+        };
+        let partitions: Vec<_> = partitions.iter().map(|id| (*id, ())).collect();
+        let codes = self.shared.markers.write(marker, &partitions, check).await;
+        for ((id, ()), _) in partitions
+            .iter()
+            .zip(&codes)
+            .filter(|(_, code)| code.is_ok())
+        {
+            tracing::warn!(
+                client_id = %caller.client_id,
+                reason = "WriteTxnMarkers",
+                partition = %self.shared.core.partition_name(*id),
+                producer_id = producer.id.0,
+                "wrote an abort marker without the transaction's coordinator"
+            );
+        }
+        codes
+    }
+
+    /// As [`Transactions::partition`], for a producer: it may not name an internal topic.
+    pub fn data_partition(
+        &self,
+        topic: &str,
+        index: PartitionIndex,
+    ) -> Result<PartitionId, ErrorCode> {
+        let image = self.shared.core.image();
+        match image.topic(topic).is_some_and(|topic| topic.internal) {
+            true => Err(ErrorCode::TopicAuthorizationFailed),
+            false => self.partition(topic, index),
+        }
+    }
+
+    /// The partition that has this name now.
+    pub fn partition(&self, topic: &str, index: PartitionIndex) -> Result<PartitionId, ErrorCode> {
+        let core = &self.shared.core;
+        let image = core.image();
+        let topic = core.find_topic(&image, &TopicRef::Name(topic))?.id;
+        let id = PartitionId { topic, index };
+        let found = image.partition(id).map(|_| id);
+        found.ok_or(ErrorCode::UnknownTopicOrPartition)
+    }
+}

@@ -1,0 +1,411 @@
+//! The state machine of one transactional id. It does no I/O: each request yields a [`Step`], and
+//! the next state counts only once it is durable.
+//!
+//! ```text
+//!  init ──> Empty ──add──> Ongoing ──end, init, timeout──> Prepare ──markers──> Complete
+//!             ▲              ▲                                                     │
+//!             │              └─────────────────────── add ─────────────────────────┤
+//!             └────────────────────────────────────── init ────────────────────────┘
+//! ```
+//!
+//! The epoch is bumped by InitProducerId, by every abort that the producer did not request, and by
+//! every end in transaction version 2 (KIP-890). The highest epoch appears only in markers: the
+//! producer continues with a new producer id.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_broker_core::{ErrorCode, Producer};
+use mainstem_record::{PartitionId, PartitionIndex, ProducerId, TopicId};
+
+#[cfg(test)]
+mod tests;
+
+/// The most partitions in one transaction. Each of its records lists all of them.
+pub const TRANSACTION_PARTITIONS_MAX: usize = 10_000;
+
+/// How a transaction ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Commit,
+    Abort,
+}
+
+/// Where the latest transaction of an id stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// None has begun since InitProducerId.
+    Empty,
+    Ongoing,
+    /// The outcome is final, and the markers are being written.
+    Prepare(Outcome),
+    Complete(Outcome),
+}
+
+/// The partitions of one topic in a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TopicPartitions {
+    pub(crate) name: Arc<str>,
+    pub(crate) indexes: BTreeSet<PartitionIndex>,
+}
+
+/// Partitions by topic id, so that a marker never reaches another topic of the same name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Partitions(pub(crate) BTreeMap<TopicId, TopicPartitions>);
+
+/// All that is stored of a transactional id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct State {
+    /// In [`Status::Prepare`], what the markers carry.
+    pub(crate) producer: Producer,
+    /// Who may not know of the latest bump, and may ask for its result (KIP-360). `None` if the bump
+    /// fenced it, or once a transaction has begun.
+    pub(crate) previous: Option<Producer>,
+    /// The producer id after the markers, if they exhaust the epochs.
+    pub(crate) next_id: Option<ProducerId>,
+    pub(crate) timeout_ms: i32,
+    pub(crate) status: Status,
+    pub(crate) partitions: Partitions,
+    /// Whether the end of the latest transaction bumped the epoch.
+    pub(crate) is_bumped: bool,
+    /// Milliseconds since the Unix epoch.
+    pub(crate) updated_ms: i64,
+    /// When the latest transaction began, or -1.
+    pub(crate) started_ms: i64,
+}
+
+/// What a request may use besides the state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Inputs {
+    /// Milliseconds since the Unix epoch.
+    pub(crate) now_ms: i64,
+    /// An unused producer id, after [`Step::NeedsId`].
+    pub(crate) new_id: Option<ProducerId>,
+}
+
+/// A request to the coordinator.
+#[derive(Clone, Debug)]
+pub(crate) enum Request {
+    /// InitProducerId. `current` is what a running producer has, if it asks for a bump.
+    Init {
+        timeout_ms: i32,
+        current: Option<Producer>,
+    },
+    /// Adds partitions, and begins a transaction if none is open.
+    Add(Producer, Partitions),
+    /// EndTxn. `bumps` in transaction version 2.
+    End {
+        producer: Producer,
+        outcome: Outcome,
+        bumps: bool,
+    },
+    /// The open transaction has reached its timeout.
+    TimeOut,
+}
+
+/// What follows from a request that is not rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Nothing changes: answer with the present state.
+    Done,
+    /// Store this state, then answer with it.
+    Store(State),
+    /// Store this state, which aborts a transaction. Repeat the request after the markers.
+    Fence(State),
+    /// Repeat the request with [`Inputs::new_id`].
+    NeedsId,
+}
+
+/// Decides a request. `state` is `None` for an unknown transactional id.
+pub(crate) fn step(
+    state: Option<&State>,
+    request: &Request,
+    inputs: Inputs,
+) -> Result<Step, ErrorCode> {
+    let Some(state) = state else {
+        return match (request, inputs.new_id) {
+            (Request::Init { timeout_ms, .. }, Some(id)) => {
+                let state = State::empty(Producer::first(id), *timeout_ms, inputs);
+                Ok(Step::Store(state))
+            }
+            (Request::Init { .. }, None) => Ok(Step::NeedsId),
+            _ => Err(ErrorCode::InvalidProducerIdMapping),
+        };
+    };
+    match *request {
+        Request::Init {
+            timeout_ms,
+            current,
+        } => state.init(timeout_ms, current, inputs),
+        Request::Add(producer, ref partitions) => state.add(producer, partitions, inputs),
+        Request::End {
+            producer,
+            outcome,
+            bumps,
+        } => state.end(producer, outcome, bumps, inputs),
+        Request::TimeOut if state.status == Status::Ongoing => {
+            let aborted = state.prepare_bumped(Outcome::Abort, Some(state.producer), inputs);
+            Ok(aborted.map_or(Step::NeedsId, Step::Store))
+        }
+        Request::TimeOut => Ok(Step::Done),
+    }
+}
+
+// === impl Status ===
+
+impl Status {
+    /// Kafka's name.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Empty => "Empty",
+            Self::Ongoing => "Ongoing",
+            Self::Prepare(Outcome::Commit) => "PrepareCommit",
+            Self::Prepare(Outcome::Abort) => "PrepareAbort",
+            Self::Complete(Outcome::Commit) => "CompleteCommit",
+            Self::Complete(Outcome::Abort) => "CompleteAbort",
+        }
+    }
+
+    /// Whether a transaction has begun and still lacks markers.
+    pub(crate) fn is_open(self) -> bool {
+        matches!(self, Self::Ongoing | Self::Prepare(_))
+    }
+}
+
+// === impl Partitions ===
+
+impl Partitions {
+    pub(crate) fn insert(&mut self, id: PartitionId, topic: &str) {
+        let entry = self.0.entry(id.topic).or_insert_with(|| TopicPartitions {
+            name: topic.into(),
+            indexes: BTreeSet::new(),
+        });
+        entry.indexes.insert(id.index);
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = PartitionId> {
+        self.0.iter().flat_map(|(&topic, partitions)| {
+            let indexes = partitions.indexes.iter();
+            indexes.map(move |&index| PartitionId { topic, index })
+        })
+    }
+
+    fn contains(&self, id: PartitionId) -> bool {
+        let topic = self.0.get(&id.topic);
+        topic.is_some_and(|topic| topic.indexes.contains(&id.index))
+    }
+
+    fn len(&self) -> usize {
+        self.0.values().map(|topic| topic.indexes.len()).sum()
+    }
+
+    fn extend(&mut self, more: &Self) {
+        for (&topic, partitions) in &more.0 {
+            for &index in &partitions.indexes {
+                self.insert(PartitionId { topic, index }, &partitions.name);
+            }
+        }
+    }
+}
+
+// === impl State ===
+
+impl State {
+    fn empty(producer: Producer, timeout_ms: i32, inputs: Inputs) -> Self {
+        Self {
+            producer,
+            previous: None,
+            next_id: None,
+            timeout_ms,
+            status: Status::Empty,
+            partitions: Partitions::default(),
+            is_bumped: false,
+            updated_ms: inputs.now_ms,
+            started_ms: -1,
+        }
+    }
+
+    /// What the producer continues with.
+    pub(crate) fn successor(&self) -> Producer {
+        self.next_id.map_or(self.producer, Producer::first)
+    }
+
+    /// The state after all markers are committed. `None` unless they are being written.
+    pub(crate) fn completed(&self, now_ms: i64) -> Option<Self> {
+        let Status::Prepare(outcome) = self.status else {
+            return None;
+        };
+        Some(Self {
+            producer: self.successor(),
+            next_id: None,
+            status: Status::Complete(outcome),
+            partitions: Partitions::default(),
+            updated_ms: now_ms,
+            ..*self
+        })
+    }
+
+    /// Milliseconds until the open transaction times out. A clock that is behind the one that began it
+    /// adds nothing to its timeout.
+    pub(crate) fn remaining_ms(&self, now_ms: i64) -> u64 {
+        let elapsed_ms = now_ms.saturating_sub(self.started_ms).max(0);
+        u64::try_from(i64::from(self.timeout_ms).saturating_sub(elapsed_ms)).unwrap_or(0)
+    }
+
+    /// Whether the id has been idle for `expiration_ms`.
+    pub(crate) fn is_expired(&self, now_ms: i64, expiration_ms: i64) -> bool {
+        !self.status.is_open() && now_ms.saturating_sub(self.updated_ms) >= expiration_ms
+    }
+
+    fn init(
+        &self,
+        timeout_ms: i32,
+        current: Option<Producer>,
+        inputs: Inputs,
+    ) -> Result<Step, ErrorCode> {
+        if let Status::Prepare(_) = self.status {
+            return Err(ErrorCode::ConcurrentTransactions);
+        }
+        let is_retry = current.is_some() && current == self.previous;
+        if !is_retry && current.is_some_and(|current| current != self.producer) {
+            return Err(ErrorCode::ProducerFenced);
+        }
+        if self.status == Status::Ongoing {
+            let aborted = self.prepare_bumped(Outcome::Abort, current, inputs);
+            return Ok(aborted.map_or(Step::NeedsId, Step::Fence));
+        }
+        let producer = match (self.producer.bumped(), inputs.new_id) {
+            _ if is_retry => self.producer,
+            (bumped, _) if !bumped.is_exhausted() => bumped,
+            (_, Some(id)) => Producer::first(id),
+            (_, None) => return Ok(Step::NeedsId),
+        };
+        Ok(Step::Store(Self {
+            previous: current,
+            ..Self::empty(producer, timeout_ms, inputs)
+        }))
+    }
+
+    /// Checks that `producer` is the current one, and that no markers are outstanding.
+    fn check_writer(&self, producer: Producer) -> Result<(), ErrorCode> {
+        if matches!(self.status, Status::Prepare(_)) && producer == self.successor() {
+            return Err(ErrorCode::ConcurrentTransactions);
+        }
+        if producer.id != self.producer.id {
+            return Err(ErrorCode::InvalidProducerIdMapping);
+        }
+        if producer != self.successor() {
+            return Err(ErrorCode::ProducerFenced);
+        }
+        Ok(())
+    }
+
+    fn add(
+        &self,
+        producer: Producer,
+        added: &Partitions,
+        inputs: Inputs,
+    ) -> Result<Step, ErrorCode> {
+        self.check_writer(producer)?;
+        let is_ongoing = self.status == Status::Ongoing;
+        let new = added.ids().filter(|id| !self.partitions.contains(*id));
+        let new = new.count();
+        if is_ongoing && new == 0 {
+            return Ok(Step::Done);
+        }
+        if self.partitions.len() + new > TRANSACTION_PARTITIONS_MAX {
+            return Err(ErrorCode::PolicyViolation);
+        }
+        let mut next = Self {
+            previous: None,
+            status: Status::Ongoing,
+            is_bumped: false,
+            updated_ms: inputs.now_ms,
+            ..self.clone()
+        };
+        if !is_ongoing {
+            next.started_ms = inputs.now_ms;
+        }
+        next.partitions.extend(added);
+        Ok(Step::Store(next))
+    }
+
+    /// Checks that a partition was added to the open transaction of `producer`.
+    pub(crate) fn verify(
+        &self,
+        producer: Producer,
+        partition: PartitionId,
+    ) -> Result<(), ErrorCode> {
+        self.check_writer(producer)?;
+        match self.partitions.contains(partition) {
+            true => Ok(()),
+            false => Err(ErrorCode::TransactionAbortable),
+        }
+    }
+
+    fn end(
+        &self,
+        producer: Producer,
+        outcome: Outcome,
+        bumps: bool,
+        inputs: Inputs,
+    ) -> Result<Step, ErrorCode> {
+        let decided = match self.status {
+            Status::Prepare(decided) | Status::Complete(decided) => Some(decided),
+            Status::Empty | Status::Ongoing => None,
+        };
+        let is_retry = match self.previous == Some(producer) {
+            // An application may resume a commit of version 2 with an older version of EndTxn.
+            true => bumps || (decided == Some(Outcome::Commit) && outcome == Outcome::Commit),
+            false => !bumps && producer == self.producer,
+        };
+        match decided {
+            Some(decided) if is_retry && decided == outcome => return Ok(Step::Done),
+            Some(_) if is_retry => return Err(ErrorCode::InvalidTxnState),
+            _ => self.check_writer(producer)?,
+        }
+        // A client of version 2 cannot know whether a failed Produce began a transaction.
+        let aborts_nothing = bumps && outcome == Outcome::Abort;
+        if self.status != Status::Ongoing && !aborts_nothing {
+            return Err(ErrorCode::InvalidTxnState);
+        }
+        if !bumps {
+            return Ok(Step::Store(self.prepare(outcome, inputs)));
+        }
+        let prepared = self.prepare_bumped(outcome, Some(producer), inputs);
+        Ok(prepared.map_or(Step::NeedsId, Step::Store))
+    }
+
+    fn prepare(&self, outcome: Outcome, inputs: Inputs) -> Self {
+        let mut next = self.clone();
+        if self.status != Status::Ongoing {
+            next.started_ms = inputs.now_ms;
+        }
+        next.status = Status::Prepare(outcome);
+        next.updated_ms = inputs.now_ms;
+        next
+    }
+
+    /// `None` if a new producer id is needed first.
+    fn prepare_bumped(
+        &self,
+        outcome: Outcome,
+        previous: Option<Producer>,
+        inputs: Inputs,
+    ) -> Option<Self> {
+        let producer = self.producer.bumped();
+        let next_id = match producer.is_exhausted() {
+            true => Some(inputs.new_id?),
+            false => None,
+        };
+        Some(Self {
+            producer,
+            previous,
+            next_id,
+            is_bumped: true,
+            ..self.prepare(outcome, inputs)
+        })
+    }
+}

@@ -1,0 +1,264 @@
+//! Markers: the coordinator sends them to the leaders of a transaction's partitions, which append
+//! them.
+//!
+//! Without an epoch bump, a marker that arrives late would end the producer's next transaction. The
+//! log rejects those of an earlier coordinator. Those of the same coordinator are rejected here: a
+//! node raises its **generation** whenever it gives up on a call, and a leader rejects calls from an
+//! earlier generation than it has seen.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_broker_core::{
+    Core, ErrorCode,
+    coordinator::{Term, code_of},
+    core::leads_since,
+    leader_of,
+    transaction::TransactionMarker,
+};
+use mainstem_env::BoxFuture;
+use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId};
+use parking_lot::Mutex;
+use prometheus::IntCounter;
+
+use super::rpc;
+use crate::{Groups, groups::OFFSETS_TOPIC};
+
+/// How long a leader waits for the markers of one call to be committed.
+pub(super) const WRITE_LIMIT: Duration = Duration::from_secs(5);
+
+/// The first and the longest pause before markers are sent again.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// How long markers may fail before that is logged as a warning.
+const WARN_AFTER: Duration = Duration::from_secs(30);
+
+/// One transaction's markers for one leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct MarkerCall {
+    pub(super) sender: Member,
+    pub(super) generation: u64,
+    pub(super) marker: TransactionMarker,
+    /// Each with the leader epoch that the sender knows.
+    pub(super) partitions: Vec<(PartitionId, LeaderEpoch)>,
+}
+
+/// Sends and appends markers.
+pub(super) struct Markers {
+    core: Arc<Core>,
+    pub(super) groups: Groups,
+    retries: IntCounter,
+    generation: AtomicU64,
+    /// The latest incarnation and generation of each sender.
+    senders: Mutex<BTreeMap<BrokerId, (u64, u64)>>,
+}
+
+/// Completes when a marker is committed.
+type Written = BoxFuture<'static, Result<(), ErrorCode>>;
+
+// === impl Markers ===
+
+impl Markers {
+    pub(super) fn new(core: Arc<Core>, groups: Groups, retries: IntCounter) -> Self {
+        Self {
+            core,
+            groups,
+            retries,
+            generation: AtomicU64::new(0),
+            senders: Mutex::default(),
+        }
+    }
+
+    /// Makes the calls that are in flight fail once a later one has reached their leader.
+    pub(super) fn fence_calls(&self) {
+        self.generation.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Sends the marker until every partition has committed it or is deleted. False if the term ends
+    /// first.
+    pub(super) async fn deliver(
+        self: &Arc<Self>,
+        term: &Term,
+        marker: TransactionMarker,
+        mut partitions: Vec<PartitionId>,
+    ) -> bool {
+        let env = &self.core.env;
+        let (mut pause, mut warn_at) = (RETRY_PAUSE_MIN, env.now() + WARN_AFTER);
+        loop {
+            // Read first: if the term is not over afterwards, the next one has a later generation.
+            let generation = self.generation.load(Ordering::SeqCst);
+            if term.is_over() {
+                return false;
+            }
+            let failed = self.send(generation, marker, &partitions).await;
+            let Some(&(first, code)) = failed.first() else {
+                return true;
+            };
+            self.retries.inc_by(failed.len() as u64);
+            if env.now() >= warn_at {
+                warn_at = env.now() + WARN_AFTER;
+                tracing::warn!(
+                    partition = %self.core.partition_name(first),
+                    reason = code.name(),
+                    producer_id = marker.producer.id.0,
+                    "failed to write a transaction marker; retrying"
+                );
+            }
+            partitions = failed.into_iter().map(|(id, _)| id).collect();
+            env.sleep(pause).await;
+            pause = (pause * 2).min(RETRY_PAUSE_MAX);
+        }
+    }
+
+    /// Calls all leaders at once. Returns the partitions that still need the marker.
+    async fn send(
+        self: &Arc<Self>,
+        generation: u64,
+        marker: TransactionMarker,
+        partitions: &[PartitionId],
+    ) -> Vec<(PartitionId, ErrorCode)> {
+        let image = self.core.image();
+        let mut failed = Vec::new();
+        let mut by_leader: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();
+        for &id in partitions {
+            // The image is at least as new as the one with which it was added, so it is deleted.
+            let Some(record) = image.partition(id) else {
+                continue;
+            };
+            match leader_of(&image, record) {
+                Some(leader) => by_leader
+                    .entry(leader)
+                    .or_default()
+                    .push((id, record.epoch())),
+                None => failed.push((id, ErrorCode::LeaderNotAvailable)),
+            }
+        }
+        let is_alone = by_leader.len() == 1;
+        let mut calls = Vec::with_capacity(by_leader.len());
+        for (leader, partitions) in by_leader {
+            let ids: Vec<PartitionId> = partitions.iter().map(|(id, _)| *id).collect();
+            let call = MarkerCall {
+                sender: self.core.me(),
+                generation,
+                marker,
+                partitions,
+            };
+            let call = self.clone().call(leader, call);
+            // Another task would wake another thread.
+            let call: BoxFuture<'_, _> = match is_alone {
+                true => Box::pin(call),
+                false => {
+                    let task = self.core.env.start("transaction markers", call);
+                    Box::pin(async { task.await.ok().flatten() })
+                }
+            };
+            calls.push((ids, call));
+        }
+        for (ids, call) in calls {
+            let codes = call.await;
+            let codes = codes.unwrap_or_else(|| vec![ErrorCode::NetworkException; ids.len()]);
+            // A later producer epoch in the partition means that the transaction has ended there.
+            let is_done = |code| matches!(code, ErrorCode::None | ErrorCode::InvalidProducerEpoch);
+            failed.extend(
+                ids.into_iter()
+                    .zip(codes)
+                    .filter(|(_, code)| !is_done(*code)),
+            );
+        }
+        failed
+    }
+
+    /// A code for each partition; `None` if the outcome is unknown.
+    async fn call(self: Arc<Self>, leader: BrokerId, call: MarkerCall) -> Option<Vec<ErrorCode>> {
+        let codes = match leader == self.core.node_id() {
+            true => Some(self.serve(&call).await),
+            false => rpc::send_markers(&self.core, leader, &call).await,
+        };
+        if (codes.as_ref()).is_none_or(|codes| codes.contains(&ErrorCode::RequestTimedOut)) {
+            self.fence_calls();
+        }
+        codes
+    }
+
+    /// Serves a coordinator's call. Returns a code for each partition.
+    pub(super) async fn serve(&self, call: &MarkerCall) -> Vec<ErrorCode> {
+        let check = |id: PartitionId, epoch: LeaderEpoch| {
+            let image = self.core.image();
+            let record = image.partition(id);
+            // If another node has led since, it may have received the retry.
+            if !record.is_some_and(|record| leads_since(record, self.core.me(), epoch)) {
+                return Err(ErrorCode::NotLeaderOrFollower);
+            }
+            let mine = (call.sender.incarnation.0, call.generation);
+            let mut senders = self.senders.lock();
+            let latest = senders.entry(call.sender.broker).or_default();
+            *latest = mine.max(*latest);
+            match *latest == mine {
+                true => Ok(()),
+                false => Err(ErrorCode::TransactionCoordinatorFenced),
+            }
+        };
+        self.write(call.marker, &call.partitions, check).await
+    }
+
+    /// Appends the marker to partitions that this node leads, each right after its `check`, and waits
+    /// until they have committed it. Returns a code for each.
+    pub(super) async fn write<T: Copy + Sync>(
+        &self,
+        marker: TransactionMarker,
+        partitions: &[(PartitionId, T)],
+        check: impl Fn(PartitionId, T) -> Result<(), ErrorCode> + Sync,
+    ) -> Vec<ErrorCode> {
+        let mut codes = vec![ErrorCode::RequestTimedOut; partitions.len()];
+        let write_all = async {
+            let mut enqueued = Vec::with_capacity(partitions.len());
+            for &(id, extra) in partitions {
+                enqueued.push(match check(id, extra) {
+                    Ok(()) => self.enqueue(id, marker).await,
+                    Err(code) => Err(code),
+                });
+            }
+            for (code, enqueued) in codes.iter_mut().zip(enqueued) {
+                let result = match enqueued {
+                    Ok(written) => written.await,
+                    Err(code) => Err(code),
+                };
+                *code = result.err().unwrap_or(ErrorCode::None);
+            }
+        };
+        let _ = self.core.env.timeout(WRITE_LIMIT, write_all).await;
+        codes
+    }
+
+    async fn enqueue(
+        &self,
+        id: PartitionId,
+        marker: TransactionMarker,
+    ) -> Result<Written, ErrorCode> {
+        let partition = self.core.writable_partition(id)?;
+        let image = self.core.image();
+        if let Some(topic) = image.topic_by_id(id.topic).filter(|topic| topic.internal) {
+            return match topic.name == OFFSETS_TOPIC {
+                true => self.groups.end_transaction(id.index, marker).await,
+                false => Err(ErrorCode::InvalidTopicException),
+            };
+        }
+        // Each retry would append another marker that cannot be committed.
+        let (in_sync, needed) = self.core.in_sync(id);
+        if in_sync < needed {
+            return Err(ErrorCode::NotEnoughReplicas);
+        }
+        let appended = partition.append(marker.append(self.core.env.wall_ms()));
+        let ticket = appended.await.map_err(|error| code_of(&error))?;
+        Ok(Box::pin(async move {
+            ticket.await.map(drop).map_err(|error| code_of(&error))
+        }))
+    }
+}

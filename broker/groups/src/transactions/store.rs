@@ -1,0 +1,169 @@
+//! The records of `__transaction_state`, in Kafka's format, so that Kafka's tools read them.
+//!
+//! ```text
+//! key    i16 0 | string transactional id
+//! value  i16 1 | i64 producer id | i16 epoch | i32 timeout ms | i8 status
+//!        | compact array of (compact string topic | compact array of i32 | tags)
+//!        | i64 updated ms | i64 started ms | tags
+//! ```
+//!
+//! Tags from 10,000 on are Mainstem's own; Kafka skips them. A key without value is a tombstone.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    Producer,
+    coordinator::wire::{FormatError, Reader, Writer},
+};
+use mainstem_record::{PartitionIndex, ProducerEpoch, ProducerId, TopicId};
+use uuid::Uuid;
+
+use super::machine::{Outcome, Partitions, State, Status, TopicPartitions};
+
+const KEY_VERSION: i16 = 0;
+const VALUE_VERSION: i16 = 1;
+
+const TAG_PREVIOUS_ID: u32 = 0;
+const TAG_NEXT_ID: u32 = 1;
+const TAG_TRANSACTION_VERSION: u32 = 2;
+const TAG_PREVIOUS_EPOCH: u32 = 10_000;
+/// A tag of each topic.
+const TAG_TOPIC_ID: u32 = 10_000;
+
+/// The transaction version in which markers carry a bumped epoch.
+const BUMPING_VERSION: i16 = 2;
+
+/// The statuses in the order of their numbers.
+const STATUSES: [Status; 6] = [
+    Status::Empty,
+    Status::Ongoing,
+    Status::Prepare(Outcome::Commit),
+    Status::Prepare(Outcome::Abort),
+    Status::Complete(Outcome::Commit),
+    Status::Complete(Outcome::Abort),
+];
+
+pub(super) fn key(id: &str) -> Result<Bytes, FormatError> {
+    let mut out = Writer::default();
+    out.i16(KEY_VERSION);
+    out.string(id)?;
+    Ok(out.finish())
+}
+
+pub(super) fn value(state: &State) -> Result<Bytes, FormatError> {
+    let mut out = Writer::default();
+    out.i16(VALUE_VERSION);
+    out.i64(state.producer.id.0);
+    out.i16(state.producer.epoch.0);
+    out.i32(state.timeout_ms);
+    let status = (0..).zip(STATUSES).find(|(_, it)| *it == state.status);
+    out.i8(status.map_or(0, |(number, _)| number));
+    out.compact_count(state.partitions.0.len())?;
+    for (id, topic) in &state.partitions.0 {
+        out.compact_string(&topic.name)?;
+        out.compact_count(topic.indexes.len())?;
+        for index in &topic.indexes {
+            out.i32(index.0);
+        }
+        out.tags(&[(TAG_TOPIC_ID, id.0.as_bytes().to_vec())])?;
+    }
+    out.i64(state.updated_ms);
+    out.i64(state.started_ms);
+    let id = |id: ProducerId| id.0.to_be_bytes().to_vec();
+    let short = |number: i16| number.to_be_bytes().to_vec();
+    let tags = [
+        state.previous.map(|it| (TAG_PREVIOUS_ID, id(it.id))),
+        state.next_id.map(|it| (TAG_NEXT_ID, id(it))),
+        (state.is_bumped).then(|| (TAG_TRANSACTION_VERSION, short(BUMPING_VERSION))),
+        (state.previous).map(|it| (TAG_PREVIOUS_EPOCH, short(it.epoch.0))),
+    ];
+    out.tags(&tags.into_iter().flatten().collect::<Vec<_>>())?;
+    Ok(out.finish())
+}
+
+/// A record's transactional id, and its state unless it is a tombstone.
+pub(super) fn decode(
+    key: &[u8],
+    value: Option<&[u8]>,
+) -> Result<(String, Option<State>), FormatError> {
+    let mut reader = Reader::new(key);
+    check_version(&mut reader, "transaction key", KEY_VERSION)?;
+    let id = reader.string()?;
+    reader.finish()?;
+    Ok((id, value.map(decode_state).transpose()?))
+}
+
+fn check_version(
+    reader: &mut Reader<'_>,
+    what: &'static str,
+    known: i16,
+) -> Result<(), FormatError> {
+    match reader.i16()? {
+        version if version == known => Ok(()),
+        version => Err(FormatError::Version { what, version }),
+    }
+}
+
+fn decode_state(value: &[u8]) -> Result<State, FormatError> {
+    let mut reader = Reader::new(value);
+    check_version(&mut reader, "transaction value", VALUE_VERSION)?;
+    let mut state = State {
+        producer: Producer {
+            id: ProducerId(reader.i64()?),
+            epoch: ProducerEpoch(reader.i16()?),
+        },
+        timeout_ms: reader.i32()?,
+        status: decode_status(reader.i8()?)?,
+        partitions: decode_partitions(&mut reader)?,
+        updated_ms: reader.i64()?,
+        started_ms: reader.i64()?,
+        previous: None,
+        next_id: None,
+        is_bumped: false,
+    };
+    let (mut previous_id, mut previous_epoch) = (None, None);
+    reader.tags(|tag, field| {
+        match tag {
+            TAG_PREVIOUS_ID => previous_id = Some(ProducerId(field.i64()?)),
+            TAG_NEXT_ID => state.next_id = Some(ProducerId(field.i64()?)),
+            TAG_TRANSACTION_VERSION => state.is_bumped = field.i16()? >= BUMPING_VERSION,
+            TAG_PREVIOUS_EPOCH => previous_epoch = Some(ProducerEpoch(field.i16()?)),
+            _ => {}
+        }
+        Ok(())
+    })?;
+    reader.finish()?;
+    let previous = previous_id.zip(previous_epoch);
+    state.previous = previous.map(|(id, epoch)| Producer { id, epoch });
+    Ok(state)
+}
+
+fn decode_status(number: i8) -> Result<Status, FormatError> {
+    let known = usize::try_from(number).ok().and_then(|at| STATUSES.get(at));
+    known.copied().ok_or(FormatError::Version {
+        what: "transaction status",
+        version: number.into(),
+    })
+}
+
+fn decode_partitions(reader: &mut Reader<'_>) -> Result<Partitions, FormatError> {
+    let mut partitions = Partitions::default();
+    for _ in 0..reader.compact_count()? {
+        let name = reader.compact_string()?.into();
+        let mut indexes = BTreeSet::new();
+        for _ in 0..reader.compact_count()? {
+            indexes.insert(PartitionIndex(reader.i32()?));
+        }
+        let mut id = None;
+        reader.tags(|tag, field| {
+            if tag == TAG_TOPIC_ID {
+                id = Some(TopicId(Uuid::from_bytes(field.array()?)));
+            }
+            Ok(())
+        })?;
+        let id = id.ok_or(FormatError::Truncated)?;
+        partitions.0.insert(id, TopicPartitions { name, indexes });
+    }
+    Ok(partitions)
+}

@@ -1,0 +1,151 @@
+//! How MQTT and Kafka see each other's records. Pure.
+//!
+//! Without configuration one sentence says it: *MQTT topic = Kafka topic + `/` + key*. What has no
+//! Kafka topic of its own is in the overflow topic with the whole MQTT topic as key. Both maps are
+//! here, as are exposure (`mqtt.access`) and the record's headers and attributes. The operator's
+//! routes, which come first, and the decisions about first levels are metadata and are passed in.
+
+pub mod filter;
+mod handover;
+mod limits;
+mod message;
+mod properties;
+mod reach;
+mod record;
+pub mod replay;
+pub mod topic;
+mod topic_of;
+mod user;
+
+use mainstem_broker_core::core::is_legal_topic_name;
+use mainstem_config::{MqttAccess, MqttRetained, OVERFLOW_TOPIC, TopicConfig};
+use mainstem_metadata::{Image, RouteTarget, Topic, mqtt_routes::MqttRoute};
+use mainstem_record::{Offset, PartitionId};
+
+pub use handover::{Handovers, shares_topics};
+pub use limits::{
+    REPLAY_FILTER_BYTES_MAX, SENT_TOPIC_LEVELS_MAX, SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART,
+    USER_PROPERTIES_MAX,
+};
+pub use message::{Message, MessageProperties, QUEUED_OVERHEAD_BYTES, QoS};
+pub use reach::{first_offset, is_routed_to, shares_first_level};
+pub use record::{Encode, RecordKey, Source, View, encode, encode_into, is_retained};
+pub use topic_of::TopicOf;
+pub use user::{Author, User, UserId};
+
+/// Header: the MQTT topic, where the key is something else.
+pub(crate) const HEADER_TOPIC: &str = "mqtt.topic";
+/// Header without a value: a route has made the whole MQTT topic the key of this publish.
+const HEADER_ROUTED: &str = "mqtt.routed";
+/// What our own headers begin with.
+const RESERVED_PREFIX: &str = "mqtt.";
+
+/// The level whose route marks when other levels began to overflow. Its own
+/// messages go to the overflow topic by their name alone.
+pub const MARK_LEVEL: &str = OVERFLOW_TOPIC;
+
+/// Where the records of an MQTT topic go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Place<'a> {
+    /// To the Kafka topic called `level`, under this key.
+    Own {
+        /// The first level.
+        level: &'a str,
+        /// The rest; `None` for a topic without a slash.
+        key: Option<&'a str>,
+    },
+    /// To the overflow topic, under the whole MQTT topic.
+    Overflow,
+}
+
+/// Where `mqtt_topic` goes by its name alone. A first level that could have a Kafka topic may
+/// still be sent to the overflow topic by its route.
+pub fn place(mqtt_topic: &str) -> Place<'_> {
+    let (level, key) = topic::split_first_level(mqtt_topic);
+    if may_have_own_topic(level) {
+        Place::Own { level, key }
+    } else {
+        Place::Overflow
+    }
+}
+
+/// Whether a first level can be the name of a Kafka topic that MQTT reaches without configuration.
+pub fn may_have_own_topic(level: &str) -> bool {
+    is_legal_topic_name(level) && level != OVERFLOW_TOPIC && !level.starts_with('_')
+}
+
+/// Whether `mqtt_topic` goes to the overflow topic unless an operator's route matches it.
+pub fn goes_to_overflow(image: &Image, mqtt_topic: &str) -> bool {
+    match place(mqtt_topic) {
+        Place::Overflow => true,
+        Place::Own { level, .. } => image
+            .routes
+            .get(level)
+            .is_some_and(|route| route.target == RouteTarget::Overflow),
+    }
+}
+
+/// Whether `level` has a Kafka topic of its own, and no publish went elsewhere before it had.
+pub fn was_always_own(image: &Image, level: &str) -> bool {
+    image.routes.get(level).is_some_and(|route| {
+        let mark = image.routes.get(MARK_LEVEL);
+        matches!(route.target, RouteTarget::OwnTopic(_))
+            && mark.is_none_or(|mark| route.since_version < mark.since_version)
+    })
+}
+
+/// Whether new records of `mqtt_topic` belong in another topic than `kafka_topic`.
+pub fn is_routed_away(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool {
+    if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+        return route.topic != kafka_topic;
+    }
+    // A topic such as `_x` has the producers' records of its level, while publishes overflow.
+    let is_own = topic::split_first_level(mqtt_topic).0 == kafka_topic;
+    !(is_own || (kafka_topic == OVERFLOW_TOPIC && goes_to_overflow(image, mqtt_topic)))
+}
+
+/// Whether a record of `mqtt_topic` was written before a change of a route that matches that topic.
+pub fn precedes_route_change(
+    image: &Image,
+    mqtt_topic: &str,
+    partition: PartitionId,
+    offset: Offset,
+) -> bool {
+    let is_later = |route: &MqttRoute| offset < route.last_change().offset(partition);
+    image.mqtt_routes.first(mqtt_topic, is_later).is_some()
+}
+
+/// Whether publishes to `mqtt_topic` go to the overflow topic, although a producer's record in
+/// `kafka_topic` has that topic. The rules for writing `mqtt_topic` do not bind such a producer.
+pub fn is_misrouted(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool {
+    let routes = &image.mqtt_routes;
+    may_have_own_topic(kafka_topic)
+        && goes_to_overflow(image, kafka_topic)
+        && routes
+            .first(mqtt_topic, |route| route.topic == kafka_topic)
+            .is_none()
+}
+
+/// What MQTT clients may do with a Kafka topic. Without `mqtt.access`: everything, except with
+/// internal topics, names that begin with `_`, and compacted topics, which hold other people's
+/// configuration and changelogs unless `mqtt.retained` says that they are for MQTT.
+pub fn access(topic: &Topic, config: &TopicConfig) -> MqttAccess {
+    if topic.internal {
+        return MqttAccess::None;
+    }
+    let is_last_value = config.mqtt_retained == MqttRetained::LastValue;
+    let closed = topic.name.starts_with('_') || (config.cleanup.compact && !is_last_value);
+    config.mqtt_access.unwrap_or(if closed {
+        MqttAccess::None
+    } else {
+        MqttAccess::Both
+    })
+}
+
+/// Whether subscribers may see a Kafka topic's records.
+pub fn is_readable(access: MqttAccess) -> bool {
+    matches!(access, MqttAccess::Read | MqttAccess::Both)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,39 @@
+//! What routes add to the partitions that a filter must read.
+//!
+//! Only the filter's first level counts, as for the default rule, so subscriptions with the same first
+//! level share their positions.
+
+use mainstem_metadata::{Image, Topic, mqtt_routes::MqttRoute};
+use mainstem_record::{Offset, PartitionId};
+
+use crate::topic::split_first_level;
+
+/// Whether `filter` and the route's filter can match the same first level.
+pub fn shares_first_level(route: &MqttRoute, filter: &str) -> bool {
+    match (
+        split_first_level(route.pattern.plain()).0,
+        split_first_level(filter).0,
+    ) {
+        ("+" | "#", level) | (level, "+" | "#") => !level.starts_with('$'),
+        (one, other) => one == other,
+    }
+}
+
+/// Whether a route stores, or has stored, messages in `topic` that `filter` may match.
+pub fn is_routed_to(image: &Image, filter: &str, topic: &Topic) -> bool {
+    let mut routes = image.mqtt_routes.to_topic(&topic.name).iter();
+    routes.any(|route| shares_first_level(route, filter))
+}
+
+/// Where a subscription begins in a partition that it could not match when it was created: at 0, or
+/// where the route began that leads it there.
+pub fn first_offset(image: &Image, filter: &str, topic: &Topic, partition: PartitionId) -> Offset {
+    let (level, _) = split_first_level(filter);
+    if matches!(level, "+" | "#") || level == topic.name {
+        return Offset::ZERO;
+    }
+    let routes = image.mqtt_routes.to_topic(&topic.name).iter();
+    let routes = routes.filter(|route| shares_first_level(route, filter));
+    let starts = routes.map(|route| route.added.offset(partition));
+    starts.min().unwrap_or(Offset::ZERO)
+}

@@ -1,0 +1,247 @@
+//! A message as a record, and back.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use mainstem_broker_core::Principal;
+use mainstem_log::{QOS2_HEADER, Qos2Id};
+use mainstem_metadata::mqtt_routes::RoutePattern;
+use mainstem_record::{
+    EncodedRecord, EncodedRecords, PartitionIndex, RecordView, partition_for_key,
+};
+use smallvec::SmallVec;
+
+use crate::{
+    HEADER_ROUTED, HEADER_TOPIC, Message, MessageProperties, QoS, User, UserId,
+    limits::{SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART},
+    properties::{self, Name},
+};
+
+/// Record attributes, bits 4-5: QoS. They mean something only in a batch with the MQTT mark.
+const QOS_SHIFT: u8 = 4;
+/// Record attributes, bit 6: RETAIN.
+const RETAIN_BIT: u8 = 1 << 6;
+
+/// A record with at most this many headers needs no allocation for their list.
+const HEADERS_INLINE: usize = 8;
+
+/// A name and a value.
+type Header<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// The key of a publish, and what its record needs besides to give the MQTT topic back.
+pub struct RecordKey<'a> {
+    text: Option<Cow<'a, str>>,
+    /// The first header of a routed publish. So reading it takes no route, which a node may not know
+    /// yet or any more.
+    header: Option<(&'static str, &'a str)>,
+}
+
+/// A message that is to become a record.
+pub struct Encode<'a> {
+    /// The record's key.
+    pub key: RecordKey<'a>,
+    /// The payload.
+    pub payload: &'a [u8],
+    /// The QoS.
+    pub qos: QoS,
+    /// The RETAIN flag.
+    pub retain: bool,
+    /// The properties.
+    pub properties: &'a MessageProperties,
+    /// The publisher.
+    pub client_id: &'a str,
+    /// Its user, with security. Only a retained message's record names it.
+    pub user: Option<&'a User>,
+    /// The QoS 2 identity.
+    pub qos2: Option<Qos2Id>,
+}
+
+/// The record of a message and its attributes byte.
+pub fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
+    let key = message.key.text().map(str::as_bytes);
+    let record = with_headers(message, |headers| {
+        EncodedRecord::new(key, Some(message.payload), headers.iter().copied())
+    });
+    let retain = if message.retain { RETAIN_BIT } else { 0 };
+    (record, (message.qos as u8) << QOS_SHIFT | retain)
+}
+
+/// Appends the record of a message to `records`. Returns its size in bytes.
+pub fn encode_into(message: &Encode<'_>, records: &mut EncodedRecords) -> usize {
+    let key = message.key.text().map(str::as_bytes);
+    with_headers(message, |headers| {
+        records.push(key, Some(message.payload), headers.iter().copied())
+    })
+}
+
+fn with_headers<T>(message: &Encode<'_>, write: impl FnOnce(&[Header<'_>]) -> T) -> T {
+    let scratch = properties::binary(message.properties);
+    let identity = message.qos2.map(|id| id.to_header());
+    let author = message.user.filter(|_| message.retain);
+    let author_id = author.and_then(|author| Some(author.id?.0.to_be_bytes()));
+    let user = &message.properties.user;
+    let names: Vec<Name<'_>> = user
+        .iter()
+        .map(|(name, _)| properties::user_header(name))
+        .collect();
+    let mut headers = SmallVec::<[Header<'_>; HEADERS_INLINE]>::new();
+    if let Some((name, value)) = message.key.header {
+        headers.push((name.as_bytes(), Some(value.as_bytes())));
+    }
+    headers.push((
+        properties::CLIENT.as_bytes(),
+        Some(message.client_id.as_bytes()),
+    ));
+    if let Some(author) = author {
+        let name = author.principal.name();
+        headers.push((properties::USER.as_bytes(), Some(name.as_bytes())));
+    }
+    if let Some(id) = &author_id {
+        headers.push((properties::USER_ID.as_bytes(), Some(id)));
+    }
+    properties::own_headers(message.properties, &scratch, |name, value| {
+        headers.push((name.as_bytes(), Some(value)));
+    });
+    if let Some(identity) = &identity {
+        headers.push((QOS2_HEADER.as_bytes(), Some(identity)));
+    }
+    for (name, (_, value)) in names.iter().zip(user) {
+        let name = match name {
+            Name::Plain(name) => name.as_bytes(),
+            Name::Escaped(name) => name.as_bytes(),
+        };
+        headers.push((name, Some(value.as_bytes())));
+    }
+    write(&headers)
+}
+
+/// Whether a record that was encoded with these attributes is to be retained.
+pub fn is_retained(attributes: u8) -> bool {
+    attributes & RETAIN_BIT != 0
+}
+
+/// Where a record was found.
+pub struct Source<'a> {
+    /// The batch's bytes, for payloads that can be shared with it.
+    pub batch: &'a Bytes,
+}
+
+/// What delivery asks of a record before it decodes it.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    record: &'a RecordView<'a>,
+    is_mqtt: bool,
+}
+
+// === impl RecordKey ===
+
+impl<'a> RecordKey<'a> {
+    /// The key of a publish that no route matches.
+    pub fn plain(text: Option<&'a str>) -> Self {
+        Self {
+            text: text.map(Cow::Borrowed),
+            header: None,
+        }
+    }
+
+    /// The key of a publish that the route with `pattern` matches.
+    pub fn routed(pattern: &RoutePattern, mqtt_topic: &'a str) -> Self {
+        let header = match pattern.key_template() {
+            Some(_) => (HEADER_TOPIC, mqtt_topic),
+            None => (HEADER_ROUTED, ""),
+        };
+        Self {
+            text: Some(pattern.key(mqtt_topic)),
+            header: Some(header),
+        }
+    }
+
+    /// The key; `None` for a record without one.
+    pub fn text(&self) -> Option<&str> {
+        self.text.as_deref()
+    }
+
+    /// Which of `count` partitions Kafka's partitioner chooses; no key counts as the empty one.
+    pub fn partition(&self, count: usize) -> PartitionIndex {
+        let count = i32::try_from(count).unwrap_or(i32::MAX).max(1);
+        partition_for_key(self.text().unwrap_or("").as_bytes(), count)
+    }
+}
+
+// === impl View ===
+
+impl<'a> View<'a> {
+    /// Reads a record's headers. `is_mqtt` says whether MQTT publishes made its batch.
+    pub fn new(record: &'a RecordView<'a>, is_mqtt: bool) -> Self {
+        Self { record, is_mqtt }
+    }
+
+    /// A Kafka producer's record counts as QoS 1.
+    pub fn qos(&self) -> QoS {
+        if !self.is_mqtt {
+            return QoS::AtLeastOnce;
+        }
+        QoS::from_bits((self.record.attributes >> QOS_SHIFT) & 0b11).unwrap_or(QoS::AtLeastOnce)
+    }
+
+    /// Whether the record has a key, even an empty one.
+    pub fn has_key(&self) -> bool {
+        self.record.key.is_some()
+    }
+
+    /// The RETAIN flag, which only an MQTT publish has.
+    pub fn retain(&self) -> bool {
+        self.is_mqtt && self.record.attributes & RETAIN_BIT != 0
+    }
+
+    /// The client id of the publisher, if it came by MQTT.
+    pub fn publisher(&self) -> Option<&'a [u8]> {
+        if !self.is_mqtt {
+            return None;
+        }
+        self.record.headers.last(properties::CLIENT.as_bytes())
+    }
+
+    /// The user that published it, if it came by MQTT, retained, while security was on.
+    pub fn user(&self) -> Option<User> {
+        if !self.is_mqtt {
+            return None;
+        }
+        let header = |name: &str| self.record.headers.last(name.as_bytes());
+        let id = header(properties::USER_ID).and_then(|id| id.try_into().ok());
+        Some(User {
+            principal: Principal::user(&String::from_utf8_lossy(header(properties::USER)?)),
+            id: id.map(|id| UserId(i64::from_be_bytes(id))),
+        })
+    }
+
+    /// The message, and how many headers had no place in it. `topic` is the record's MQTT topic.
+    pub fn message(&self, topic: &str, source: &Source<'_>) -> (Message, usize) {
+        let payload = self.record.value.unwrap_or_default();
+        let share = |part: &[u8]| share(source.batch, part);
+        let (properties, dropped) = properties::read(&self.record.headers, payload, share);
+        let message = Message::new(
+            topic.to_owned(),
+            share(payload),
+            (self.qos(), self.retain()),
+            properties,
+            self.record.timestamp.0,
+        );
+        (message, dropped)
+    }
+}
+
+/// `part` as a slice of `batch` if it lies within (a compressed body does not) and is worth keeping
+/// the batch in memory for; a copy otherwise.
+fn share(batch: &Bytes, part: &[u8]) -> Bytes {
+    let bounds = batch.as_ptr_range();
+    let range = part.as_ptr_range();
+    let inside = bounds.start <= range.start && range.end <= bounds.end;
+    let small =
+        batch.len() <= SHARED_BATCH_BYTES_MAX || part.len() >= batch.len() / SHARED_PAYLOAD_PART;
+    if inside && small && !part.is_empty() {
+        batch.slice_ref(part)
+    } else {
+        Bytes::copy_from_slice(part)
+    }
+}

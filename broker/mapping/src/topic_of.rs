@@ -1,0 +1,160 @@
+//! The MQTT topic of a record.
+//!
+//! A publish says in its record which topic it has. A Kafka producer's record gets its topic from the
+//! routes that held at its offset, and never one that they send to another Kafka topic.
+
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_metadata::{
+    Image,
+    mqtt_routes::{MqttRoute, RouteTable},
+};
+use mainstem_record::{Headers, Offset, PartitionId, RecordView};
+
+use crate::{
+    HEADER_ROUTED, HEADER_TOPIC, Place, goes_to_overflow, limits::SENT_TOPIC_LEVELS_MAX, place,
+    topic,
+};
+
+/// What the MQTT topic of a record depends on.
+pub struct TopicOf<'a> {
+    /// The Kafka topic.
+    pub kafka_topic: &'a str,
+    /// The partition.
+    pub partition: PartitionId,
+    /// The standing routes.
+    pub image: &'a Image,
+    /// Whether the batch has the MQTT mark, which nobody else can set.
+    pub is_mqtt: bool,
+}
+
+impl<'a> TopicOf<'a> {
+    /// Writes the MQTT topic of a record to `out`. `false`: it has none, because a Kafka producer wrote
+    /// it here while a route sent its topic elsewhere.
+    pub fn write(&self, record: &RecordView<'_>, out: &mut String) -> bool {
+        out.clear();
+        let key = record.key.and_then(|key| std::str::from_utf8(key).ok());
+        if self.is_mqtt {
+            self.write_published(key, &record.headers, out);
+            return true;
+        }
+        let offset = record.offset;
+        let is_ours = |name: &&str| self.routes_back(name, offset);
+        let whole = key.filter(|_| self.kafka_topic == OVERFLOW_TOPIC);
+        let named = named(&record.headers).filter(is_ours);
+        if let Some(name) = named.or_else(|| whole.filter(is_ours)) {
+            out.push_str(name);
+            return true;
+        }
+        if key.is_some_and(|key| self.write_routed(key, offset, out)) {
+            return true;
+        }
+        let is_usable =
+            |key: &str| topic::is_safe_name(key) && topic::level_count(key) < SENT_TOPIC_LEVELS_MAX;
+        self.write_default(key, is_usable, out);
+        self.route_at(out, offset)
+            .is_none_or(|route| route.topic == self.kafka_topic)
+    }
+
+    /// Whether a record's MQTT topic may still change. A Kafka producer's may: with the decision of a
+    /// first level, if it names its topic or is in the overflow topic, and while a change of the routes
+    /// is not settled.
+    pub fn may_change(&self, headers: &Headers<'_>, are_routes_settled: bool) -> bool {
+        let is_named = || !headers.is_empty() && headers.last(HEADER_TOPIC.as_bytes()).is_some();
+        !self.is_mqtt && (!are_routes_settled || self.kafka_topic == OVERFLOW_TOPIC || is_named())
+    }
+
+    /// A publish keeps the topic that it was published to: with a control character it is not sent,
+    /// rather than sent under another name.
+    fn write_published(&self, key: Option<&str>, headers: &Headers<'_>, out: &mut String) {
+        // A route's header comes first.
+        let whole = match headers.iter().next() {
+            Some((name, value)) if name == HEADER_TOPIC.as_bytes() => {
+                value.and_then(|value| std::str::from_utf8(value).ok())
+            }
+            Some((name, _)) if name == HEADER_ROUTED.as_bytes() => key,
+            _ => key.filter(|_| self.kafka_topic == OVERFLOW_TOPIC),
+        };
+        match whole.filter(|whole| topic::is_legal_name(whole)) {
+            Some(whole) => out.push_str(whole),
+            None => self.write_default(key, topic::is_legal_name, out),
+        }
+    }
+
+    /// The Kafka topic, and the key if it can be a part of a topic name.
+    fn write_default(&self, key: Option<&str>, is_usable: impl Fn(&str) -> bool, out: &mut String) {
+        out.clear();
+        out.push_str(self.kafka_topic);
+        if let Some(key) = key
+            && self.kafka_topic.len() + 1 + key.len() <= topic::TOPIC_BYTES_MAX
+            && (key.is_empty() || is_usable(key))
+        {
+            out.push('/');
+            out.push_str(key);
+        }
+    }
+
+    /// The topic that `key` stands for by a route into this Kafka topic: as the whole topic, or by the
+    /// route's key template. If both fit, the reading wins that a publish would have been given.
+    fn write_routed(&self, key: &str, offset: Offset, out: &mut String) -> bool {
+        let routes = self.routes().to_topic(self.kafka_topic);
+        if routes.is_empty() {
+            return false;
+        }
+        let route_here = |name: &str| {
+            let route = self.route_at(name, offset);
+            route.filter(|route| route.topic == self.kafka_topic && is_deliverable(name))
+        };
+        let whole = route_here(key);
+        if whole.is_none_or(|route| route.pattern.key_template().is_some()) {
+            for route in routes {
+                if route.pattern.topic_of(key, out)
+                    && route_here(out).is_some_and(|first| std::ptr::eq(first, &**route))
+                {
+                    return true;
+                }
+            }
+        }
+        out.clear();
+        out.push_str(key);
+        whole.is_some()
+    }
+
+    /// Whether a publish to `name` went to this very Kafka topic when the record at `offset` was
+    /// written: else a producer could publish as any topic.
+    fn routes_back(&self, name: &str, offset: Offset) -> bool {
+        if !is_deliverable(name) {
+            return false;
+        }
+        if let Some(route) = self.route_at(name, offset) {
+            return route.topic == self.kafka_topic;
+        }
+        if goes_to_overflow(self.image, name) {
+            return self.kafka_topic == OVERFLOW_TOPIC;
+        }
+        matches!(place(name), Place::Own { level, .. } if level == self.kafka_topic)
+    }
+
+    fn route_at(&self, name: &str, offset: Offset) -> Option<&'a MqttRoute> {
+        let held = |route: &MqttRoute| route.held_at(self.kafka_topic, self.partition, offset);
+        self.routes().first(name, held).map(|route| &**route)
+    }
+
+    fn routes(&self) -> &'a RouteTable {
+        &self.image.mqtt_routes
+    }
+}
+
+/// The header `mqtt.topic`.
+fn named<'h>(headers: &Headers<'h>) -> Option<&'h str> {
+    if headers.is_empty() {
+        return None;
+    }
+    std::str::from_utf8(headers.last(HEADER_TOPIC.as_bytes())?).ok()
+}
+
+/// Whether a Kafka producer may give its record this topic.
+fn is_deliverable(name: &str) -> bool {
+    topic::is_safe_name(name)
+        && !topic::is_reserved(name)
+        && topic::level_count(name) <= SENT_TOPIC_LEVELS_MAX
+}

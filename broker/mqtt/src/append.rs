@@ -1,0 +1,118 @@
+//! The MQTT side of an append to a partition that this node leads, whichever node it came from:
+//! session ownership is checked before it, and a retained message is recorded after it.
+
+use mainstem_broker_core::routing::{
+    AccessTicket, Appender, Enqueued, FollowUp, Leader,
+    wire::{Item, Payload},
+};
+use mainstem_broker_mapping::is_retained;
+use mainstem_env::BoxFuture;
+use mainstem_log::{AppendChain, AppendError, Partition};
+use mainstem_record::PartitionId;
+
+use crate::{hub::Hub, retained::Pending, session::Admission};
+
+// === impl Hub ===
+
+impl Hub {
+    /// Enqueues `items`, in order. After the first transient failure none is enqueued, so that none
+    /// overtakes its retry.
+    pub(super) async fn enqueue_items(
+        &self,
+        id: PartitionId,
+        items: &[&Item],
+        chain: Option<&AppendChain>,
+    ) -> Vec<Enqueued> {
+        let mut appends = Vec::with_capacity(items.len());
+        if let Some((partition, mut admission)) = self.lead(id).await {
+            for item in items {
+                let append = self.enqueue_item(&partition, item, chain, admission.as_mut());
+                let append = append.await;
+                if append.is_to_be_retried() {
+                    break;
+                }
+                appends.push(append);
+            }
+        }
+        appends.resize_with(items.len(), || failed(AppendError::NotLeader));
+        appends
+    }
+
+    /// The partition if this node leads it, with the turn to admit records if it holds sessions.
+    async fn lead(&self, id: PartitionId) -> Option<(Partition, Option<Admission<'_>>)> {
+        let Leader::Here(partition) = self.core.leader(id) else {
+            return None;
+        };
+        if id != self.sessions.store.partition_id(id.index) {
+            return Some((partition, None));
+        }
+        let admission = self.sessions.owners.admission(id.index, &partition).await;
+        // The wait may have outlasted a failover.
+        let Leader::Here(partition) = self.core.leader(id) else {
+            return None;
+        };
+        Some((partition, Some(admission.ok()?)))
+    }
+
+    async fn enqueue_item(
+        &self,
+        partition: &Partition,
+        item: &Item,
+        chain: Option<&AppendChain>,
+        admission: Option<&mut Admission<'_>>,
+    ) -> Enqueued {
+        if let (Some(admission), Some(guard)) = (admission, &item.guard)
+            && let Err(error) = admission.admit(self, partition, guard, &item.payload).await
+        {
+            return failed(error);
+        }
+        let is_retained = match &item.payload {
+            Payload::Record { attributes, .. } => is_retained(*attributes),
+            Payload::Burst { .. } | Payload::Records(_) => false,
+        };
+        let follow_up = match is_retained {
+            true => match Box::pin(self.retained.begin(partition)).await {
+                Ok(pending) => Some(store_entry(pending)),
+                Err(_) => return failed(AppendError::NotLeader),
+            },
+            false => None,
+        };
+        let ticket = partition.append_in(chain, item.append()).await;
+        let ticket = ticket.map(AccessTicket::Local);
+        Enqueued { ticket, follow_up }
+    }
+}
+
+impl Appender for Hub {
+    fn is_closing(&self) -> bool {
+        Hub::is_closing(self)
+    }
+
+    fn enqueue<'a>(
+        &'a self,
+        partition: PartitionId,
+        items: &'a [&'a Item],
+        chain: &'a AppendChain,
+    ) -> BoxFuture<'a, Vec<Enqueued>> {
+        Box::pin(self.enqueue_items(partition, items, Some(chain)))
+    }
+}
+
+/// A retained publish is answered when its entry is durable.
+fn store_entry(pending: Pending) -> FollowUp {
+    Box::new(|appended| {
+        Box::pin(async move {
+            let stored = pending.stored_at(appended.base_offset).await;
+            stored
+                .map(|()| appended)
+                .map_err(|_| AppendError::NotLeader)
+        })
+    })
+}
+
+fn failed(error: AppendError) -> Enqueued {
+    Enqueued {
+        ticket: Err(error),
+        follow_up: None,
+    }
+}

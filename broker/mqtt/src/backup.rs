@@ -1,0 +1,80 @@
+//! What a backup keeps of sessions and retained messages, and how a restore adapts them.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use mainstem_broker_mapping::{User, UserId};
+use mainstem_broker_security::Users;
+
+pub use crate::{retained::RETAINED_TOPIC, session::SESSIONS_TOPIC};
+use crate::{
+    retained::with_user,
+    session::records::{Key, SessionHead, SessionRecord},
+};
+
+/// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node.
+pub fn is_portable(key: &[u8]) -> bool {
+    !matches!(Key::decode(key), Some(Key::Claim { .. }))
+}
+
+/// Whether it is the key of a session's own record.
+pub fn is_session(key: &[u8]) -> bool {
+    matches!(Key::decode(key), Some(Key::Session { .. }))
+}
+
+/// The keys of one partition that outlast a connection, each after those that it refers to.
+pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone) -> Vec<Vec<u8>> {
+    let sessions = records
+        .clone()
+        .filter_map(|(key, value)| match Key::decode(key)? {
+            Key::Session { client } => (SessionHead::decode(value)?.expiry_s > 0).then_some(client),
+            _ => None,
+        });
+    let sessions: BTreeSet<&str> = sessions.collect();
+    let kept = records
+        .map(|(key, _)| key)
+        .filter(|key| match Key::decode(key) {
+            Some(
+                Key::Session { client }
+                | Key::Subscription { client, .. }
+                | Key::Intent { client, .. }
+                | Key::Outbound { client },
+            ) => sessions.contains(client),
+            _ => true,
+        });
+    let mut kept: Vec<Vec<u8>> = kept.map(<[u8]>::to_vec).collect();
+    kept.sort_by_key(|key| !matches!(Key::decode(key), Some(Key::Vector { .. })));
+    kept
+}
+
+/// A value of `__mqtt_sessions`; `None` if it is corrupt. A session is offline from `now_ms` on, and has
+/// no will: its client may never have lost a connection to this cluster.
+pub fn restored_session(
+    key: &[u8],
+    value: Vec<u8>,
+    users: Option<&Users>,
+    now_ms: i64,
+) -> Option<Bytes> {
+    if !is_session(key) {
+        return Some(value.into());
+    }
+    let mut session = SessionRecord::decode(&value)?;
+    (session.offline_since_ms, session.will) = (Some(now_ms), None);
+    if let Some((user, _)) = &mut session.user {
+        renumber(user, users);
+    }
+    Some(session.encode())
+}
+
+/// A value of `__mqtt_retained`; `None` if it is corrupt.
+pub fn restored_retained(value: &[u8], users: Option<&Users>) -> Option<Bytes> {
+    with_user(value, |user| renumber(user, users))
+}
+
+/// A restored user has a new id. One that the backup lacks was removed, and stays so: every later user of
+/// its name has a higher id than 0.
+fn renumber(user: &mut User, users: Option<&Users>) {
+    if let (Some(id), Some(users)) = (&mut user.id, users) {
+        *id = users.id_of(user.principal.name()).unwrap_or(UserId(0));
+    }
+}

@@ -1,0 +1,102 @@
+//! Messages that are not in the log: the node's own `$SYS` topics. They have QoS 0, and the latest of
+//! each topic is kept in memory for new subscriptions, like a retained message.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use mainstem_broker_mapping::{Message, MessageProperties, QoS, topic};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use super::{Origin, Target, Token};
+use crate::{
+    Delivery,
+    drops::Dropped,
+    hub::Hub,
+    session::{SessionEntry, Subscription},
+    trie::Scratch,
+};
+
+/// The latest message of each topic.
+#[derive(Default)]
+pub(crate) struct Broadcasts {
+    /// Held while messages are queued, so that no session gets an older value after a newer one.
+    latest: Mutex<BTreeMap<String, Arc<Message>>>,
+}
+
+// === impl Broadcasts ===
+
+impl Broadcasts {
+    /// Queues a message for the present subscribers, and keeps it for later ones.
+    pub(crate) fn publish(&self, hub: &Hub, topic: &str, payload: Bytes) {
+        let flags = (QoS::AtMostOnce, true);
+        let properties = MessageProperties::default();
+        let message = Arc::new(Message::new(
+            topic.to_owned(),
+            payload,
+            flags,
+            properties,
+            0,
+        ));
+        let mut latest = self.latest.lock();
+        latest.insert(topic.to_owned(), message.clone());
+        let mut found = Vec::new();
+        {
+            let trie = hub.trie.read();
+            trie.for_each_match(topic, &mut Scratch::default(), |target| {
+                if let Target::Session(entry, subscription) = target {
+                    found.push((entry.clone(), subscription.clone()));
+                }
+            });
+        }
+        // Several of the filters that are granted of one subscription may match.
+        let mut seen = HashSet::new();
+        found.retain(|(_, subscription)| seen.insert(Arc::as_ptr(subscription)));
+        for (entry, subscription) in found {
+            enqueue(hub, &entry, delivery(&message, &subscription));
+        }
+    }
+
+    /// Queues the latest messages that match a new subscription, with the retain flag.
+    pub(crate) fn send_latest(&self, hub: &Hub, entry: &SessionEntry, subscription: &Subscription) {
+        if !subscription.filter.starts_with("$SYS/") {
+            return;
+        }
+        let filters = subscription.filters();
+        for (name, message) in &*self.latest.lock() {
+            if filters.iter().any(|filter| topic::matches(filter, name)) {
+                let mut delivery = delivery(message, subscription);
+                delivery.retain = true;
+                enqueue(hub, entry, delivery);
+            }
+        }
+    }
+}
+
+fn delivery(message: &Arc<Message>, subscription: &Subscription) -> Delivery {
+    let nowhere = PartitionId {
+        topic: TopicId(Uuid::nil()),
+        index: PartitionIndex(0),
+    };
+    let token = Token {
+        origin: Origin::Retained,
+        partition: nowhere,
+        offset: Offset::ZERO,
+    };
+    Delivery::new(message.clone(), &subscription.options, token)
+}
+
+fn enqueue(hub: &Hub, entry: &SessionEntry, delivery: Delivery) {
+    let message = delivery.message.clone();
+    let is_queued = entry.state.lock().inbox.push_broadcast(delivery);
+    match is_queued {
+        true => entry.notify.notify_one(),
+        false => hub
+            .metrics
+            .record_drop(Dropped::Behind, &entry.client_id, 1, &message.topic),
+    }
+}

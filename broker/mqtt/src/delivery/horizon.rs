@@ -1,0 +1,85 @@
+//! How far a partition may be delivered: to the last stable offset, or with
+//! `mqtt.isolation=read_uncommitted` to the high watermark.
+
+use mainstem_broker_core::Isolation;
+use mainstem_log::Ends;
+use mainstem_metadata::Topic;
+use mainstem_record::{Offset, PartitionId};
+use prometheus::IntGauge;
+
+use super::{Deliverer, Position};
+
+/// What a dispatcher last saw of the end of its partition.
+pub(super) struct Horizon {
+    isolation: Isolation,
+    /// Delivery stops here.
+    end: Offset,
+    /// The offsets between `end` and the high watermark; this partition's share of `gauge`.
+    held_back: i64,
+    gauge: IntGauge,
+    lag_max: i64,
+}
+
+// === impl Deliverer ===
+
+impl Deliverer {
+    /// The `mqtt.isolation` of a topic.
+    pub(super) fn isolation(&self, topic: &Topic) -> Isolation {
+        match self.core.topic_config(topic).mqtt_isolation {
+            mainstem_config::Isolation::ReadCommitted => Isolation::ReadCommitted,
+            mainstem_config::Isolation::ReadUncommitted => Isolation::ReadUncommitted,
+        }
+    }
+
+    /// The `mqtt.isolation` of a partition's topic.
+    pub(super) fn isolation_of(&self, id: PartitionId) -> Isolation {
+        let image = self.core.image();
+        let topic = image.topic_by_id(id.topic);
+        topic.map_or(Isolation::ReadCommitted, |topic| self.isolation(topic))
+    }
+}
+
+// === impl Horizon ===
+
+impl Horizon {
+    /// For a dispatcher that starts at `end`.
+    pub(super) fn new(deliverer: &Deliverer, isolation: Isolation, end: Offset) -> Self {
+        Self {
+            isolation,
+            end,
+            held_back: 0,
+            gauge: deliverer.metrics.held_back.clone(),
+            lag_max: deliverer.core.config.mqtt.subscriber_lag_max,
+        }
+    }
+
+    /// Takes the partition's present ends and isolation level, and returns where delivery stops.
+    pub(super) fn advance(
+        &mut self,
+        ends: &Ends,
+        isolation: Isolation,
+        position: &Position,
+    ) -> Offset {
+        let end = isolation.end_of(ends);
+        if isolation != self.isolation && end < position.done() {
+            // A subscriber that is behind reads up to `end` only, and needs the dispatcher for the
+            // rest. A live one gets nothing twice: its feed is above all that it was pushed.
+            position.jump(end);
+        }
+        if self.held_back > 0 && end > self.end {
+            position.release(self.end..end, self.lag_max);
+        }
+        let held_back = ends.committed_end.0 - end.0;
+        if held_back != self.held_back {
+            self.gauge.add(held_back - self.held_back);
+        }
+        (self.isolation, self.end, self.held_back) = (isolation, end, held_back);
+        end
+    }
+}
+
+impl Drop for Horizon {
+    fn drop(&mut self) {
+        self.gauge.sub(self.held_back);
+    }
+}

@@ -1,0 +1,200 @@
+//! Messages that were in flight when a connection ended, read again for the next one.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use mainstem_broker_mapping::{Message, QoS, topic};
+use mainstem_record::{Offset, PartitionId};
+
+use super::{Deliverer, Lost, Origin, Reading, Scan, Token, scan};
+use crate::{
+    Delivery, OutboundPhase, Resume,
+    drops::Dropped,
+    hub::Hub,
+    rules::Offer,
+    session::{
+        SessionEntry,
+        inbox::{Flight, FlightSource},
+    },
+};
+
+/// Who has not heard of a committed record for so long is no node to read it from.
+const KNOWN_AFTER: Duration = Duration::from_secs(3);
+/// The pause between two looks at what this node has heard of.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(25);
+
+// === impl Deliverer ===
+
+impl Deliverer {
+    /// One record of a partition, which some node has given to a client, as a message; `Ok(None)` if it
+    /// is gone for good, `Err` if it cannot be read now.
+    pub(crate) async fn read_message(
+        &self,
+        client_id: &str,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<Arc<Message>>, ()> {
+        let reading = async {
+            loop {
+                match self.read_log(partition, offset, 1).await {
+                    Reading::Chunk(chunk) if chunk.next > offset => return Ok(Some(chunk)),
+                    Reading::Gap(..) => return Ok(None),
+                    Reading::Retry => return Err(()),
+                    // This node may only not have heard of it yet.
+                    Reading::Chunk(_) | Reading::Gone => {
+                        if self.is_lost(partition, offset).await? {
+                            return Ok(None);
+                        }
+                        self.core.env.sleep(LOOK_AGAIN_AFTER).await;
+                    }
+                }
+            }
+        };
+        let reading = self.core.env.timeout(KNOWN_AFTER, reading).await;
+        let Some(chunk) = reading.unwrap_or(Err(()))? else {
+            return Ok(None);
+        };
+        let image = self.core.image();
+        let Some(topic) = image.topic_by_id(partition.topic) else {
+            return Ok(None);
+        };
+        let how = Scan {
+            kafka_topic: &topic.name,
+            partition,
+            image: &image,
+            decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
+            metrics: &self.metrics,
+        };
+        let mut found = None;
+        scan(&how, &chunk, offset, &mut String::new(), |scanned| {
+            if scanned.offset == offset {
+                found = Some(Arc::new(scanned.message(client_id)));
+            }
+            ControlFlow::Break(())
+        });
+        Ok(found)
+    }
+
+    /// Whether not even the leader has a record that was committed: the topic was deleted, or the record
+    /// went with the power of all who had it.
+    async fn is_lost(&self, partition: PartitionId, offset: Offset) -> Result<bool, ()> {
+        // A leader that was replaced would not know, either.
+        self.core.metadata.barrier().await.map_err(drop)?;
+        if self.core.image().partition(partition).is_none() {
+            return Ok(true);
+        }
+        let end = self.core.leader_end(partition).await.map_err(drop)?;
+        Ok(end <= offset)
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// What a connection must send again, in the order in which it was sent. `None` if it cannot be
+    /// read now.
+    pub(crate) async fn resume(&self, entry: &SessionEntry) -> Option<Vec<Resume>> {
+        let flights: Vec<(u16, Flight)> = {
+            let state = entry.state.lock();
+            state
+                .inbox
+                .inflight()
+                .into_iter()
+                .map(|(id, flight)| (id, flight.clone()))
+                .collect()
+        };
+        let mut resumed = Vec::with_capacity(flights.len());
+        for (packet_id, flight) in flights {
+            if flight.released {
+                resumed.push(Resume {
+                    packet_id,
+                    phase: OutboundPhase::Released,
+                });
+                continue;
+            }
+            let message = self.message_of(&entry.client_id, &flight).await.ok()?;
+            if message.is_none() {
+                let why = Dropped::Lost(Lost::Retention);
+                self.delivery
+                    .record_drops(why, &entry.client_id, 1, flight.partition);
+            }
+            let (qos, is_shared) = (flight.qos, matches!(flight.source, FlightSource::Shared(_)));
+            let delivery = message.map(|message| redelivery(flight, message));
+            let phase = match delivery.filter(|again| self.may_resend(entry, again, is_shared)) {
+                Some(delivery) => OutboundPhase::Published(delivery),
+                None if qos == QoS::ExactlyOnce => {
+                    // The message is gone or denied, but the client may have it and wait under this
+                    // packet id. PUBREL frees it at the client whether it came or not; reusing the id
+                    // without that would lose the next message.
+                    entry.state.lock().inbox.received(packet_id);
+                    OutboundPhase::Released
+                }
+                None => {
+                    entry.state.lock().inbox.drop_flight(packet_id);
+                    continue;
+                }
+            };
+            resumed.push(Resume { packet_id, phase });
+        }
+        Some(resumed)
+    }
+
+    /// The read check of a message that was in flight; counts it if it fails.
+    fn may_resend(&self, entry: &SessionEntry, delivery: &Delivery, is_shared: bool) -> bool {
+        let Some(rules) = &self.rules else {
+            return true;
+        };
+        let mut state = entry.state.lock();
+        // A flight does not remember its share group: any one that matches and is granted will do.
+        let is_member = !is_shared || {
+            let mut matching = state.subscriptions.values().filter(|sub| {
+                sub.group.is_some() && topic::matches(&sub.filter, &delivery.message.topic)
+            });
+            let first = matching.next();
+            first.is_none_or(|first| first.is_granted() || matching.any(|sub| sub.is_granted()))
+        };
+        let is_allowed = is_member && self.offer(&mut state, delivery) == Offer::Allowed;
+        rules.count_skipped(usize::from(!is_allowed));
+        is_allowed
+    }
+
+    async fn message_of(
+        &self,
+        client_id: &str,
+        flight: &Flight,
+    ) -> Result<Option<Arc<Message>>, ()> {
+        match &flight.source {
+            // A retained message that was replaced since has come as an ordinary one.
+            FlightSource::Retained(topic) => {
+                let message = self
+                    .retained
+                    .message(topic, flight.partition, flight.offset);
+                Box::pin(message).await.map_err(drop)
+            }
+            FlightSource::Feed | FlightSource::Shared(_) => {
+                self.delivery
+                    .read_message(client_id, flight.partition, flight.offset)
+                    .await
+            }
+        }
+    }
+}
+
+fn redelivery(flight: Flight, message: Arc<Message>) -> Delivery {
+    let origin = match flight.source {
+        FlightSource::Retained(_) => Origin::Retained,
+        FlightSource::Shared(Some(group)) => Origin::Shared(group),
+        FlightSource::Feed | FlightSource::Shared(None) => Origin::Feed,
+    };
+    Delivery {
+        message,
+        qos: flight.qos,
+        retain: flight.retain,
+        subscription_ids: flight.subscription_ids,
+        token: Token {
+            origin,
+            partition: flight.partition,
+            offset: flight.offset,
+        },
+        duplicate: true,
+    }
+}

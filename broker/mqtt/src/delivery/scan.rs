@@ -1,0 +1,131 @@
+//! Records of a chunk of the log as MQTT messages.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, View};
+use mainstem_log::Chunk;
+use mainstem_metadata::Image;
+use mainstem_record::{
+    BatchHeader, Batches, Offset, PartitionId, RecordView, TimestampMs, records,
+};
+
+use crate::{drops::Dropped, metrics::MqttMetrics};
+
+/// How to read a partition's records.
+pub(crate) struct Scan<'a> {
+    /// The Kafka topic.
+    pub(crate) kafka_topic: &'a str,
+    /// The partition.
+    pub(crate) partition: PartitionId,
+    /// The routes.
+    pub(crate) image: &'a Image,
+    /// The most bytes of an unpacked batch.
+    pub(crate) decompressed_bytes_max: usize,
+    /// Where to count what cannot be read.
+    pub(crate) metrics: &'a MqttMetrics,
+}
+
+/// One record.
+pub(crate) struct Scanned<'a> {
+    /// Its MQTT topic.
+    pub(crate) topic: &'a str,
+    /// Its offset.
+    pub(crate) offset: Offset,
+    /// Its timestamp.
+    pub(crate) timestamp: TimestampMs,
+    /// Its marks.
+    pub(crate) view: View<'a>,
+    batch: &'a Bytes,
+    metrics: &'a MqttMetrics,
+}
+
+// === impl Scanned ===
+
+impl Scanned<'_> {
+    /// The message; what has no place in one is counted, in the name of the first `subscriber`.
+    pub(crate) fn message(&self, subscriber: &str) -> Message {
+        let (message, dropped) = self.view.message(self.topic, &Source { batch: self.batch });
+        if dropped > 0 {
+            self.metrics
+                .record_drop(Dropped::Header, subscriber, dropped as u64, &self.topic);
+        }
+        message
+    }
+}
+
+/// Gives each data record of `chunk` at or above `from` to `visit`, in order, until it breaks. Those
+/// of the chunk's aborted transactions are skipped, and so are those without an MQTT topic. A batch that
+/// cannot be read is counted and passed over: it would be unreadable for ever. `topic` is working memory.
+pub(crate) fn scan(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    from: Offset,
+    topic: &mut String,
+    mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) {
+    let unreadable = || {
+        scan.metrics
+            .record_drop(Dropped::Unreadable, "", 1, &scan.kafka_topic)
+    };
+    for run in &chunk.batches {
+        // A payload that is shared keeps all of its read in memory, not just its batch. A short run
+        // from the disk may be what is left of a long read.
+        let is_whole = chunk.from_cache || run.len() > SHARED_BATCH_BYTES_MAX;
+        let shared = if is_whole { run } else { &Bytes::new() };
+        for batch in Batches::new(run.clone()) {
+            let Ok((header, bytes)) = batch else {
+                unreadable();
+                break;
+            };
+            if header.attributes.is_control()
+                || header.next_offset() <= from
+                || chunk.is_aborted(&header)
+            {
+                continue;
+            }
+            match scan_batch(scan, (&header, &bytes), shared, from, topic, &mut visit) {
+                Some(ControlFlow::Continue(())) => {}
+                Some(ControlFlow::Break(())) => return,
+                None => unreadable(),
+            }
+        }
+    }
+}
+
+/// `None` if the batch cannot be read to its end. Payloads may share the memory of `shared`.
+fn scan_batch(
+    scan: &Scan<'_>,
+    (header, bytes): (&BatchHeader, &Bytes),
+    shared: &Bytes,
+    from: Offset,
+    topic: &mut String,
+    visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) -> Option<ControlFlow<()>> {
+    let is_mqtt = header.attributes.is_mqtt();
+    let topic_of = TopicOf {
+        kafka_topic: scan.kafka_topic,
+        partition: scan.partition,
+        image: scan.image,
+        is_mqtt,
+    };
+    let opened = records(bytes, scan.decompressed_bytes_max).ok()?;
+    for record in opened.iter() {
+        let record: RecordView<'_> = record.ok()?;
+        if record.offset < from || !topic_of.write(&record, topic) {
+            continue;
+        }
+        let scanned = Scanned {
+            topic,
+            offset: record.offset,
+            timestamp: record.timestamp,
+            view: View::new(&record, is_mqtt),
+            batch: shared,
+            metrics: scan.metrics,
+        };
+        if visit(&scanned).is_break() {
+            return Some(ControlFlow::Break(()));
+        }
+    }
+    Some(ControlFlow::Continue(()))
+}

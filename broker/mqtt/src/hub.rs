@@ -1,0 +1,101 @@
+//! The parts of the MQTT side of a node, and the order in which they start and stop.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use mainstem_broker_core::{BrokerError, Core};
+use mainstem_broker_security::Security;
+use parking_lot::RwLock;
+
+use crate::{
+    MqttStats,
+    delivery::{Broadcasts, Deliverer, Target},
+    metrics::MqttMetrics,
+    retained::Retained,
+    retention,
+    routes::Router,
+    rules::Rules,
+    session::Sessions,
+    share::Shares,
+    trie::Trie,
+};
+
+/// The parts of the MQTT side of a node.
+pub(crate) struct Hub {
+    pub(crate) core: Arc<Core>,
+    pub(crate) metrics: Arc<MqttMetrics>,
+    /// `None` without security.
+    pub(crate) rules: Option<Rules>,
+    pub(crate) broadcasts: Broadcasts,
+    pub(crate) sessions: Sessions,
+    /// Subscriptions of sessions with a connection, and shared ones with such a member.
+    pub(crate) trie: RwLock<Trie<Target>>,
+    pub(crate) delivery: Deliverer,
+    pub(crate) shares: Shares,
+    pub(crate) retained: Arc<Retained>,
+    pub(crate) router: Arc<Router>,
+    numbers: AtomicU64,
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Opens the internal topics, rebuilds the state and starts the background work.
+    pub(crate) async fn start(
+        core: &Arc<Core>,
+        security: Option<Security>,
+    ) -> Result<Arc<Self>, BrokerError> {
+        let sessions = Sessions::open(core).await?;
+        let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
+        let retained = Retained::open(core, metrics.clone()).await?;
+        let hub = Arc::new(Self {
+            core: core.clone(),
+            delivery: Deliverer::new(core, &metrics),
+            metrics,
+            router: Router::start(core, security.clone()),
+            rules: security.map(Rules::new),
+            broadcasts: Broadcasts::default(),
+            trie: RwLock::default(),
+            shares: Shares::new(&sessions.store)?,
+            retained,
+            sessions,
+            numbers: AtomicU64::new(1),
+        });
+        let appender = Arc::downgrade(&hub);
+        hub.core.serve_appends(appender);
+        hub.retained.start().await;
+        Sessions::start(&hub).await;
+        retention::warn_if_short(core);
+        hub.follow_rules();
+        Shares::start(&hub);
+        core.spawn("mqtt metadata", hub.follow_metadata());
+        Ok(hub)
+    }
+
+    /// Unique in this process, never 0.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.numbers.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.sessions.is_closing()
+    }
+
+    pub(crate) fn stats(&self) -> MqttStats {
+        MqttStats {
+            sessions_online: self.sessions.online.len(),
+            sessions_offline: self.sessions.offline_count(),
+            subscriptions: usize::try_from(self.metrics.subscriptions.get()).unwrap_or(0),
+            retained: self.retained.len(),
+        }
+    }
+
+    /// Tells every connection that the node is ending, and writes what is not yet written.
+    pub(crate) async fn close(self: &Arc<Self>) {
+        Sessions::close(self).await;
+        self.shares.close(self).await;
+        self.sessions.flush().await;
+    }
+}

@@ -1,0 +1,169 @@
+//! The MQTT side of the broker: sessions, delivery, retained messages, wills and shared
+//! subscriptions, over the log.
+//!
+//! - [`trie`] (pure): subscriptions and their matching.
+//! - [`session`]: what is known of a client. Its durable part is the records of `__mqtt_sessions`.
+//!   An offline session is only those records, with positions in shared offset vectors.
+//! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
+//!   partition, so nothing is copied for those who are away.
+//! - [`routes`]: which Kafka topic a publish goes to; [`publish`]: its checks and its append.
+//! - [`append`]: what the leader of a partition does around an append, local or forwarded.
+//! - [`overflow`]: says in the log what a Kafka consumer will not find under its own name.
+//! - [`drops`]: counts and logs what is dropped or skipped.
+//! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
+//! - [`operator`]: what operators see and do.
+//! - [`retained`], [`wills`], [`share`], [`timers`].
+//!
+//! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
+//! messages: the protocol crate's affair. It calls [`Mqtt::connect`] and then the [`Session`].
+//!
+//! Invariants:
+//! - I-MQTT-1: nothing of QoS 1 or 2 is missed by a persistent session (`session/inbox/mod.rs`).
+//! - I-MQTT-2: an inbound QoS 2 publish is stored once (`session/inbound.rs`).
+//! - I-MQTT-3: an outbound QoS 2 message goes out under one packet id only: the session's outbound
+//!   record, written before it goes out, is past its offset and has it in flight.
+//! - I-MQTT-4: the owner epoch of a session rises with every connection; older handles are refused.
+//! - I-MQTT-5: the publishes of a connection, its will and the publishes of the next connection of
+//!   that client id are appended in this order (`session/order.rs`).
+//! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
+
+mod append;
+pub mod backup;
+mod delivery;
+mod drops;
+mod hub;
+mod labels;
+mod limits;
+mod metrics;
+mod operator;
+mod overflow;
+mod publish;
+mod retained;
+mod retention;
+pub(crate) mod routes;
+mod rules;
+mod session;
+mod share;
+mod timers;
+mod totals;
+mod trie;
+mod types;
+mod wills;
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstem_broker_core::{BrokerError, Caller, Core};
+use mainstem_broker_mapping::UserId;
+pub use mainstem_broker_mapping::{
+    Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
+};
+use mainstem_broker_security::Security;
+
+use self::hub::Hub;
+pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
+pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX};
+pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
+pub use session::{PublishTicket, Session, describe::ConnectionInfo};
+pub use totals::MqttTotals;
+pub use types::{
+    ConnectError, ConnectRequest, Connected, Delivery, Disconnect, Follower, MqttStats,
+    OutboundPhase, Publish, PublishError, Rejection, Resume, SessionEvent, SubscribeFilter,
+    SubscriptionIds, Will,
+};
+
+/// The MQTT side of one node. Cheap to clone.
+#[derive(Clone)]
+pub struct Mqtt {
+    hub: Arc<Hub>,
+    admin: MqttAdmin,
+}
+
+// === impl Mqtt ===
+
+impl Mqtt {
+    /// Opens `__mqtt_sessions` and `__mqtt_retained`, rebuilds sessions and retained messages by
+    /// replay, and starts the background work.
+    pub async fn start(core: &Arc<Core>, security: Option<Security>) -> Result<Self, BrokerError> {
+        core.log
+            .set_labels(Arc::new(labels::TopicLabels::new(core)));
+        let hub = Hub::start(core, security.clone()).await?;
+        let admin = MqttAdmin::start(hub.clone(), security);
+        Ok(Self { hub, admin })
+    }
+
+    /// What operators see and do.
+    #[inline]
+    pub fn admin(&self) -> &MqttAdmin {
+        &self.admin
+    }
+
+    /// Tells every connection [`SessionEvent::Shutdown`] and makes the positions of persistent
+    /// sessions durable. New connections are refused.
+    pub async fn close(&self) {
+        self.hub.close().await;
+        self.hub.router.flush().await;
+    }
+
+    /// A CONNECT that the codec has accepted. A connection that has the session now gets
+    /// [`SessionEvent::TakenOver`], and its handle is fenced.
+    ///
+    /// # Errors
+    /// See [`ConnectError`]; each has its v5 reason code.
+    pub async fn connect(
+        &self,
+        caller: &Caller,
+        request: ConnectRequest,
+    ) -> Result<Connected, ConnectError> {
+        self.connect_as(caller, None, request).await
+    }
+
+    /// As [`Mqtt::connect`], for a caller whose login has `user_id`: the session ends when that
+    /// user is removed.
+    ///
+    /// # Errors
+    /// See [`ConnectError`].
+    pub async fn connect_as(
+        &self,
+        caller: &Caller,
+        user_id: Option<UserId>,
+        request: ConnectRequest,
+    ) -> Result<Connected, ConnectError> {
+        self.hub.connect(caller, user_id, request).await
+    }
+
+    /// Gives a message that is not in the log (`$SYS` topics) to the present subscribers, with
+    /// QoS 0, and keeps it for new subscriptions. It is dropped for clients that have stopped reading.
+    pub fn broadcast(&self, topic: &str, payload: Bytes) {
+        self.hub.broadcasts.publish(&self.hub, topic, payload);
+    }
+
+    /// The routes, for operators.
+    pub fn routes(&self) -> Routes {
+        Routes::new(self.hub.clone())
+    }
+
+    /// The Receive Maximum to announce now: the configured one, but less during an upgrade.
+    pub fn receive_maximum(&self) -> u16 {
+        let configured = self.hub.core.config.mqtt.receive_maximum;
+        configured.clamp(1, self.hub.unreleased_max())
+    }
+
+    /// Counts and logs `count` QoS 0 publishes that could not be stored.
+    pub fn report_shed(&self, client_id: &str, count: usize, error: &PublishError) {
+        self.hub.report_shed(client_id, count, error);
+    }
+
+    /// How many clients have a session on this node now.
+    pub fn connected_clients(&self) -> usize {
+        self.hub.sessions.online.len()
+    }
+
+    /// Present numbers.
+    pub fn stats(&self) -> MqttStats {
+        self.hub.stats()
+    }
+}

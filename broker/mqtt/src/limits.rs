@@ -1,0 +1,211 @@
+//! Bounds that are not configuration.
+
+use std::time::Duration;
+
+/// Bytes that the tail dispatcher of a partition reads at once.
+pub(crate) const FOLLOW_READ_BYTES: usize = 1 << 20;
+
+/// Bytes that a session reads at once when it catches up; small, so that one slow session does not
+/// hold much.
+pub(crate) const CATCH_UP_READ_BYTES: usize = 256 << 10;
+
+/// Deliveries after which a dispatcher hands over what it has matched.
+pub(crate) const ROUND_DELIVERIES: usize = 32_768;
+
+/// Records that a dispatcher hands over at once at least, so that writes to many subscribers are
+/// worth their system calls.
+pub(crate) const ROUND_RECORDS_MIN: usize = 64;
+
+/// How long a dispatcher waits for the connections that it has woken to get a thread.
+pub(crate) const WAKEUP_WAIT: Duration = Duration::from_secs(2);
+
+/// Bytes that a connection gets at once until its client has shown that it reads.
+pub(crate) const FIRST_BATCH_BYTES: usize = 16 << 10;
+
+/// Messages that may be in flight before a client's first acknowledgement, even if the node's budget
+/// for stalled sessions is used up. Mosquitto never has more than 20 by default.
+pub(crate) const UNACKNOWLEDGED_WINDOW_MIN: usize = 32;
+
+/// The estimated memory of a message in flight, in bytes; its payload is not kept.
+pub(crate) const FLIGHT_BYTES: usize = 256;
+
+/// Bytes that are queued for one replay.
+pub(crate) const REPLAY_QUEUE_BYTES: usize = 1 << 20;
+
+/// Reads of the log that the replays of a node have in flight; more wait.
+pub(crate) const REPLAY_READS_AT_ONCE: usize = 8;
+
+/// Topics of the retained index that are examined in one step; between steps others run.
+pub(crate) const RETAINED_SCAN_STEP: usize = 4096;
+
+/// Bytes of retained messages that one step reads or writes; the last message may exceed it.
+pub(crate) const RETAINED_PAGE_BYTES: usize = 1 << 20;
+
+/// Bytes of retained entries that are appended as one batch. Reading one entry reads its whole batch.
+pub(crate) const RETAINED_BATCH_BYTES: usize = 8 << 10;
+
+/// Bytes of the retained index beyond which no topic is added: topic names, and about 20 for each.
+pub(crate) const RETAINED_INDEX_BYTES_MAX: usize = 1 << 30;
+
+/// With fewer free retained topics than this, a node catches up with the others before it admits a
+/// new one.
+pub(crate) const RETAINED_MARGIN: usize = 64;
+
+/// New retained topics after which a node catches up in any case, and stops tracking them.
+pub(crate) const RETAINED_UNAPPLIED_MAX: u64 = 16_384;
+
+/// Bytes of retained publishes whose entries are not stored yet; more wait.
+pub(crate) const RETAINED_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
+
+/// What each of those counts besides its topic and payload, which bounds their number.
+pub(crate) const RETAINED_IN_FLIGHT_OVERHEAD_BYTES: usize = 4096;
+
+/// Deleted retained messages that are remembered, so that a late, older publish cannot bring one
+/// back.
+pub(crate) const RETAINED_DELETIONS_MAX: usize = 65_536;
+
+/// Bytes of the topics of those.
+pub(crate) const RETAINED_DELETIONS_BYTES_MAX: usize = 16 << 20;
+
+/// Topics whose live messages a session notes while it gets retained ones. For further topics, a
+/// retained message can follow the live one that replaced it moments before.
+pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
+
+/// How long a subscription waits for retained messages that are being loaded or derived.
+pub(crate) const RETAINED_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// How often expired retained messages are swept.
+pub(crate) const RETAINED_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The largest packet whose record is sure to be replicated in one message between nodes: with the
+/// headers that we add, and behind the smaller records of a forwarded batch.
+pub const STORED_PACKET_BYTES_MAX: usize = 15_000_000;
+
+/// QoS 2 publishes of one connection that the caller may have unanswered. Half of the sequences that
+/// a partition remembers of a session, so that it knows every one whose intent is not marked as
+/// stored (`session/inbound.rs`).
+pub const QOS2_UNANSWERED_MAX: usize = 64;
+
+/// Unreleased QoS 2 publishes of one session while some node of the cluster cannot read the marks
+/// of intents: all sequences that a partition remembers of a session.
+pub(crate) const UNMARKED_QOS2_MAX: u16 = 128;
+
+/// The estimated memory of one session's subscriptions, in bytes.
+pub(crate) const SUBSCRIPTION_BYTES_MAX: usize = 128 << 20;
+
+/// The estimated memory of one level of a filter: a node of the trie.
+pub(crate) const FILTER_LEVEL_BYTES: usize = 256;
+
+/// Bytes of subscription records that are appended as one batch.
+pub(crate) const SUBSCRIPTION_BATCH_BYTES: usize = 256 << 10;
+
+/// Filters of one packet that are handled in one step; between steps others run.
+pub(crate) const FILTERS_PER_STEP: usize = 256;
+
+/// Messages of QoS 0 that one call of [`crate::Session::next`] returns at most.
+pub(crate) const DELIVERIES_PER_CALL_MAX: usize = 512;
+
+/// `$SYS` messages that may wait beyond a full queue: the log does not have them. Two whole
+/// trees fit.
+pub(crate) const BROADCAST_RESERVE: usize = 128;
+
+/// Wills that are published at once; more wait.
+pub(crate) const WILLS_AT_ONCE: usize = 1024;
+
+/// For how long a will is retried: longer than a failover takes. The next connection of its client
+/// publishes nothing meanwhile.
+pub(crate) const WILL_RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// How long a takeover waits for the old connection to process what it has received, and then a
+/// CONNACK for the old will.
+pub(crate) const TAKEOVER_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a stopping node waits for the wills of the connections that it has closed.
+pub(crate) const ENDINGS_WAIT: Duration = Duration::from_secs(3);
+
+/// How long a node waits for another one to release a session, before it claims it all the same.
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Sessions whose release a node asks for at once; well below the calls of one RPC connection.
+pub(crate) const RELEASES_AT_ONCE: usize = 64;
+
+/// The pause between two attempts to publish a will, or to read after an error.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The shortest time between two warnings of first levels that have no Kafka topic.
+pub(crate) const OVERFLOW_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// First levels that are known to have been warned of; beyond it all are forgotten.
+pub(crate) const OVERFLOW_NOTICES_MAX: usize = 1024;
+
+/// Characters of a first level that a warning shows.
+pub(crate) const OVERFLOW_NOTICE_CHARS_MAX: usize = 128;
+
+/// How long a node waits until it has applied what others have written of sessions.
+pub(crate) const APPLY_WAIT: Duration = Duration::from_secs(5);
+
+/// How often a session is claimed before its client is told to come back.
+pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
+
+/// The pause before a rejected claim is repeated, if the claim that beat it is not committed yet.
+pub(crate) const CLAIM_PAUSE: Duration = Duration::from_millis(50);
+
+/// How often parked sessions that have expired are looked for.
+pub(crate) const ADOPT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often sessions without an owner and unused offset vectors are looked for.
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sessions that a node claims at once without a CONNECT.
+pub(crate) const ADOPTIONS_AT_ONCE: u32 = 256;
+
+/// Share groups in the cluster; a subscription to a further one is rejected.
+pub(crate) const SHARE_GROUPS_MAX: usize = 100_000;
+
+/// Sessions of the node, online and offline.
+pub(crate) const SESSIONS_MAX: usize = 5_000_000;
+
+/// Records that a shared group may have out to its members or waiting to be given out again.
+pub(crate) const SHARE_OUTSTANDING_MAX: usize = 100_000;
+
+/// Bytes of messages that wait to be sent to the share group members at one node; more are not assigned.
+pub(crate) const SHARE_PEER_BYTES_MAX: usize = 16 << 20;
+
+/// Bytes of share group messages that are encoded and sent to another node at once.
+pub(crate) const SHARE_FRAME_BYTES: usize = 1 << 20;
+
+/// Share groups that read the log at once; more wait.
+pub(crate) const SHARE_READS_AT_ONCE: usize = 64;
+
+/// How long a SUBACK waits for the coordinator of a share group: longer than a failover takes.
+pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
+
+/// How long a CONNACK waits for the ends of a resumed session's partitions that have no replica here.
+pub(crate) const FEED_RESUME_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a CONNACK waits for a resumed session to join its share groups again.
+pub(crate) const SHARE_RESUME_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a share group waits for its partitions to open before it admits a member.
+pub(crate) const SHARE_OPEN_WAIT: Duration = Duration::from_secs(1);
+
+/// The pause before a member looks for the coordinator of its share group again.
+pub(crate) const SHARE_REJOIN_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a share group keeps its position for the members of a node that it has lost.
+pub(crate) const SHARE_REJOIN_WAIT: Duration = Duration::from_secs(300);
+
+/// How often share groups are measured, and those without members looked for.
+pub(crate) const SHARE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long delivery waits for subscriptions to follow a change of rules.
+pub(crate) const GRANT_WAIT: Duration = Duration::from_millis(100);
+
+/// The shortest pause between two searches for the offline sessions of removed and banned users.
+pub(crate) const REVOKE_PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// The pause after such a search is so many times as long as the search was.
+pub(crate) const REVOKE_PAUSE_FACTOR: u32 = 9;
+
+/// Publishers of retained messages whose compiled rights are kept; beyond it all are forgotten.
+pub(crate) const AUTHOR_RIGHTS_MAX: usize = 16_384;

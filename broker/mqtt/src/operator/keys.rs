@@ -1,0 +1,47 @@
+//! The order of each listing.
+
+use mainstem_broker_core::query::page::Item;
+
+use super::api::{Client, Retained, Session, Subscription};
+
+/// The key of a subscription. No client id has the separator, and nothing sorts before it.
+pub(super) fn subscription_key(client_id: &str, filter: &str) -> String {
+    format!("{client_id}\0{filter}")
+}
+
+/// The client id and the filter of a [`subscription_key`].
+pub(super) fn split_subscription_key(key: &str) -> (&str, &str) {
+    key.split_once('\0').unwrap_or((key, ""))
+}
+
+impl Item for Client {
+    fn key(&self) -> String {
+        self.client_id.clone()
+    }
+}
+
+impl Item for Session {
+    fn key(&self) -> String {
+        self.client_id.clone()
+    }
+
+    fn is_stale(&self) -> bool {
+        !self.online
+    }
+}
+
+impl Item for Subscription {
+    fn key(&self) -> String {
+        subscription_key(&self.client_id, &self.filter)
+    }
+
+    fn is_stale(&self) -> bool {
+        !self.online
+    }
+}
+
+impl Item for Retained {
+    fn key(&self) -> String {
+        self.topic.clone()
+    }
+}

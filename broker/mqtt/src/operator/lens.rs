@@ -1,0 +1,104 @@
+//! Records of the log as a subscriber with an operator's rights would get them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_broker_mapping::{self as mapping, Source, TopicOf, View, topic};
+use mainstem_broker_security::MqttRights;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{PartitionId, RecordView};
+
+use super::{MqttAdmin, check_filter};
+use crate::{hub::Hub, mqtt_api::MqttView};
+
+/// The routes and a caller's rights at one moment.
+pub struct Lens {
+    hub: Arc<Hub>,
+    image: Arc<Image>,
+    /// `None` without security.
+    rights: Option<MqttRights>,
+}
+
+impl MqttAdmin {
+    /// The records as a subscriber with the present rights of `caller` would see them.
+    pub fn lens(&self, caller: &Caller) -> Lens {
+        let hub = self.0.hub.clone();
+        Lens {
+            image: hub.core.image(),
+            rights: hub.rules.as_ref().map(|rules| rules.compile(caller)),
+            hub,
+        }
+    }
+}
+
+impl Lens {
+    /// The Kafka topics that may hold what `caller` gets by `filter`, by name.
+    pub fn topics(&self, caller: &Caller, filter: &str) -> Result<Vec<Arc<Topic>>, Error> {
+        check_filter(filter)?;
+        if topic::is_reserved(filter) {
+            let text = "$SYS and the broker's other topics are not stored; instead of $replay, give \
+                        the plain filter and a time to read from";
+            return Err(Error::Invalid(text.to_owned()));
+        }
+        let rights = self.rights.as_ref();
+        let allowed = rights.map_or_else(|| vec![filter.to_owned()], |it| it.narrow(filter));
+        if let Some(rules) = self.hub.rules.as_ref().filter(|_| allowed.is_empty()) {
+            rules.audit_denial(caller, "read", filter);
+            let principal = &caller.principal;
+            let text = format!("{principal} is not allowed to subscribe to this filter");
+            return Err(Error::Denied(text));
+        }
+        let (hub, image) = (&self.hub, &self.image);
+        let topics = image
+            .topics
+            .values()
+            .filter_map(|id| image.topic_by_id(*id));
+        let topics = topics.filter(|topic| {
+            allowed.iter().any(|it| hub.is_relevant(image, it, topic)) && self.shows(topic)
+        });
+        Ok(topics.cloned().collect())
+    }
+
+    /// Whether subscribers get records of a topic.
+    pub fn shows(&self, topic: &Topic) -> bool {
+        self.hub.is_readable(topic)
+    }
+
+    /// Writes the MQTT topic of a record to `name`; `false` if no subscriber gets it.
+    pub fn name(
+        &self,
+        topic: &Topic,
+        partition: PartitionId,
+        record: &RecordView<'_>,
+        is_mqtt: bool,
+        name: &mut String,
+    ) -> bool {
+        let topic_of = TopicOf {
+            kafka_topic: &topic.name,
+            partition,
+            image: &self.image,
+            is_mqtt,
+        };
+        topic_of.write(record, name)
+            && !(self.rights.is_some() && mapping::is_misrouted(&self.image, name, &topic.name))
+    }
+
+    /// Whether the caller may read the MQTT topic `name` from `topic`.
+    pub fn may_read(&self, name: &str, topic: &Topic) -> bool {
+        let rights = self.rights.as_ref();
+        rights.is_none_or(|rights| rights.may_read(name, Some(&topic.name)))
+    }
+
+    /// What a subscriber gets of a record whose MQTT topic is `name`.
+    pub fn view(record: &RecordView<'_>, is_mqtt: bool, name: &str) -> MqttView {
+        let batch = &Bytes::new();
+        let (message, _) = View::new(record, is_mqtt).message(name, &Source { batch });
+        MqttView {
+            qos: message.qos as u8,
+            retain: message.retain,
+            properties: message.properties.into(),
+            topic: message.topic,
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! This node's part of the listings of clients, sessions and subscriptions.
+
+use std::{ops::Bound, sync::Arc, vec};
+
+use mainstem_broker_core::query::page::{Collector, Item, Range, Scan};
+use mainstem_broker_mapping::topic;
+
+use super::{
+    api::{Selection, Session, Subscription},
+    keys::{split_subscription_key, subscription_key},
+};
+use crate::{
+    hub::Hub,
+    session::describe::{self, Scope, View},
+};
+
+/// The subscriptions that are read under a lock at once. Other tasks run in between.
+const STEP: usize = 256;
+
+/// The client ids of this node's sessions, in order.
+struct ClientIds<'a> {
+    hub: &'a Hub,
+    scope: Scope,
+    from: Bound<Arc<str>>,
+    read: vec::IntoIter<Arc<str>>,
+}
+
+impl<'a> ClientIds<'a> {
+    fn new(hub: &'a Hub, from: Bound<&str>, scope: Scope) -> Self {
+        Self {
+            hub,
+            scope,
+            from: from.map(Arc::from),
+            read: Vec::new().into_iter(),
+        }
+    }
+
+    async fn next(&mut self) -> Option<Arc<str>> {
+        if self.read.len() == 0 {
+            tokio::task::yield_now().await;
+            let from = self.from.as_ref().map(|from| &**from);
+            let read = describe::client_ids(self.hub, from, self.scope);
+            self.from = Bound::Excluded(read.last()?.clone());
+            self.read = read.into_iter();
+        }
+        self.read.next()
+    }
+}
+
+/// What `item` makes of the selected sessions within `scope`.
+pub(super) async fn sessions<T: Item>(
+    hub: &Hub,
+    (of, scope): (&Selection, Scope),
+    range: &Range,
+    item: impl Fn(Session) -> Option<T>,
+) -> Scan<T> {
+    let after = range.after.as_deref().filter(|after| **after >= *of.prefix);
+    let from = after.map_or(Bound::Included(of.prefix.as_str()), Bound::Excluded);
+    let (mut ids, mut collector) = (
+        ClientIds::new(hub, from, scope),
+        Collector::new(range.limit),
+    );
+    while let Some(id) = ids.next().await {
+        let mut decoded = 0;
+        let select = || {
+            let session = View::of(hub, &id, scope)?.session();
+            if !session.online {
+                decoded = session.subscriptions;
+            }
+            (of.user.is_none() || of.user == session.user).then(|| item(session))?
+        };
+        if !id.starts_with(&of.prefix) || !collector.examine(&id, select) {
+            break;
+        }
+        collector.charge(decoded);
+    }
+    collector.finish()
+}
+
+/// The subscriptions of one client or of all, that match `topic` if there is one.
+pub(super) async fn subscriptions(
+    hub: &Hub,
+    client_id: Option<&str>,
+    topic: Option<&str>,
+    range: &Range,
+) -> Scan<Subscription> {
+    let (last_id, last_filter) = split_subscription_key(range.after.as_deref().unwrap_or(""));
+    let from = Bound::Included(last_id.max(client_id.unwrap_or("")));
+    let (mut ids, mut collector) = (
+        ClientIds::new(hub, from, Scope::All),
+        Collector::new(range.limit),
+    );
+    while let Some(id) = ids.next().await {
+        let after = if *id == *last_id { last_filter } else { "" };
+        if client_id.is_some_and(|wanted| *wanted != *id)
+            || !subscriptions_of(hub, (&id, after), topic, &mut collector).await
+        {
+            break;
+        }
+    }
+    collector.finish()
+}
+
+/// Examines a session's subscriptions after the filter `after`. `false`: the page has ended.
+async fn subscriptions_of(
+    hub: &Hub,
+    (id, after): (&str, &str),
+    topic: Option<&str>,
+    collector: &mut Collector<Subscription>,
+) -> bool {
+    let (view, mut after) = (View::of(hub, id, Scope::All), after.to_owned());
+    loop {
+        let read = view.as_ref().map(|view| view.subscriptions(&after, STEP));
+        let read = read.unwrap_or_default();
+        let Some((last, _)) = read.last() else {
+            // A session without subscriptions is work too.
+            return collector.examine(&subscription_key(id, &after), || None);
+        };
+        after.clone_from(&last.filter);
+        let is_all = read.len() < STEP;
+        for (subscription, filter) in read {
+            let is_selected = topic.is_none_or(|topic| topic::matches(&filter, topic));
+            if !collector.examine(&subscription.key(), || is_selected.then_some(subscription)) {
+                return false;
+            }
+        }
+        if is_all {
+            return true;
+        }
+        tokio::task::yield_now().await;
+    }
+}

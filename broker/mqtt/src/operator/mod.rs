@@ -1,0 +1,249 @@
+//! What operators see and do, from any node: listings, kicks, publishes and traces.
+//!
+//! A session is known in full only to its owner, so the node that is asked sends one [`Request`] to
+//! every broker ([`rpc`]) and merges the answers ([`page`]). It keeps nothing between two pages.
+//! Retained messages are known to every node. The caller's right to the cluster is checked by admin
+//! HTTP; its rights to topics are checked here.
+
+pub mod api;
+mod keys;
+mod lens;
+mod list;
+mod publish;
+mod retained;
+mod rpc;
+mod trace;
+mod tracer;
+mod tree;
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    Caller,
+    query::{
+        common::{Error, Page, Paging},
+        fanout, page,
+    },
+};
+use mainstem_broker_mapping::topic;
+use mainstem_broker_security::Security;
+
+use self::{
+    api::{Client, Ended, Selection, Session, Subscription},
+    rpc::{Answer, Request},
+};
+pub use self::{
+    lens::Lens,
+    tracer::{Traced, Tracer},
+};
+use crate::{
+    hub::Hub,
+    session::describe::{self, Scope, View},
+};
+
+/// The longest client identifier or string property: MQTT's strings carry a 16-bit length.
+const STRING_BYTES_MAX: usize = 65_535;
+
+/// The operator's side of MQTT. Cheap to clone.
+#[derive(Clone)]
+pub struct MqttAdmin(Arc<Shared>);
+
+struct Shared {
+    hub: Arc<Hub>,
+    security: Option<Security>,
+    tracer: Arc<Tracer>,
+}
+
+fn check_client_id(client_id: &str) -> Result<(), Error> {
+    match client_id.is_empty() || client_id.len() > STRING_BYTES_MAX || client_id.contains('\0') {
+        true => Err(Error::Invalid(format!(
+            "a client id has 1 to {STRING_BYTES_MAX} bytes, and no U+0000"
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn check_topic(name: &str) -> Result<(), Error> {
+    match topic::is_legal_name(name) {
+        true => Ok(()),
+        false => Err(Error::Invalid(format!(
+            "a topic name has 1 to {STRING_BYTES_MAX} bytes, and no +, # or U+0000"
+        ))),
+    }
+}
+
+fn check_filter(filter: &str) -> Result<(), Error> {
+    let text = "invalid topic filter: + fills a level, # the last one, and $share is only for \
+                subscribers";
+    match topic::parse_filter(filter) {
+        Some(topic::ParsedFilter::Plain(_)) => Ok(()),
+        _ => Err(Error::Invalid(text.to_owned())),
+    }
+}
+
+// === impl MqttAdmin ===
+
+impl MqttAdmin {
+    /// Answers other nodes from now on.
+    pub(super) fn start(hub: Arc<Hub>, security: Option<Security>) -> Self {
+        let tracer = Arc::new(Tracer::new(&hub.core));
+        let admin = Self(Arc::new(Shared {
+            hub,
+            security,
+            tracer,
+        }));
+        fanout::serve(&admin.0);
+        admin
+    }
+
+    /// What connections report their packets to.
+    #[inline]
+    pub fn tracer(&self) -> &Tracer {
+        &self.0.tracer
+    }
+
+    /// The connected clients, by client id.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad limit or cursor.
+    pub async fn clients(&self, of: Selection, paging: &Paging) -> Result<Page<Client>, Error> {
+        let range = paging.range()?;
+        let limit = range.limit;
+        let answers = self.ask_all(Request::Clients(of, range)).await;
+        Ok(page::merge(answers.of(Answer::into_clients), limit))
+    }
+
+    /// The sessions, online and offline, by client id.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad limit or cursor.
+    pub async fn sessions(&self, of: Selection, paging: &Paging) -> Result<Page<Session>, Error> {
+        let range = paging.range()?;
+        let limit = range.limit;
+        let answers = self.ask_all(Request::Sessions(of, range)).await;
+        Ok(page::merge(answers.of(Answer::into_sessions), limit))
+    }
+
+    /// The subscriptions by client id and filter: those of one client, those that match a topic, or
+    /// all.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad client id, topic, limit or cursor.
+    pub async fn subscriptions(
+        &self,
+        client_id: Option<String>,
+        topic: Option<String>,
+        paging: &Paging,
+    ) -> Result<Page<Subscription>, Error> {
+        client_id.as_deref().map_or(Ok(()), check_client_id)?;
+        topic.as_deref().map_or(Ok(()), check_topic)?;
+        let range = paging.range()?;
+        let limit = range.limit;
+        let request = Request::Subscriptions {
+            client_id,
+            topic,
+            range,
+        };
+        let answers = self.ask_all(request).await;
+        Ok(page::merge(answers.of(Answer::into_subscriptions), limit))
+    }
+
+    /// One session.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have it does not answer.
+    pub async fn session(&self, client_id: &str) -> Result<Session, Error> {
+        check_client_id(client_id)?;
+        let answers = self.ask_all(Request::Session(client_id.to_owned())).await;
+        let mut found = answers.of(Answer::into_session);
+        // While it moves, two nodes have it.
+        found.answered.sort_by_key(|(_, session)| !session.online);
+        Ok(found.first("no session has this client id")?.1)
+    }
+
+    /// Closes a client's connection with DISCONNECT 0x98. Its will is published as after any close by
+    /// the server.
+    ///
+    /// # Errors
+    /// As [`MqttAdmin::session`].
+    pub async fn kick(&self, caller: &Caller, client_id: &str) -> Result<Ended, Error> {
+        let request = Request::Kick(client_id.to_owned());
+        let missing = "no client with this id is connected";
+        let ended = self.end(client_id, request, missing).await?;
+        self.audit(caller, "kick-client", "mqtt-session", client_id);
+        Ok(ended)
+    }
+
+    /// Ends a session as its expiry would, and kicks its client first.
+    ///
+    /// # Errors
+    /// As [`MqttAdmin::session`].
+    pub async fn delete_session(&self, caller: &Caller, client_id: &str) -> Result<Ended, Error> {
+        let request = Request::Delete(client_id.to_owned());
+        let missing = "no session has this client id";
+        let ended = self.end(client_id, request, missing).await?;
+        self.audit(caller, "delete-session", "mqtt-session", client_id);
+        Ok(ended)
+    }
+
+    async fn end(&self, client_id: &str, request: Request, missing: &str) -> Result<Ended, Error> {
+        check_client_id(client_id)?;
+        let answers = self.ask_all(request).await;
+        let (node, ()) = answers.of(Answer::into_done).first(missing)?;
+        let client_id = client_id.to_owned();
+        Ok(Ended { client_id, node })
+    }
+
+    fn audit(&self, caller: &Caller, operation: &'static str, kind: &str, name: &str) {
+        if let Some(security) = &self.0.security {
+            let resource = format_args!("{kind}:{name}");
+            security.audit().changed(caller, operation, &resource);
+        }
+    }
+
+    /// This node's part of a request.
+    async fn answer(&self, request: Request) -> Result<Answer, Error> {
+        let Shared { hub, tracer, .. } = &*self.0;
+        let done = |is_found| match is_found {
+            true => Answer::Done,
+            false => Answer::Absent,
+        };
+        Ok(match request {
+            Request::Clients(of, range) => {
+                let of = (&of, Scope::Unparked);
+                Answer::Clients(list::sessions(hub, of, &range, |session| session.client).await)
+            }
+            Request::Sessions(of, range) => {
+                Answer::Sessions(list::sessions(hub, (&of, Scope::All), &range, Some).await)
+            }
+            Request::Subscriptions {
+                client_id,
+                topic,
+                range,
+            } => {
+                let (client_id, topic) = (client_id.as_deref(), topic.as_deref());
+                Answer::Subscriptions(list::subscriptions(hub, client_id, topic, &range).await)
+            }
+            Request::Session(client_id) => View::of(hub, &client_id, Scope::All)
+                .map_or(Answer::Absent, |view| {
+                    Answer::Session(Box::new(view.session()))
+                }),
+            Request::Kick(client_id) => done(describe::kick(hub, &client_id).await),
+            Request::Delete(client_id) => match describe::delete(hub, &client_id).await {
+                Ok(is_found) => done(is_found),
+                Err(error) => {
+                    let text = format!("failed to store the deletion: {error}");
+                    return Err(Error::Unavailable(text));
+                }
+            },
+            Request::Trace(trace, cursor) => {
+                tracer.start(&hub.core, &trace)?;
+                let from = cursor.get(&hub.core.node_id().0).copied();
+                tracer
+                    .read(&trace.id, from)
+                    .map_or(Answer::Absent, Answer::Events)
+            }
+            Request::StopTrace(id) => done(tracer.stop(&id)),
+        })
+    }
+}

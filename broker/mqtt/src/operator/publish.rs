@@ -1,0 +1,167 @@
+//! An operator's publish. It has the empty client id, which no client can have.
+
+use std::time::Duration;
+
+use mainstem_broker_core::{Caller, query::common::Error};
+use mainstem_broker_mapping::{MessageProperties, QoS, USER_PROPERTIES_MAX, topic};
+
+use super::{
+    MqttAdmin, STRING_BYTES_MAX,
+    api::{Message, Properties, Published},
+    check_topic,
+};
+use crate::{Publish, PublishError, Rejection, STORED_PACKET_BYTES_MAX, limits::RETRY_PAUSE};
+
+/// How long a publish may take, with its retries.
+const PUBLISH_WAIT: Duration = Duration::from_secs(30);
+
+fn invalid(text: &str) -> Error {
+    Error::Invalid(text.to_owned())
+}
+
+/// Checks what the codec checks of a client's PUBLISH.
+fn publish_of(message: Message) -> Result<Publish, Error> {
+    check_topic(&message.topic)?;
+    let payload = message.payload.into_bytes();
+    let payload = payload.ok_or_else(|| invalid("the payload is not valid base64"))?;
+    Ok(Publish {
+        topic: message.topic,
+        payload: payload.into(),
+        qos: QoS::from_bits(message.qos).ok_or_else(|| invalid("the QoS must be 0, 1 or 2"))?,
+        retain: message.retain,
+        packet_id: 0,
+        properties: properties_of(message.properties)?,
+    })
+}
+
+fn properties_of(properties: Properties) -> Result<MessageProperties, Error> {
+    let correlation_data = properties.correlation_data.map(|data| {
+        let bytes = data.into_bytes();
+        bytes.ok_or_else(|| invalid("the correlation data is not valid base64"))
+    });
+    let properties = MessageProperties {
+        payload_format: properties.payload_format,
+        expiry_s: properties.expiry_seconds,
+        content_type: properties.content_type,
+        response_topic: properties.response_topic,
+        correlation_data: correlation_data.transpose()?.map(Into::into),
+        user: properties.user_properties,
+    };
+    let data = properties.correlation_data.as_deref().unwrap_or_default();
+    let response_topic = properties.response_topic.as_deref();
+    let problem = if properties.payload_format.is_some_and(|format| format > 1) {
+        "the payload format must be 0 or 1".to_owned()
+    } else if !response_topic.is_none_or(topic::is_safe_name) {
+        "the response topic is not a valid topic name".to_owned()
+    } else if properties.user.len() > USER_PROPERTIES_MAX {
+        format!("a message has at most {USER_PROPERTIES_MAX} user properties")
+    } else if data.len() > STRING_BYTES_MAX
+        || strings(&properties).any(|text| text.len() > STRING_BYTES_MAX || text.contains('\0'))
+    {
+        format!("a property has at most {STRING_BYTES_MAX} bytes, and a string no U+0000")
+    } else {
+        return Ok(properties);
+    };
+    Err(Error::Invalid(problem))
+}
+
+fn strings(properties: &MessageProperties) -> impl Iterator<Item = &String> {
+    let user = properties.user.iter();
+    let user = user.flat_map(|(name, value)| [name, value]);
+    user.chain(&properties.content_type)
+        .chain(&properties.response_topic)
+}
+
+/// The size of its PUBLISH in MQTT 5, with each length and each number at its largest.
+fn packet_bytes(publish: &Publish) -> usize {
+    const FIXED_BYTES: usize = 5 + 2 + 2 + 4 + 2 + 5 + 3;
+    let properties = &publish.properties;
+    let data = properties.correlation_data.as_deref().unwrap_or_default();
+    let strings: usize = strings(properties).map(|text| 3 + text.len()).sum();
+    FIXED_BYTES + publish.topic.len() + strings + data.len() + publish.payload.len()
+}
+
+impl MqttAdmin {
+    /// Publishes as a client of `caller`'s user would, and returns when the message is durable, at
+    /// any QoS.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] says whether the message may be stored. After any other, it is not.
+    pub async fn publish(&self, caller: &Caller, message: Message) -> Result<Published, Error> {
+        let publish = publish_of(message)?;
+        let published = self.store(caller, publish).await?;
+        self.audit(caller, "publish", "mqtt", &published.topic);
+        Ok(published)
+    }
+
+    pub(super) async fn store(
+        &self,
+        caller: &Caller,
+        publish: Publish,
+    ) -> Result<Published, Error> {
+        let core = &self.0.hub.core;
+        let bytes_max = core.config.mqtt.packet_bytes_max;
+        let bytes_max = bytes_max.min(STORED_PACKET_BYTES_MAX);
+        if packet_bytes(&publish) > bytes_max {
+            return Err(Error::Invalid(format!(
+                "the message is larger than the maximum packet size of {bytes_max} bytes"
+            )));
+        }
+        let stored = Box::pin(self.append(caller, &publish));
+        let stored = core.env.timeout(PUBLISH_WAIT, stored).await;
+        stored.map_err(|_| unknown_outcome(&"timed out"))??;
+        Ok(Published {
+            payload_bytes: publish.payload.len(),
+            topic: publish.topic,
+        })
+    }
+
+    async fn append(&self, caller: &Caller, publish: &Publish) -> Result<(), Error> {
+        let (hub, env) = (&self.0.hub, &self.0.hub.core.env);
+        let user = hub.rules.as_ref().map(|rules| rules.user_of(caller, None));
+        let user = user.transpose();
+        let user = user.map_err(|error| Error::Denied(error.to_string()))?;
+        let user = user.flatten();
+        // Subscribers that a change of the ACLs has just admitted get the message.
+        hub.until_granted().await;
+        let retry_until = env.now() + PUBLISH_WAIT / 2;
+        let enqueued = loop {
+            let attempt = hub.enqueue_for(caller, user.as_deref(), publish.clone(), true);
+            match attempt.await {
+                Ok(enqueued) => break enqueued,
+                Err(PublishError::Rejected(why)) => return Err(self.rejected(caller, publish, why)),
+                Err(_) if env.now() < retry_until => env.sleep(RETRY_PAUSE).await,
+                Err(error) => {
+                    let text = format!("{error}; the message is not stored");
+                    return Err(Error::Unavailable(text));
+                }
+            }
+        };
+        // Another attempt could store it twice.
+        enqueued.stored().await.map_err(|error| match error {
+            PublishError::Rejected(why) => self.rejected(caller, publish, why),
+            error => unknown_outcome(&error),
+        })
+    }
+
+    fn rejected(&self, caller: &Caller, publish: &Publish, why: Rejection) -> Error {
+        let text = PublishError::Rejected(why).to_string();
+        match why {
+            Rejection::NotAuthorized if topic::is_reserved(&publish.topic) => {
+                Error::Denied(format!("{text}: the topic is reserved for the broker"))
+            }
+            Rejection::NotAuthorized => {
+                if let Some(rules) = &self.0.hub.rules {
+                    rules.audit_denial(caller, "write", &publish.topic);
+                }
+                Error::Denied(text)
+            }
+            Rejection::Quota => Error::Exhausted(text),
+            _ => Error::Invalid(text),
+        }
+    }
+}
+
+fn unknown_outcome(reason: &dyn std::fmt::Display) -> Error {
+    Error::Unavailable(format!("{reason}; the message may still be stored"))
+}

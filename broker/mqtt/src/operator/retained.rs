@@ -1,0 +1,147 @@
+//! Retained messages. Every node has an index of all of them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    Caller,
+    query::{
+        common::{Binary, Error, Page, Paging, Unreachable},
+        fanout::Answers,
+        page::{self, Collector, EXAMINED_MAX},
+    },
+};
+use mainstem_broker_mapping::{MessageProperties, QoS};
+
+use super::{
+    MqttAdmin,
+    api::{Message, Properties, Published, Retained},
+    check_filter, check_topic,
+};
+use crate::{Publish, PublishError, hub::Hub, limits::RETAINED_SCAN_STEP, retained::RetainedEntry};
+
+const INCOMPLETE: &str = "some retained messages are not loaded";
+
+pub(super) fn unreadable(error: PublishError) -> Error {
+    Error::Unavailable(format!("failed to read retained messages: {error}"))
+}
+
+/// Names this node unless it has loaded all retained messages.
+pub(super) fn incomplete(hub: &Hub, is_complete: bool) -> Vec<Unreachable> {
+    let (node, error) = (hub.core.node_id().0, INCOMPLETE.to_owned());
+    Vec::from_iter((!is_complete).then_some(Unreachable { node, error }))
+}
+
+impl From<&RetainedEntry> for Retained {
+    fn from(entry: &RetainedEntry) -> Self {
+        Self {
+            topic: entry.topic.to_string(),
+            qos: entry.message.qos as u8,
+            payload_bytes: entry.message.payload.len(),
+            published_at_ms: entry.timestamp.0,
+            expires_at_ms: entry.message.deadline_ms,
+        }
+    }
+}
+
+impl MqttAdmin {
+    /// The retained messages that `filter` matches, by topic.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad filter, limit or cursor.
+    pub async fn retained(&self, filter: &str, paging: &Paging) -> Result<Page<Retained>, Error> {
+        check_filter(filter)?;
+        let (hub, range) = (&self.0.hub, paging.range()?);
+        let is_complete = self.load_retained(filter).await;
+        let mut collector = Collector::new(range.limit);
+        let mut after: Option<Arc<str>> = range.after.map(Arc::from);
+        for step in 1.. {
+            // One more than fits tells the collector that another page follows.
+            let found = hub.retained.page(filter, after.as_deref(), range.limit + 1);
+            let found = found.await.map_err(unreadable)?;
+            let mut entries = found.entries.iter();
+            let has_room = entries.all(|it| collector.examine(&it.topic, || Some(it.into())));
+            let Some(next) = found.next.filter(|_| has_room) else {
+                break;
+            };
+            if step * RETAINED_SCAN_STEP >= EXAMINED_MAX {
+                collector.stop_at(&next);
+                break;
+            }
+            after = Some(next);
+            tokio::task::yield_now().await;
+        }
+        let answers = Answers {
+            answered: vec![(hub.core.node_id().0, collector.finish())],
+            unreachable: incomplete(hub, is_complete),
+        };
+        Ok(page::merge(answers, range.limit))
+    }
+
+    /// The retained message of a topic, if `caller` may read it as a subscriber.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Unavailable`] while it may not be loaded.
+    pub async fn retained_message(&self, caller: &Caller, name: &str) -> Result<Message, Error> {
+        let (hub, entry) = (&self.0.hub, self.retained_entry(name).await?);
+        let message = &entry.message;
+        if let Some(rules) = &hub.rules
+            && !rules.may_read_stored(hub, caller, message, entry.partition.topic)
+        {
+            rules.audit_denial(caller, "read", name);
+            let text = format!("{} is not allowed to read this topic", caller.principal);
+            return Err(Error::Denied(text));
+        }
+        Ok(Message {
+            topic: message.topic.clone(),
+            payload: Binary::of(&message.payload),
+            qos: message.qos as u8,
+            retain: true,
+            properties: Properties {
+                expiry_seconds: message.expiry_remaining_s(hub.core.env.wall_ms()),
+                ..message.properties.clone().into()
+            },
+        })
+    }
+
+    /// Clears the retained message of a topic as a client would: by an empty retained publish, which
+    /// subscribers and Kafka consumers get.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or those of [`MqttAdmin::publish`].
+    pub async fn delete_retained(&self, caller: &Caller, name: &str) -> Result<Published, Error> {
+        self.retained_entry(name).await?;
+        let clear = Publish {
+            topic: name.to_owned(),
+            payload: Bytes::new(),
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            packet_id: 0,
+            properties: MessageProperties::default(),
+        };
+        let published = self.store(caller, clear).await?;
+        self.audit(caller, "delete-retained", "mqtt", name);
+        Ok(published)
+    }
+
+    async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {
+        check_topic(name)?;
+        let (hub, is_complete) = (&self.0.hub, self.load_retained(name).await);
+        let page = hub.retained.page(name, None, 1).await;
+        let entry = page.map_err(unreadable)?.entries.pop();
+        entry.ok_or_else(|| match is_complete {
+            true => Error::NotFound("this topic has no retained message".to_owned()),
+            false => Error::Unavailable(INCOMPLETE.to_owned()),
+        })
+    }
+
+    /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
+    pub(super) async fn load_retained(&self, filter: &str) -> bool {
+        let hub = &self.0.hub;
+        let (retained, image) = (&hub.retained, hub.core.image());
+        let is_relevant = |topic: &_| hub.is_relevant(&image, filter, topic);
+        retained.catch_up_derived(is_relevant).await;
+        retained.catch_up(&[filter]).await;
+        !retained.is_any_silent()
+    }
+}

@@ -1,0 +1,113 @@
+//! What the node that an operator asks sends to every broker: the bodies of the service `MQTT_ADMIN`.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    Core,
+    query::{
+        common::Error,
+        fanout::{self, Answers, Responder},
+        page::{Range, Scan},
+    },
+};
+use mainstem_env::BoxFuture;
+use mainstem_peers::Service;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    MqttAdmin, Shared,
+    api::{Client, Selection, Session, Subscription},
+    tracer::{Cursor, Definition, Recorded},
+};
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Request {
+    Clients(Selection, Range),
+    Sessions(Selection, Range),
+    Subscriptions {
+        client_id: Option<String>,
+        topic: Option<String>,
+        range: Range,
+    },
+    Session(String),
+    Kick(String),
+    Delete(String),
+    /// Starts the trace unless it runs, and reads it.
+    Trace(Definition, Cursor),
+    StopTrace(String),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Answer {
+    Clients(Scan<Client>),
+    Sessions(Scan<Session>),
+    Subscriptions(Scan<Subscription>),
+    Session(Box<Session>),
+    Events(Recorded),
+    Done,
+    /// The node does not have what the request names.
+    Absent,
+}
+
+impl Responder for Shared {
+    const SERVICE: Service = Service::MQTT_ADMIN;
+    type Request = Request;
+    type Answer = Answer;
+
+    fn core(&self) -> &Arc<Core> {
+        &self.hub.core
+    }
+
+    fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {
+        Box::pin(async move { MqttAdmin(self).answer(request).await })
+    }
+}
+
+impl MqttAdmin {
+    pub(super) async fn ask_all(&self, request: Request) -> Answers<Answer> {
+        fanout::ask_all(&self.0, request).await
+    }
+}
+
+// === impl Answer ===
+
+impl Answer {
+    pub(super) fn into_clients(self) -> Option<Scan<Client>> {
+        match self {
+            Self::Clients(scan) => Some(scan),
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_sessions(self) -> Option<Scan<Session>> {
+        match self {
+            Self::Sessions(scan) => Some(scan),
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_subscriptions(self) -> Option<Scan<Subscription>> {
+        match self {
+            Self::Subscriptions(scan) => Some(scan),
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_session(self) -> Option<Session> {
+        match self {
+            Self::Session(session) => Some(*session),
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_events(self) -> Option<Recorded> {
+        match self {
+            Self::Events(recorded) => Some(recorded),
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_done(self) -> Option<()> {
+        matches!(self, Self::Done).then_some(())
+    }
+}

@@ -1,0 +1,120 @@
+//! A trace over the cluster: every broker records it, and any of them can read it.
+//!
+//! Each read names the trace in full, so a node that has restarted or was unreachable joins in.
+
+use std::time::Duration;
+
+use mainstem_broker_core::{
+    Caller,
+    query::{
+        common::{Error, Page},
+        page::{decode_cursor, encode_cursor},
+    },
+};
+use mainstem_broker_mapping::topic;
+
+use super::{
+    MqttAdmin,
+    api::{Event, TRACE_SECONDS_MAX, Trace, TracePage},
+    check_client_id,
+    rpc::{Answer, Request},
+    tracer::{Cursor, Definition},
+};
+
+const UNKNOWN: &str = "no such trace: it was stopped, or was not read in time";
+
+impl MqttAdmin {
+    /// Starts to record the packets of a client id at every node.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`], or [`Error::Exhausted`] at the limit of traces.
+    pub async fn start_trace(
+        &self,
+        caller: &Caller,
+        client_id: &str,
+        seconds: u32,
+    ) -> Result<Trace, Error> {
+        check_client_id(client_id)?;
+        if !(1..=TRACE_SECONDS_MAX).contains(&seconds) {
+            let text = format!("a trace lasts from 1 to {TRACE_SECONDS_MAX} seconds");
+            return Err(Error::Invalid(text));
+        }
+        let core = &self.0.hub.core;
+        let trace = Definition {
+            id: format!("{:032x}", u128::from_be_bytes(core.env.random_uuid())),
+            client_id: client_id.to_owned(),
+            remaining: Duration::from_secs(seconds.into()),
+        };
+        self.0.tracer.start(core, &trace)?;
+        self.audit(caller, "trace-client", "mqtt-session", client_id);
+        let id = trace.id.clone();
+        let answers = self.ask_all(Request::Trace(trace, Cursor::new())).await;
+        Ok(Trace {
+            id,
+            client_id: client_id.to_owned(),
+            seconds,
+            unreachable: answers.unreachable,
+        })
+    }
+
+    /// The events since `cursor`, in the order of their nodes' clocks. Messages have their content only
+    /// if `caller` may read their topics now.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or [`Error::Invalid`] for a bad cursor.
+    pub async fn read_trace(
+        &self,
+        caller: &Caller,
+        id: &str,
+        cursor: Option<&str>,
+    ) -> Result<TracePage, Error> {
+        let mut cursor: Cursor = cursor.map(decode_cursor).transpose()?.unwrap_or_default();
+        let trace = self.0.tracer.definition(id);
+        let trace = trace.ok_or_else(|| Error::NotFound(UNKNOWN.to_owned()))?;
+        let is_over = trace.remaining.is_zero();
+        let answers = self.ask_all(Request::Trace(trace, cursor.clone())).await;
+        let answers = answers.of(Answer::into_events);
+        let (mut events, mut dropped) = (Vec::new(), 0);
+        for (node, recorded) in answers.answered {
+            cursor.insert(node, recorded.next);
+            dropped += recorded.dropped;
+            events.extend(recorded.events);
+        }
+        events.sort_by_key(|event| event.time_ms);
+        self.withhold_content(caller, &mut events);
+        let page = Page {
+            items: events,
+            next: (!is_over).then(|| encode_cursor(&cursor)),
+            unreachable: answers.unreachable,
+        };
+        Ok(TracePage { page, dropped })
+    }
+
+    /// Ends a trace and discards its events.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have it does not answer.
+    pub async fn stop_trace(&self, id: &str) -> Result<(), Error> {
+        let answers = self.ask_all(Request::StopTrace(id.to_owned())).await;
+        answers.of(Answer::into_done).first(UNKNOWN).map(drop)
+    }
+
+    fn withhold_content(&self, caller: &Caller, events: &mut [Event]) {
+        let hub = &self.0.hub;
+        let Some(rules) = &hub.rules else { return };
+        let (rights, image) = (rules.compile(caller), hub.core.image());
+        for message in events.iter_mut().filter_map(|event| event.message.as_mut()) {
+            let name = message.topic.as_str();
+            let is_allowed = topic::is_legal_name(name) && {
+                let stored_in =
+                    (!topic::is_reserved(name)).then(|| hub.router.planned_route(&image, name));
+                let store = stored_in.and_then(|stored_in| image.topic(stored_in));
+                rights.may_read(name, stored_in) && store.is_none_or(|store| hub.is_readable(store))
+            };
+            if !is_allowed {
+                message.payload = None;
+                message.properties.clear();
+            }
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! The traces that this node records. Each is a ring of events, which reading does not empty.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_broker_core::{
+    Core,
+    query::common::{Binary, Error},
+};
+use mainstem_env::Env;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::api::{Event, EventKind, TracedMessage};
+
+/// The traces that a node keeps at a time.
+const TRACES_MAX: usize = 16;
+/// The events that a node keeps of one trace.
+const EVENTS_MAX: usize = 10_000;
+/// Their estimated memory.
+const EVENT_BYTES_MAX: usize = 4 << 20;
+/// The bytes that are kept of a payload or of a value.
+const VALUE_BYTES_MAX: usize = 256;
+/// The fields, and the properties of a message, that are kept of one packet.
+const FIELDS_MAX: usize = 64;
+/// A trace that is not read for this long is removed.
+const UNREAD_MAX: Duration = Duration::from_secs(30);
+
+/// Where connections report to. It costs them one relaxed load per packet while nothing is traced.
+pub struct Tracer {
+    env: Env,
+    node: i32,
+    /// The [`bit`] of each traced client id, so that other clients rarely take the lock.
+    mask: AtomicU64,
+    traces: Mutex<BTreeMap<String, Ring>>,
+}
+
+/// What a connection reports of one event. It cuts what is long.
+#[derive(Debug, Default)]
+pub struct Traced {
+    packet: Option<&'static str>,
+    fields: Vec<(String, String)>,
+    message: Option<TracedMessage>,
+}
+
+/// What a node needs to record a trace.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Definition {
+    pub(super) id: String,
+    pub(super) client_id: String,
+    /// For how much longer.
+    pub(super) remaining: Duration,
+}
+
+/// How far the ring of each node has been read.
+pub(super) type Cursor = BTreeMap<i32, Position>;
+
+/// The number of the next event, in the ring with this identity: a node may have restarted.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Position(u64, u64);
+
+/// What one node has recorded since a position.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Recorded {
+    pub(super) events: Vec<Event>,
+    pub(super) dropped: u64,
+    pub(super) next: Position,
+}
+
+struct Ring {
+    identity: u64,
+    client_id: String,
+    ends_at: Duration,
+    read_at: Duration,
+    /// The number of the first event.
+    first: u64,
+    events: VecDeque<Event>,
+    bytes: usize,
+}
+
+fn bit(client_id: &str) -> u64 {
+    1 << (mainstem_record::murmur2(client_id.as_bytes()) & 63)
+}
+
+/// The start of `bytes`, which ends with a whole character if it is text.
+fn cut(bytes: &[u8]) -> &[u8] {
+    let Some(start) = bytes.get(..VALUE_BYTES_MAX).filter(|start| *start != bytes) else {
+        return bytes;
+    };
+    match std::str::from_utf8(start) {
+        Err(error) if error.error_len().is_none() => &start[..error.valid_up_to()],
+        _ => start,
+    }
+}
+
+fn push_field(fields: &mut Vec<(String, String)>, name: &str, value: &str) {
+    if fields.len() == FIELDS_MAX {
+        fields.push(("truncated".to_owned(), "true".to_owned()));
+    } else if fields.len() < FIELDS_MAX {
+        let end = value.floor_char_boundary(VALUE_BYTES_MAX);
+        let mark = if end < value.len() { "..." } else { "" };
+        fields.push((name.to_owned(), format!("{}{mark}", &value[..end])));
+    }
+}
+
+fn memory_of(event: &Event) -> usize {
+    let pair =
+        |(name, value): &(String, String)| size_of::<(String, String)>() + name.len() + value.len();
+    let message = event.message.as_ref().map_or(0, |message| {
+        let payload = message.payload_bytes.min(VALUE_BYTES_MAX) * 4 / 3;
+        message.topic.len() + payload + message.properties.iter().map(pair).sum::<usize>()
+    });
+    size_of::<Event>() + message + event.fields.iter().map(pair).sum::<usize>()
+}
+
+// === impl Traced ===
+
+impl Traced {
+    /// A packet of this type.
+    pub fn packet(name: &'static str) -> Self {
+        Self {
+            packet: Some(name),
+            ..Self::default()
+        }
+    }
+
+    /// Adds what any reader of the trace may see.
+    pub fn field(&mut self, name: &str, value: impl ToString) -> &mut Self {
+        push_field(&mut self.fields, name, &value.to_string());
+        self
+    }
+
+    /// Sets the message, whose payload only a reader of `topic` sees.
+    pub fn message(&mut self, topic: &str, payload: &[u8]) -> &mut Self {
+        self.message = Some(TracedMessage {
+            topic: topic.to_owned(),
+            payload_bytes: payload.len(),
+            payload: Some(Binary::of(cut(payload))),
+            properties: Vec::new(),
+        });
+        self
+    }
+
+    /// Adds a property to the message, or as a field if the packet has none.
+    pub fn property(&mut self, name: &str, value: &str) {
+        let of_message = self.message.as_mut().map(|message| &mut message.properties);
+        push_field(of_message.unwrap_or(&mut self.fields), name, value);
+    }
+}
+
+// === impl Tracer ===
+
+impl Tracer {
+    pub(super) fn new(core: &Core) -> Self {
+        Self {
+            env: core.env.clone(),
+            node: core.node_id().0,
+            mask: AtomicU64::new(0),
+            traces: Mutex::default(),
+        }
+    }
+
+    /// Whether this client is traced.
+    #[inline]
+    pub fn follows(&self, client_id: &str) -> bool {
+        let mask = self.mask.load(Ordering::Relaxed);
+        mask != 0 && mask & bit(client_id) != 0 && self.has_trace_of(client_id)
+    }
+
+    fn has_trace_of(&self, client_id: &str) -> bool {
+        let traces = self.traces.lock();
+        traces.values().any(|ring| ring.client_id == client_id)
+    }
+
+    /// Adds an event to each running trace of a client.
+    pub fn record(&self, client_id: &str, address: SocketAddr, kind: EventKind, traced: Traced) {
+        let event = Event {
+            time_ms: self.env.wall_ms(),
+            node: self.node,
+            address,
+            kind,
+            packet: traced.packet.map(str::to_owned),
+            fields: traced.fields,
+            message: traced.message,
+        };
+        let now = self.env.now();
+        for ring in self.traces.lock().values_mut() {
+            if ring.client_id == client_id && now < ring.ends_at {
+                ring.push(event.clone());
+            }
+        }
+    }
+
+    /// Starts to record a trace, unless it is known.
+    pub(super) fn start(self: &Arc<Self>, core: &Core, trace: &Definition) -> Result<(), Error> {
+        let (now, identity) = (self.env.now(), self.env.random_u64());
+        let mut traces = self.traces.lock();
+        if traces.contains_key(&trace.id) {
+            return Ok(());
+        }
+        if traces.len() >= TRACES_MAX {
+            let text = format!("{TRACES_MAX} traces are running, which is the limit");
+            return Err(Error::Exhausted(text));
+        }
+        let ring = Ring {
+            identity,
+            client_id: trace.client_id.clone(),
+            ends_at: now.saturating_add(trace.remaining),
+            read_at: now,
+            first: 0,
+            events: VecDeque::new(),
+            bytes: 0,
+        };
+        traces.insert(trace.id.clone(), ring);
+        self.mask.fetch_or(bit(&trace.client_id), Ordering::Relaxed);
+        drop(traces);
+        let (tracer, id, stop) = (self.clone(), trace.id.clone(), core.stop.clone());
+        core.spawn("mqtt trace", async move {
+            stop.run_until_cancelled(tracer.expire(&id)).await;
+        });
+        Ok(())
+    }
+
+    async fn expire(&self, id: &str) {
+        loop {
+            let read_at = self.traces.lock().get(id).map(|ring| ring.read_at);
+            let left = read_at.and_then(|at| (at + UNREAD_MAX).checked_sub(self.env.now()));
+            match left.filter(|left| !left.is_zero()) {
+                Some(left) => self.env.sleep(left).await,
+                None => break,
+            }
+        }
+        self.stop(id);
+    }
+
+    pub(super) fn definition(&self, id: &str) -> Option<Definition> {
+        self.traces.lock().get(id).map(|ring| Definition {
+            id: id.to_owned(),
+            client_id: ring.client_id.clone(),
+            remaining: ring.ends_at.saturating_sub(self.env.now()),
+        })
+    }
+
+    pub(super) fn read(&self, id: &str, from: Option<Position>) -> Option<Recorded> {
+        let mut traces = self.traces.lock();
+        let ring = traces.get_mut(id)?;
+        ring.read_at = self.env.now();
+        let from = from.filter(|from| from.0 == ring.identity);
+        let from = from.map_or(0, |from| from.1);
+        let known = usize::try_from(from.saturating_sub(ring.first)).unwrap_or(usize::MAX);
+        Some(Recorded {
+            events: ring.events.iter().skip(known).cloned().collect(),
+            dropped: ring.first.saturating_sub(from),
+            next: Position(ring.identity, ring.first + ring.events.len() as u64),
+        })
+    }
+
+    /// Removes a trace; whether it was there.
+    pub(super) fn stop(&self, id: &str) -> bool {
+        let mut traces = self.traces.lock();
+        let removed = traces.remove(id);
+        let bits = traces.values().map(|ring| bit(&ring.client_id));
+        let mask = bits.fold(0, |mask, bit| mask | bit);
+        self.mask.store(mask, Ordering::Relaxed);
+        removed.is_some()
+    }
+}
+
+// === impl Ring ===
+
+impl Ring {
+    fn push(&mut self, event: Event) {
+        self.bytes += memory_of(&event);
+        self.events.push_back(event);
+        while (self.events.len() > EVENTS_MAX || self.bytes > EVENT_BYTES_MAX)
+            && let Some(oldest) = self.events.pop_front()
+        {
+            self.bytes -= memory_of(&oldest);
+            self.first += 1;
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Retained topics, one level at a time. Each child costs a few seeks in the index, however many
+//! topics lie below it.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::query::{
+    common::{Error, Page, Paging},
+    page::{PAGE_BYTES_MAX, encode_cursor},
+};
+
+use super::{
+    MqttAdmin,
+    api::{Branch, Retained},
+    check_topic,
+    retained::{incomplete, unreadable},
+};
+
+/// The seeks of one page, at least: each examines a bounded number of expired topics.
+const SEEKS_MIN: usize = 1_000;
+
+impl MqttAdmin {
+    /// The children of the topic `parent`, or the first levels, in the order of their first topics.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad parent, limit or cursor.
+    pub async fn retained_tree(
+        &self,
+        parent: Option<&str>,
+        paging: &Paging,
+    ) -> Result<Page<Branch>, Error> {
+        let prefix = parent.map_or_else(String::new, |parent| format!("{parent}/"));
+        parent
+            .filter(|it| !it.is_empty())
+            .map_or(Ok(()), check_topic)?;
+        let (hub, range) = (&self.0.hub, paging.range()?);
+        let is_complete = self.load_retained(&format!("{prefix}#")).await;
+        let (mut page, mut bytes) = (Page::of(Vec::new(), None), 0);
+        page.unreachable = incomplete(hub, is_complete);
+        let mut after = range.after;
+        for seeks in 0.. {
+            let (topic, stopped_at) = hub.retained.first_under(&prefix, after.as_deref());
+            if topic.is_none() && stopped_at.is_none() {
+                break;
+            }
+            let is_full = page.items.len() >= range.limit || bytes >= PAGE_BYTES_MAX;
+            if is_full || seeks >= SEEKS_MIN.max(2 * range.limit) {
+                page.next = after.as_ref().map(encode_cursor);
+                break;
+            }
+            let Some(topic) = topic else {
+                after = stopped_at.map(|topic| topic.to_string());
+                continue;
+            };
+            let (branch, next) = self.branch(&topic, prefix.len(), after.as_deref()).await?;
+            bytes += branch.as_ref().map_or(0, |branch| 2 * branch.topic.len());
+            page.items.extend(branch);
+            after = Some(next);
+            tokio::task::consume_budget().await;
+        }
+        Ok(page)
+    }
+
+    /// The child that `topic` is or lies below, unless it is listed elsewhere, and where to go on.
+    async fn branch(
+        &self,
+        topic: &Arc<str>,
+        parent_bytes: usize,
+        after: Option<&str>,
+    ) -> Result<(Option<Branch>, String), Error> {
+        let retained = &self.0.hub.retained;
+        let level = topic[parent_bytes..].split('/').next().unwrap_or_default();
+        let name = &topic[..parent_bytes + level.len()];
+        let below = format!("{name}/");
+        let own = retained.page(name, None, 1).await.map_err(unreadable)?;
+        let branch = |has_children| Branch {
+            topic: name.to_owned(),
+            has_children,
+            retained: own.entries.first().map(Retained::from),
+        };
+        if name.len() == topic.len() {
+            // Siblings such as `a-b` sort between `a` and `a/b`.
+            let (child, stopped_at) = retained.first_under(&below, None);
+            let has_children = child.or(stopped_at).is_some();
+            return Ok((Some(branch(has_children)), name.to_owned()));
+        }
+        // Only a level that begins with this character sorts after the skip.
+        let skipped = format!("{below}{}", char::MAX);
+        let is_listed = !own.entries.is_empty() || after.is_some_and(|it| it.starts_with(&skipped));
+        let past = skipped.max(topic.to_string());
+        Ok(((!is_listed).then(|| branch(true)), past))
+    }
+}

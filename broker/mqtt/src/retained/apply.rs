@@ -1,0 +1,229 @@
+//! From `__mqtt_retained` to the index, and what a new subscription waits for.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use mainstem_broker_core::coordinator::ReplayRecord;
+use mainstem_broker_mapping::topic::{self, ParsedFilter};
+use mainstem_metadata::Topic;
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use tokio::sync::mpsc;
+
+use super::{
+    Retained,
+    records::{Entry, Key, decode_mark, decode_progress},
+    store::wait_while_moving,
+};
+use crate::{
+    SubscribeFilter,
+    delivery::partitions_of,
+    limits::{APPLY_WAIT, RETAINED_SCAN_STEP, RETAINED_WAIT_MAX},
+};
+
+/// How long the metadata counts as fresh after a check.
+const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long subscriptions go without a check after one has failed: without a quorum, each would wait.
+const METADATA_CHECK_BACKOFF: Duration = Duration::from_secs(30);
+
+// === impl Retained ===
+
+impl Retained {
+    /// Starts applying `__mqtt_retained`, and waits for the partitions that this node leads. Those are
+    /// all on a single node; other leaders may not be up yet.
+    pub(super) async fn start_applying(self: &Arc<Self>) {
+        let (loading, mut loaded) = mpsc::channel(1);
+        for index in self.store.indexes() {
+            let following = self.clone().follow(index, loading.clone());
+            self.core.spawn("mqtt retained", following);
+        }
+        drop(loading);
+        loaded.recv().await;
+        self.store.reach_all(self.store.led()).await;
+    }
+
+    /// Applies a partition until the node stops. Drops `loading` when the start need not wait any more.
+    async fn follow(self: Arc<Self>, index: PartitionIndex, loading: mpsc::Sender<()>) {
+        let topic = &self.store.topic;
+        let reached = |end| {
+            self.metrics.retained.set(self.len() as i64);
+            self.store.set_applied(index, end);
+        };
+        let mut count = 0_usize;
+        let mut each = |record: ReplayRecord<'_>| {
+            if self.apply(&record).is_none() {
+                tracing::error!(
+                    partition = %topic.partition_name(index),
+                    offset = %record.offset,
+                    "skipped a retained message record that failed to decode"
+                );
+            }
+            count += 1;
+            // Waiters give up without progress.
+            if count.is_multiple_of(RETAINED_SCAN_STEP) {
+                reached(record.offset);
+            }
+        };
+        // Corruption that no other node can repair fails the partition, and only that.
+        let loaded = match topic.can_load(index) {
+            true => topic.load(index, &mut each).await,
+            false => Some(Offset::ZERO),
+        };
+        let Some(from) = loaded else {
+            return self.store.give_up(index);
+        };
+        drop(loading);
+        topic.follow_from((index, from), &mut each, &reached).await;
+    }
+
+    /// `None` if the record is corrupt.
+    fn apply(self: &Arc<Self>, record: &ReplayRecord<'_>) -> Option<()> {
+        match (Key::decode(record.key)?, record.value) {
+            (Key::Topic(topic), Some(value)) => {
+                let (entry, bytes) = (Entry::decode(value)?, record.key.len() + value.len());
+                if !self
+                    .index
+                    .write()
+                    .apply(topic, &entry, record.offset, bytes)
+                {
+                    self.sweep.notify_one();
+                }
+            }
+            (Key::Topic(topic), None) => self.index.write().apply_tombstone(topic, record.offset),
+            (Key::Mark(id), Some(value)) => self.source(id).learn_mark(decode_mark(value)?),
+            (Key::Progress(id), Some(value)) => {
+                self.source(id).learn_progress(decode_progress(value)?);
+            }
+            (Key::Mark(id) | Key::Progress(id), None) => self.forget_source(id),
+        }
+        Some(())
+    }
+
+    /// [`Retained::catch_up`] for the filters of a SUBSCRIBE that ask for retained messages.
+    pub(crate) async fn catch_up_for(&self, filters: &[SubscribeFilter]) {
+        let asking = filters.iter().filter(|asked| asked.retain_handling < 2);
+        let plain = asking.filter_map(|asked| match topic::parse_filter(&asked.filter)? {
+            ParsedFilter::Plain(filter) => Some(filter),
+            _ => None,
+        });
+        self.catch_up(&plain.collect::<Vec<_>>()).await;
+    }
+
+    /// Waits, within limits, until this node knows every acknowledged retained message that one of
+    /// `filters` matches.
+    pub(crate) async fn catch_up(&self, filters: &[&str]) {
+        let indexes: BTreeSet<PartitionIndex> =
+            match filters.iter().any(|filter| filter.contains(['+', '#'])) {
+                true => self.store.indexes().collect(),
+                false => filters.iter().map(|it| self.store.index_of(it)).collect(),
+            };
+        if !indexes.is_empty() {
+            self.confirm_metadata().await;
+            self.store.reach_all(indexes).await;
+            self.find_deleted_topics().await;
+        }
+    }
+
+    /// A node that was cut off may still take itself for a leader or an in-sync replica, and so its logs
+    /// for complete. One check of the metadata serves all callers for a while.
+    async fn confirm_metadata(&self) {
+        let env = &self.core.env;
+        let asked = env.now();
+        let mut next_check = self.next_metadata_check.lock().await;
+        if asked >= *next_check {
+            let pause = match self.has_fresh_metadata().await {
+                true => METADATA_CHECK_INTERVAL,
+                false => METADATA_CHECK_BACKOFF,
+            };
+            *next_check = env.now() + pause;
+        }
+    }
+
+    /// Updates and returns the deleted Kafka topics that still have entries. An entry may arrive
+    /// before the metadata of its topic, so this waits for the metadata if a topic is unknown.
+    pub(super) async fn find_deleted_topics(&self) -> BTreeSet<TopicId> {
+        let mut unknown: BTreeSet<TopicId> = {
+            let (image, index) = (self.core.image(), self.index.read());
+            let topics = index.kafka_topics();
+            topics
+                .filter(|id| image.topic_by_id(*id).is_none())
+                .collect()
+        };
+        let is_confirmed = unknown.is_subset(&self.deleted_topics.lock());
+        if !is_confirmed {
+            if !self.has_fresh_metadata().await {
+                return self.deleted_topics.lock().clone();
+            }
+            let image = self.core.image();
+            unknown.retain(|id| image.topic_by_id(*id).is_none());
+        }
+        self.deleted_topics.lock().clone_from(&unknown);
+        unknown
+    }
+
+    /// Waits, within limits, until the image has all that is committed. Returns whether it has.
+    pub(super) async fn has_fresh_metadata(&self) -> bool {
+        let barrier = Box::pin(self.core.metadata.barrier());
+        matches!(self.core.env.timeout(APPLY_WAIT, barrier).await, Ok(Ok(())))
+    }
+
+    /// Comes after a new subscription has its starts. A record below them that has no entry yet would
+    /// reach it neither live nor retained. So this waits, within limits, for the entries of the relevant
+    /// topics: of all last values, and of the publishes to partitions that this node leads.
+    pub(crate) async fn catch_up_derived(self: &Arc<Self>, is_relevant: impl Fn(&Topic) -> bool) {
+        let topics = self.last_value_topics();
+        let topics: Vec<_> = topics.iter().filter(|topic| is_relevant(topic)).collect();
+        let image = self.core.image();
+        let mut busy = self.busy_sources();
+        busy.retain(|it| {
+            image
+                .topic_by_id(it.id.topic)
+                .is_some_and(|it| is_relevant(it))
+        });
+        if topics.is_empty() && (busy.is_empty() || self.is_any_silent()) {
+            return self.store.reach_all(self.store.led()).await;
+        }
+        let derived = async {
+            let mut is_complete = true;
+            for source in &busy {
+                is_complete = is_complete && source.reach_end(&self.core).await;
+            }
+            for topic in topics {
+                for id in partitions_of(topic) {
+                    is_complete &= self.reach_last_values(topic, id).await;
+                }
+            }
+            is_complete
+        };
+        let derived = self.core.env.timeout(RETAINED_WAIT_MAX, derived).await;
+        if !matches!(derived, Ok(true)) {
+            tracing::warn!(
+                "failed to wait for retained messages to be stored; a new subscription may miss some"
+            );
+        }
+        self.store.reach_all(self.store.indexes()).await;
+    }
+
+    async fn reach_last_values(self: &Arc<Self>, topic: &Topic, id: PartitionId) -> bool {
+        let progress = self.source(id).progress();
+        // An in-sync replica has all that was acknowledged, so the leader need not be asked.
+        let reader = self
+            .core
+            .log
+            .partition(id)
+            .and_then(|_| self.core.reader(id).ok());
+        let in_sync = reader.filter(|it| it.local().is_some() && !it.is_catching_up());
+        if in_sync.is_some_and(|reader| progress.borrow().stable >= reader.ends().log_end) {
+            return true;
+        }
+        let Ok(ends) = self.core.leader_ends(id).await else {
+            return false;
+        };
+        let seen = match self.reads_uncommitted(topic) {
+            true => ends.committed_end,
+            false => Offset::ZERO,
+        };
+        wait_while_moving(&self.core, progress, |progress| {
+            progress.stable >= ends.stable_end && progress.seen >= seen
+        })
+        .await
+    }
+}

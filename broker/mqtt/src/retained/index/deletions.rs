@@ -1,0 +1,51 @@
+//! The places of recent deletions, so that an earlier message that arrives late does not return.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+};
+
+use crate::{
+    limits::{RETAINED_DELETIONS_BYTES_MAX, RETAINED_DELETIONS_MAX},
+    retained::Place,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Deletions {
+    places: HashMap<Arc<str>, Place>,
+    /// Oldest first. A topic that was deleted several times appears that often.
+    order: VecDeque<(Arc<str>, Place)>,
+    /// The bytes of the topics in `order`.
+    bytes: usize,
+}
+
+// === impl Deletions ===
+
+impl Deletions {
+    pub(super) fn get(&self, topic: &str) -> Option<Place> {
+        self.places.get(topic).copied()
+    }
+
+    pub(super) fn insert(&mut self, topic: &str, place: Place) {
+        let topic = Arc::<str>::from(topic);
+        if self.places.insert(topic.clone(), place) == Some(place) {
+            return;
+        }
+        self.bytes += topic.len();
+        self.order.push_back((topic, place));
+        while (self.order.len() > RETAINED_DELETIONS_MAX
+            || self.bytes > RETAINED_DELETIONS_BYTES_MAX)
+            && let Some((oldest, place)) = self.order.pop_front()
+        {
+            self.bytes -= oldest.len();
+            if self.get(&oldest) == Some(place) {
+                self.places.remove(&oldest);
+            }
+        }
+    }
+
+    /// The topic has a message again.
+    pub(super) fn remove(&mut self, topic: &str) {
+        self.places.remove(topic);
+    }
+}

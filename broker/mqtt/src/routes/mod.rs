@@ -1,0 +1,393 @@
+//! Which Kafka topic a publish goes to: that of the first route that matches it, or else that of its
+//! first level.
+//!
+//! - [`admin`]: adding, removing and listing routes; [`validate`] and [`stored`]: the checks of a new one.
+//! - [`boundary`]: where in the log a route begins and ends.
+//! - [`explain`]: where a topic goes, and why.
+//!
+//! The Kafka topic of a first level is decided once and recorded in the metadata; nothing moves it afterwards. The decision is
+//! recorded before the level's first record, with one exception: past the limit on created topics a
+//! fleet may bring a new level with every device, so those are recorded in the background. A mark,
+//! recorded before the first of them, tells subscribers that any level decided later may have
+//! records in the overflow topic. See `docs/decisions/0051-mqtt-limits-and-overflow-routes.md`.
+
+mod admin;
+mod boundary;
+mod explain;
+mod stored;
+mod validate;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_broker_core::{
+    Caller, Core, TopicError,
+    topics::{NewTopic, Replicas},
+};
+use mainstem_broker_mapping::{self as mapping, MARK_LEVEL, Place, topic, was_always_own};
+use mainstem_broker_security::{MqttRights, Security};
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_metadata::{
+    ApplyError, Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
+    apply::ROUTES_MAX, mqtt_routes::MqttRoute,
+};
+use parking_lot::Mutex;
+
+pub use self::{
+    admin::{NewRoute, RouteInfo, Routes},
+    explain::{RouteDecision, RouteRule},
+};
+use crate::{
+    PublishError, Rejection,
+    hub::Hub,
+    limits::{APPLY_WAIT, RETRY_PAUSE},
+    overflow::{OverflowCause, OverflowNotices},
+};
+
+/// Sends publishes to their Kafka topics.
+pub(crate) struct Router {
+    core: Arc<Core>,
+    security: Option<Security>,
+    /// Held while a first level is decided.
+    deciding: tokio::sync::Mutex<()>,
+    /// Held while this node adds or removes a route.
+    changing: tokio::sync::Mutex<()>,
+    /// First levels that this node sends to the overflow topic, until the metadata says so too. A task
+    /// records them while there are any.
+    unrecorded: Mutex<BTreeSet<String>>,
+    /// What was said of first levels that cannot have a Kafka topic.
+    pub(super) overflow_notices: OverflowNotices,
+}
+
+/// Why a publish goes to its Kafka topic.
+#[derive(Debug, Clone)]
+pub(super) enum Via {
+    Route(Arc<MqttRoute>),
+    FirstLevel,
+    Overflow,
+}
+
+/// What the metadata says of an MQTT topic.
+enum Settled {
+    To(Arc<Topic>, Via),
+    Rejected,
+    /// It is to be decided, or its topic to be made.
+    Open,
+}
+
+// === impl Router ===
+
+impl Router {
+    pub(super) fn start(core: &Arc<Core>, security: Option<Security>) -> Arc<Self> {
+        let router = Arc::new(Self {
+            core: core.clone(),
+            security,
+            deciding: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+            unrecorded: Mutex::default(),
+            overflow_notices: OverflowNotices::default(),
+        });
+        router.start_settling();
+        router
+    }
+
+    /// Whether a filter may match records that a Kafka topic holds without a route, by its first level.
+    pub(super) fn holds_by_default(
+        &self,
+        image: &Image,
+        filter: &str,
+        kafka_topic: &Topic,
+    ) -> bool {
+        let (first, _) = topic::split_first_level(filter);
+        if matches!(first, "+" | "#") || first == kafka_topic.name {
+            return true;
+        }
+        if kafka_topic.name != OVERFLOW_TOPIC {
+            return false;
+        }
+        // Records of this first level may be in the overflow topic, unless it is settled that they
+        // are in a topic of its own.
+        let own = image.topic(first);
+        let is_exposed = own.is_some_and(|own| self.access(own) != MqttAccess::None);
+        !(is_exposed && was_always_own(image, first))
+    }
+
+    /// The Kafka topic of an MQTT topic. Nothing is created or recorded for a publish that `rights` deny.
+    pub(super) async fn route(
+        self: &Arc<Self>,
+        client_id: &str,
+        mqtt_topic: &str,
+        rights: Option<&MqttRights>,
+    ) -> Result<(Arc<Topic>, Via), PublishError> {
+        let settled = match self.settled(&self.core.image(), mqtt_topic) {
+            Settled::Open => Box::pin(self.decide(mqtt_topic, rights)).await?,
+            settled => settled,
+        };
+        match settled {
+            Settled::To(topic, via) => {
+                Hub::check_write(rights, mqtt_topic, &topic.name)?;
+                if matches!(via, Via::Overflow) {
+                    self.note_overflow(client_id, mqtt_topic);
+                }
+                Ok((topic, via))
+            }
+            Settled::Rejected => Err(Rejection::NotAuthorized.into()),
+            Settled::Open => Err(PublishError::Transient(
+                "no Kafka topic is assigned to the first topic level yet".to_owned(),
+            )),
+        }
+    }
+
+    fn note_overflow(&self, client_id: &str, mqtt_topic: &str) {
+        let (level, _) = topic::split_first_level(mqtt_topic);
+        // Nobody expects a Kafka topic of such a name.
+        if level.starts_with('$') {
+            return;
+        }
+        let reason = match mapping::place(mqtt_topic) {
+            Place::Overflow => "invalid_kafka_topic_name",
+            Place::Own { .. } => match self.core.image().topic(level) {
+                Some(own) if self.access(own) == MqttAccess::None => "topic_closed_to_mqtt",
+                _ => "created_topics_limit",
+            },
+        };
+        let why = OverflowCause { client_id, reason };
+        self.overflow_notices.note(level, why, self.core.env.now());
+    }
+
+    fn access(&self, topic: &Topic) -> MqttAccess {
+        mapping::access(topic, &self.core.topic_config(topic))
+    }
+
+    fn settled(&self, image: &Image, mqtt_topic: &str) -> Settled {
+        if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+            let Some(topic) = image.topic(&route.topic) else {
+                return Settled::Open;
+            };
+            return match self.access(topic) {
+                MqttAccess::Both | MqttAccess::Write => {
+                    Settled::To(topic.clone(), Via::Route(route.clone()))
+                }
+                MqttAccess::Read | MqttAccess::None => Settled::Rejected,
+            };
+        }
+        let overflow = || match image.topic(OVERFLOW_TOPIC) {
+            Some(topic) => Settled::To(topic.clone(), Via::Overflow),
+            None => Settled::Open,
+        };
+        let by_access = |own: &Arc<Topic>| match self.access(own) {
+            MqttAccess::Both | MqttAccess::Write => Settled::To(own.clone(), Via::FirstLevel),
+            MqttAccess::Read => Settled::Rejected,
+            MqttAccess::None => overflow(),
+        };
+        let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
+            return overflow();
+        };
+        let own = image.topic(level);
+        match (image.routes.get(level).map(|route| route.target), own) {
+            (Some(RouteTarget::Overflow), _) => overflow(),
+            (Some(RouteTarget::OwnTopic(_)), Some(own)) => by_access(own),
+            (None, _) if self.unrecorded.lock().contains(level) => overflow(),
+            // Without a record: a client that invents first levels cannot fill the metadata.
+            (None, _) if self.is_full(image) => own.map_or_else(overflow, by_access),
+            _ => Settled::Open,
+        }
+    }
+
+    fn is_full(&self, image: &Image) -> bool {
+        image.routes.len() + self.unrecorded.lock().len() >= ROUTES_MAX
+    }
+
+    /// The name of the Kafka topic that a publish would go to, without deciding or creating anything.
+    pub(super) fn planned_route<'a>(&self, image: &'a Image, mqtt_topic: &'a str) -> &'a str {
+        if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+            return &route.topic;
+        }
+        let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
+            return OVERFLOW_TOPIC;
+        };
+        let route = image.routes.get(level).map(|route| route.target);
+        let is_own = match (route, image.topic(level)) {
+            (Some(RouteTarget::Overflow), _) => false,
+            (None, _) if self.unrecorded.lock().contains(level) => false,
+            (_, Some(own)) => self.access(own) != MqttAccess::None,
+            (Some(RouteTarget::OwnTopic(_)), None) => true,
+            (None, None) => !self.is_full(image) && self.may_create(image),
+        };
+        if is_own { level } else { OVERFLOW_TOPIC }
+    }
+
+    /// One decision at a time: many clients publish to a new first level at once.
+    async fn decide(
+        self: &Arc<Self>,
+        mqtt_topic: &str,
+        rights: Option<&MqttRights>,
+    ) -> Result<Settled, PublishError> {
+        let check = |image: &Image| match rights {
+            Some(_) => {
+                let planned = self.planned_route(image, mqtt_topic);
+                Hub::check_store(rights, image, mqtt_topic, planned)
+            }
+            None => Ok(()),
+        };
+        // Also before the turn, which clients without rights must not keep from others.
+        check(&self.core.image())?;
+        let _turn = self.deciding.lock().await;
+        let image = self.core.image();
+        let settled = self.settled(&image, mqtt_topic);
+        if !matches!(settled, Settled::Open) {
+            return Ok(settled);
+        }
+        check(&image)?;
+        if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
+            // Its topic was deleted; the route stands.
+            let created = self.create_target(&route.topic, route.partitions).await;
+            created.map_err(|error| PublishError::Transient(error.message))?;
+            return Ok(self.settled(&self.core.image(), mqtt_topic));
+        }
+        if let Place::Own { level, .. } = mapping::place(mqtt_topic) {
+            self.decide_level(&image, level).await?;
+        }
+        let settled = self.settled(&self.core.image(), mqtt_topic);
+        if matches!(settled, Settled::Open) {
+            Hub::check_store(rights, &self.core.image(), mqtt_topic, OVERFLOW_TOPIC)?;
+            self.create(OVERFLOW_TOPIC).await?;
+        }
+        Ok(self.settled(&self.core.image(), mqtt_topic))
+    }
+
+    async fn decide_level(
+        self: &Arc<Self>,
+        image: &Image,
+        level: &str,
+    ) -> Result<(), PublishError> {
+        let route = image.routes.get(level).map(|route| route.target);
+        let target = match (route, image.topic(level)) {
+            (Some(RouteTarget::Overflow), _) => return Ok(()),
+            // Its topic was deleted; the decision stands.
+            (Some(RouteTarget::OwnTopic(_)), None) if self.may_create(image) => {
+                self.create(level).await?;
+                return Ok(());
+            }
+            (Some(RouteTarget::OwnTopic(_)), None) => return Err(Rejection::Quota.into()),
+            (Some(RouteTarget::OwnTopic(_)), Some(_)) => return Ok(()),
+            (None, _) if self.is_full(image) => return Ok(()),
+            (None, Some(topic)) => match self.access(topic) {
+                MqttAccess::None => RouteTarget::Overflow,
+                _ => RouteTarget::OwnTopic(topic.id),
+            },
+            (None, None) if self.may_create(image) => {
+                RouteTarget::OwnTopic(self.create(level).await?.id)
+            }
+            // A node of an older level does not know the mark.
+            (None, None) if image.feature_level < FeatureLevel::V2 => RouteTarget::Overflow,
+            (None, None) => {
+                if !image.routes.contains_key(MARK_LEVEL) {
+                    self.record_route(MARK_LEVEL, RouteTarget::Overflow).await?;
+                }
+                self.record_later(level);
+                return Ok(());
+            }
+        };
+        self.record_route(level, target).await
+    }
+
+    async fn record_route(&self, level: &str, target: RouteTarget) -> Result<(), PublishError> {
+        let command = Command::DecideRoute {
+            level: level.to_owned(),
+            target,
+        };
+        match self.core.metadata.propose(command).await {
+            // Another node has taken the last place, and the image shows it.
+            Ok(_) | Err(ProposeError::Apply(ApplyError::TooManyRoutes)) => Ok(()),
+            Err(error) => Err(PublishError::Transient(error.to_string())),
+        }
+    }
+
+    fn record_later(self: &Arc<Self>, level: &str) {
+        let mut unrecorded = self.unrecorded.lock();
+        let is_running = !unrecorded.is_empty();
+        unrecorded.insert(level.to_owned());
+        drop(unrecorded);
+        if !is_running {
+            let (this, first) = (self.clone(), level.to_owned());
+            self.core.spawn("mqtt routes", async move {
+                let recording = this.record_unrecorded(first);
+                this.core.stop.run_until_cancelled(recording).await;
+            });
+        }
+    }
+
+    async fn record_unrecorded(&self, first: String) {
+        let mut next = Some(first);
+        while let Some(level) = next {
+            while let Err(error) = self.record_route(&level, RouteTarget::Overflow).await {
+                tracing::debug!(%error, "failed to record an overflow route; retrying");
+                self.core.env.sleep(RETRY_PAUSE).await;
+            }
+            let mut unrecorded = self.unrecorded.lock();
+            unrecorded.remove(&level);
+            next = unrecorded.first().cloned();
+        }
+    }
+
+    /// Records what the background has not, as the node stops.
+    pub(super) async fn flush(&self) {
+        let levels = self.unrecorded.lock().clone();
+        let all = async {
+            // Towards the background task, which goes on meanwhile.
+            for level in levels.iter().rev() {
+                if !self.core.image().routes.contains_key(level) {
+                    self.record_route(level, RouteTarget::Overflow).await?;
+                }
+            }
+            Ok::<(), PublishError>(())
+        };
+        if !matches!(self.core.env.timeout(APPLY_WAIT, all).await, Ok(Ok(()))) {
+            tracing::warn!("failed to record all overflow routes before stopping");
+        }
+    }
+
+    fn may_create(&self, image: &Image) -> bool {
+        let is_ours =
+            |topic: &&Arc<Topic>| topic.origin == TopicOrigin::Mqtt && topic.name != OVERFLOW_TOPIC;
+        let count = image.topics_by_id.values().filter(is_ours).count();
+        count < self.core.config.mqtt.created_topics_max
+            && self.core.check_cluster_partitions(image, 1).is_ok()
+    }
+
+    async fn create(&self, name: &str) -> Result<Arc<Topic>, PublishError> {
+        let new = self.new_topic(name, 1, TopicOrigin::Mqtt);
+        let transient = |error: TopicError| PublishError::Transient(error.message);
+        self.core.ensure_topic(new).await.map_err(transient)
+    }
+
+    /// The topic of a route. An operator chose it, so it is outside the limit and the disk budget of
+    /// the topics that clients bring about.
+    async fn create_target(&self, name: &str, partitions: i32) -> Result<Arc<Topic>, TopicError> {
+        let new = self.new_topic(name, partitions, TopicOrigin::AutoCreated);
+        self.core.ensure_topic(new).await
+    }
+
+    fn new_topic(&self, name: &str, partitions: i32, origin: TopicOrigin) -> NewTopic {
+        let retention_ms = self.core.config.mqtt.created_topic_retention_ms.to_string();
+        NewTopic {
+            name: name.to_owned(),
+            partitions,
+            replicas: Replicas::Default,
+            origin,
+            configs: BTreeMap::from([("retention.ms".to_owned(), retention_ms)]),
+        }
+    }
+
+    /// Logs a change of the routes, with security also to the audit log.
+    fn audit(&self, caller: &Caller, operation: &'static str, filter: &str, topic: &str) {
+        tracing::info!(operation, %filter, %topic, "changed MQTT routes");
+        if let Some(security) = &self.security {
+            let route = format!("route {filter} to {topic}");
+            security.audit().changed(caller, operation, &route);
+        }
+    }
+}

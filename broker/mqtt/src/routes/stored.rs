@@ -1,0 +1,167 @@
+//! Whether the MQTT topics of a new route already have records or retained messages.
+
+use std::{ops::ControlFlow, time::Duration};
+
+use mainstem_broker_mapping::{filter, topic};
+use mainstem_broker_security::AdminError;
+use mainstem_config::MqttAccess;
+use mainstem_log::{Read, ReadError};
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::PartitionId;
+
+use super::{admin::invalid, boundary::unavailable};
+use crate::{
+    delivery::{Scan, partitions_of, scan},
+    hub::Hub,
+    limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
+};
+
+/// Bytes of records that one check reads. With more, the route needs `from_now`.
+const CHECKED_BYTES_MAX: usize = 256 << 20;
+/// How long one check may take, with the same result.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What every rejection here ends with.
+const ADVICE: &str = "add the route with --from-now to leave stored data where it is";
+
+/// One search for stored data.
+struct Search<'a> {
+    hub: &'a Hub,
+    image: &'a Image,
+    filter: &'a str,
+    bytes_left: usize,
+}
+
+/// Rejects a route with the plain `filter` if it would move a topic that has stored data.
+pub(super) async fn check_none(hub: &Hub, image: &Image, filter: &str) -> Result<(), AdminError> {
+    let mut search = Search {
+        hub,
+        image,
+        filter,
+        bytes_left: CHECKED_BYTES_MAX,
+    };
+    let searched = hub.core.env.timeout(CHECK_TIMEOUT, Box::pin(search.run()));
+    searched.await.unwrap_or_else(|_| Err(undecided("in time")))
+}
+
+fn undecided(why: &str) -> AdminError {
+    invalid(format!(
+        "the filter may cover topics that already have stored data, which cannot be ruled out \
+         {why}; {ADVICE}"
+    ))
+}
+
+fn found(mqtt_topic: &str, place: &str) -> AdminError {
+    invalid(format!(
+        "the filter covers topics that already have stored data, such as {mqtt_topic} {place}; \
+         {ADVICE}"
+    ))
+}
+
+impl Search<'_> {
+    async fn run(&mut self) -> Result<(), AdminError> {
+        let image = self.image;
+        for id in image.topics.values() {
+            let Some(topic) = image.topic_by_id(*id).filter(|topic| self.may_hold(topic)) else {
+                continue;
+            };
+            for partition in partitions_of(topic) {
+                self.search_partition(topic, partition).await?;
+            }
+        }
+        self.search_retained().await
+    }
+
+    fn may_hold(&self, topic: &Topic) -> bool {
+        let router = &self.hub.router;
+        let mut routes = self.image.mqtt_routes.to_topic(&topic.name).iter();
+        router.access(topic) != MqttAccess::None
+            && (router.holds_by_default(self.image, self.filter, topic)
+                || routes.any(|route| {
+                    !route.is_active() && filter::overlaps(route.pattern.plain(), self.filter)
+                }))
+    }
+
+    /// What an earlier route matches stays with that route.
+    fn would_move(&self, mqtt_topic: &str) -> bool {
+        topic::matches(self.filter, mqtt_topic) && self.image.mqtt_routes.find(mqtt_topic).is_none()
+    }
+
+    async fn search_partition(&mut self, topic: &Topic, id: PartitionId) -> Result<(), AdminError> {
+        let core = &self.hub.core;
+        let ends = core.leader_ends(id).await;
+        let ends = ends.map_err(|code| unavailable(core, id, code))?;
+        let (mut from, end) = (ends.log_start, ends.committed_end);
+        while from < end {
+            if self.bytes_left == 0 {
+                let mebibytes = CHECKED_BYTES_MAX >> 20;
+                return Err(undecided(&format!("by reading {mebibytes} MiB")));
+            }
+            let reader = core.reader_when_open(id).await;
+            let reader = reader.map_err(|code| unavailable(core, id, code))?;
+            let read = Read {
+                from,
+                bytes_max: FOLLOW_READ_BYTES,
+                at_least_one_batch: true,
+                end,
+            };
+            let chunk = match reader.read(read).await {
+                Ok(chunk) if chunk.next > from => chunk,
+                Err(
+                    ReadError::OutOfRange {
+                        log_start: next, ..
+                    }
+                    | ReadError::Damaged { end: next, .. },
+                ) if next > from => {
+                    from = next;
+                    continue;
+                }
+                Err(ReadError::Removed) => return Ok(()),
+                Ok(_) | Err(_) => {
+                    core.env.sleep(RETRY_PAUSE).await;
+                    continue;
+                }
+            };
+            let how = Scan {
+                kafka_topic: &topic.name,
+                partition: id,
+                image: self.image,
+                decompressed_bytes_max: core.config.storage.decompressed_batch_bytes_max,
+                metrics: &self.hub.metrics,
+            };
+            let mut moved = None;
+            scan(&how, &chunk, from, &mut String::new(), |scanned| {
+                if !self.would_move(scanned.topic) {
+                    return ControlFlow::Continue(());
+                }
+                moved = Some(scanned.topic.to_owned());
+                ControlFlow::Break(())
+            });
+            if let Some(moved) = moved {
+                return Err(found(&moved, &format!("in Kafka topic {}", topic.name)));
+            }
+            let bytes = chunk.batches.iter().map(bytes::Bytes::len).sum();
+            self.bytes_left = self.bytes_left.saturating_sub(bytes);
+            from = chunk.next;
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// A retained message outlives its record.
+    async fn search_retained(&self) -> Result<(), AdminError> {
+        let (retained, mut after) = (&self.hub.retained, None);
+        retained.catch_up(&[self.filter]).await;
+        loop {
+            let (topics, next) = retained.topics(self.filter, after.as_deref());
+            if let Some(moved) = topics.iter().find(|topic| self.would_move(topic)) {
+                return Err(found(moved, "with a retained message"));
+            }
+            after = next;
+            if after.is_none() {
+                return Ok(());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! A retained message is withheld while its publisher lacks Write.
+//!
+//! The verdict is kept with the message until the rules change, so all subscribers but the first
+//! pay one atomic load for it.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::Ordering},
+};
+
+use mainstem_broker_core::Principal;
+use mainstem_broker_mapping::Author;
+use mainstem_broker_security::{MqttRights, Subject};
+
+use super::Rules;
+use crate::limits::AUTHOR_RIGHTS_MAX;
+
+/// The compiled rights of recent publishers, by user and client id.
+#[derive(Default)]
+pub(super) struct AuthorRights(HashMap<(Principal, Arc<str>), Arc<MqttRights>>);
+
+// === impl Rules ===
+
+impl Rules {
+    /// Whether `author` may still write `topic`, which is the topic of its message.
+    pub(super) fn may_retain(&self, author: &Author, topic: &str, stored_in: &str) -> bool {
+        if !self.knows_users() {
+            return false;
+        }
+        // The version also moves when a user is removed. The 1 tells it from no verdict.
+        let stamp = self.version().wrapping_add(1) << 1;
+        let known = author.verdict.load(Ordering::Relaxed);
+        if known & !1 == stamp {
+            return known & 1 == 1;
+        }
+        let may_write = !self.is_removed(&author.user)
+            && self.rights_of_author(author).may_write(topic, stored_in);
+        let verdict = stamp | u64::from(may_write);
+        author.verdict.store(verdict, Ordering::Relaxed);
+        may_write
+    }
+
+    fn rights_of_author(&self, author: &Author) -> Arc<MqttRights> {
+        let key = (author.user.principal.clone(), author.client_id.clone());
+        let known = self.authors.lock().0.get(&key).cloned();
+        if let Some(known) = known.filter(|known| self.is_current(known)) {
+            return known;
+        }
+        let subject = Subject {
+            principal: key.0.clone(),
+            host: None,
+            client_id: Some(key.1.clone()),
+        };
+        let rights = Arc::new(self.security.authorizer().mqtt_rights(&subject));
+        let mut authors = self.authors.lock();
+        if authors.0.len() >= AUTHOR_RIGHTS_MAX {
+            authors.0.clear();
+        }
+        authors.0.insert(key, rights.clone());
+        rights
+    }
+}

@@ -1,0 +1,91 @@
+//! The ACLs, applied to MQTT. Without security there are no [`Rules`], and nothing here runs.
+//!
+//! The [`Authorizer`](mainstem_broker_security::Authorizer) decides; this module says when it is asked:
+//!
+//! - [`user`]: whose a session is, and who may connect to it.
+//! - [`write`]: publishes and wills.
+//! - [`read`]: the check of every delivery; [`author`]: that of a retained message's publisher.
+//! - [`changes`]: when rules change, subscriptions are granted again (`session/grants.rs`), and the
+//!   sessions and wills of removed and banned users end (`session/revoke.rs`).
+//!
+//! I-MQTT-6: a message leaves for a client only if the rules allow it at that moment. The trie and
+//! the feeds follow the rules a little later; they only decide what is offered to that check.
+
+mod author;
+mod changes;
+mod read;
+mod user;
+mod write;
+
+use std::sync::{Arc, atomic::AtomicBool};
+
+use mainstem_broker_core::{Caller, Principal};
+use mainstem_broker_mapping::User;
+use mainstem_broker_security::{MqttRights, Security, Subject};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use self::author::AuthorRights;
+pub(crate) use self::{
+    read::{Offer, SessionRights},
+    user::Standing,
+};
+
+/// What the engine needs to enforce the ACLs.
+pub(crate) struct Rules {
+    security: Security,
+    /// The publisher of what a client without a name retains.
+    anonymous: Arc<User>,
+    authors: Mutex<AuthorRights>,
+    /// The version of the rules that the subscriptions of online sessions follow.
+    granted: watch::Sender<u64>,
+    /// Granting has taken too long to be waited for; until it has caught up.
+    is_late: AtomicBool,
+}
+
+// === impl Rules ===
+
+impl Rules {
+    pub(crate) fn new(security: Security) -> Self {
+        Self {
+            anonymous: Arc::new(User {
+                principal: Principal::anonymous(),
+                id: None,
+            }),
+            authors: Mutex::default(),
+            granted: watch::channel(security.authorizer().version()).0,
+            is_late: AtomicBool::new(false),
+            security,
+        }
+    }
+
+    fn version(&self) -> u64 {
+        self.security.authorizer().version()
+    }
+
+    /// Whether no rule has changed since `rights` were compiled.
+    pub(crate) fn is_current(&self, rights: &MqttRights) -> bool {
+        rights.version() == self.version()
+    }
+
+    /// Compiles the present rules of a caller.
+    pub(crate) fn compile(&self, caller: &Caller) -> MqttRights {
+        let mut subject = Subject::of(caller);
+        // The address of an anonymous session is not stored.
+        subject.host.take_if(|host| host.is_unspecified());
+        self.security.authorizer().mqtt_rights(&subject)
+    }
+
+    /// Audits that an operation on an MQTT topic or filter was denied.
+    pub(crate) fn audit_denial(&self, caller: &Caller, operation: &'static str, topic: &str) {
+        let audit = self.security.audit();
+        audit.denied(caller, operation, &format_args!("mqtt:{topic}"));
+    }
+
+    /// Counts deliveries that failed the read check.
+    pub(crate) fn count_skipped(&self, count: usize) {
+        if count > 0 {
+            self.security.audit().skipped_deliveries(count as u64);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Whose a session is, and who may connect to it.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::Caller;
+use mainstem_broker_mapping::{User, UserId};
+
+use super::Rules;
+use crate::{ConnectError, hub::Hub, session::State};
+
+/// What a session is to a client that connects with its id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// It is the client's user's, or nobody's: it may go on.
+    Own,
+    /// It was another user's, and is over: the id is free, and nothing is inherited.
+    Over,
+    /// It is another user's.
+    Foreign,
+}
+
+/// What a session of `user` is to `claimant`, which is `None` if anonymous.
+fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool) -> Standing {
+    let namesake = claimant.filter(|claimant| claimant.principal == user.principal);
+    match namesake.map(|claimant| (user.id, claimant.id)) {
+        Some((own, other)) if own == other => Standing::Own,
+        // The name was given again, whether this node knows of that or not.
+        Some((Some(own), Some(other))) if own.0 < other.0 => Standing::Over,
+        _ if is_removed() => Standing::Over,
+        // A user of a token or a certificate may be stored between two logins.
+        Some((None, _) | (_, None)) => Standing::Own,
+        _ => Standing::Foreign,
+    }
+}
+
+// === impl Rules ===
+
+impl Rules {
+    /// The user of a caller that has logged in with `id`; `None` if it is anonymous.
+    pub(crate) fn user_of(
+        &self,
+        caller: &Caller,
+        id: Option<UserId>,
+    ) -> Result<Option<Arc<User>>, ConnectError> {
+        let principal = caller.principal.clone();
+        if principal.is_anonymous() {
+            return Ok(None);
+        }
+        let id = id.or_else(|| self.security.users().id_of(principal.name()));
+        let user = User { principal, id };
+        match self.is_removed(&user) {
+            true => Err(ConnectError::NotAuthorized),
+            false => Ok(Some(Arc::new(user))),
+        }
+    }
+
+    pub(crate) fn is_removed(&self, user: &User) -> bool {
+        let users = self.security.users();
+        user.id
+            .is_some_and(|id| users.is_removed(user.principal.name(), id))
+    }
+
+    /// Until the users are loaded, roles and removals are not known.
+    pub(crate) fn knows_users(&self) -> bool {
+        self.security.users().is_loaded()
+    }
+
+    pub(crate) fn is_banned(&self, caller: &Caller) -> bool {
+        self.security.bans().is_banned(caller)
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Whether `user` is known to be removed. Without security nobody is.
+    pub(crate) fn is_removed(&self, user: Option<&User>) -> bool {
+        let known = self.rules.as_ref().zip(user);
+        known.is_some_and(|(rules, user)| rules.is_removed(user))
+    }
+
+    /// What a session of `user` is to `claimant`. Without security every session is anybody's.
+    pub(crate) fn standing_of(&self, user: Option<&User>, claimant: Option<&User>) -> Standing {
+        match (&self.rules, user) {
+            (Some(rules), Some(user)) => standing(user, claimant, || rules.is_removed(user)),
+            _ => Standing::Own,
+        }
+    }
+
+    /// As [`Hub::standing_of`], for a session of this node: one that has ended is nobody's.
+    pub(crate) fn standing(&self, state: &State, claimant: Option<&User>) -> Standing {
+        match self.standing_of(state.user.as_deref(), claimant) {
+            Standing::Foreign if !state.online && !state.is_persistent() => Standing::Over,
+            standing => standing,
+        }
+    }
+
+    /// Audits a CONNECT to another user's session, and returns its error.
+    pub(crate) fn reject_foreign(&self, caller: &Caller) -> ConnectError {
+        if let Some(rules) = &self.rules {
+            let session = format_args!("mqtt-session:{}", caller.client_id);
+            rules.security.audit().denied(caller, "connect", &session);
+        }
+        ConnectError::NotAuthorized
+    }
+
+    /// The user that retained publishes of a session of `user` name; `None` without security.
+    pub(crate) fn author_of<'a>(&'a self, user: Option<&'a User>) -> Option<&'a User> {
+        let rules = self.rules.as_ref()?;
+        Some(user.unwrap_or(&rules.anonymous))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_broker_core::Principal;
+
+    use super::*;
+
+    fn user(name: &str, id: Option<i64>) -> User {
+        User {
+            principal: Principal::user(name),
+            id: id.map(UserId),
+        }
+    }
+
+    #[test]
+    fn a_session_goes_on_only_for_its_own_user() {
+        use Standing::{Foreign, Over, Own};
+        for (id, claimant, is_removed, expected) in [
+            (Some(5), Some(user("ann", Some(5))), false, Own),
+            (None, Some(user("ann", None)), false, Own),
+            (None, Some(user("ann", Some(5))), false, Own),
+            (Some(5), Some(user("ann", None)), false, Own),
+            (Some(5), Some(user("ann", None)), true, Over),
+            (Some(5), Some(user("ann", Some(9))), false, Over),
+            (Some(5), Some(user("ann", Some(2))), false, Foreign),
+            (Some(5), Some(user("bob", Some(9))), false, Foreign),
+            (Some(5), Some(user("bob", Some(9))), true, Over),
+            (None, Some(user("bob", None)), false, Foreign),
+            (Some(5), None, false, Foreign),
+            (Some(5), None, true, Over),
+        ] {
+            let found = standing(&user("ann", id), claimant.as_ref(), || is_removed);
+            assert_eq!(found, expected, "{id:?} {claimant:?} {is_removed}");
+        }
+    }
+}

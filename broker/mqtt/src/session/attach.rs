@@ -1,0 +1,447 @@
+//! CONNECT: a connection gets a session, a new one or the one that is there.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{Caller, routing::Leader};
+use mainstem_broker_mapping::{User, UserId, topic};
+use mainstem_log::{Ends, Qos2Id};
+use mainstem_record::{Offset, PartitionId};
+
+use super::{
+    Session, SessionEntry, StartAt, State,
+    grants::PresentEnds,
+    inbox::{Feed, Mode, QueueLimits},
+    store,
+    takeover::Handover,
+};
+use crate::{
+    ConnectError, ConnectRequest, Connected, Disconnect, PublishError, Will,
+    delivery::partitions_of, hub::Hub, limits::FEED_RESUME_WAIT, rules::Standing,
+};
+
+/// The longest client identifier: MQTT's strings carry a 16-bit length.
+const CLIENT_ID_BYTES_MAX: usize = 65_535;
+
+impl Hub {
+    /// Gives a connection its session.
+    pub(crate) async fn connect(
+        self: &Arc<Self>,
+        caller: &Caller,
+        user_id: Option<UserId>,
+        mut request: ConnectRequest,
+    ) -> Result<Connected, ConnectError> {
+        if self.is_closing() {
+            return Err(ConnectError::ShuttingDown);
+        }
+        self.check_connect(&request)?;
+        if request.client_id.is_empty() {
+            request.client_id = format!(
+                "auto-{}",
+                uuid::Uuid::from_bytes(self.core.env.random_uuid())
+            );
+        }
+        let caller = Caller {
+            client_id: Arc::from(request.client_id.as_str()),
+            ..caller.clone()
+        };
+        let user = match &self.rules {
+            Some(rules) => rules.user_of(&caller, user_id)?,
+            None => None,
+        };
+        if let Some(will) = &request.will {
+            self.authorize_will(&caller, will)?;
+        }
+        loop {
+            let entry = Box::pin(self.acquire(&caller, user.as_ref())).await?;
+            self.drain_connection(&entry, user.as_deref()).await;
+            let control = entry.control.lock().await;
+            let (standing, is_claimed_for_user) = {
+                let state = entry.state.lock();
+                // It may have ended while we waited for it.
+                if state.gone {
+                    continue;
+                }
+                (
+                    self.standing(&state, user.as_deref()),
+                    state.claimed_for == user,
+                )
+            };
+            if standing == Standing::Foreign {
+                return Err(self.reject_foreign(&caller));
+            }
+            if !is_claimed_for_user {
+                match Box::pin(self.claim_for(&entry, user.as_ref())).await {
+                    Ok(()) => {}
+                    Err(PublishError::Fenced) => continue,
+                    Err(_) => return Err(ConnectError::Unavailable),
+                }
+            }
+            request.clean_start |= standing == Standing::Over;
+            let connected = self.connect_entry(&entry, (&caller, user), &request).await;
+            if connected.is_err() {
+                self.discard_unused(&entry);
+            }
+            drop(control);
+            return connected;
+        }
+    }
+
+    fn check_connect(&self, request: &ConnectRequest) -> Result<(), ConnectError> {
+        if request.client_id.len() > CLIENT_ID_BYTES_MAX || request.client_id.contains('\0') {
+            return Err(ConnectError::ClientIdentifier);
+        }
+        // What was kept of the session is not known: it must not begin as a new one.
+        if !request.client_id.is_empty()
+            && !self.sessions.store.serves(request.client_id.as_bytes())
+        {
+            return Err(ConnectError::Unavailable);
+        }
+        match &request.will {
+            Some(will) => self.check_will(will),
+            None => Ok(()),
+        }
+    }
+
+    fn check_will(&self, will: &Will) -> Result<(), ConnectError> {
+        let config = &self.core.config.mqtt;
+        if !topic::is_legal_name(&will.topic)
+            || topic::is_reserved(&will.topic)
+            || topic::level_count(&will.topic) > config.topic_levels_max
+        {
+            return Err(ConnectError::WillTopic);
+        }
+        let user = will
+            .properties
+            .user
+            .iter()
+            .map(|(name, value)| name.len() + value.len());
+        let bytes = will.topic.len() + will.payload.len() + user.sum::<usize>();
+        if bytes > config.will_bytes_max {
+            return Err(ConnectError::WillTooLarge);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn queue_limits(&self) -> QueueLimits {
+        let config = &self.core.config.mqtt;
+        QueueLimits {
+            messages: config.queue_messages_max,
+            bytes: config.queue_bytes_max,
+            lag: config.subscriber_lag_max,
+        }
+    }
+
+    /// A connect that failed must not leave an empty session behind.
+    fn discard_unused(&self, entry: &Arc<SessionEntry>) {
+        let mut state = entry.state.lock();
+        if state.online || state.is_persistent() || state.is_stored() {
+            return;
+        }
+        state.gone = true;
+        drop(state);
+        self.sessions.entries.remove(entry);
+    }
+
+    async fn connect_entry(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        (caller, user): (&Caller, Option<Arc<User>>),
+        request: &ConnectRequest,
+    ) -> Result<Connected, ConnectError> {
+        let expiry_s = request
+            .session_expiry_s
+            .min(self.core.config.mqtt.session_expiry_s_max);
+        let session_present = self.take_over(entry, request.clean_start).await;
+        if !session_present && !self.start_anew(entry, expiry_s > 0).await {
+            self.end_session(entry).await;
+            return Err(ConnectError::Unavailable);
+        }
+        let epoch = {
+            let mut state = entry.state.lock();
+            self.sessions.timers.cancel(&mut state.timers);
+            state.raise_epoch();
+            if !session_present && expiry_s == 0 {
+                state.id = Qos2Id::transient_session(state.id);
+            }
+            state.publishes = 0;
+            state.expiry_s = expiry_s;
+            state.was_persistent |= expiry_s > 0;
+            state.caller = caller.clone();
+            state.user = user;
+            self.grant_stored(&mut state);
+            state.will = request.will.clone().map(Box::new);
+            state.is_released = false;
+            state.handover = match request.hands_over {
+                true => Handover::NotAsked,
+                false => Handover::Ready,
+            };
+            state.deferred.clear();
+            state.online = true;
+            state.epoch
+        };
+        self.sessions.online.insert(entry.number, entry.clone());
+        let outbound = match self.record_owner(entry, epoch, expiry_s).await {
+            Ok(()) => self.resume(entry).await.ok_or(ConnectError::Unavailable),
+            Err(error) => Err(error),
+        };
+        let outbound = match outbound {
+            Ok(outbound) => outbound,
+            Err(error) => {
+                let quietly = Disconnect {
+                    publish_will: false,
+                    session_expiry_s: None,
+                };
+                self.go_offline(entry, &quietly).await;
+                return Err(error);
+            }
+        };
+        let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound.keys().copied().collect();
+        inbound_qos2.sort_unstable();
+        self.attach_feeds(entry);
+        if !entry.state.lock().deferred.is_empty() {
+            Box::pin(self.attach_deferred(entry)).await;
+        }
+        // The rules may have changed before the session was listed as online.
+        if self.rules.is_some() {
+            Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
+        }
+        self.shares.members.resumed(self, entry).await;
+        self.metrics.inflight.add(outbound.len() as i64);
+        Ok(Connected {
+            session: Session::new(self.clone(), entry.clone(), epoch, request.v5),
+            session_present,
+            client_id: entry.client_id.to_string(),
+            session_expiry_s: expiry_s,
+            inbound_qos2,
+            outbound,
+        })
+    }
+
+    /// Forgets all that is known of an earlier session; `false` if that has failed. A new session that
+    /// `is_persistent` will be read from its records, so none of the earlier one's may remain.
+    async fn start_anew(&self, entry: &SessionEntry, is_persistent: bool) -> bool {
+        let (keys, claim, must_wait) = {
+            let mut state = entry.state.lock();
+            let keys = match state.durable {
+                true => store::all_keys(&entry.client_id, &state),
+                false => Vec::new(),
+            };
+            if state.was_persistent {
+                state.undeleted.clone_from(&keys);
+            }
+            self.reset(&mut state);
+            let must_wait = is_persistent && !state.undeleted.is_empty();
+            (keys, state.claim, must_wait)
+        };
+        let tombstones = self.delete_records(entry, keys, (claim, false)).await;
+        if !must_wait {
+            return true;
+        }
+        let Some(tombstones) = tombstones else {
+            return false;
+        };
+        let is_deleted = tombstones.await.is_ok();
+        if is_deleted {
+            entry.state.lock().undeleted = Vec::new();
+        }
+        is_deleted
+    }
+
+    fn reset(&self, state: &mut State) {
+        state.id = self.core.env.random_uuid();
+        (state.expiry_s, state.was_persistent) = (0, false);
+        state.subscriptions.clear();
+        state.changes.clear();
+        state.subscriptions_version += 1;
+        state.inbound.clear();
+        state.cursors.clear();
+        state.inbox = super::inbox::Inbox::new(self.queue_limits());
+    }
+
+    /// The new owner epoch is durable before the client hears of it, if the session is to outlive
+    /// the process.
+    async fn record_owner(
+        &self,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        expiry_s: u32,
+    ) -> Result<(), ConnectError> {
+        let client = entry.client_id.clone();
+        let build = move |state: &mut State| {
+            // Of a clean session only the will must outlive a crash, and nobody waits for that.
+            let needed = state.is_persistent() || state.will.is_some() || state.durable;
+            if needed {
+                vec![store::session(&client, state)]
+            } else {
+                Vec::new()
+            }
+        };
+        match self.write(entry, epoch, build).await {
+            Ok(Some(ticket)) if expiry_s > 0 => ticket
+                .await
+                .map(|_| ())
+                .map_err(|_| ConnectError::Unavailable),
+            // It has gone to another node meanwhile.
+            Err(PublishError::Fenced) => Err(ConnectError::Unavailable),
+            Err(_) if expiry_s > 0 => Err(ConnectError::Unavailable),
+            _ => Ok(()),
+        }
+    }
+
+    /// Subscriptions that are there begin to be pushed, and each partition goes on where it was
+    /// left.
+    fn attach_feeds(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
+        if subscriptions.is_empty() {
+            return;
+        }
+        let own = subscriptions
+            .iter()
+            .filter(|subscription| subscription.group.is_none());
+        for subscription in own {
+            self.relist(entry, None, Some(subscription));
+        }
+        self.metrics.subscriptions.add(subscriptions.len() as i64);
+        // After the trie, so that a topic that is made meanwhile is seen here or by the refresh.
+        let image = self.core.image();
+        for topic in image.topics_by_id.values() {
+            self.add_feeds(entry, &image, topic, StartAt::Resumed);
+        }
+        for subscription in subscriptions
+            .iter()
+            .filter(|subscription| subscription.group.is_some() && subscription.is_granted())
+        {
+            self.shares.members.join(self, entry, subscription);
+        }
+        entry.notify.notify_one();
+    }
+
+    /// Gives the leaders of deferred partitions a moment to report their ends. QoS 0 is delivered from
+    /// there, so the client would miss what is published between its CONNACK and the answer.
+    async fn attach_deferred(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let deferred: Vec<PartitionId> = entry.state.lock().deferred.keys().copied().collect();
+        let opening = async {
+            for id in &deferred {
+                if matches!(self.core.leader(*id), Leader::At(_)) {
+                    // A partition that is still not open gets its feed when it is.
+                    let _ = self.core.reader_when_open(*id).await;
+                }
+            }
+        };
+        let _ = self.core.env.timeout(FEED_RESUME_WAIT, opening).await;
+        let image = self.core.image();
+        for of_topic in deferred.chunk_by(|one, next| one.topic == next.topic) {
+            if let Some(topic) = image.topic_by_id(of_topic[0].topic) {
+                self.add_feeds(entry, &image, topic, StartAt::Resumed);
+            }
+        }
+    }
+
+    /// Makes the session follow a topic that it wants and does not follow yet.
+    pub(crate) fn add_feeds(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        image: &mainstem_metadata::Image,
+        topic: &mainstem_metadata::Topic,
+        start: StartAt,
+    ) {
+        if topic.internal || !self.is_readable(topic) {
+            return;
+        }
+        super::history::add_feeds(self, entry, image, topic);
+        let starts = {
+            let state = entry.state.lock();
+            let missing = partitions_of(topic).filter(|id| !state.inbox.has_feed(*id));
+            let missing: Vec<PartitionId> = missing.collect();
+            if !state.online || missing.is_empty() {
+                return;
+            }
+            let own = state.subscriptions.values();
+            let own = own.filter(|sub| sub.is_plain() && self.wants(image, sub, topic));
+            // Where every partition has a cursor, it is enough that one subscription wants the topic.
+            let needed = match missing.iter().all(|id| state.cursors.contains_key(id)) {
+                true => 1,
+                false => usize::MAX,
+            };
+            let relevant: Vec<_> = own.take(needed).collect();
+            if relevant.is_empty() {
+                return;
+            }
+            let start_of = |partition: PartitionId| {
+                let left = state.cursors.get(&partition).copied();
+                left.unwrap_or_else(|| {
+                    // Not there when any of them was made: it belongs to them from its beginning.
+                    let starts = relevant.iter().map(|sub| {
+                        let first = || {
+                            mainstem_broker_mapping::first_offset(
+                                image,
+                                &sub.filter,
+                                topic,
+                                partition,
+                            )
+                        };
+                        sub.start(partition).unwrap_or_else(first)
+                    });
+                    starts.min().unwrap_or(Offset::ZERO)
+                })
+            };
+            missing
+                .into_iter()
+                .map(|partition| (partition, start_of(partition)))
+                .collect::<Vec<_>>()
+        };
+        for (partition, left) in starts {
+            self.add_feed(entry, topic, (partition, left), start);
+        }
+        entry.notify.notify_one();
+    }
+
+    fn add_feed(
+        self: &Arc<Self>,
+        entry: &SessionEntry,
+        topic: &mainstem_metadata::Topic,
+        (partition, left): (PartitionId, Offset),
+        start: StartAt,
+    ) {
+        let opened = self.core.reader(partition).ok();
+        let followed = opened.and_then(|it| Some((it, self.follow(topic, partition).ok()?)));
+        let Some((opened, (position, interest))) = followed else {
+            let mut state = entry.state.lock();
+            if start != StartAt::Left && !state.inbox.has_feed(partition) {
+                let known = state.deferred.entry(partition).or_insert(start);
+                *known = start.max(*known);
+            }
+            return;
+        };
+        let ends = opened.ends();
+        let mut state = entry.state.lock();
+        let deferred = state.deferred.remove(&partition);
+        let start = deferred.map_or(start, |deferred| deferred.max(start));
+        let mode = match start {
+            StartAt::Left | StartAt::Resumed => Mode::Behind(self.left_off(left, &ends)),
+            StartAt::End => Mode::Live(ends.committed_end),
+        };
+        if state.online {
+            let feed = Feed {
+                mode,
+                position,
+                online_from: start.online_from(state.cursors.remove(&partition), &ends),
+                _interest: Some(interest),
+            };
+            state.inbox.add_feed(partition, feed);
+        }
+    }
+}
+
+impl Hub {
+    /// Where a feed goes on that was left at `left`.
+    pub(crate) fn left_off(&self, left: Offset, ends: &Ends) -> Offset {
+        match self.core.access() {
+            // Above the end only if unsynced records were lost with the machine's power.
+            None => left.min(ends.log_end),
+            // Or because another node, which the session comes from, knew of more records: they
+            // must not be given a second time.
+            Some(_) => left,
+        }
+    }
+}

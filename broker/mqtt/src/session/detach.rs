@@ -1,0 +1,282 @@
+//! The end of a connection, and the end of a session.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker_core::routing::AccessTicket;
+
+use super::{SessionEntry, records::Key, store};
+use crate::{Disconnect, hub::Hub, timers::TimerKind};
+
+impl Hub {
+    /// A connection has ended. Does nothing if another one has taken over.
+    pub(crate) async fn end_connection(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        end: Disconnect,
+    ) {
+        let _control = entry.control.lock().await;
+        {
+            let state = entry.state.lock();
+            if state.epoch != epoch || !state.online {
+                return;
+            }
+        }
+        self.go_offline(entry, &end).await;
+    }
+
+    /// Takes the session out of the live path: trie, groups, feeds. What it has to go on from is
+    /// kept in its state.
+    pub(super) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        self.sessions.online.remove(&entry.number);
+        let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
+        for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
+            self.relist(entry, Some(subscription), None);
+        }
+        self.metrics.subscriptions.sub(subscriptions.len() as i64);
+        let (returned, is_persistent, in_flight) = {
+            let mut state = entry.state.lock();
+            let positions = state.inbox.positions();
+            state.cursors.extend(positions);
+            let in_flight = state.inbox.inflight_count();
+            state.online = false;
+            state.rights = None;
+            state.link = None;
+            state.offline_since_ms = self.core.env.wall_ms();
+            (state.inbox.detach(), state.is_persistent(), in_flight)
+        };
+        entry.handover.notify_waiters();
+        self.metrics.inflight.sub(in_flight as i64);
+        if is_persistent {
+            self.skip_ungranted(entry);
+        }
+        // Out of the groups first, so that what it gives back does not come back to it.
+        for group in subscriptions
+            .iter()
+            .filter_map(|subscription| subscription.group.as_ref())
+        {
+            self.shares.members.leave(entry, group);
+        }
+        for (group, partition, offset) in returned {
+            group.give_back(partition, offset);
+        }
+    }
+
+    /// As [`Hub::end_connection`]; the caller holds `control`, and the session is online.
+    pub(super) async fn go_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
+        self.detach(entry);
+        self.leave(entry, end).await;
+    }
+
+    /// What follows when a session is detached from its connection. The caller holds `control`.
+    pub(super) async fn leave(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
+        let (epoch, expiry_s, delay_s) = {
+            let mut state = entry.state.lock();
+            if let Some(expiry_s) = end.session_expiry_s.filter(|_| state.is_persistent()) {
+                state.expiry_s = expiry_s.min(self.core.config.mqtt.session_expiry_s_max);
+            }
+            if !end.publish_will {
+                state.will = None;
+            }
+            self.revoke(&mut state);
+            (
+                state.epoch,
+                state.expiry_s,
+                state.will.as_ref().map(|will| will.delay_s),
+            )
+        };
+        if expiry_s == 0 {
+            self.end_session(entry).await;
+            return;
+        }
+        self.wind_up(entry, None);
+        self.drop_empty_retained_jobs(entry);
+        // Not waited for. Without it a crash leaves an older checkpoint, which repeats QoS 1 only.
+        if let Err(error) = self.store_offline(entry, epoch).await {
+            tracing::warn!(%error, "failed to persist offline session state");
+        }
+        if delay_s == Some(0) {
+            self.publish_pending_will(entry, epoch);
+        }
+        let delay_s = delay_s.filter(|delay_s| *delay_s > 0);
+        self.start_timers(entry, epoch, (expiry_s, delay_s), 0);
+    }
+
+    /// Starts the timers of an offline session, of which `elapsed_s` have passed.
+    pub(super) fn start_timers(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        (expiry_s, delay_s): (u32, Option<u32>),
+        elapsed_s: u32,
+    ) {
+        let remaining =
+            |seconds: u32| Duration::from_secs(u64::from(seconds.saturating_sub(elapsed_s)));
+        let mut keys = Vec::new();
+        if let Some(delay_s) = delay_s {
+            let after = remaining(delay_s.min(expiry_s));
+            keys.push(
+                self.sessions
+                    .timers
+                    .start(after, (entry.clone(), epoch), TimerKind::Will),
+            );
+        }
+        if expiry_s != u32::MAX {
+            let after = remaining(expiry_s);
+            keys.push(
+                self.sessions
+                    .timers
+                    .start(after, (entry.clone(), epoch), TimerKind::Expiry),
+            );
+        }
+        entry.state.lock().timers.extend(keys);
+    }
+
+    /// A timer of an offline session has run out.
+    pub(crate) async fn timer_fired(
+        self: &Arc<Self>,
+        entry: Arc<SessionEntry>,
+        epoch: u32,
+        kind: TimerKind,
+    ) {
+        let _control = entry.control.lock().await;
+        {
+            let state = entry.state.lock();
+            if state.epoch != epoch || state.online || state.gone {
+                return;
+            }
+        }
+        match kind {
+            TimerKind::Will => self.publish_pending_will(&entry, epoch),
+            TimerKind::Expiry => {
+                self.metrics.sessions_expired.inc();
+                self.end_session(&entry).await;
+            }
+        }
+    }
+
+    /// Publishes the will of an offline session. Its record forgets it only after that: a crash in
+    /// between publishes it again, never not.
+    fn publish_pending_will(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
+        let Some(will) = entry.state.lock().will.take() else {
+            return;
+        };
+        let Some(pending) = self.wind_up(entry, Some(will)) else {
+            return;
+        };
+        let (hub, entry) = (self.clone(), entry.clone());
+        self.sessions.spawn_ending("mqtt will", async move {
+            pending.wait().await;
+            // Fenced: a new connection has replaced the will already.
+            if let Ok(Some(stored)) = hub.store_offline(&entry, epoch).await {
+                stored.cancelled().await;
+            }
+        });
+    }
+
+    /// The session is over. The caller holds `control`; no connection has it. It is removed when
+    /// its will is stored; a connection that comes before that starts anew in the same entry.
+    pub(super) async fn end_session(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let (epoch, will, is_claimed) = {
+            let mut state = entry.state.lock();
+            if state.gone {
+                return;
+            }
+            state.expiry_s = 0;
+            self.sessions.timers.cancel(&mut state.timers);
+            (state.epoch, state.will.take(), state.claim.is_some())
+        };
+        let pending = self.wind_up(entry, will);
+        if pending.is_none() && !is_claimed {
+            return self.remove_session(entry, epoch).await;
+        }
+        let (hub, entry) = (self.clone(), entry.clone());
+        self.sessions.spawn_ending("mqtt session end", async move {
+            if let Some(pending) = pending {
+                pending.wait().await;
+            }
+            let _control = entry.control.lock().await;
+            hub.remove_session(&entry, epoch).await;
+        });
+    }
+
+    /// Nothing remains of a session that was over at `epoch`, unless a connection has come since or
+    /// its will is left for the next owner. The caller holds `control`.
+    pub(super) async fn remove_session(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
+        // A claim that is being written is known afterwards.
+        let _order = entry.writes.lock().await;
+        let (keys, claim) = {
+            let mut state = entry.state.lock();
+            if state.gone || state.epoch != epoch || state.will.is_some() {
+                return;
+            }
+            state.gone = true;
+            let claim = state.claim;
+            let keys = state.is_stored().then(|| {
+                let client = &entry.client_id;
+                let mut keys = match state.durable {
+                    true => store::all_keys(client, &state),
+                    false => Vec::new(),
+                };
+                keys.extend(claim.map(|_| Key::Claim { client }.encode()));
+                keys
+            });
+            state.subscriptions.clear();
+            (keys, claim)
+        };
+        let _unlist = Unlist { hub: self, entry };
+        let Some(keys) = keys else { return };
+        let part = self.sessions.owners.part_of(&entry.client_id);
+        if claim.is_none() {
+            let ended = &mut part.known.lock().ended;
+            ended.insert(entry.client_id.clone(), entry.number);
+        }
+        let Some(ticket) = self.delete_records(entry, keys, (claim, true)).await else {
+            return;
+        };
+        if claim.is_none() {
+            return self.forget_when_applied(entry, ticket);
+        }
+        // The next claim must not find them.
+        match ticket.await {
+            Ok(last) => {
+                _ = self
+                    .sessions
+                    .owners
+                    .applied_to(part, last.last_offset.next())
+                    .await
+            }
+            Err(error) => tracing::warn!(%error, "failed to delete session records"),
+        }
+    }
+
+    /// No CONNECT waits for the tombstones of a session without a claim: it counts as ended until they
+    /// are applied. What survives a crash meanwhile is deleted at the next start.
+    fn forget_when_applied(self: &Arc<Self>, entry: &SessionEntry, tombstones: AccessTicket) {
+        let (hub, client, number) = (self.clone(), entry.client_id.clone(), entry.number);
+        self.core.spawn("mqtt session end", async move {
+            let Ok(last) = tombstones.await else { return };
+            let part = hub.sessions.owners.part_of(&client);
+            let applied = part.applied(last.last_offset.next());
+            if hub.core.stop.run_until_cancelled(applied).await.is_some() {
+                let ended = &mut part.known.lock().ended;
+                if ended.get(&client) == Some(&number) {
+                    ended.remove(&client);
+                }
+            }
+        });
+    }
+}
+
+/// Takes an entry out of the table when dropped: after the tombstones of its records, which would
+/// otherwise delete those of the client's next session.
+struct Unlist<'a> {
+    hub: &'a Hub,
+    entry: &'a Arc<SessionEntry>,
+}
+
+impl Drop for Unlist<'_> {
+    fn drop(&mut self) {
+        self.hub.sessions.entries.remove(self.entry);
+    }
+}

@@ -1,0 +1,302 @@
+//! What the rules grant of a session's subscriptions.
+//!
+//! A subscription is stored as the client asked for it. The trie and the feeds get its intersection
+//! with the Allows, which is computed at SUBSCRIBE, at CONNECT and whenever the rules change. A
+//! shared subscription is granted whole or not at all; without the right, its session is to the
+//! group what a member without a connection is.
+//!
+//! A partition that is asked for and not granted has no feed, but a cursor that is moved to its end
+//! when the connection ends: a later grant delivers what was published since, not all its history.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use mainstem_broker_security::MqttRights;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{Offset, PartitionId, TopicId};
+
+use super::{SessionEntry, StartAt, State, Subscription, subscribe::pace};
+use crate::{
+    delivery::{Target, partitions_of},
+    hub::Hub,
+};
+
+/// What is granted of a subscription, if that is not just its filter.
+#[derive(Debug)]
+pub(crate) struct Narrowed {
+    /// Names it in the trie, where another subscription of its session may have the same filter.
+    number: u64,
+    /// They may overlap. None: nothing is granted.
+    filters: Box<[Arc<str>]>,
+}
+
+/// The ends of topics, asked for once for all sessions that a change of rules concerns.
+#[derive(Default)]
+pub(super) struct PresentEnds(HashMap<TopicId, Vec<(PartitionId, Offset)>>);
+
+/// A subscription before and after a change of rules.
+struct Change {
+    former: Arc<Subscription>,
+    granted: Arc<Subscription>,
+}
+
+/// The filters that `rights` grant of a subscription to `filter`, perhaps in a share group.
+pub(super) fn granted_filters(
+    rights: &MqttRights,
+    filter: &str,
+    group: Option<&str>,
+) -> Vec<String> {
+    match group {
+        Some(group) if rights.may_share(group, filter) => vec![filter.to_owned()],
+        Some(_) => Vec::new(),
+        None => rights.narrow(filter),
+    }
+}
+
+// === impl Subscription ===
+
+impl Subscription {
+    /// The filters that deliver for it.
+    pub(crate) fn filters(&self) -> &[Arc<str>] {
+        match &self.narrowed {
+            Some(narrowed) => &narrowed.filters,
+            None => std::slice::from_ref(&self.filter),
+        }
+    }
+
+    /// Whether the rules grant any of it.
+    pub(crate) fn is_granted(&self) -> bool {
+        !self.filters().is_empty()
+    }
+
+    fn number(&self, entry: &SessionEntry) -> u64 {
+        let narrowed = self.narrowed.as_ref();
+        let number = narrowed.map(|narrowed| narrowed.number);
+        number
+            .or_else(|| self.replay_number())
+            .unwrap_or(entry.number)
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// `asked` as `rights` grant it, if that is other than it is granted so far.
+    pub(super) fn grant(&self, rights: &MqttRights, asked: &Subscription) -> Option<Subscription> {
+        let group = asked.group.as_ref().map(|group| group.group_name());
+        let filters = granted_filters(rights, &asked.filter, group);
+        let former = asked.filters().iter().map(|filter| &**filter);
+        (!former.eq(filters.iter().map(String::as_str))).then(|| Subscription {
+            narrowed: self.narrowed(&asked.filter, filters),
+            ..asked.clone()
+        })
+    }
+
+    /// What is kept of the `granted` filters of a subscription to `filter`.
+    pub(super) fn narrowed(&self, filter: &str, granted: Vec<String>) -> Option<Arc<Narrowed>> {
+        (granted != [filter]).then(|| {
+            Arc::new(Narrowed {
+                number: self.next_number(),
+                filters: granted.into_iter().map(Arc::from).collect(),
+            })
+        })
+    }
+
+    /// Whether a subscription's granted filters may match records of a Kafka topic.
+    pub(super) fn wants(&self, image: &Image, subscription: &Subscription, topic: &Topic) -> bool {
+        let mut filters = subscription.filters().iter();
+        filters.any(|filter| self.is_relevant(image, filter, topic))
+    }
+
+    /// Takes `removed` out of the trie and puts `added` in, in one step. Neither is shared.
+    pub(super) fn relist(
+        &self,
+        entry: &Arc<SessionEntry>,
+        removed: Option<&Subscription>,
+        added: Option<&Arc<Subscription>>,
+    ) {
+        let mut trie = self.trie.write();
+        if let Some(removed) = removed {
+            for filter in removed.filters() {
+                trie.remove(filter, removed.number(entry));
+            }
+        }
+        if let Some(added) = added {
+            for filter in added.filters() {
+                let target = Target::Session(entry.clone(), added.clone());
+                trie.insert(filter, added.number(entry), target);
+            }
+        }
+    }
+
+    /// Grants the stored subscriptions of a session that is about to go online for `state.caller`.
+    pub(super) fn grant_stored(&self, state: &mut State) {
+        let Some(rules) = &self.rules else { return };
+        state.rights = None;
+        let rights = rules.of_session(state).rights().clone();
+        for subscription in state.subscriptions.values_mut() {
+            if let Some(granted) = self.grant(&rights, subscription) {
+                *subscription = Arc::new(granted);
+            }
+        }
+        state.subscriptions_version += 1;
+        rules.of_session(state).set_granted(&rights);
+    }
+
+    /// Makes the subscriptions of all online sessions follow the present rules.
+    pub(crate) async fn regrant_all(self: &Arc<Self>) {
+        let mut ends = PresentEnds::default();
+        for (at, entry) in self.sessions.all_online().into_iter().enumerate() {
+            pace(at).await;
+            if let Ok(_control) = entry.control.try_lock() {
+                if !entry.state.lock().subscriptions.is_empty() {
+                    self.regrant(&entry, &mut ends).await;
+                }
+                continue;
+            }
+            // It may be waiting for a disk, and the others must not.
+            let hub = self.clone();
+            self.core.spawn("mqtt grants", async move {
+                let _control = entry.control.lock().await;
+                hub.regrant(&entry, &mut PresentEnds::default()).await;
+            });
+        }
+    }
+
+    /// Makes a session's subscriptions follow the present rules, and returns those; `None` without
+    /// security. The caller holds `control`. Cancelling it changes nothing.
+    pub(super) async fn regrant(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        ends: &mut PresentEnds,
+    ) -> Option<Arc<MqttRights>> {
+        let rules = self.rules.as_ref()?;
+        let (rights, all): (_, Vec<_>) = {
+            let mut state = entry.state.lock();
+            let is_online = state.online;
+            let present = rules.of_session(&mut state);
+            let rights = present.rights().clone();
+            if present.is_granted() || !is_online {
+                return Some(rights);
+            }
+            (rights, state.subscriptions.values().cloned().collect())
+        };
+        let mut changes = Vec::new();
+        for (at, former) in all.iter().enumerate() {
+            pace(at).await;
+            changes.extend(self.grant(&rights, former).map(|granted| Change {
+                former: former.clone(),
+                granted: Arc::new(granted),
+            }));
+        }
+        if !changes.is_empty() {
+            let cursors = Box::pin(self.opened_by(&changes, &all, ends)).await;
+            self.apply_grants(entry, &changes, cursors);
+        }
+        let returned = {
+            let mut state = entry.state.lock();
+            let returned = state.inbox.withdraw_shared(|group| !group.admits(&rights));
+            rules.of_session(&mut state).set_granted(&rights);
+            returned
+        };
+        rules.count_skipped(returned.len());
+        for (group, partition, offset) in returned {
+            group.give_back(partition, offset);
+        }
+        entry.notify.notify_one();
+        Some(rights)
+    }
+
+    /// The ends of the partitions that `changes` grant and none of `former` did: what is below was
+    /// published while the session could not read it.
+    async fn opened_by(
+        &self,
+        changes: &[Change],
+        former: &[Arc<Subscription>],
+        ends: &mut PresentEnds,
+    ) -> Vec<(PartitionId, Offset)> {
+        let image = self.core.image();
+        let mut opened = Vec::new();
+        for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
+            let wants = |own: &Subscription| own.is_plain() && self.wants(&image, own, topic);
+            if !changes.iter().any(|change| wants(&change.granted))
+                || former.iter().any(|subscription| wants(subscription))
+            {
+                continue;
+            }
+            let known = match ends.0.remove(&topic.id) {
+                Some(known) => known,
+                // Without a leader the session goes on at its cursor, and misses nothing.
+                None => self.ends_of(topic, &mut true).await.unwrap_or_default(),
+            };
+            opened.extend_from_slice(&known);
+            ends.0.insert(topic.id, known);
+        }
+        opened
+    }
+
+    fn apply_grants(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        changes: &[Change],
+        cursors: Vec<(PartitionId, Offset)>,
+    ) {
+        {
+            let mut state = entry.state.lock();
+            state.cursors.extend(cursors);
+            for Change { granted, .. } in changes {
+                let full = granted.full.clone();
+                state.subscriptions.insert(full, granted.clone());
+            }
+            state.subscriptions_version += 1;
+        }
+        for Change { former, granted } in changes {
+            match &granted.group {
+                None => self.relist(entry, Some(former), Some(granted)),
+                Some(_) if granted.is_granted() => self.shares.members.join(self, entry, granted),
+                Some(group) => self.shares.members.leave(entry, group),
+            }
+        }
+        let image = self.core.image();
+        for topic in image.topics_by_id.values() {
+            self.add_feeds(entry, &image, topic, StartAt::Left);
+        }
+        self.skip_ungranted(entry);
+        self.sessions.mark_dirty(entry);
+    }
+
+    /// Replaces the feeds of partitions that are asked for and not granted by cursors at their ends.
+    pub(super) fn skip_ungranted(&self, entry: &SessionEntry) {
+        if self.rules.is_none() {
+            return;
+        }
+        let own: Vec<_> = {
+            let state = entry.state.lock();
+            let all = state.subscriptions.values();
+            all.filter(|sub| sub.is_plain()).cloned().collect()
+        };
+        if own.iter().all(|sub| sub.narrowed.is_none()) {
+            return;
+        }
+        let image = self.core.image();
+        let is_ungranted = |topic: &&Arc<Topic>| {
+            let is_asked = |sub: &Arc<Subscription>| self.is_relevant(&image, &sub.filter, topic);
+            own.iter().any(is_asked)
+                && !own.iter().any(|sub| self.wants(&image, sub, topic))
+                && self.is_readable(topic)
+        };
+        let (mut topics, mut ends) = (HashSet::new(), Vec::new());
+        for topic in image.topics_by_id.values().filter(is_ungranted) {
+            topics.insert(topic.id);
+            ends.extend(partitions_of(topic).filter_map(|id| {
+                let reader = self.core.reader(id).ok()?;
+                Some((id, reader.ends().committed_end))
+            }));
+        }
+        let mut state = entry.state.lock();
+        state.inbox.retain_feeds(|id| !topics.contains(&id.topic));
+        state.cursors.extend(ends);
+    }
+}

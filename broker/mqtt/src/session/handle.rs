@@ -1,0 +1,318 @@
+//! One connection's handle on its session.
+
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicI64, AtomicU64},
+};
+
+use mainstem_broker_core::Caller;
+use mainstem_broker_mapping::{QoS, User};
+use mainstem_broker_security::MqttRights;
+use parking_lot::Mutex;
+use tokio::sync::{RwLock, mpsc};
+
+use super::{
+    PublishTicket, SessionEntry,
+    inbound::LaneItem,
+    order::{Appends, Pending},
+};
+use crate::{
+    Delivery, Disconnect, Follower, Publish, PublishError, SessionEvent, SubscribeFilter,
+    delivery::{Origin, OwnFilters},
+    hub::Hub,
+    limits::APPLY_WAIT,
+    publish::RouteMemo,
+};
+
+/// One connection's handle on its session. Dropped without [`Session::disconnect`], the connection
+/// counts as lost, and the will is published.
+pub struct Session {
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) entry: Arc<SessionEntry>,
+    /// The owner epoch of this connection.
+    pub(super) epoch: u32,
+    /// Its user; `None` if it is anonymous.
+    pub(super) user: Option<Arc<User>>,
+    /// Whether its client can be told of a rejection.
+    pub(super) is_v5: bool,
+    pub(super) appends: Arc<Appends>,
+    /// What earlier connections had left when this one began; stored before any of its publishes.
+    pub(super) earlier: Option<Pending>,
+    /// Shared by its retained publishes until they are in the view.
+    pub(super) retaining: OnceLock<Arc<RwLock<()>>>,
+    /// The last stall of the node after which this connection is known to have its session.
+    pub(super) confirmed_stall: AtomicU64,
+    /// The timestamp of its last publish; before the first one, the largest there is.
+    pub(super) published_at_ms: AtomicI64,
+    pub(super) lane: OnceLock<mpsc::Sender<LaneItem>>,
+    /// Where the last topic went: a device publishes to few.
+    pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
+    /// Created when the session first reads the log itself. Only [`Session::next`] uses it.
+    pub(super) readers: OnceLock<Box<Readers>>,
+    /// After a failed read of the log: when to try again, in milliseconds of the node's clock; else 0.
+    pub(super) retry_at_ms: AtomicU64,
+    is_ended: bool,
+}
+
+/// The filters with which a session that is behind reads the log.
+#[derive(Default)]
+pub(super) struct Readers {
+    pub(super) catching_up: tokio::sync::Mutex<OwnFilters>,
+    /// For counting its backlog, further ahead in the log.
+    pub(super) counting: tokio::sync::Mutex<Option<Box<OwnFilters>>>,
+}
+
+// === impl Session ===
+
+impl Session {
+    pub(super) fn new(hub: Arc<Hub>, entry: Arc<SessionEntry>, epoch: u32, is_v5: bool) -> Self {
+        let appends = Arc::<Appends>::default();
+        let (earlier, user) = {
+            let mut state = entry.state.lock();
+            state.appends = Some(appends.clone());
+            state.inbox.set_budget(hub.delivery.stalled.clone());
+            state.inbox.limit_backlog(hub.delivery.backlog_limits());
+            (state.pending(), state.user.clone())
+        };
+        Self {
+            user,
+            is_v5,
+            appends,
+            earlier,
+            confirmed_stall: AtomicU64::new(hub.sessions.last_stall()),
+            hub,
+            entry,
+            epoch,
+            retaining: OnceLock::new(),
+            published_at_ms: AtomicI64::new(i64::MAX),
+            lane: OnceLock::new(),
+            route: Mutex::new(None),
+            readers: OnceLock::new(),
+            retry_at_ms: AtomicU64::new(0),
+            is_ended: false,
+        }
+    }
+
+    /// The client identifier.
+    pub fn client_id(&self) -> &str {
+        &self.entry.client_id
+    }
+
+    pub(super) fn check_owner(&self) -> Result<(), PublishError> {
+        match self.entry.state.lock().epoch == self.epoch {
+            true => Ok(()),
+            false => Err(PublishError::Fenced),
+        }
+    }
+
+    /// Who is connected and, with security, its present rights.
+    pub(crate) fn caller_and_rights(
+        &self,
+    ) -> Result<(Caller, Option<Arc<MqttRights>>), PublishError> {
+        let mut state = self.entry.state.lock();
+        // After a takeover they may be another user's.
+        if state.epoch != self.epoch {
+            return Err(PublishError::Fenced);
+        }
+        let rules = self.hub.rules.as_ref();
+        let rights = rules.map(|rules| rules.of_session(&mut state).rights().clone());
+        Ok((state.caller.clone(), rights))
+    }
+
+    /// Takes a PUBLISH. The await is back-pressure and takes the publish's place in the order; the
+    /// ticket completes when PUBACK or PUBREC may be sent. A repeated QoS 2 packet id that is not
+    /// released is not stored again. The ticket of QoS 0 only reports a loss.
+    ///
+    /// # Errors
+    /// Here and from the ticket: see [`PublishError`].
+    pub fn publish(
+        &self,
+        publish: Publish,
+    ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
+        self.publish_inner(publish, std::iter::empty())
+    }
+
+    /// As [`Session::publish`], and takes the leading `followers` that can be stored in the same append.
+    /// [`PublishTicket::count`] tells how many publishes that makes.
+    ///
+    /// # Errors
+    /// Those of `first`. No follower is taken then.
+    pub fn publish_burst<'a>(
+        &self,
+        first: Publish,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
+        self.publish_inner(first, followers)
+    }
+
+    /// PUBREL: the packet id is free, durably, when it returns, and PUBCOMP may be sent. Whether it
+    /// was known.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no PUBCOMP. [`PublishError::Fenced`].
+    pub async fn release(&self, packet_id: u16) -> Result<bool, PublishError> {
+        self.release_inner(packet_id).await
+    }
+
+    /// SUBSCRIBE: for each filter the granted QoS, or the v5 reason why not. Every record that is
+    /// committed after it returns is seen, and none that was committed before the call; durable, if
+    /// the session is, when it returns. Retained messages follow by [`Session::next`].
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no SUBACK. [`PublishError::Fenced`].
+    pub async fn subscribe(
+        &self,
+        filters: Vec<SubscribeFilter>,
+    ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
+        if let Some(retaining) = self.retaining.get() {
+            // What this connection has published before is among the retained messages.
+            drop(
+                self.hub
+                    .core
+                    .env
+                    .timeout(APPLY_WAIT, retaining.write())
+                    .await,
+            );
+        }
+        self.hub.subscribe(&self.entry, self.epoch, filters).await
+    }
+
+    /// UNSUBSCRIBE: whether each filter was there. What is queued may still come.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no UNSUBACK. [`PublishError::Fenced`].
+    pub async fn unsubscribe(&self, filters: Vec<String>) -> Result<Vec<bool>, PublishError> {
+        self.hub.unsubscribe(&self.entry, self.epoch, filters).await
+    }
+
+    /// What to do next: at most `window` messages of QoS 1 and 2, and QoS 0; waits until there is
+    /// something. One caller at a time. Cancelling it loses nothing.
+    ///
+    /// Calling it again says that messages of QoS 1 and 2 that an earlier call gave out and that
+    /// have not been passed to [`Session::sent`] are let go (expired, larger than the client
+    /// takes): they do not come again.
+    pub async fn next(&self, window: usize) -> SessionEvent {
+        self.next_within(window, usize::MAX).await
+    }
+
+    /// The connection cannot pass messages on, and will not call [`Session::next`] until it can. What
+    /// is queued may be dropped from memory meanwhile, and read from the log later.
+    pub fn stalled(&self) {
+        let mut state = self.entry.state.lock();
+        if state.epoch == self.epoch && state.online {
+            state.inbox.stall();
+        }
+    }
+
+    /// Before QoS 1 and 2 PUBLISHes go out: they are in flight under these packet ids from now on.
+    /// With QoS 2 among them that is durable when it returns. In the order in which
+    /// [`Session::next`] gave them.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: do not send them. [`PublishError::Fenced`].
+    pub async fn sent(&self, sent: Vec<(u16, Delivery)>) -> Result<(), PublishError> {
+        let is_exact = {
+            let mut state = self.entry.state.lock();
+            if state.epoch != self.epoch {
+                return Err(PublishError::Fenced);
+            }
+            for (packet_id, delivery) in &sent {
+                state.inbox.sent(*packet_id, delivery);
+            }
+            self.hub.metrics.inflight.add(sent.len() as i64);
+            let is_exact = sent
+                .iter()
+                .any(|(_, delivery)| delivery.qos == QoS::ExactlyOnce);
+            is_exact && state.is_persistent()
+        };
+        match is_exact {
+            true => self.hub.write_outbound(&self.entry, self.epoch).await?,
+            false => self.hub.sessions.mark_dirty(&self.entry),
+        }
+        let mut pinned = sent.iter().filter(|(_, delivery)| {
+            delivery.qos == QoS::ExactlyOnce && matches!(delivery.token.origin, Origin::Shared(_))
+        });
+        if let Some(first) = pinned.next() {
+            let mut state = self.entry.state.lock();
+            // The connection was detached during the write, and other members get them.
+            if state.epoch != self.epoch || !state.online {
+                return Err(PublishError::Fenced);
+            }
+            for (packet_id, _) in std::iter::once(first).chain(pinned) {
+                state.inbox.take_from_group(*packet_id);
+            }
+        }
+        Ok(())
+    }
+
+    /// PUBREC for these came: durable when it returns, and PUBREL may be sent.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no PUBREL. [`PublishError::Fenced`].
+    pub async fn received(&self, packet_ids: Vec<u16>) -> Result<(), PublishError> {
+        let is_persistent = {
+            let mut state = self.entry.state.lock();
+            if state.epoch != self.epoch {
+                return Err(PublishError::Fenced);
+            }
+            for packet_id in packet_ids {
+                state.inbox.received(packet_id);
+            }
+            state.is_persistent()
+        };
+        match is_persistent {
+            true => self.hub.write_outbound(&self.entry, self.epoch).await,
+            false => Ok(()),
+        }
+    }
+
+    /// PUBACK, PUBCOMP, or a PUBREC that refuses: the client is done with these.
+    ///
+    /// # Errors
+    /// [`PublishError::Fenced`].
+    pub async fn completed(&self, packet_ids: Vec<u16>) -> Result<(), PublishError> {
+        let mut state = self.entry.state.lock();
+        if state.epoch != self.epoch {
+            return Err(PublishError::Fenced);
+        }
+        let known = packet_ids
+            .iter()
+            .filter(|packet_id| state.inbox.completed(**packet_id));
+        let known = known.count();
+        // The window may have been held below what the connection has asked for.
+        if known > 0 && state.inbox.acknowledge() {
+            self.entry.notify.notify_one();
+        }
+        drop(state);
+        self.hub.metrics.inflight.sub(known as i64);
+        self.hub.sessions.mark_dirty(&self.entry);
+        Ok(())
+    }
+
+    /// The connection ends in an orderly way, or is closed by the node.
+    pub async fn disconnect(mut self, end: Disconnect) {
+        self.is_ended = true;
+        self.hub.end_connection(&self.entry, self.epoch, end).await;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if self.is_ended {
+            return;
+        }
+        let (hub, entry, epoch) = (self.hub.clone(), self.entry.clone(), self.epoch);
+        self.hub.core.spawn("mqtt connection lost", async move {
+            hub.end_connection(&entry, epoch, Disconnect::LOST).await;
+        });
+    }
+}
+
+impl std::fmt::Debug for Session {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Session")
+            .field("client_id", &self.entry.client_id)
+            .field("epoch", &self.epoch)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,433 @@
+//! PUBLISH and PUBREL of a client.
+//!
+//! QoS 2 comes in exactly once: of a session that outlives its connection, an intent (packet id and
+//! sequence) is durable before the record is appended under the identity (session, owner epoch,
+//! sequence), which the partition appends only once. Whatever ends in between, the client's resend
+//! finds the intent and appends under the same sequence. Intents are not waited for one by one: the
+//! lane of a connection appends in the order in which the intents were written.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    coordinator::KeyValue,
+    routing::{AccessTicket, PartitionAccess},
+};
+use mainstem_broker_mapping::{Encode, QoS, encode};
+use mainstem_log::{Append, AppendError, Qos2Id};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{
+    PublishTicket, Session, SessionEntry, State,
+    intents::{Inbound, Mark},
+    order,
+    records::Key,
+    ticket::Ticket,
+};
+use crate::{
+    Follower, Publish, PublishError, Rejection,
+    hub::Hub,
+    limits::QOS2_UNANSWERED_MAX,
+    publish::{Destination, Enqueued},
+    retained::Candidate,
+};
+
+/// Whose record is stored.
+#[derive(Debug, Clone)]
+pub(super) struct Stored {
+    entry: Arc<SessionEntry>,
+    packet_id: u16,
+    sequence: u64,
+}
+
+/// One QoS 2 publish on its way through the lane.
+pub(super) struct LaneItem {
+    intent: Option<AccessTicket>,
+    stored: Stored,
+    partition: PartitionAccess,
+    append: Append,
+    retained: Option<Candidate>,
+    /// Held until it is enqueued.
+    _order: order::Turn,
+    reply: oneshot::Sender<Result<Enqueued, PublishError>>,
+}
+
+/// What is to be done for a QoS 2 publish.
+enum Qos2Action {
+    /// The record is stored already.
+    Stored,
+    /// Append under this sequence.
+    Append(Turn),
+}
+
+/// How to append a QoS 2 publish.
+#[derive(Clone, Copy)]
+struct Turn {
+    sequence: u64,
+    /// The intent must be written first.
+    needs_intent: bool,
+    /// It is the first time that it comes.
+    is_first: bool,
+}
+
+/// What a failed append means to a client.
+pub(crate) fn append_error(error: &AppendError) -> PublishError {
+    match error {
+        AppendError::BatchTooLarge | AppendError::InvalidBatch => Rejection::TooLarge.into(),
+        AppendError::InvalidProducerEpoch => PublishError::Fenced,
+        _ => PublishError::Transient(error.to_string()),
+    }
+}
+
+// === impl Session ===
+
+impl Session {
+    /// This future is allocated and copied for every PUBLISH, so all but the common path is boxed.
+    pub(super) async fn publish_inner<'a>(
+        &self,
+        mut publish: Publish,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> Result<PublishTicket, PublishError> {
+        let qos = publish.qos;
+        self.hub.metrics.received[qos as usize].inc();
+        self.check_owner()?;
+        // Taken before the first wait, during which an earlier publish may fail.
+        let chain = self.appends.chain(qos);
+        let routed = async {
+            self.hub.check_publish(&publish)?;
+            self.destination(&publish.topic).await
+        };
+        let destination = match routed.await {
+            Err(PublishError::Rejected(Rejection::NotAuthorized)) => {
+                return Box::pin(self.deny(&publish)).await;
+            }
+            routed => routed?,
+        };
+        if let Some(earlier) = &self.earlier {
+            Box::pin(earlier.wait()).await;
+        }
+        self.confirm_after_stall().await?;
+        let order = self.appends.turn(qos).await;
+        // A takeover from here on waits for this publish.
+        self.check_owner()?;
+        let partition = self.hub.partition(&destination, &publish.topic)?;
+        let partition = partition.in_chain(chain.clone());
+        let forwarded = match &partition {
+            PartitionAccess::Remote(forwarder, _) => Some(forwarder.id()),
+            PartitionAccess::Local(..) => None,
+        };
+        let begun = match qos {
+            QoS::ExactlyOnce => match self.begin(publish.packet_id)? {
+                Qos2Action::Stored => return Ok(self.nothing_appended(qos)),
+                Qos2Action::Append(turn) => Some(turn),
+            },
+            _ => None,
+        };
+        let prepared = self.prepare(&mut publish, &destination, begun).await;
+        let (mut append, candidate) = prepared.inspect_err(|_| {
+            // Refused for good: it must not keep its packet id.
+            if let Some(turn) = begun.filter(|turn| turn.is_first) {
+                self.forget(publish.packet_id, turn.sequence);
+            }
+        })?;
+        if forwarded.is_none() {
+            self.mark_unhurried(&mut append);
+        }
+        let count = match forwarded {
+            Some(_) if followers.len() == 0 || !self.hub.core.forwards_bursts() => 1,
+            _ => self.extend(&mut append, (&publish, &destination), followers),
+        };
+        let ticket = match begun {
+            Some(turn) => {
+                let stored = Stored {
+                    entry: self.entry.clone(),
+                    packet_id: publish.packet_id,
+                    sequence: turn.sequence,
+                };
+                let what = (partition, append, candidate);
+                Box::pin(self.append_once(stored, turn.needs_intent, what, order)).await?
+            }
+            None => match self.hub.enqueue(&partition, append, candidate).await {
+                Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
+                Ok(enqueued) => enqueued.into_ticket(None),
+                // A full queue is waited for, so the partition is down.
+                Err(error) if qos == QoS::AtMostOnce => {
+                    self.hub.report_shed(self.client_id(), count, &error);
+                    Ticket::Nothing
+                }
+                Err(error) => return Err(error),
+            },
+        };
+        self.count_taken(qos, &destination, count);
+        Ok(PublishTicket::new(ticket, count, qos, forwarded, &self.appends).holding(chain))
+    }
+
+    fn nothing_appended(&self, qos: QoS) -> PublishTicket {
+        PublishTicket::new(Ticket::Nothing, 1, qos, None, &self.appends)
+    }
+
+    /// Rejects a publish that is not authorized. A repeat of QoS 2 may be of one that was: if that is
+    /// stored it is acknowledged, and else its packet id is freed, as the client takes it to be.
+    async fn deny(&self, publish: &Publish) -> Result<PublishTicket, PublishError> {
+        let Some(rules) = &self.hub.rules else {
+            return Err(Rejection::NotAuthorized.into());
+        };
+        let (caller, known) = {
+            let state = self.entry.state.lock();
+            let known = state.inbound.get(&publish.packet_id).copied();
+            (state.caller.clone(), known)
+        };
+        match known.filter(|_| publish.qos == QoS::ExactlyOnce) {
+            Some(known) if known.is_stored => return Ok(self.nothing_appended(publish.qos)),
+            Some(_) => _ = self.release_inner(publish.packet_id).await?,
+            None => {}
+        }
+        rules.audit_denial(&caller, "write", &publish.topic);
+        Err(Rejection::NotAuthorized.into())
+    }
+
+    /// The append of a publish, and what is retained of it.
+    async fn prepare(
+        &self,
+        publish: &mut Publish,
+        destination: &Destination,
+        begun: Option<Turn>,
+    ) -> Result<(Append, Option<Candidate>), PublishError> {
+        let candidate = match publish.retain {
+            true => Box::pin(self.admit_retained(publish, begun)).await?,
+            false => None,
+        };
+        let identity = begun.map(|turn| self.identity(turn.sequence));
+        Ok((self.encode(publish, destination, identity)?, candidate))
+    }
+
+    /// The place of a retained publish within the limits, if it gets one.
+    async fn admit_retained(
+        &self,
+        publish: &mut Publish,
+        begun: Option<Turn>,
+    ) -> Result<Option<Candidate>, PublishError> {
+        // A repeat of QoS 2 may be stored already.
+        let may_be_rejected =
+            self.is_v5 && publish.qos > QoS::AtMostOnce && begun.is_none_or(|turn| turn.is_first);
+        let admitted = self
+            .hub
+            .retained
+            .admit(publish, self.client_id(), may_be_rejected);
+        let mut candidate = admitted.await?;
+        if let Some(candidate) = &mut candidate {
+            let retaining = self.retaining.get_or_init(Arc::default);
+            candidate.turn = Some(retaining.clone().read_owned().await);
+        }
+        Ok(candidate)
+    }
+
+    /// The record of a publish, if its topic takes it.
+    fn encode(
+        &self,
+        publish: &Publish,
+        destination: &Destination,
+        qos2: Option<Qos2Id>,
+    ) -> Result<Append, PublishError> {
+        let message = Encode {
+            key: destination.key(&publish.topic),
+            payload: &publish.payload,
+            qos: publish.qos,
+            retain: publish.retain,
+            properties: &publish.properties,
+            client_id: &self.entry.client_id,
+            user: self.hub.author_of(self.user.as_deref()),
+            qos2,
+        };
+        let (record, attributes) = encode(&message);
+        // What is retained must be committed before its entry is derived.
+        let qos = if publish.retain {
+            publish.qos.max(QoS::AtLeastOnce)
+        } else {
+            publish.qos
+        };
+        self.hub
+            .append_of(destination, (record, attributes), qos, qos2)
+    }
+
+    fn identity(&self, sequence: u64) -> Qos2Id {
+        Qos2Id {
+            session: self.entry.state.lock().id,
+            epoch: self.epoch,
+            sequence,
+        }
+    }
+
+    fn begin(&self, packet_id: u16) -> Result<Qos2Action, PublishError> {
+        let config = &self.hub.core.config.mqtt;
+        let limit = config.awaiting_rel_max.max(config.receive_maximum);
+        let limit = usize::from(limit.min(self.hub.unreleased_max()));
+        let mut state = self.entry.state.lock();
+        if state.epoch != self.epoch {
+            return Err(PublishError::Fenced);
+        }
+        let is_persistent = state.is_persistent();
+        if let Some(known) = state.inbound.get(&packet_id) {
+            return Ok(match known.is_stored {
+                true => Qos2Action::Stored,
+                false => Qos2Action::Append(Turn {
+                    sequence: known.sequence,
+                    needs_intent: is_persistent && !known.is_intended,
+                    is_first: false,
+                }),
+            });
+        }
+        if state.inbound.len() >= limit {
+            return Err(Rejection::Quota.into());
+        }
+        // Never used before: the owner epoch is durable and has risen at this connect.
+        let sequence = u64::from(self.epoch) << 32 | u64::from(state.publishes);
+        state.publishes = state.publishes.checked_add(1).ok_or(Rejection::Quota)?;
+        let fresh = Inbound {
+            sequence,
+            is_intended: false,
+            is_stored: false,
+            mark: Mark::Unwritten,
+        };
+        state.inbound.insert(packet_id, fresh);
+        Ok(Qos2Action::Append(Turn {
+            sequence,
+            needs_intent: is_persistent,
+            is_first: true,
+        }))
+    }
+
+    fn forget(&self, packet_id: u16, sequence: u64) {
+        let mut state = self.entry.state.lock();
+        if state
+            .inbound
+            .get(&packet_id)
+            .is_some_and(|known| known.sequence == sequence)
+        {
+            state.inbound.remove(&packet_id);
+        }
+    }
+
+    async fn append_once(
+        &self,
+        stored: Stored,
+        needs_intent: bool,
+        (partition, append, retained): (PartitionAccess, Append, Option<Candidate>),
+        order: order::Turn,
+    ) -> Result<Ticket, PublishError> {
+        if !self.entry.state.lock().is_persistent() {
+            let enqueued = self.hub.enqueue(&partition, append, retained).await?;
+            return Ok(enqueued.into_ticket(Some(stored)));
+        }
+        let intent = match needs_intent {
+            true => self.write_intent(&stored).await?,
+            false => None,
+        };
+        let (reply, receiver) = oneshot::channel();
+        let item = LaneItem {
+            intent,
+            stored: stored.clone(),
+            partition,
+            append,
+            retained,
+            _order: order,
+            reply,
+        };
+        let gone = |_| PublishError::Transient("the connection is closing".to_owned());
+        self.lane().send(item).await.map_err(gone)?;
+        Ok(Ticket::Lane(receiver, Some(stored)))
+    }
+
+    async fn write_intent(&self, stored: &Stored) -> Result<Option<AccessTicket>, PublishError> {
+        let has_marks = self.hub.has_intent_marks();
+        let build = |state: &mut State| {
+            let mut records = Vec::new();
+            if has_marks && state.inbound.len() > QOS2_UNANSWERED_MAX {
+                records = self.entry.marks(state);
+            }
+            records.push(self.entry.intent(stored.packet_id, stored.sequence, false));
+            records
+        };
+        let written = self.hub.write(&self.entry, self.epoch, build).await;
+        written.inspect_err(|_| self.entry.forget_marks())
+    }
+
+    fn lane(&self) -> &mpsc::Sender<LaneItem> {
+        self.lane.get_or_init(|| {
+            let (sender, receiver) = mpsc::channel(2 * QOS2_UNANSWERED_MAX);
+            self.hub
+                .core
+                .spawn("mqtt qos 2 lane", run_lane(self.hub.clone(), receiver));
+            sender
+        })
+    }
+
+    pub(super) async fn release_inner(&self, packet_id: u16) -> Result<bool, PublishError> {
+        self.check_owner()?;
+        let client = &self.entry.client_id;
+        // Written even if it is not known here: an intent that outlived a failed write would make
+        // the next message under this packet id look like a repeat.
+        self.hub
+            .write_durable(&self.entry, self.epoch, move |state| {
+                if let Some(known) = state.inbound.get_mut(&packet_id) {
+                    known.mark = Mark::Released;
+                }
+                if !state.is_persistent() {
+                    return Vec::new();
+                }
+                let key = Key::Intent { client, packet_id }.encode();
+                vec![KeyValue { key, value: None }]
+            })
+            .await?;
+        Ok(self.entry.state.lock().inbound.remove(&packet_id).is_some())
+    }
+}
+
+/// Appends QoS 2 publishes in the order in which their intents were written; behind one that fails in a way that
+/// may pass, none until that one has come again. Ends with the connection's handle.
+async fn run_lane(hub: Arc<Hub>, mut items: mpsc::Receiver<LaneItem>) {
+    let (mut failed, mut newest): (Option<u64>, Option<u64>) = (None, None);
+    while let Some(item) = items.recv().await {
+        let sequence = item.stored.sequence;
+        // Its client sends again in order, and what it does not send again was refused.
+        let is_again = newest.is_some_and(|newest| sequence <= newest);
+        newest = newest.max(Some(sequence));
+        let enqueued = match durable_intent(item.intent, &item.stored).await {
+            Ok(()) if !is_again && failed.is_some_and(|failed| failed < sequence) => {
+                let reason = "an earlier QoS 2 message of this client was not stored".to_owned();
+                Err(PublishError::Transient(reason))
+            }
+            Ok(()) => {
+                hub.enqueue(&item.partition, item.append, item.retained)
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+        failed = match &enqueued {
+            Err(PublishError::Transient(_)) => Some(failed.unwrap_or(sequence).min(sequence)),
+            _ if is_again => None,
+            _ => failed,
+        };
+        // Nobody waits any more if the connection has ended; the client will send it again.
+        let _ = item.reply.send(enqueued);
+    }
+}
+
+async fn durable_intent(intent: Option<AccessTicket>, stored: &Stored) -> Result<(), PublishError> {
+    let Some(ticket) = intent else { return Ok(()) };
+    let written = ticket.await.inspect_err(|_| stored.entry.forget_marks());
+    written.map_err(|error| append_error(&error))?;
+    stored.update(|known| known.is_intended = true);
+    Ok(())
+}
+
+// === impl Stored ===
+
+impl Stored {
+    pub(super) fn update(&self, change: impl FnOnce(&mut Inbound)) {
+        let mut state = self.entry.state.lock();
+        let known = state.inbound.get_mut(&self.packet_id);
+        if let Some(known) = known.filter(|known| known.sequence == self.sequence) {
+            change(known);
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! The optional limits on what waits for a session's plain subscriptions.
+//!
+//! The backlog is what is queued, and what matches in the log ahead of the feeds that are behind.
+//! The session counts the latter by reading ahead, before it hands anything out, and keeps a few
+//! words about each message that is within the limits. The oldest go first, by timestamp across
+//! partitions. A session that keeps up has no backlog: nothing is skipped of a burst that its
+//! client takes at once.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BinaryHeap, VecDeque},
+};
+
+use mainstem_record::{Offset, PartitionId};
+
+use super::{Inbox, Mode, Qos0, lane::Lane};
+use crate::Delivery;
+
+/// How much may wait for one session; `None` is no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct BacklogLimits {
+    pub(crate) messages: Option<usize>,
+    /// Of payloads.
+    pub(crate) bytes: Option<usize>,
+    pub(crate) age_ms: Option<i64>,
+}
+
+/// What is known of a session's backlog.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    limits: BacklogLimits,
+    /// The version of the subscriptions for which `counted` holds.
+    version: u64,
+    counted: BTreeMap<PartitionId, Counted>,
+    /// Of all `counted` entries.
+    size: Size,
+    /// Whether the targets were set after the last wait for the client or for messages.
+    has_targets: bool,
+    /// The client has been unable to take messages since it last got some.
+    is_held: bool,
+}
+
+/// What matches ahead of one feed.
+#[derive(Debug)]
+struct Counted {
+    entries: VecDeque<Entry>,
+    /// The entries are complete up to here.
+    end: Offset,
+    /// Counting stops here, however fast the partition grows.
+    target: Offset,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    offset: Offset,
+    timestamp_ms: i64,
+    bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Size {
+    messages: usize,
+    bytes: usize,
+}
+
+// === impl Size ===
+
+impl Size {
+    fn add(&mut self, bytes: usize) {
+        self.messages += 1;
+        self.bytes += bytes;
+    }
+
+    fn remove(&mut self, bytes: usize) {
+        self.messages -= 1;
+        self.bytes -= bytes;
+    }
+
+    fn exceeds(self, limits: BacklogLimits) -> bool {
+        limits.messages.is_some_and(|max| self.messages > max)
+            || limits.bytes.is_some_and(|max| self.bytes > max)
+    }
+}
+
+// === impl Backlog ===
+
+impl Backlog {
+    fn forget(&mut self) {
+        self.counted.clear();
+        self.size = Size::default();
+        self.has_targets = false;
+    }
+
+    /// Forgets the entries that the feeds have passed.
+    fn follow(&mut self, lane: &Lane) {
+        let size = &mut self.size;
+        self.counted.retain(|partition, counted| {
+            let next = match lane.feeds.get(partition).map(|feed| feed.mode) {
+                Some(Mode::Behind(next)) => Some(next),
+                _ => None,
+            };
+            let is_passed = |entry: &Entry| next.is_none_or(|next| entry.offset < next);
+            let passed = counted.entries.partition_point(is_passed);
+            for entry in counted.entries.drain(..passed) {
+                size.remove(entry.bytes);
+            }
+            counted.end = counted.end.max(next.unwrap_or(counted.end));
+            next.is_some()
+        });
+    }
+
+    /// Whether the limits may be exceeded if every record ahead of the feeds matches.
+    fn is_worth_counting(&self, lane: &Lane) -> bool {
+        let ahead = lane
+            .feeds_behind()
+            .map(|(_, feed, next)| usize::try_from(feed.position.begun().0 - next.0).unwrap_or(0));
+        let at_most = ahead.fold(lane.queued(), usize::saturating_add);
+        self.limits.bytes.is_some() || self.limits.messages.is_some_and(|max| at_most > max)
+    }
+
+    /// Skips the oldest messages until the rest is within the limits of count and bytes; how many.
+    fn trim(&mut self, lane: &mut Lane) -> u64 {
+        let all = || lane.acked_queue.iter().chain(&lane.unacked_queue);
+        let queued = || all().filter(|(_, delivery)| delivery.token.is_fed());
+        let mut size = self.size;
+        queued().for_each(|(_, delivery)| size.add(delivery.message.payload.len()));
+        if !size.exceeds(self.limits) {
+            return 0;
+        }
+        // Per partition, the numbers and entries of what is queued: it precedes what is counted.
+        let mut in_order: Vec<_> = queued().collect();
+        in_order.sort_unstable_by_key(|(sequence, _)| *sequence);
+        let mut waiting: BTreeMap<PartitionId, VecDeque<(u64, Entry)>> = BTreeMap::new();
+        for (sequence, delivery) in in_order {
+            let of_partition = waiting.entry(delivery.token.partition).or_default();
+            of_partition.push_back((*sequence, Entry::of(delivery)));
+        }
+        for partition in self.counted.keys() {
+            waiting.entry(*partition).or_default();
+        }
+        let mut oldest: BinaryHeap<_> = waiting
+            .iter()
+            .filter_map(|(partition, queued)| self.first(*partition, queued))
+            .collect();
+        let (mut skipped, mut removed) = (0, Vec::new());
+        while size.exceeds(self.limits)
+            && let Some(Reverse((_, partition))) = oldest.pop()
+            && let Some(queued) = waiting.get_mut(&partition)
+        {
+            if let Some((sequence, entry)) = queued.pop_front() {
+                removed.push(sequence);
+                size.remove(entry.bytes);
+            } else if let Some(entry) = self.skip_counted(partition, lane) {
+                size.remove(entry.bytes);
+            }
+            skipped += 1;
+            oldest.extend(self.first(partition, queued));
+        }
+        removed.sort_unstable();
+        lane.remove(|sequence, _| removed.binary_search(&sequence).is_ok());
+        skipped
+    }
+
+    /// The place of a partition's first message in a heap that has the oldest on top.
+    fn first(
+        &self,
+        partition: PartitionId,
+        queued: &VecDeque<(u64, Entry)>,
+    ) -> Option<Reverse<(i64, PartitionId)>> {
+        let counted = || self.counted.get(&partition)?.entries.front();
+        let first = queued.front().map(|(_, entry)| entry).or_else(counted)?;
+        Some(Reverse((first.timestamp_ms, partition)))
+    }
+
+    /// Moves a feed past the first message that is counted for it.
+    fn skip_counted(&mut self, partition: PartitionId, lane: &mut Lane) -> Option<Entry> {
+        let entry = self.counted.get_mut(&partition)?.entries.pop_front()?;
+        self.size.remove(entry.bytes);
+        if let Some(feed) = lane.feeds.get_mut(&partition) {
+            feed.mode = Mode::Behind(entry.offset.next());
+        }
+        Some(entry)
+    }
+}
+
+// === impl Entry ===
+
+impl Entry {
+    fn of(delivery: &Delivery) -> Self {
+        Self {
+            offset: delivery.token.offset,
+            timestamp_ms: delivery.message.timestamp_ms,
+            bytes: delivery.message.payload.len(),
+        }
+    }
+}
+
+// === impl Inbox ===
+
+impl Inbox {
+    /// Applies `limits` for the present connection.
+    pub(crate) fn limit_backlog(&mut self, limits: BacklogLimits) {
+        self.backlog = (limits != BacklogLimits::default()).then(|| {
+            Box::new(Backlog {
+                limits,
+                ..Backlog::default()
+            })
+        });
+    }
+
+    /// Skips what is known to be beyond the limits, and returns how many messages that is.
+    /// `version` is that of the session's subscriptions.
+    pub(crate) fn trim_backlog(&mut self, version: u64, now_ms: i64) -> u64 {
+        let Some(backlog) = &mut self.backlog else {
+            return 0;
+        };
+        if std::mem::replace(&mut backlog.version, version) != version {
+            backlog.forget();
+        }
+        backlog.follow(&self.own);
+        if !backlog.is_held && self.own.behind.is_empty() {
+            return 0;
+        }
+        let mut skipped = 0;
+        if let Some(age_ms) = backlog.limits.age_ms {
+            let oldest_ms = now_ms.saturating_sub(age_ms);
+            self.own.remove(|_, delivery| {
+                let is_old = delivery.token.is_fed() && delivery.message.timestamp_ms < oldest_ms;
+                skipped += u64::from(is_old);
+                is_old
+            });
+        }
+        skipped + backlog.trim(&mut self.own)
+    }
+
+    /// Where the session has to read ahead before it knows its backlog. Follows
+    /// [`Inbox::trim_backlog`].
+    pub(crate) fn next_to_count(&mut self) -> Option<(PartitionId, Offset)> {
+        let backlog = self.backlog.as_mut()?;
+        if !backlog.is_worth_counting(&self.own) {
+            return None;
+        }
+        let has_targets = std::mem::replace(&mut backlog.has_targets, true);
+        for (partition, feed, next) in self.own.feeds_behind() {
+            let target = feed.position.begun();
+            let counted = backlog.counted.entry(partition).or_insert_with(|| Counted {
+                entries: VecDeque::new(),
+                end: next,
+                target,
+            });
+            if !has_targets {
+                counted.target = target;
+            }
+        }
+        let mut counted = backlog.counted.iter();
+        let (partition, counted) = counted.find(|(_, counted)| counted.end < counted.target)?;
+        Some((*partition, counted.end))
+    }
+
+    /// What the session read ahead from `from`: all that matches up to `next`.
+    pub(crate) fn push_counted(
+        &mut self,
+        partition: PartitionId,
+        (from, next): (Offset, Offset),
+        deliveries: &[Delivery],
+    ) {
+        let (Some(backlog), Some(feed)) = (&mut self.backlog, self.own.feeds.get(&partition))
+        else {
+            return;
+        };
+        let counted = backlog.counted.get_mut(&partition);
+        let Some(counted) = counted.filter(|counted| counted.end == from) else {
+            return;
+        };
+        // The log may end below `from` after a crash.
+        counted.end = if next > from { next } else { counted.target };
+        for delivery in deliveries {
+            if feed.fate_of(delivery, self.own.limits.lag) == Qos0::Deliver {
+                counted.entries.push_back(Entry::of(delivery));
+                backlog.size.add(delivery.message.payload.len());
+            }
+        }
+    }
+
+    /// The client cannot take messages now: what waits is a backlog.
+    pub(super) fn hold_backlog(&mut self) {
+        if let Some(backlog) = &mut self.backlog {
+            backlog.is_held = true;
+        }
+    }
+
+    /// Time will pass before the next message is handed out: the backlog is to be counted again.
+    /// `is_taken` says that the client has just got messages.
+    pub(crate) fn pause_backlog(&mut self, is_taken: bool) {
+        if let Some(backlog) = &mut self.backlog {
+            backlog.has_targets = false;
+            backlog.is_held &= !is_taken && self.own.queued() > 0;
+        }
+    }
+
+    /// Feeds have moved back.
+    pub(super) fn forget_backlog(&mut self) {
+        if let Some(backlog) = &mut self.backlog {
+            backlog.forget();
+        }
+    }
+}

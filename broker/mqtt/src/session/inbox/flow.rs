@@ -1,0 +1,183 @@
+//! What a client that does not read may cost.
+//!
+//! A session is *stalled* while its socket takes nothing, and while its window is closed and it has
+//! not acknowledged anything on this connection. The queues of all stalled sessions, and the
+//! messages in flight to clients that have not acknowledged any, share one budget of the node. A
+//! session that does not fit gives its queue up and reads the log later. Clients that read are
+//! bound by the limits of their own queues only.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use super::Inbox;
+use crate::{
+    delivery::Wakeup,
+    limits::{FIRST_BATCH_BYTES, FLIGHT_BYTES, UNACKNOWLEDGED_WINDOW_MIN},
+};
+
+/// A batch may have this part of the bytes that its connection has taken before. Socket buffers
+/// take a few megabytes from a client that does not read.
+const BATCH_PART: usize = 256;
+
+/// The memory that the stalled sessions of a node share.
+#[derive(Debug)]
+pub(crate) struct StallBudget {
+    bytes_max: usize,
+    used: AtomicUsize,
+}
+
+/// How the present connection takes its messages.
+#[derive(Debug, Default)]
+pub(super) struct Flow {
+    /// `None` without a connection.
+    budget: Option<Arc<StallBudget>>,
+    /// This session's part of what is used of the budget.
+    charged: usize,
+    pub(super) taken_bytes: usize,
+    pub(super) is_stalled: bool,
+    has_acknowledged: bool,
+    /// The connection waits for messages, and runs as soon as it is woken.
+    is_waiting: bool,
+    /// A dispatcher has woken the connection, which has not run yet.
+    wakeup: Option<Wakeup>,
+}
+
+// === impl StallBudget ===
+
+impl StallBudget {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            used: AtomicUsize::new(0),
+        }
+    }
+}
+
+// === impl Flow ===
+
+impl Flow {
+    fn free(&self) -> usize {
+        self.budget.as_ref().map_or(usize::MAX, |budget| {
+            let used = budget.used.load(Ordering::Relaxed);
+            budget.bytes_max.saturating_sub(used)
+        })
+    }
+
+    /// The bytes that the session may add to its queues.
+    pub(super) fn spare(&self) -> usize {
+        match self.is_stalled {
+            true => self.free(),
+            false => usize::MAX,
+        }
+    }
+
+    /// The most bytes to hand out at once: what the socket does not take of them stays in memory.
+    pub(super) fn batch_bytes_max(&self) -> usize {
+        match self.budget.is_none() || self.has_acknowledged {
+            true => usize::MAX,
+            false => FIRST_BATCH_BYTES.max(self.taken_bytes / BATCH_PART),
+        }
+    }
+
+    fn charge(&mut self, bytes: usize) {
+        let Some(budget) = self.budget.as_ref().filter(|_| bytes != self.charged) else {
+            return;
+        };
+        // Wraps around to a subtraction.
+        let change = bytes.wrapping_sub(self.charged);
+        budget.used.fetch_add(change, Ordering::Relaxed);
+        self.charged = bytes;
+    }
+}
+
+impl Drop for Flow {
+    fn drop(&mut self) {
+        self.charge(0);
+    }
+}
+
+// === impl Inbox ===
+
+impl Inbox {
+    /// Makes the present connection subject to the node's budget.
+    pub(crate) fn set_budget(&mut self, budget: Arc<StallBudget>) {
+        self.flow.charge(0);
+        self.flow.budget = Some(budget);
+    }
+
+    /// The connection asks for messages, `window` of them of QoS 1 and 2. Returns how many of those
+    /// it may have.
+    pub(crate) fn ask(&mut self, mut window: usize) -> usize {
+        if !self.flow.has_acknowledged {
+            let granted = UNACKNOWLEDGED_WINDOW_MIN.saturating_sub(self.inflight.len());
+            window = window.min(granted.max(self.flow.free() / FLIGHT_BYTES));
+        }
+        if window == 0 {
+            self.hold_backlog();
+        }
+        if window == 0 && !self.flow.has_acknowledged {
+            self.stall();
+        } else {
+            self.flow.is_stalled = false;
+            self.settle();
+        }
+        window
+    }
+
+    /// The client takes nothing for now; until [`Inbox::ask`].
+    pub(crate) fn stall(&mut self) {
+        self.hold_backlog();
+        if std::mem::replace(&mut self.flow.is_stalled, true) {
+            return;
+        }
+        if self.queued_bytes() > self.flow.free() {
+            self.own.rewind();
+            self.rewind_replays();
+            self.forget_backlog();
+        }
+        self.settle();
+    }
+
+    /// The client has acknowledged a message. Whether that is its first on this connection.
+    pub(crate) fn acknowledge(&mut self) -> bool {
+        !std::mem::replace(&mut self.flow.has_acknowledged, true)
+    }
+
+    /// Whether a whole batch waits for a client that has not shown that it reads. Nothing more is
+    /// read for it then: many such sessions may be waiting for their reads at once.
+    pub(crate) fn has_first_batch(&self) -> bool {
+        self.own.bytes > self.flow.batch_bytes_max()
+    }
+
+    /// Whether the connection waits for messages.
+    pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
+        self.flow.is_waiting = is_waiting;
+        self.flow.wakeup = None;
+    }
+
+    /// Holds a clone of `wakeup` until the connection has run, if all it waits for is its turn.
+    pub(crate) fn woken_by(&mut self, wakeup: &Wakeup) {
+        if self.flow.is_waiting && self.flow.wakeup.is_none() {
+            self.flow.wakeup = Some(wakeup.clone());
+        }
+    }
+
+    fn queued_bytes(&self) -> usize {
+        let replays = self.replays.iter().map(|replay| replay.lane.bytes);
+        self.own.bytes + replays.sum::<usize>()
+    }
+
+    /// Brings the session's part of the budget up to date.
+    pub(super) fn settle(&mut self) {
+        let mut bytes = 0;
+        if self.flow.is_stalled {
+            bytes += self.queued_bytes();
+        }
+        if !self.flow.has_acknowledged {
+            bytes += (self.inflight.len() + self.handed.len()) * FLIGHT_BYTES;
+        }
+        self.flow.charge(bytes);
+    }
+}

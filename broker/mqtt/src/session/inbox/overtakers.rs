@@ -1,0 +1,88 @@
+//! The live messages that a session has queued while retained ones are still to come. A retained
+//! message must not follow the message that has replaced it.
+
+use std::{
+    collections::HashMap,
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use mainstem_record::{Offset, PartitionId};
+
+use super::Inbox;
+use crate::{Delivery, delivery::Origin, limits::RETAINED_OVERTAKERS_MAX, session::RetainedJob};
+
+#[derive(Debug, Default)]
+pub(super) struct Overtakers {
+    /// By a hash of the topic, so that long topics take no more memory.
+    latest: HashMap<u64, Latest>,
+    /// A SUBSCRIBE has not queued its jobs yet.
+    is_expected: bool,
+}
+
+/// The latest live messages of a topic.
+#[derive(Debug, Default)]
+struct Latest {
+    any: Option<(PartitionId, Offset)>,
+    with_retain: Option<(PartitionId, Offset)>,
+}
+
+fn hash(topic: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    topic.hash(&mut hasher);
+    hasher.finish()
+}
+
+// === impl Overtakers ===
+
+impl Overtakers {
+    pub(super) fn note(&mut self, delivery: &Delivery) {
+        let (key, token) = (hash(&delivery.message.topic), &delivery.token);
+        let has_room =
+            self.latest.len() < RETAINED_OVERTAKERS_MAX || self.latest.contains_key(&key);
+        if matches!(token.origin, Origin::Feed) && has_room {
+            let latest = self.latest.entry(key).or_default();
+            latest.any = Some((token.partition, token.offset));
+            if delivery.message.retain {
+                latest.with_retain = latest.any;
+            }
+        }
+    }
+}
+
+// === impl Inbox ===
+
+impl Inbox {
+    /// Starts noting live messages, before a subscription that gets retained ones goes live.
+    pub(crate) fn expect_retained(&mut self) {
+        self.own.overtakers.get_or_insert_default().is_expected = true;
+    }
+
+    /// Queues the jobs that were expected.
+    pub(crate) fn queue_retained(&mut self, jobs: impl Iterator<Item = RetainedJob>) {
+        self.retained_jobs.extend(jobs);
+        if let Some(overtakers) = &mut self.own.overtakers {
+            overtakers.is_expected = false;
+        }
+    }
+
+    /// Stops noting them if no retained message is to come.
+    pub(crate) fn settle_retained(&mut self) {
+        if self.retained_jobs.is_empty() {
+            self.own.overtakers.take_if(|it| !it.is_expected);
+        }
+    }
+
+    /// The record of the latest live message that set or cleared the retained message of `topic`.
+    /// Those without RETAIN do so only if `is_last_value` holds for their partition.
+    pub(crate) fn overtaker(
+        &self,
+        topic: &str,
+        is_last_value: impl Fn(PartitionId) -> bool,
+    ) -> Option<(PartitionId, Offset)> {
+        let latest = self.own.overtakers.as_ref()?.latest.get(&hash(topic))?;
+        let any = latest
+            .any
+            .filter(|(partition, _)| is_last_value(*partition));
+        any.or(latest.with_retain)
+    }
+}

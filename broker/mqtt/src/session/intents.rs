@@ -1,0 +1,109 @@
+//! The intents of inbound QoS 2 publishes, and their marks.
+//!
+//! A partition remembers only the last sequences of a session, and a client may have thousands of
+//! publishes unreleased. So while more than [`QOS2_UNANSWERED_MAX`] are, each new intent carries
+//! marks for those that are stored by now, and a resend of a marked one is not appended at all.
+//!
+//! [`QOS2_UNANSWERED_MAX`]: crate::QOS2_UNANSWERED_MAX
+
+use mainstem_broker_core::coordinator::KeyValue;
+use mainstem_metadata::FeatureLevel;
+
+use super::{
+    SessionEntry, State,
+    records::{Intent, Key},
+};
+use crate::{hub::Hub, limits::UNMARKED_QOS2_MAX};
+
+/// An inbound QoS 2 publish that is not released.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Inbound {
+    pub(crate) sequence: u64,
+    /// The intent is known to be durable.
+    pub(crate) is_intended: bool,
+    /// The record is known to be durable.
+    pub(crate) is_stored: bool,
+    pub(super) mark: Mark,
+}
+
+/// Whether an intent says that its record is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mark {
+    Unwritten,
+    Written,
+    /// The intent is being deleted, and a mark would bring it back.
+    Released,
+}
+
+// === impl Hub ===
+
+impl Hub {
+    pub(super) fn has_intent_marks(&self) -> bool {
+        self.core.image().feature_level >= FeatureLevel::V2
+    }
+
+    /// The most unreleased QoS 2 publishes of a session that can be kept exactly once.
+    pub(crate) fn unreleased_max(&self) -> u16 {
+        match self.has_intent_marks() {
+            true => u16::MAX,
+            false => UNMARKED_QOS2_MAX,
+        }
+    }
+}
+
+// === impl Inbound ===
+
+impl Inbound {
+    /// As the session's records have it.
+    pub(super) fn of(intent: Intent) -> Self {
+        Self {
+            sequence: intent.sequence,
+            is_intended: true,
+            is_stored: intent.is_stored,
+            mark: match intent.is_stored {
+                true => Mark::Written,
+                false => Mark::Unwritten,
+            },
+        }
+    }
+}
+
+// === impl SessionEntry ===
+
+impl SessionEntry {
+    pub(super) fn intent(&self, packet_id: u16, sequence: u64, is_stored: bool) -> KeyValue {
+        let intent = Intent {
+            sequence,
+            is_stored,
+        };
+        let client = &self.client_id;
+        KeyValue {
+            key: Key::Intent { client, packet_id }.encode(),
+            value: Some(intent.encode()),
+        }
+    }
+
+    /// The marks that are due.
+    pub(super) fn marks(&self, state: &mut State) -> Vec<KeyValue> {
+        let mut due = Vec::new();
+        for (packet_id, known) in &mut state.inbound {
+            if known.is_stored && known.mark == Mark::Unwritten {
+                known.mark = Mark::Written;
+                due.push((*packet_id, known.sequence));
+            }
+        }
+        // The same state is the same batch, whatever the order of the map.
+        due.sort_unstable();
+        let mark = |(packet_id, sequence)| self.intent(packet_id, sequence, true);
+        due.into_iter().map(mark).collect()
+    }
+
+    /// A write that may have had marks has failed: they are due again.
+    pub(super) fn forget_marks(&self) {
+        for known in self.state.lock().inbound.values_mut() {
+            if known.mark == Mark::Written {
+                known.mark = Mark::Unwritten;
+            }
+        }
+    }
+}

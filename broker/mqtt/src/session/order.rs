@@ -1,0 +1,164 @@
+//! The order of a client's effects (I-MQTT-5).
+//!
+//! ```text
+//! publishes of a connection ──> its will ──> publishes of the next connection
+//! ```
+//!
+//! Within a connection, a publish holds a [`Turn`] until it is enqueued on its partition. When the
+//! connection ends, a task waits for these, and then publishes the will. Such tasks of one client
+//! run one after the other, and [`State::pending`] completes with the last of them; the next
+//! connection publishes nothing before that. The entry of a session stays for as long, so the next
+//! connection finds it, and a node that it moves to finds the claim (`release.rs`).
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_broker_mapping::QoS;
+use mainstem_log::AppendChain;
+use mainstem_record::PartitionId;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use tokio_util::sync::CancellationToken;
+
+use super::{SessionEntry, State, ticket::Ticket};
+use crate::{Will, hub::Hub, limits::WILL_RETRY_FOR};
+
+/// The publishes of one connection that are on their way to the log.
+#[derive(Debug, Default)]
+pub(crate) struct Appends {
+    turns: Arc<RwLock<()>>,
+    /// Created by the first that is acknowledged.
+    chain: Mutex<Option<AppendChain>>,
+    /// The last forwarded one that nobody waits for, by partition and QoS. Another node could
+    /// overtake it.
+    unconfirmed: Mutex<BTreeMap<(PartitionId, QoS), Parked>>,
+}
+
+/// A ticket, and how many publishes it stands for.
+pub(super) type Parked = (Ticket, usize);
+
+/// Held until a publish is enqueued.
+#[derive(Debug)]
+pub(super) enum Turn {
+    /// Of QoS 2, which waits for its intent in the lane; the lane keeps the order.
+    Shared { _guard: OwnedRwLockReadGuard<()> },
+    /// Of QoS 0 and 1, which must not overtake the lane.
+    Exclusive { _guard: OwnedRwLockWriteGuard<()> },
+}
+
+/// Completes when all that earlier connections of a client have left is stored or given up.
+#[derive(Debug, Clone)]
+pub(crate) struct Pending(CancellationToken);
+
+// === impl Appends ===
+
+impl Appends {
+    pub(super) async fn turn(&self, qos: QoS) -> Turn {
+        let turns = self.turns.clone();
+        match qos {
+            QoS::ExactlyOnce => Turn::Shared {
+                _guard: turns.read_owned().await,
+            },
+            _ => Turn::Exclusive {
+                _guard: turns.write_owned().await,
+            },
+        }
+    }
+
+    /// The chain of a publish that is retried if it fails. After a failure all publishes fail, until the
+    /// connection has seen the outcome of each and so retries them in order.
+    pub(super) fn chain(&self, qos: QoS) -> Option<AppendChain> {
+        (qos != QoS::AtMostOnce).then(|| {
+            let mut chain = self.chain.lock();
+            let chain = chain.get_or_insert_default();
+            chain.reset_if_unshared();
+            chain.clone()
+        })
+    }
+
+    /// Keeps the ticket of a forwarded publish that nobody waits for; returns the one before it.
+    pub(super) fn park(&self, queue: (PartitionId, QoS), ticket: Parked) -> Option<Parked> {
+        self.unconfirmed.lock().insert(queue, ticket)
+    }
+
+    fn is_settled(&self) -> bool {
+        self.turns.try_write().is_ok() && self.unconfirmed.lock().is_empty()
+    }
+
+    /// Waits until no publish of a connection that has ended can be overtaken any more.
+    async fn settle(&self, hub: &Hub, client_id: &str) {
+        drop(self.turns.write().await);
+        let unconfirmed = std::mem::take(&mut *self.unconfirmed.lock());
+        for ((_, qos), (ticket, count)) in unconfirmed {
+            // The client sends QoS 1 and 2 again; they only must not be stored later.
+            if let (Err(error), QoS::AtMostOnce) = (ticket.await, qos) {
+                hub.report_shed(client_id, count, &error);
+            }
+        }
+    }
+}
+
+// === impl Pending ===
+
+impl Pending {
+    pub(super) async fn wait(&self) {
+        self.0.cancelled().await;
+    }
+}
+
+// === impl State ===
+
+impl State {
+    /// What earlier connections have left that is not stored yet.
+    pub(super) fn pending(&mut self) -> Option<Pending> {
+        self.pending.take_if(|pending| pending.0.is_cancelled());
+        self.pending.clone()
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Completes the publishes of the connection that has ended, and then publishes `will`, in the
+    /// background. Returns what has to be waited for, if anything.
+    pub(super) fn wind_up(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        will: Option<Box<Will>>,
+    ) -> Option<Pending> {
+        let mut state = entry.state.lock();
+        let earlier = state.pending();
+        let appends = state.appends.take().filter(|appends| !appends.is_settled());
+        if will.is_none() && appends.is_none() {
+            return earlier;
+        }
+        let pending = Pending(CancellationToken::new());
+        state.pending = Some(pending.clone());
+        let (caller, user, epoch) = (state.caller.clone(), state.user.clone(), state.epoch);
+        drop(state);
+        let done = pending.0.clone().drop_guard();
+        let (hub, entry, due) = (self.clone(), entry.clone(), self.core.env.now());
+        self.sessions.spawn_ending("mqtt will", async move {
+            let _done = done;
+            if let Some(earlier) = earlier {
+                earlier.wait().await;
+            }
+            if let Some(appends) = appends {
+                // What waits longer waits for replicas, and has its place in the log.
+                let settled = appends.settle(&hub, &entry.client_id);
+                let _ = hub.core.env.timeout(WILL_RETRY_FOR, settled).await;
+            }
+            let Some(will) = will else { return };
+            if !hub
+                .publish_will(&entry, (&caller, user.as_deref()), &will, due)
+                .await
+            {
+                // Its record stays, so the next owner of the session publishes it.
+                let mut state = entry.state.lock();
+                if state.epoch == epoch && !state.online {
+                    state.will = Some(will);
+                }
+            }
+        });
+        Some(pending)
+    }
+}

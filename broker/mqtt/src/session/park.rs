@@ -1,0 +1,145 @@
+//! An offline session gives up its entry, and is only its applied records until it is needed.
+//!
+//! The entry goes when its last records are applied here, so the table is exact for every session
+//! that has none. What records do not hold keeps the entry: see [`State::is_parkable`].
+
+use std::sync::Arc;
+
+use mainstem_broker_core::coordinator::KeyValue;
+use mainstem_record::{Offset, PartitionId};
+use tokio_util::sync::CancellationToken;
+
+use super::{SessionEntry, State, Subscription, store};
+use crate::{PublishError, hub::Hub, limits::SUBSCRIPTION_BATCH_BYTES};
+
+/// Subscriptions whose starts are dropped at the end of one connection.
+const RETIRED_AT_ONCE: usize = 1024;
+/// Subscriptions whose pending retained messages are looked for at the end of one connection.
+const JOBS_EXAMINED_MAX: usize = 64;
+
+// === impl State ===
+
+impl State {
+    /// Whether its records say all of it, and only its expiry is to come. A will has a timer,
+    /// and of QoS 2 and of retained messages more is known than is written.
+    fn is_parkable(&self) -> bool {
+        !self.online
+            && !self.gone
+            && self.is_persistent()
+            && self.will.is_none()
+            && self.inbound.is_empty()
+            && self.inbox.retained_jobs.is_empty()
+            && !self.inbox.has_deliverable(1)
+    }
+
+    /// Drops the starts that the cursors have reached: nothing below a cursor is delivered anyway.
+    /// Returns the records of the subscriptions that have changed.
+    fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
+        let cursors = &self.cursors;
+        let is_reached = |(partition, start): &(PartitionId, Offset)| {
+            cursors.get(partition).is_some_and(|cursor| cursor >= start)
+        };
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let plain = self.subscriptions.values_mut();
+        let plain = plain.filter(|sub| sub.is_plain() && !sub.starts.is_empty());
+        for subscription in plain.take(RETIRED_AT_ONCE) {
+            let starts = subscription.starts.iter().copied();
+            let starts: Arc<[_]> = starts.filter(|start| !is_reached(start)).collect();
+            if starts.len() == subscription.starts.len() {
+                continue;
+            }
+            *subscription = Arc::new(Subscription {
+                starts,
+                ..(**subscription).clone()
+            });
+            let record = store::subscription(client, subscription);
+            bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
+            records.push(record);
+            if bytes >= SUBSCRIPTION_BATCH_BYTES {
+                break;
+            }
+        }
+        self.subscriptions_version += 1;
+        records
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Drops the retained jobs of an offline session that would deliver nothing, and would keep it from
+    /// being parked: its client has left right after a SUBACK. The caller holds `control`.
+    pub(super) fn drop_empty_retained_jobs(&self, entry: &SessionEntry) {
+        let has_none = |filter: &Arc<str>| {
+            let (topics, next) = self.retained.topics(filter, None);
+            topics.is_empty() && next.is_none()
+        };
+        for _ in 0..JOBS_EXAMINED_MAX {
+            let first = entry.state.lock().inbox.retained_jobs.front().cloned();
+            if !first.is_some_and(|job| job.subscription.filters().iter().all(has_none)) {
+                return;
+            }
+            entry.state.lock().inbox.retained_jobs.pop_front();
+        }
+    }
+
+    /// Writes the state of an offline session, and parks it when that is applied, if it can be. The token
+    /// is cancelled when the write is over; there is none if the session is online again.
+    pub(super) async fn store_offline(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+    ) -> Result<Option<CancellationToken>, PublishError> {
+        let client = &entry.client_id;
+        let mut is_parkable = false;
+        let build = |state: &mut State| {
+            if state.online {
+                return Vec::new();
+            }
+            is_parkable = state.is_parkable();
+            // One batch: a subscription loses its starts only together with cursors that replace them.
+            let mut records = state.retire_starts(client);
+            records.push(store::session(client, state));
+            records.push(store::outbound(client, state));
+            records
+        };
+        let Some(ticket) = self.write(entry, epoch, build).await? else {
+            return Ok(None);
+        };
+        let (hub, entry, stored) = (self.clone(), entry.clone(), CancellationToken::new());
+        let storing = stored.clone().drop_guard();
+        self.core.spawn("mqtt session park", async move {
+            let parking = async {
+                let appended = ticket.await;
+                drop(storing);
+                // If it is not stored, only the entry knows the session's state.
+                if let Some(appended) = appended.ok().filter(|_| is_parkable) {
+                    hub.park(&entry, epoch, appended.last_offset).await;
+                }
+            };
+            hub.core.stop.run_until_cancelled(parking).await;
+        });
+        Ok(Some(stored))
+    }
+
+    async fn park(&self, entry: &SessionEntry, epoch: u32, last_record: Offset) {
+        let part = self.sessions.owners.part_of(&entry.client_id);
+        part.applied(last_record.next()).await;
+        let pending = entry.state.lock().pending();
+        if let Some(pending) = pending {
+            pending.wait().await;
+        }
+        let _control = entry.control.lock().await;
+        {
+            let mut state = entry.state.lock();
+            if state.epoch != epoch || !state.is_parkable() || state.pending().is_some() {
+                return;
+            }
+            state.gone = true;
+            self.sessions.timers.cancel(&mut state.timers);
+        }
+        // The tombstones of an earlier session are before these records.
+        part.known.lock().ended.remove(&entry.client_id);
+        self.sessions.entries.remove(entry);
+    }
+}

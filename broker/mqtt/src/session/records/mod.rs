@@ -1,0 +1,456 @@
+//! The records of `__mqtt_sessions`. Pure.
+//!
+//! All records of a client have its client id in the key and are hashed by it, so they are in one
+//! partition, in order. A key is a kind, the owner's name and what the kind adds; the first byte of
+//! a value is its format.
+//!
+//! ```text
+//! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will;
+//!                         then, unless it is anonymous, its user and address
+//! 1 client, filter     -> a subscription: options, and where it began in each partition
+//! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether stored
+//! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
+//!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
+//!                         the replays: each one's filter, FROM and positions
+//! 4, 8, 9              -> share groups: see `share/records.rs`
+//! 5 client             -> a claim: who owns the session, and its term; then, unless
+//!                         it is anonymous, its user
+//! 6 vector id          -> an offset vector ([`vector`]), to which records of kinds 1 and 3 of its
+//!                         partition refer in format 2 ([`packed`])
+//! ```
+
+pub(crate) mod packed;
+pub(crate) mod vector;
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    codec::{Reader, Writer},
+    routing::wire::{Claim, read_claim, write_claim},
+};
+use mainstem_broker_mapping::{MessageProperties, QoS, User};
+use mainstem_record::{Offset, PartitionId};
+
+use self::vector::VectorId;
+use crate::Will;
+
+/// The format of all values that are not [`packed`].
+const FORMAT: u8 = 1;
+
+/// The kinds of records.
+pub(super) const SESSION: u8 = 0;
+pub(super) const SUBSCRIPTION: u8 = 1;
+const INTENT: u8 = 2;
+const OUTBOUND: u8 = 3;
+pub(super) const CLAIM: u8 = 5;
+pub(super) const VECTOR: u8 = 6;
+
+/// What a record is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Key<'a> {
+    /// A session.
+    Session { client: &'a str },
+    /// A subscription; the filter includes `$share/{group}/`.
+    Subscription { client: &'a str, filter: &'a str },
+    /// An inbound QoS 2 publish.
+    Intent { client: &'a str, packet_id: u16 },
+    /// Outbound state.
+    Outbound { client: &'a str },
+    /// Who owns a session.
+    Claim { client: &'a str },
+    /// An offset vector.
+    Vector { id: VectorId },
+}
+
+/// A session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SessionRecord {
+    pub(crate) id: [u8; 16],
+    pub(crate) epoch: u32,
+    pub(crate) expiry_s: u32,
+    /// When its connection ended, in milliseconds since the Unix epoch; `None` while it has one.
+    pub(crate) offline_since_ms: Option<i64>,
+    pub(crate) will: Option<Will>,
+    /// Whose it is, and from where it last connected; `None` if it is anonymous.
+    pub(crate) user: Option<(User, IpAddr)>,
+}
+
+/// What of a [`SessionRecord`] can be read without allocating.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SessionHead {
+    pub(crate) expiry_s: u32,
+    pub(crate) offline_since_ms: Option<i64>,
+    pub(crate) has_will: bool,
+}
+
+/// The options of a subscription.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub(crate) qos: QoS,
+    pub(crate) no_local: bool,
+    pub(crate) retain_as_published: bool,
+    pub(crate) subscription_id: Option<u32>,
+}
+
+/// A subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SubscriptionRecord {
+    pub(crate) options: Options,
+    /// For each partition that was there: nothing below belongs to this subscription.
+    pub(crate) starts: Vec<(PartitionId, Offset)>,
+}
+
+/// Where a message in flight comes from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum FlightOrigin {
+    /// A partition that the session follows.
+    Feed,
+    /// The retained message of this topic.
+    Retained(String),
+    /// A shared subscription.
+    Shared,
+}
+
+/// A message in flight to the client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FlightRecord {
+    pub(crate) packet_id: u16,
+    pub(crate) qos: QoS,
+    /// PUBREC came.
+    pub(crate) released: bool,
+    pub(crate) retain: bool,
+    pub(crate) origin: FlightOrigin,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+    pub(crate) subscription_ids: Vec<u32>,
+}
+
+/// Outbound state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct OutboundRecord {
+    pub(crate) feeds: Vec<(PartitionId, Offset)>,
+    /// In the order in which they were sent.
+    pub(crate) inflight: Vec<FlightRecord>,
+    /// Here, so that their positions are written together with their flights.
+    pub(crate) replays: Vec<ReplayRecord>,
+}
+
+/// The progress of a `$replay` subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ReplayRecord {
+    /// The subscription, as the client names it.
+    pub(crate) filter: String,
+    /// Its FROM, in milliseconds since the Unix epoch.
+    pub(crate) from_ms: i64,
+    /// Per partition that it has begun, the lowest offset not yet sent.
+    pub(crate) positions: Vec<(PartitionId, Offset)>,
+}
+
+// === impl Key ===
+
+impl<'a> Key<'a> {
+    pub(crate) fn encode(&self) -> Bytes {
+        let (kind, name) = match self {
+            Self::Session { client } => (SESSION, client),
+            Self::Subscription { client, .. } => (SUBSCRIPTION, client),
+            Self::Intent { client, .. } => (INTENT, client),
+            Self::Outbound { client } => (OUTBOUND, client),
+            Self::Claim { client } => (CLAIM, client),
+            Self::Vector { id } => return [&[VECTOR], &id.0[..]].concat().into(),
+        };
+        let mut writer = Writer::new(kind);
+        writer.text(name);
+        match self {
+            Self::Subscription { filter, .. } => {
+                writer.raw(filter.as_bytes());
+            }
+            Self::Intent { packet_id, .. } => {
+                writer.u16(*packet_id);
+            }
+            _ => {}
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn decode(bytes: &'a [u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let kind = reader.u8()?;
+        if kind == VECTOR {
+            let id = VectorId(reader.id()?);
+            return Some(Self::Vector { id });
+        }
+        let name = reader.text()?;
+        Some(match kind {
+            SESSION => Self::Session { client: name },
+            SUBSCRIPTION => Self::Subscription {
+                client: name,
+                filter: std::str::from_utf8(reader.rest()).ok()?,
+            },
+            INTENT => Self::Intent {
+                client: name,
+                packet_id: reader.u16()?,
+            },
+            OUTBOUND => Self::Outbound { client: name },
+            CLAIM => Self::Claim { client: name },
+            _ => return None,
+        })
+    }
+}
+
+/// Whether the records of a kind are those of one client.
+pub(super) fn is_of_client(kind: u8) -> bool {
+    matches!(kind, SESSION | SUBSCRIPTION | INTENT | OUTBOUND | CLAIM)
+}
+
+// === impl SessionHead ===
+
+impl SessionHead {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = open(bytes)?;
+        let (_id, _epoch) = (reader.id()?, reader.u32()?);
+        Some(Self {
+            expiry_s: reader.u32()?,
+            offline_since_ms: reader.optional(Reader::i64)?,
+            has_will: reader.bool()?,
+        })
+    }
+}
+
+// === impl SessionRecord ===
+
+impl SessionRecord {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        writer.raw(&self.id).u32(self.epoch).u32(self.expiry_s);
+        writer.optional(self.offline_since_ms, |w, since| {
+            w.i64(since);
+        });
+        writer.optional(self.will.as_ref(), |w, will| {
+            w.text(&will.topic).bytes(&will.payload).u8(will.qos as u8);
+            w.u8(will.retain.into()).u32(will.delay_s);
+            will.properties.write(w);
+        });
+        if let Some((user, address)) = &self.user {
+            user.write(&mut writer);
+            match address {
+                IpAddr::V4(address) => writer.bytes(&address.octets()),
+                IpAddr::V6(address) => writer.bytes(&address.octets()),
+            };
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = open(bytes)?;
+        Some(Self {
+            id: reader.id()?,
+            epoch: reader.u32()?,
+            expiry_s: reader.u32()?,
+            offline_since_ms: reader.optional(Reader::i64)?,
+            will: reader.optional(|r| {
+                Some(Will {
+                    topic: r.text()?.to_owned(),
+                    payload: Bytes::copy_from_slice(r.bytes()?),
+                    qos: QoS::read(r)?,
+                    retain: r.bool()?,
+                    delay_s: r.u32()?,
+                    properties: MessageProperties::read(r)?,
+                })
+            })?,
+            user: match User::read_trailing(&mut reader)? {
+                Some(user) => Some((user, read_address(&mut reader)?)),
+                None => None,
+            },
+        })
+    }
+}
+
+fn read_address(reader: &mut Reader<'_>) -> Option<IpAddr> {
+    let octets = reader.bytes()?;
+    let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
+        .ok()
+}
+
+// === impl SubscriptionRecord ===
+
+impl SubscriptionRecord {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        let Options {
+            qos,
+            no_local,
+            retain_as_published,
+            subscription_id,
+        } = self.options;
+        writer
+            .u8(qos as u8)
+            .u8(no_local.into())
+            .u8(retain_as_published.into());
+        writer.optional(subscription_id, |w, id| {
+            w.u32(id);
+        });
+        write_positions(&mut writer, &self.starts);
+        writer.finish()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = open(bytes)?;
+        Some(Self {
+            options: read_options(&mut reader)?,
+            starts: read_positions(&mut reader)?,
+        })
+    }
+}
+
+fn read_options(reader: &mut Reader<'_>) -> Option<Options> {
+    Some(Options {
+        qos: QoS::read(reader)?,
+        no_local: reader.bool()?,
+        retain_as_published: reader.bool()?,
+        subscription_id: reader.optional(Reader::u32)?,
+    })
+}
+
+// === impl OutboundRecord ===
+
+impl OutboundRecord {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        write_positions(&mut writer, &self.feeds);
+        writer.varint(self.inflight.len() as u64);
+        for flight in &self.inflight {
+            let flags = u8::from(flight.released) | u8::from(flight.retain) << 1;
+            writer.u16(flight.packet_id).u8(flight.qos as u8).u8(flags);
+            match &flight.origin {
+                FlightOrigin::Feed => writer.u8(0),
+                FlightOrigin::Retained(topic) => writer.u8(1).text(topic),
+                FlightOrigin::Shared => writer.u8(2),
+            };
+            writer.partition(flight.partition).offset(flight.offset);
+            writer.varint(flight.subscription_ids.len() as u64);
+            for id in &flight.subscription_ids {
+                writer.varint(u64::from(*id));
+            }
+        }
+        if !self.replays.is_empty() {
+            writer.varint(self.replays.len() as u64);
+        }
+        for replay in &self.replays {
+            writer.text(&replay.filter).i64(replay.from_ms);
+            write_positions(&mut writer, &replay.positions);
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = open(bytes)?;
+        Some(Self {
+            feeds: read_positions(&mut reader)?,
+            inflight: reader.list(read_flight)?,
+            replays: match reader.rest().is_empty() {
+                true => Vec::new(),
+                false => reader.list(read_replay)?,
+            },
+        })
+    }
+}
+
+fn read_replay(reader: &mut Reader<'_>) -> Option<ReplayRecord> {
+    Some(ReplayRecord {
+        filter: reader.text()?.to_owned(),
+        from_ms: reader.i64()?,
+        positions: read_positions(reader)?,
+    })
+}
+
+fn read_flight(reader: &mut Reader<'_>) -> Option<FlightRecord> {
+    let packet_id = reader.u16()?;
+    let qos = QoS::read(reader)?;
+    let flags = reader.u8()?;
+    let origin = match reader.u8()? {
+        0 => FlightOrigin::Feed,
+        1 => FlightOrigin::Retained(reader.text()?.to_owned()),
+        2 => FlightOrigin::Shared,
+        _ => return None,
+    };
+    Some(FlightRecord {
+        packet_id,
+        qos,
+        released: flags & 1 != 0,
+        retain: flags & 2 != 0,
+        origin,
+        partition: reader.partition()?,
+        offset: reader.offset()?,
+        subscription_ids: reader.list(|r| u32::try_from(r.varint()?).ok())?,
+    })
+}
+
+/// The value of [`Key::Intent`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Intent {
+    pub(crate) sequence: u64,
+    /// The record is durable: a trailing byte, which readers may ignore.
+    pub(crate) is_stored: bool,
+}
+
+// === impl Intent ===
+
+impl Intent {
+    pub(crate) fn encode(self) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        writer.u64(self.sequence);
+        if self.is_stored {
+            writer.u8(1);
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = open(bytes)?;
+        Some(Self {
+            sequence: reader.u64()?,
+            is_stored: reader.u8() == Some(1),
+        })
+    }
+}
+
+/// The value of [`Key::Claim`].
+pub(crate) fn encode_claim(claim: Claim, user: Option<&User>) -> Bytes {
+    let mut writer = Writer::new(FORMAT);
+    write_claim(&mut writer, claim);
+    if let Some(user) = user {
+        user.write(&mut writer);
+    }
+    writer.finish()
+}
+
+pub(crate) fn decode_claim(bytes: &[u8]) -> Option<(Claim, Option<User>)> {
+    let mut reader = open(bytes)?;
+    Some((read_claim(&mut reader)?, User::read_trailing(&mut reader)?))
+}
+
+/// As [`decode_claim`], without its user.
+pub(crate) fn claim_of(bytes: &[u8]) -> Option<Claim> {
+    read_claim(&mut open(bytes)?)
+}
+
+fn open(bytes: &[u8]) -> Option<Reader<'_>> {
+    let mut reader = Reader::new(bytes);
+    (reader.u8()? == FORMAT).then_some(reader)
+}
+
+fn write_positions(writer: &mut Writer, positions: &[(PartitionId, Offset)]) {
+    writer.varint(positions.len() as u64);
+    for (partition, offset) in positions {
+        writer.partition(*partition).offset(*offset);
+    }
+}
+
+fn read_positions(reader: &mut Reader<'_>) -> Option<Vec<(PartitionId, Offset)>> {
+    reader.list(|r| Some((r.partition()?, r.offset()?)))
+}
+
+#[cfg(test)]
+mod tests;

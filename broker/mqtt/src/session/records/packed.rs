@@ -1,0 +1,199 @@
+//! Subscription and outbound records whose positions refer to a shared offset vector. Pure.
+//!
+//! ```text
+//! 2, the vector's id, exceptions, the value in format 1 with only the positions that the vector lacks
+//! ```
+//!
+//! A vector is a record of the same partition. It is in every batch that refers to it, unless the
+//! writer sees other records refer to it; the leader admits no other reference (`admission.rs`).
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    codec::{Reader, Writer},
+    coordinator::KeyValue,
+};
+
+use super::{
+    Key, OUTBOUND, SUBSCRIPTION, open, read_options, read_positions,
+    vector::{self, Difference, Position, VectorId},
+    write_positions,
+};
+
+/// The first byte of such a value.
+const PACKED: u8 = 2;
+/// Fewer positions are not worth a reference.
+const POSITIONS_MIN: usize = 3;
+/// Vectors that new records of one partition may refer to.
+const BASES_MAX: usize = 16;
+/// A vector is renewed when the exceptions to it have taken so many times its size. That bounds what
+/// vectors add to the sessions, however the partitions move.
+const RENEWAL_FACTOR: usize = 4;
+/// What a position outside the vector takes, about.
+const EXTRA_BYTES: usize = 20;
+/// What exceptions take when there is none, at most.
+const NO_EXCEPTIONS_BYTES: usize = 2;
+
+/// Packs the records that one node writes to one partition.
+#[derive(Default)]
+pub(crate) struct Packer {
+    /// The most recently used first.
+    bases: VecDeque<Base>,
+}
+
+/// A vector that new records refer to.
+struct Base {
+    id: VectorId,
+    positions: Vec<Position>,
+    encoded: Bytes,
+    /// Bytes of the exceptions to it in records that stay.
+    spent: usize,
+}
+
+/// A value in format 1, cut around its positions.
+struct Parts<'a> {
+    before: &'a [u8],
+    positions: Vec<Position>,
+    after: &'a [u8],
+}
+
+// === impl Packer ===
+
+impl Packer {
+    /// Packs the values of a batch, and puts the vectors that `is_in_use` denies before it. The
+    /// outbound record of a session that `is_online` is soon replaced, and gets no vector of its own.
+    pub(crate) fn pack(
+        &mut self,
+        batch: &mut Vec<KeyValue>,
+        is_online: bool,
+        is_in_use: impl Fn(VectorId) -> bool,
+    ) {
+        let mut vectors: Vec<KeyValue> = Vec::new();
+        for record in batch.iter_mut() {
+            let (Some(&kind), Some(value)) = (record.key.first(), &record.value) else {
+                continue;
+            };
+            let stays = kind == SUBSCRIPTION || !is_online;
+            let Some((packed, base)) = self.pack_value(kind, value, stays) else {
+                continue;
+            };
+            record.value = Some(packed);
+            let key = Key::Vector { id: base.id }.encode();
+            if !vectors.iter().any(|known| known.key == key) && !is_in_use(base.id) {
+                let value = Some(base.encoded.clone());
+                vectors.push(KeyValue { key, value });
+            }
+        }
+        batch.splice(..0, vectors);
+    }
+
+    fn pack_value(&mut self, kind: u8, value: &[u8], stays: bool) -> Option<(Bytes, &Base)> {
+        let mut parts = Parts::of(kind, value)?;
+        if parts.positions.len() < POSITIONS_MIN {
+            return None;
+        }
+        parts.positions.sort_unstable();
+        let Difference { exceptions, extra } = self.choose_base(&parts.positions, stays)?;
+        let base = self.bases.front()?;
+        let mut writer = Writer::new(PACKED);
+        writer.raw(&base.id.0).bytes(&exceptions);
+        parts.positions = extra;
+        Some((parts.join(writer), base))
+    }
+
+    /// Makes the vector for `positions` the first, and returns how they differ from it.
+    fn choose_base(&mut self, positions: &[Position], stays: bool) -> Option<Difference> {
+        if let Some(mut base) = self.take_closest(positions) {
+            let difference = vector::difference(&base.positions, positions);
+            let bytes = difference.exceptions.len() + difference.extra.len() * EXTRA_BYTES;
+            if stays {
+                base.spent += bytes.saturating_sub(NO_EXCEPTIONS_BYTES);
+            }
+            let is_spent = stays && base.spent > base.encoded.len() * RENEWAL_FACTOR;
+            // One of other partitions may suit other sessions.
+            if !is_spent || base.positions.len() != positions.len() {
+                base.spent *= usize::from(!is_spent);
+                self.bases.push_front(base);
+            }
+            if !is_spent {
+                return Some(difference);
+            }
+        }
+        if !stays {
+            return None;
+        }
+        let encoded = vector::encode(positions);
+        self.bases.truncate(BASES_MAX - 1);
+        self.bases.push_front(Base {
+            id: VectorId::of(&encoded),
+            positions: positions.to_vec(),
+            encoded,
+            spent: 0,
+        });
+        Some(vector::difference(positions, positions))
+    }
+
+    /// The smallest of the vectors that have most of the partitions, and at least half.
+    fn take_closest(&mut self, positions: &[Position]) -> Option<Base> {
+        let mut closest = None;
+        for (at, base) in self.bases.iter().enumerate() {
+            let shared = vector::places(&base.positions, positions).flatten().count();
+            let distance = (positions.len() - shared, base.positions.len() - shared);
+            if shared * 2 >= positions.len() && closest.is_none_or(|(best, _)| distance < best) {
+                closest = Some((distance, at));
+            }
+            if distance == (0, 0) {
+                break;
+            }
+        }
+        self.bases.remove(closest?.1)
+    }
+}
+
+// === impl Parts ===
+
+impl<'a> Parts<'a> {
+    fn of(kind: u8, value: &'a [u8]) -> Option<Self> {
+        let mut reader = open(value)?;
+        match kind {
+            SUBSCRIPTION => _ = read_options(&mut reader)?,
+            OUTBOUND => {}
+            _ => return None,
+        }
+        Some(Self {
+            before: &value[..value.len() - reader.rest().len()],
+            positions: read_positions(&mut reader)?,
+            after: reader.rest(),
+        })
+    }
+
+    fn join(self, mut writer: Writer) -> Bytes {
+        writer.raw(self.before);
+        write_positions(&mut writer, &self.positions);
+        writer.raw(self.after);
+        writer.finish()
+    }
+}
+
+/// The vector that a record refers to, if it is packed. Only the first byte of `key` counts.
+pub(crate) fn reference(key: &[u8], value: &[u8]) -> Option<VectorId> {
+    let mut reader = Reader::new(value);
+    let is_packed = matches!(*key.first()?, SUBSCRIPTION | OUTBOUND) && reader.u8()? == PACKED;
+    is_packed.then(|| reader.id().map(VectorId))?
+}
+
+/// The value in format 1 of a packed record. Without its `vector` it keeps only the positions
+/// outside that, so that the session goes on earlier and misses nothing.
+pub(crate) fn unpack(key: &[u8], value: &[u8], vector: Option<&[u8]>) -> Option<Bytes> {
+    let mut reader = Reader::new(value);
+    reader.u8().and(reader.id())?;
+    let exceptions = reader.bytes()?;
+    let mut parts = Parts::of(*key.first()?, reader.rest())?;
+    if let Some(vector) = vector {
+        let shared = vector::apply(&vector::decode(vector)?, exceptions)?;
+        parts.positions.extend(shared);
+        parts.positions.sort();
+    }
+    Some(parts.join(Writer::default()))
+}

@@ -1,0 +1,230 @@
+//! Offset vectors that many sessions share, and how one session's positions differ from one. Pure.
+//!
+//! ```text
+//! vector       format, runs of (topic, first partition, length, offsets)
+//! exceptions   runs of (partitions kept, partitions absent), the number of changed offsets and,
+//!              unless that is 0: the median change, an order k, and for each changed offset
+//!              two Exp-Golomb codes: the unchanged ones before it (order 0), and its distance
+//!              from the median (order k)
+//! ```
+//!
+//! Nothing is rounded: the positions that are read are those that were written.
+
+use bytes::Bytes;
+use mainstem_broker_core::codec::{Reader, Writer};
+use mainstem_record::{Offset, PartitionId, PartitionIndex};
+
+use super::{FORMAT, open};
+
+/// An offset in a partition. Lists of them are sorted.
+pub(crate) type Position = (PartitionId, Offset);
+
+/// Identifies a vector by its content: the first half of its SHA-256.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VectorId(pub(crate) [u8; 16]);
+
+/// Positions, relative to a vector.
+pub(super) struct Difference {
+    pub(super) exceptions: Bytes,
+    /// In partitions that the vector does not have.
+    pub(super) extra: Vec<Position>,
+}
+
+/// Writes bits, the most significant first.
+#[derive(Default)]
+struct BitWriter {
+    bytes: Vec<u8>,
+    len: usize,
+}
+
+/// Reads what [`BitWriter`] wrote.
+struct BitReader<'a> {
+    bytes: &'a [u8],
+    at: usize,
+}
+
+// === impl VectorId ===
+
+impl VectorId {
+    pub(super) fn of(encoded: &[u8]) -> Self {
+        let digest = ring::digest::digest(&ring::digest::SHA256, encoded);
+        Self(std::array::from_fn(|at| digest.as_ref()[at]))
+    }
+}
+
+pub(super) fn encode(vector: &[Position]) -> Bytes {
+    let is_next = |(one, _): &Position, (next, _): &Position| {
+        one.topic == next.topic && one.index.0.checked_add(1) == Some(next.index.0)
+    };
+    let mut writer = Writer::new(FORMAT);
+    writer.varint(vector.chunk_by(is_next).count() as u64);
+    for run in vector.chunk_by(is_next) {
+        writer.partition(run[0].0).varint(run.len() as u64);
+        for (_, offset) in run {
+            writer.offset(*offset);
+        }
+    }
+    writer.finish()
+}
+
+pub(super) fn decode(bytes: &[u8]) -> Option<Vec<Position>> {
+    let mut reader = open(bytes)?;
+    let mut vector = Vec::new();
+    for _ in 0..reader.count()? {
+        let first = reader.partition()?;
+        for at in 0..i32::try_from(reader.count()?).ok()? {
+            let index = PartitionIndex(first.index.0.checked_add(at)?);
+            vector.push((PartitionId { index, ..first }, reader.offset()?));
+        }
+    }
+    Some(vector)
+}
+
+/// For each of `positions`, its index in `vector` if that has its partition.
+pub(super) fn places<'a>(
+    vector: &'a [Position],
+    positions: &'a [Position],
+) -> impl Iterator<Item = Option<usize>> + 'a {
+    let mut at = 0;
+    positions.iter().map(move |(partition, _)| {
+        while vector.get(at).is_some_and(|(other, _)| other < partition) {
+            at += 1;
+        }
+        let is_there = vector.get(at)?.0 == *partition;
+        at += usize::from(is_there);
+        is_there.then(|| at - 1)
+    })
+}
+
+pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Difference {
+    let (mut extra, mut absent, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut next, mut kept, mut unchanged) = (0, 0, 0);
+    for (position, place) in positions.iter().zip(places(vector, positions)) {
+        let Some(place) = place else {
+            extra.push(*position);
+            continue;
+        };
+        if place > next {
+            absent.push((std::mem::take(&mut kept), place - next));
+        }
+        (next, kept) = (place + 1, kept + 1);
+        match position.1.0.wrapping_sub(vector[place].1.0) {
+            0 => unchanged += 1,
+            change => changes.push((std::mem::take(&mut unchanged), change)),
+        }
+    }
+    if next < vector.len() {
+        absent.push((kept, vector.len() - next));
+    }
+    let mut writer = Writer::default();
+    writer.varint(absent.len() as u64);
+    for (kept, absent) in absent {
+        writer.varint(kept).varint(absent as u64);
+    }
+    write_changes(&mut writer, &changes);
+    let exceptions = writer.finish();
+    Difference { exceptions, extra }
+}
+
+/// `changes`: the unchanged offsets before each, and by how much it has changed.
+fn write_changes(writer: &mut Writer, changes: &[(u64, i64)]) {
+    writer.varint(changes.len() as u64);
+    let Some(center) = median(changes.iter().map(|(_, change)| *change)) else {
+        return;
+    };
+    let distance = |change: i64| zigzag(change.wrapping_sub(center));
+    let usual = median(changes.iter().map(|(_, change)| distance(*change)));
+    let order = usual.and_then(u64::checked_ilog2).unwrap_or(0);
+    let mut bits = BitWriter::default();
+    for (unchanged, change) in changes {
+        bits.code(*unchanged, 0);
+        bits.code(distance(*change), order);
+    }
+    writer.varint(zigzag(center)).varint(order.into());
+    writer.raw(&bits.bytes);
+}
+
+/// The positions of which `exceptions` were made; `None` if they are corrupt.
+pub(super) fn apply(vector: &[Position], exceptions: &[u8]) -> Option<Vec<Position>> {
+    let mut reader = Reader::new(exceptions);
+    let length = |reader: &mut Reader<'_>| usize::try_from(reader.varint()?).ok();
+    let (mut positions, mut rest) = (Vec::with_capacity(vector.len()), vector);
+    for _ in 0..reader.count()? {
+        positions.extend_from_slice(rest.split_off(..length(&mut reader)?)?);
+        rest.split_off(..length(&mut reader)?)?;
+    }
+    positions.extend_from_slice(rest);
+    let changes = reader.varint()?;
+    if changes == 0 {
+        return Some(positions);
+    }
+    let center = unzigzag(reader.varint()?);
+    let order = u32::try_from(reader.varint()?).ok()?;
+    let mut bits = BitReader {
+        bytes: reader.rest(),
+        at: 0,
+    };
+    let mut offsets = positions.iter_mut().map(|(_, offset)| offset);
+    for _ in 0..changes {
+        let offset = offsets.nth(usize::try_from(bits.code(0)?).ok()?)?;
+        let change = unzigzag(bits.code(order)?).wrapping_add(center);
+        offset.0 = offset.0.checked_add(change).filter(|sum| *sum >= 0)?;
+    }
+    Some(positions)
+}
+
+fn median<T: Ord + Copy>(values: impl Iterator<Item = T>) -> Option<T> {
+    let mut values: Vec<T> = values.collect();
+    let middle = values.len().checked_sub(1)? / 2;
+    Some(*values.select_nth_unstable(middle).1)
+}
+
+fn zigzag(value: i64) -> u64 {
+    ((value << 1) ^ (value >> 63)) as u64
+}
+
+fn unzigzag(value: u64) -> i64 {
+    (value >> 1) as i64 ^ -((value & 1) as i64)
+}
+
+// === impl BitWriter ===
+
+impl BitWriter {
+    /// The Exp-Golomb code of `order`: `value + 2^order`, after a zero for each of its bits beyond
+    /// `order + 1`.
+    fn code(&mut self, value: u64, order: u32) {
+        let number = u128::from(value) + (1 << order);
+        let width = number.ilog2();
+        self.len += (width - order) as usize;
+        self.bytes.resize((self.len + width as usize) / 8 + 1, 0);
+        for bit in (0..=width).rev() {
+            self.bytes[self.len / 8] |= (((number >> bit) & 1) as u8) << (7 - self.len % 8);
+            self.len += 1;
+        }
+    }
+}
+
+// === impl BitReader ===
+
+impl BitReader<'_> {
+    fn bit(&mut self) -> Option<u128> {
+        let bit = (self.bytes.get(self.at / 8)? >> (7 - self.at % 8)) & 1;
+        self.at += 1;
+        Some(bit.into())
+    }
+
+    fn code(&mut self, order: u32) -> Option<u64> {
+        let mut width = order;
+        while width <= u64::BITS && self.bit()? == 0 {
+            width += 1;
+        }
+        if width > u64::BITS {
+            return None;
+        }
+        let mut number: u128 = 1;
+        for _ in 0..width {
+            number = (number << 1) | self.bit()?;
+        }
+        u64::try_from(number - (1 << order)).ok()
+    }
+}

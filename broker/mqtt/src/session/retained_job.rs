@@ -1,0 +1,183 @@
+//! The delivery of retained messages to a new subscription, in steps.
+
+use std::{collections::HashSet, sync::Arc};
+
+use mainstem_broker_mapping::{QoS, topic};
+use mainstem_metadata::Topic;
+
+use super::{Session, SessionEntry, State, Subscription};
+use crate::{
+    Delivery, PublishError,
+    delivery::{Origin, Token},
+    hub::Hub,
+    limits::RETRY_PAUSE,
+    retained::{Retained, RetainedEntry, Walk},
+};
+
+/// Retained messages that a subscription is still to get.
+#[derive(Debug, Clone)]
+pub(crate) struct RetainedJob {
+    /// For whom.
+    pub(crate) subscription: Arc<Subscription>,
+    /// It was made on this connection: it gets what is retained before what was published later.
+    pub(crate) is_new: bool,
+    /// Which of the subscription's granted filters is being walked.
+    part: usize,
+    walk: Walk,
+    /// A read has failed. Other messages are delivered until it is retried.
+    is_paused: bool,
+}
+
+/// Queues the jobs of one SUBSCRIBE, whose subscriptions have their starts.
+pub(super) async fn queue_retained(
+    hub: &Arc<Hub>,
+    entry: &Arc<SessionEntry>,
+    mut jobs: Vec<RetainedJob>,
+) {
+    // The last job of a filter replaces those before it.
+    let mut renewed = HashSet::new();
+    jobs.reverse();
+    jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
+    if !jobs.is_empty() {
+        let image = hub.core.image();
+        let is_asked = |topic: &Topic| {
+            let mut filters = jobs.iter().map(|job| &job.subscription.filter);
+            filters.any(|filter| hub.is_relevant(&image, filter, topic))
+        };
+        hub.retained.catch_up_derived(is_asked).await;
+    }
+    for job in jobs.iter().rev() {
+        hub.broadcasts.send_latest(hub, entry, &job.subscription);
+    }
+    let mut state = entry.state.lock();
+    let queued = &mut state.inbox.retained_jobs;
+    if jobs.iter().any(|job| !job.is_new) {
+        queued.retain(|job| !renewed.contains(&job.subscription.full));
+    }
+    state.inbox.queue_retained(jobs.into_iter().rev());
+    drop(state);
+    entry.notify.notify_one();
+}
+
+// === impl RetainedJob ===
+
+impl RetainedJob {
+    pub(crate) fn new(subscription: Arc<Subscription>, is_new: bool) -> Self {
+        Self {
+            subscription,
+            is_new,
+            part: 0,
+            walk: Walk::default(),
+            is_paused: false,
+        }
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        !self.is_paused
+    }
+
+    /// This job in the session's queue, unless it was replaced or removed.
+    fn queued<'a>(&self, state: &'a mut State) -> Option<&'a mut Self> {
+        let front = state.inbox.retained_jobs.front_mut();
+        front.filter(|front| Arc::ptr_eq(&front.subscription, &self.subscription))
+    }
+
+    /// Queues a message unless the subscription does not get it this way; `false` if there is no room.
+    fn offer(&self, retained: &Retained, state: &mut State, entry: &RetainedEntry) -> bool {
+        let token = Token {
+            origin: Origin::Retained,
+            partition: entry.partition,
+            offset: entry.offset,
+        };
+        let options = &self.subscription.options;
+        let mut delivery = Delivery::new(entry.message.clone(), options, token);
+        delivery.retain = true;
+        let overtaker = state
+            .inbox
+            .overtaker(&entry.topic, |id| retained.is_last_value(id));
+        let is_replaced = overtaker.is_some_and(|(partition, offset)| {
+            match partition == entry.partition {
+                true => offset > entry.offset,
+                // A backlog may be older than the entry; what follows a new subscription is not.
+                false => self.is_new && self.subscription.covers(partition, offset),
+            }
+        });
+        // Published since the subscription was made: it comes with the rest of its partition.
+        let is_live = self.is_new
+            && self.subscription.covers(entry.partition, entry.offset)
+            && (overtaker == Some((entry.partition, entry.offset))
+                || state.inbox.will_read(&delivery)
+                || (self.walk.is_revisiting() && delivery.qos > QoS::AtMostOnce));
+        is_replaced || is_live || state.inbox.push(delivery).is_ok()
+    }
+}
+
+// === impl Session ===
+
+impl Session {
+    /// Queues some of the retained messages of a subscription.
+    pub(super) async fn deliver_retained(&self, job: RetainedJob) {
+        let filters = job.subscription.filters();
+        let room = self.entry.state.lock().inbox.room().max(1);
+        let stride = self
+            .hub
+            .retained
+            .stride(&filters[job.part], &job.walk, room);
+        let mut stride = match stride.await {
+            Ok(stride) => stride,
+            Err(error) => return self.pause_retained(&job, &error),
+        };
+        stride.entries.retain(|entry| {
+            let is_own = job.subscription.options.no_local
+                && !entry.publisher.is_empty()
+                && *entry.publisher == *self.entry.client_id;
+            // What an earlier filter of the subscription matches has been queued with that.
+            let mut earlier = filters[..job.part].iter();
+            !is_own && !earlier.any(|filter| topic::matches(filter, &entry.topic))
+        });
+        self.hub.withhold_retained(&mut stride.entries);
+        let state = &mut *self.entry.state.lock();
+        if state.epoch != self.epoch || job.queued(state).is_none() {
+            return;
+        }
+        let entries = stride.entries.iter();
+        let taken = entries
+            .take_while(|entry| job.offer(&self.hub.retained, state, entry))
+            .count();
+        let Some(queued) = job.queued(state) else {
+            return;
+        };
+        match stride.next {
+            _ if taken < stride.entries.len() => {
+                if let Some(last) = stride.entries[..taken].last() {
+                    queued.walk.pass(last);
+                }
+            }
+            Some(next) => queued.walk = next,
+            None if job.part + 1 < filters.len() => {
+                (queued.part, queued.walk) = (job.part + 1, Walk::default());
+            }
+            None => drop(state.inbox.retained_jobs.pop_front()),
+        }
+    }
+
+    fn pause_retained(&self, job: &RetainedJob, error: &PublishError) {
+        tracing::warn!(
+            client_id = %self.client_id(),
+            %error,
+            "failed to read retained messages; retrying"
+        );
+        if let Some(queued) = job.queued(&mut self.entry.state.lock()) {
+            queued.is_paused = true;
+        }
+        let (core, entry) = (&self.hub.core, self.entry.clone());
+        let pause = core.env.sleep(RETRY_PAUSE);
+        core.spawn("mqtt retained", async move {
+            pause.await;
+            for job in &mut entry.state.lock().inbox.retained_jobs {
+                job.is_paused = false;
+            }
+            entry.notify.notify_one();
+        });
+    }
+}

@@ -1,0 +1,455 @@
+//! SUBSCRIBE and UNSUBSCRIBE.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    ops::Bound::{Excluded, Unbounded},
+    sync::Arc,
+};
+
+use mainstem_broker_core::coordinator::KeyValue;
+use mainstem_broker_mapping::{
+    QoS,
+    replay::{self, Since},
+    topic::{self, ParsedFilter},
+};
+use mainstem_broker_security::MqttRights;
+use mainstem_log::Ends;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{Offset, PartitionId};
+
+use super::{
+    RetainedJob, SessionEntry, State, Subscription,
+    grants::{Narrowed, PresentEnds, granted_filters},
+    history,
+    records::{Key, Options},
+    retained_job::queue_retained,
+    store,
+};
+use crate::{
+    PublishError, Rejection, SubscribeFilter,
+    delivery::{ReplaySlot, partitions_of},
+    hub::Hub,
+    limits::{
+        FILTER_LEVEL_BYTES, FILTERS_PER_STEP, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX,
+    },
+    share::ShareGroup,
+};
+
+/// Reason codes of SUBACK (MQTT 5.0 section 3.9.3).
+const NOT_AUTHORIZED: u8 = 0x87;
+const TOPIC_FILTER_INVALID: u8 = 0x8f;
+pub(super) const QUOTA_EXCEEDED: u8 = 0x97;
+
+/// Where a session begins in a partition that it did not follow. A later variant skips more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StartAt {
+    /// Where it left off, or where its subscriptions begin.
+    Left,
+    /// The same, after a time without a connection.
+    Resumed,
+    /// At the end.
+    End,
+}
+
+impl StartAt {
+    /// From where QoS 0 is delivered. A partition that appears while the subscriber is connected,
+    /// and so has no `cursor` of an earlier connection, is delivered whole.
+    pub(crate) fn online_from(self, cursor: Option<Offset>, ends: &Ends) -> Offset {
+        match (self, cursor) {
+            (Self::Left, None) => Offset::ZERO,
+            _ => ends.committed_end,
+        }
+    }
+}
+
+/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides it.
+type Starts = HashMap<String, Arc<[(PartitionId, Offset)]>>;
+
+/// The estimated bytes that a subscription takes, in memory and in its session's records.
+fn cost(client_id: &str, subscription: &Subscription) -> usize {
+    let of_filter =
+        |filter: &str| 3 * filter.len() + topic::level_count(filter) * FILTER_LEVEL_BYTES;
+    let narrowed = subscription
+        .narrowed
+        .iter()
+        .flat_map(|_| subscription.filters());
+    client_id.len()
+        + of_filter(&subscription.full)
+        + narrowed.map(|filter| of_filter(filter)).sum::<usize>()
+        + size_of_val(&*subscription.starts)
+}
+
+/// The cost of all subscriptions of a session.
+fn total_cost(client_id: &str, state: &mut State) -> usize {
+    let version = state.subscriptions_version;
+    let known = state.subscription_bytes.filter(|(_, of)| *of == version);
+    let (bytes, _) = known.unwrap_or_else(|| {
+        let all = state.subscriptions.values();
+        let costs = all.map(|each| cost(client_id, each));
+        (costs.sum(), version)
+    });
+    state.subscription_bytes = Some((bytes, version));
+    bytes
+}
+
+/// Takes a subscription out of the state, and its cost out of the total.
+fn remove(client_id: &str, state: &mut State, filter: &str) -> Option<Arc<Subscription>> {
+    let total = total_cost(client_id, state);
+    let removed = state.set_subscription(filter, None)?;
+    state.inbox.remove_replay(filter);
+    let total = total.saturating_sub(cost(client_id, &removed));
+    state.subscription_bytes = Some((total, state.subscriptions_version));
+    Some(removed)
+}
+
+/// The FROM, the filter and the share group that `full` names; `None` if it is not acceptable.
+fn parse(full: &str, levels_max: usize) -> Option<(Option<Since>, &str, Option<&str>)> {
+    let (since, plain, group) = match replay::parse_subscription(full)? {
+        (since, ParsedFilter::Plain(filter)) => (since, filter, None),
+        (since, ParsedFilter::Shared { group, filter }) => (since, filter, Some(group)),
+    };
+    (topic::level_count(plain) <= levels_max).then_some((since, plain, group))
+}
+
+fn options_of(asked: &SubscribeFilter) -> Options {
+    Options {
+        qos: asked.qos,
+        no_local: asked.no_local,
+        retain_as_published: asked.retain_as_published,
+        subscription_id: asked.subscription_id,
+    }
+}
+
+/// Lets others run now and then: a packet may have hundreds of thousands of filters.
+pub(super) async fn pace(handled: usize) {
+    if handled > 0 && handled.is_multiple_of(FILTERS_PER_STEP) {
+        tokio::task::yield_now().await;
+    }
+}
+
+impl Hub {
+    /// Adds subscriptions; durable, if the session is, when it returns.
+    pub(crate) async fn subscribe(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        filters: Vec<SubscribeFilter>,
+    ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
+        Box::pin(self.retained.catch_up_for(&filters)).await;
+        let _control = entry.control.lock().await;
+        if entry.state.lock().epoch != epoch {
+            return Err(PublishError::Fenced);
+        }
+        let rights = Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
+        let image = self.core.image();
+        let mut answers = Vec::with_capacity(filters.len());
+        let (mut added, mut jobs) = (Vec::new(), Vec::new());
+        let mut starts = Starts::new();
+        let asked = filters.len();
+        let granted_max = self.core.config.mqtt.subscriptions_per_packet_max;
+        for filter in filters.into_iter().take(granted_max) {
+            pace(answers.len()).await;
+            match self
+                .add_subscription(entry, (&image, rights.as_deref()), &filter, &mut starts)
+                .await?
+            {
+                Ok((subscription, is_new)) => {
+                    answers.push(Ok(filter.qos));
+                    let wanted = match filter.retain_handling {
+                        0 => true,
+                        1 => is_new,
+                        _ => false,
+                    };
+                    if wanted && subscription.is_plain() {
+                        jobs.push(RetainedJob::new(subscription.clone(), is_new));
+                    }
+                    added.push(subscription);
+                }
+                Err(reason) => answers.push(Err(reason)),
+            }
+        }
+        answers.resize(asked, Err(QUOTA_EXCEEDED));
+        if !jobs.is_empty() {
+            entry.state.lock().inbox.expect_retained();
+        }
+        for (at, subscription) in added.iter().enumerate() {
+            pace(at).await;
+            self.go_live(entry, subscription);
+        }
+        self.follow_added(entry, &added);
+        self.shares.members.subscribed(self, entry, &added).await?;
+        self.write_subscriptions(entry, epoch, &added).await?;
+        Box::pin(queue_retained(self, entry, jobs)).await;
+        Ok(answers)
+    }
+
+    /// Adds the feeds that new subscriptions need: after the trie, see `Position::begin`.
+    fn follow_added(self: &Arc<Self>, entry: &Arc<SessionEntry>, added: &[Arc<Subscription>]) {
+        let own = added.iter().filter(|added| added.group.is_none());
+        let levels: BTreeSet<&str> = own
+            .flat_map(|added| added.filters())
+            .map(|filter| topic::split_first_level(filter).0)
+            .collect();
+        // A topic may have been created since they began, before they were seen.
+        let image = self.core.image();
+        let has_replay = added.iter().any(|added| added.replay.is_some());
+        for topic in image.topics_by_id.values() {
+            if !levels
+                .iter()
+                .any(|level| self.is_relevant(&image, level, topic))
+            {
+                continue;
+            }
+            let state = entry.state.lock();
+            let is_followed = partitions_of(topic).all(|id| state.inbox.has_feed(id));
+            drop(state);
+            if !is_followed || has_replay {
+                self.add_feeds(entry, &image, topic, StartAt::Left);
+            }
+        }
+    }
+
+    async fn write_subscriptions(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        added: &[Arc<Subscription>],
+    ) -> Result<(), PublishError> {
+        let client = &entry.client_id;
+        let records = added.iter().map(|added| store::subscription(client, added));
+        let last = |state: &State| Some(store::outbound(client, state));
+        self.write_in_batches(entry, epoch, records, last).await
+    }
+
+    /// Writes the records of a session that has been persistent durably, in batches of a bounded size. The last
+    /// batch also has the record of `last`.
+    async fn write_in_batches(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        mut records: impl ExactSizeIterator<Item = KeyValue> + Send,
+        last: impl Fn(&State) -> Option<KeyValue> + Sync,
+    ) -> Result<(), PublishError> {
+        let mut is_done = false;
+        while !is_done {
+            let build = |state: &mut State| {
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                while state.was_persistent
+                    && bytes < SUBSCRIPTION_BATCH_BYTES
+                    && let Some(record) = records.next()
+                {
+                    bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
+                    batch.push(record);
+                }
+                is_done = batch.is_empty() || records.len() == 0;
+                if is_done && !batch.is_empty() {
+                    batch.extend(last(state));
+                }
+                batch
+            };
+            self.write_durable(entry, epoch, build).await?;
+        }
+        Ok(())
+    }
+
+    /// Puts a subscription into the session's state; a filter that is there is replaced without an
+    /// interruption of its flow.
+    async fn add_subscription(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        (image, rights): (&Image, Option<&MqttRights>),
+        asked: &SubscribeFilter,
+        known_starts: &mut Starts,
+    ) -> Result<Result<(Arc<Subscription>, bool), u8>, PublishError> {
+        let config = &self.core.config.mqtt;
+        let Some((since, plain, group)) = parse(&asked.filter, config.topic_levels_max) else {
+            return Ok(Err(TOPIC_FILTER_INVALID));
+        };
+        let (former, mut bytes) = {
+            let mut state = entry.state.lock();
+            let former = state.subscriptions.get(asked.filter.as_str()).cloned();
+            if former.is_none() && state.subscriptions.len() >= config.subscriptions_per_client_max
+            {
+                return Ok(Err(QUOTA_EXCEEDED));
+            }
+            (former, total_cost(&entry.client_id, &mut state))
+        };
+        let Ok(narrowed) = self.authorize_filter(entry, rights, &asked.filter, (plain, group))
+        else {
+            return Ok(Err(NOT_AUTHORIZED));
+        };
+        // The first release stored `$replay/…` as a plain filter.
+        let former = former.filter(|former| former.replay.is_some() == since.is_some());
+        let (replay, slot) = match history::admit(self, entry, since, former.as_deref()) {
+            Ok(admitted) => admitted,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let (level, _) = topic::split_first_level(plain);
+        let (starts, narrowed) = match (&former, known_starts.get(level)) {
+            // It is granted by the same rights, and keeps its places in the trie.
+            (Some(former), _) => (former.starts.clone(), former.narrowed.clone()),
+            (None, Some(known)) => (known.clone(), narrowed),
+            (None, None) => {
+                let starts = self.starts(image, plain).await?;
+                (entry.state.lock().share_starts(starts), narrowed)
+            }
+        };
+        let mut subscription = Subscription {
+            full: Arc::from(asked.filter.as_str()),
+            filter: Arc::from(plain),
+            narrowed,
+            group: None,
+            replay,
+            options: options_of(asked),
+            starts,
+        };
+        if former.is_none() {
+            bytes += cost(&entry.client_id, &subscription);
+            if bytes > SUBSCRIPTION_BYTES_MAX {
+                return Ok(Err(QUOTA_EXCEEDED));
+            }
+            known_starts.insert(level.to_owned(), subscription.starts.clone());
+        }
+        if let Some(group) = group {
+            let group = ShareGroup::new(group, plain);
+            if former.is_none() && !self.shares.has_room_for(&group) {
+                return Ok(Err(QUOTA_EXCEEDED));
+            }
+            subscription.group = Some(group);
+        }
+        let subscription = Arc::new(subscription);
+        self.insert_subscription(entry, &subscription, bytes, slot);
+        Ok(Ok((subscription, former.is_none())))
+    }
+
+    /// Adds or replaces a subscription, after which all of them cost `bytes`. A new replay comes with
+    /// its `slot`.
+    fn insert_subscription(
+        &self,
+        entry: &Arc<SessionEntry>,
+        subscription: &Arc<Subscription>,
+        bytes: usize,
+        slot: Option<ReplaySlot>,
+    ) {
+        let (full, is_new_replay) = (subscription.full.clone(), slot.is_some());
+        let mut state = entry.state.lock();
+        let replaced = state.set_subscription(&full, Some(subscription.clone()));
+        if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
+            state.inbox.add_replay((full, start), &[], slot);
+        }
+        state.subscription_bytes = Some((bytes, state.subscriptions_version));
+        drop(state);
+        match replaced {
+            None => self.metrics.subscriptions.inc(),
+            Some(plain) if is_new_replay => self.relist(entry, Some(&plain), None),
+            Some(_) => {}
+        }
+    }
+
+    /// What `rights` grant of the filter `full`, which is `plain`, perhaps in a share group. A denial
+    /// is audited.
+    fn authorize_filter(
+        &self,
+        entry: &SessionEntry,
+        rights: Option<&MqttRights>,
+        full: &str,
+        (plain, group): (&str, Option<&str>),
+    ) -> Result<Option<Arc<Narrowed>>, Rejection> {
+        let Some((rules, rights)) = self.rules.as_ref().zip(rights) else {
+            return Ok(None);
+        };
+        let granted = granted_filters(rights, plain, group);
+        if granted.is_empty() {
+            let caller = entry.state.lock().caller.clone();
+            rules.audit_denial(&caller, "read", full);
+            return Err(Rejection::NotAuthorized);
+        }
+        Ok(self.narrowed(plain, granted))
+    }
+
+    fn go_live(self: &Arc<Self>, entry: &Arc<SessionEntry>, subscription: &Arc<Subscription>) {
+        if subscription.group.is_some() {
+            return self.shares.members.join(self, entry, subscription);
+        }
+        self.relist(entry, None, Some(subscription));
+    }
+
+    /// Removes subscriptions; whether each was there.
+    pub(crate) async fn unsubscribe(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        filters: Vec<String>,
+    ) -> Result<Vec<bool>, PublishError> {
+        let _control = entry.control.lock().await;
+        if entry.state.lock().epoch != epoch {
+            return Err(PublishError::Fenced);
+        }
+        // The tombstones first: a subscription that is only in the log would return without its cursors.
+        let client = &entry.client_id;
+        let known: Vec<&String> = {
+            let state = entry.state.lock();
+            let is_known = |filter: &&String| state.subscriptions.contains_key(filter.as_str());
+            filters.iter().filter(is_known).collect()
+        };
+        let tombstones = known.iter().map(|filter| KeyValue {
+            key: Key::Subscription { client, filter }.encode(),
+            value: None,
+        });
+        self.write_in_batches(entry, epoch, tombstones, |_| None)
+            .await?;
+        let mut removed = Vec::new();
+        let mut answers = Vec::with_capacity(filters.len());
+        let named: HashSet<&str> = filters.iter().map(String::as_str).collect();
+        let is_kept = |job: &RetainedJob| !named.contains(&*job.subscription.full);
+        entry.state.lock().inbox.retained_jobs.retain(is_kept);
+        for filter in &filters {
+            pace(answers.len()).await;
+            let subscription = remove(&entry.client_id, &mut entry.state.lock(), filter);
+            answers.push(subscription.is_some());
+            let Some(subscription) = subscription else {
+                continue;
+            };
+            self.metrics.subscriptions.dec();
+            match &subscription.group {
+                Some(group) => self.shares.members.leave(entry, group),
+                None => self.relist(entry, Some(&subscription), None),
+            }
+            removed.push(subscription);
+        }
+        self.drop_unwanted_feeds(entry, &removed);
+        Ok(answers)
+    }
+
+    /// Drops the feeds and cursors that no subscription wants since `removed` are gone.
+    fn drop_unwanted_feeds(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
+        let image = self.core.image();
+        let state = &mut *entry.state.lock();
+        let subscriptions = &state.subscriptions;
+        let is_topic_wanted = |topic: &Topic| {
+            let wants = |sub: &Arc<Subscription>| {
+                sub.is_plain() && self.is_relevant(&image, &sub.filter, topic)
+            };
+            // Filters of one topic are mostly neighbours, so the search starts at the one that is gone.
+            let Some(gone) = removed.iter().find(|sub| wants(sub)) else {
+                return true;
+            };
+            let at = &*gone.full;
+            let mut before = subscriptions
+                .range::<str, _>((Unbounded, Excluded(at)))
+                .rev();
+            let after = subscriptions.range::<str, _>((Excluded(at), Unbounded));
+            let mut nearest_first = before.next().into_iter().chain(after).chain(before);
+            nearest_first.any(|(_, sub)| wants(sub))
+        };
+        let mut known = HashMap::new();
+        let mut is_wanted = |partition: PartitionId| {
+            *known.entry(partition.topic).or_insert_with(|| {
+                let topic = image.topic_by_id(partition.topic);
+                topic.is_some_and(|topic| is_topic_wanted(topic))
+            })
+        };
+        state.inbox.retain_feeds(&mut is_wanted);
+        state.cursors.retain(|partition, _| is_wanted(*partition));
+    }
+}

@@ -1,0 +1,253 @@
+//! Which member of a group gets a record: the strategies, and each member's credit.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::share::{Ledger, MemberId};
+use mainstem_broker_mapping::Message;
+use mainstem_config::ShareStrategy;
+use mainstem_record::{Offset, PartitionId, murmur2};
+
+use super::{
+    coordinator::Peer,
+    protocol::{Amount, Assigned, Event, JoinId},
+};
+use crate::delivery::Scanned;
+
+/// A record for one member.
+pub(crate) struct Candidate {
+    pub(super) offset: Offset,
+    pub(super) message: Arc<Message>,
+    /// The hash by which the hash strategies choose.
+    key: u32,
+}
+
+/// A member, as its coordinator knows it.
+pub(super) struct Consumer {
+    pub(super) id: MemberId,
+    pub(super) peer: Arc<Peer>,
+    join_id: JoinId,
+    pub(super) client_id: Arc<str>,
+    /// The hash of `client_id`, so that a member keeps its keys when it reconnects.
+    hash: u32,
+    /// All that is assigned to it, and how far its credit reaches.
+    sent: Amount,
+    limit: Amount,
+    /// The messages that it had received when it gave that credit.
+    credited_at: u64,
+    /// The last of `sent`, which are not in the outbox yet.
+    batch: Vec<Assigned>,
+}
+
+/// The members of a group that take records.
+pub(super) struct Assignor {
+    strategy: ShareStrategy,
+    /// Sorted by id, which is the order in which they joined.
+    members: Vec<Consumer>,
+    /// Where round robin continues.
+    turn: usize,
+    /// The members with a batch, by position.
+    batched: Vec<usize>,
+}
+
+/// What became of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Assignment {
+    /// A member has it, or had it before.
+    Done,
+    /// No member may read it.
+    Denied,
+    /// It has to wait for credit.
+    Blocked,
+}
+
+/// Rendezvous hashing: the member with the highest weight gets a key, so a change of members moves only
+/// the keys of the member that came or went. The mixing is SplitMix64's.
+fn weight(key: u32, member: u32) -> u64 {
+    let mut mixed = u64::from(key) << 32 | u64::from(member);
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}
+
+// === impl Candidate ===
+
+impl Candidate {
+    pub(crate) fn new(scanned: &Scanned<'_>, message: Arc<Message>, by: ShareStrategy) -> Self {
+        let topic = scanned.topic.as_bytes();
+        let key = match by {
+            ShareStrategy::RoundRobin | ShareStrategy::Sticky => 0,
+            ShareStrategy::HashTopic => murmur2(topic),
+            // A Kafka producer's record has no client id.
+            ShareStrategy::HashClientId => murmur2(scanned.view.publisher().unwrap_or(topic)),
+        };
+        Self {
+            offset: scanned.offset,
+            message,
+            key: key.cast_unsigned(),
+        }
+    }
+}
+
+// === impl Consumer ===
+
+impl Consumer {
+    pub(super) fn new(
+        id: MemberId,
+        (peer, join_id): (Arc<Peer>, JoinId),
+        client_id: &Arc<str>,
+        room: Amount,
+    ) -> Self {
+        Self {
+            id,
+            peer,
+            join_id,
+            client_id: client_id.clone(),
+            hash: murmur2(client_id.as_bytes()).cast_unsigned(),
+            sent: Amount::default(),
+            limit: room,
+            credited_at: 0,
+            batch: Vec::new(),
+        }
+    }
+
+    pub(super) fn send(&self, event: Event) {
+        self.peer.outbox.push(self.join_id, event);
+    }
+
+    pub(super) fn set_credit(&mut self, received: Amount, room: Amount) {
+        (self.limit, self.credited_at) = (received, received.messages);
+        self.limit += room;
+    }
+
+    /// It has discarded all after `received`, and has no room.
+    pub(super) fn rewind(&mut self, received: Amount) {
+        self.sent = received;
+        self.set_credit(received, Amount::default());
+    }
+
+    /// The first message of a credit fits, however large it is.
+    fn has_room_for(&self, bytes: u64) -> bool {
+        let is_first = self.sent.messages == self.credited_at;
+        self.sent.messages < self.limit.messages
+            && (is_first || self.sent.bytes.saturating_add(bytes) <= self.limit.bytes)
+            && self.peer.has_room()
+    }
+}
+
+// === impl Assignor ===
+
+impl Assignor {
+    pub(super) fn new(strategy: ShareStrategy) -> Self {
+        Self {
+            strategy,
+            members: Vec::new(),
+            turn: 0,
+            batched: Vec::new(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Consumer> {
+        self.members.iter()
+    }
+
+    fn position(&self, id: MemberId) -> Result<usize, usize> {
+        self.members.binary_search_by_key(&id, |member| member.id)
+    }
+
+    pub(super) fn get_mut(&mut self, id: MemberId) -> Option<&mut Consumer> {
+        let at = self.position(id).ok()?;
+        self.members.get_mut(at)
+    }
+
+    pub(super) fn insert(&mut self, member: Consumer) {
+        let (Ok(at) | Err(at)) = self.position(member.id);
+        self.members.insert(at, member);
+    }
+
+    pub(super) fn remove(&mut self, id: MemberId) -> Option<Consumer> {
+        Some(self.members.remove(self.position(id).ok()?))
+    }
+
+    /// Whether any member has credit.
+    pub(super) fn has_room(&self) -> bool {
+        self.members.iter().any(|member| member.has_room_for(0))
+    }
+
+    /// Acquires a record for a member, if it is available. The caller must call [`Assignor::flush`]
+    /// before it changes the members.
+    pub(super) fn assign(
+        &mut self,
+        ledger: &mut Ledger,
+        partition: PartitionId,
+        candidate: Candidate,
+    ) -> Assignment {
+        let Candidate {
+            offset,
+            message,
+            key,
+        } = candidate;
+        let Some(declined_by) = ledger.available(partition, offset) else {
+            return Assignment::Done;
+        };
+        let amount = Amount::of(&message);
+        let Some(at) = self.choose(key, amount.bytes, declined_by) else {
+            let has_declined = |member: &Consumer| declined_by.contains(&member.id);
+            return match !self.is_empty() && self.iter().all(has_declined) {
+                true => Assignment::Denied,
+                false => Assignment::Blocked,
+            };
+        };
+        let member = &mut self.members[at];
+        if !ledger.acquire((partition, offset), member.id, member.sent.messages) {
+            return Assignment::Blocked;
+        }
+        if member.batch.is_empty() {
+            self.batched.push(at);
+        }
+        member.sent += amount;
+        member.peer.reserve(message.queued_bytes());
+        member.batch.push(Assigned {
+            partition,
+            offset,
+            message,
+        });
+        self.turn = at + 1;
+        Assignment::Done
+    }
+
+    /// Only round robin passes over a member without credit: the others keep the order.
+    fn choose(&self, key: u32, bytes: u64, declined_by: &[MemberId]) -> Option<usize> {
+        let count = self.members.len();
+        let is_eligible = |at: &usize| !declined_by.contains(&self.members[*at].id);
+        let has_room = |at: &usize| self.members[*at].has_room_for(bytes);
+        let chosen = match self.strategy {
+            ShareStrategy::RoundRobin => {
+                let in_turn = (0..count).map(|step| (self.turn + step) % count);
+                in_turn.filter(is_eligible).find(has_room)
+            }
+            ShareStrategy::Sticky => (0..count).find(is_eligible),
+            ShareStrategy::HashTopic | ShareStrategy::HashClientId => (0..count)
+                .filter(is_eligible)
+                .max_by_key(|at| weight(key, self.members[*at].hash)),
+        };
+        chosen.filter(has_room)
+    }
+
+    /// Sends what was assigned, in one event for each member.
+    pub(super) fn flush(&mut self) {
+        for at in self.batched.drain(..) {
+            let member = &mut self.members[at];
+            let records = std::mem::take(&mut member.batch);
+            let sequence = member.sent.messages - records.len() as u64;
+            member.send(Event::Deliver { sequence, records });
+        }
+    }
+}

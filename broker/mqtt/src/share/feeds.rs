@@ -1,0 +1,354 @@
+//! How a group reads the log.
+//!
+//! As for a session, a live feed is pushed by the partition's dispatcher, and one that is behind is read
+//! until it has caught up. A feed falls behind when no member has credit, and when a record is
+//! released. The ledger has the offset to read from, so that in a feed's [`Mode`] is not used.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use mainstem_broker_mapping::{self as mapping, Handovers, QoS, topic};
+use mainstem_log::Chunk;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{Offset, PartitionId};
+
+use super::{Candidate, Group, assign::Assignment, filter_of, group::State};
+use crate::{
+    delivery::{Reading, Scan, Target, partitions_of, scan},
+    drops::Dropped,
+    hub::Hub,
+    limits::RETRY_PAUSE,
+    session::{
+        StartAt,
+        inbox::{Feed, Mode, Qos0},
+    },
+};
+
+/// One read for a feed that is behind.
+#[derive(Clone, Copy)]
+struct Fetch {
+    partition: PartitionId,
+    from: Offset,
+    /// Where it must stop, for the order across a change of the routes.
+    limit: Option<Offset>,
+}
+
+// === impl Group ===
+
+impl Group {
+    /// Begins to follow the log, unless it does.
+    pub(super) fn follow(self: &Arc<Self>, hub: &Arc<Hub>) {
+        let start = match &*self.state.lock() {
+            state if state.is_following => return,
+            state if state.is_new => StartAt::Left,
+            _ => StartAt::Resumed,
+        };
+        // The trie first, see `Position::begin`; then the image, so that a topic that is created
+        // meanwhile is seen here or by the refresh.
+        let target = Target::Group(self.clone());
+        let filter = filter_of(&self.name);
+        hub.trie.write().insert(filter, self.number, target);
+        self.state.lock().is_following = true;
+        let image = hub.core.image();
+        for topic in image.topics_by_id.values() {
+            self.add_feeds(hub, &image, topic, start);
+        }
+    }
+
+    /// Stops following the log, if it does.
+    pub(super) fn unfollow(&self, hub: &Hub) {
+        {
+            let state = &mut *self.state.lock();
+            if !std::mem::take(&mut state.is_following) {
+                return;
+            }
+            state.skip_passed();
+            state.is_new = false;
+            state.retain_feeds(|_| false);
+        }
+        hub.trie.write().remove(filter_of(&self.name), self.number);
+    }
+
+    /// Follows the partitions of a topic that it wants and does not follow yet.
+    pub(super) fn add_feeds(&self, hub: &Arc<Hub>, image: &Image, topic: &Topic, start: StartAt) {
+        let filter = filter_of(&self.name);
+        if topic.internal || !hub.is_readable(topic) || !hub.is_relevant(image, filter, topic) {
+            return;
+        }
+        for partition in partitions_of(topic) {
+            let state = &mut *self.state.lock();
+            if !state.is_following || state.feeds.contains_key(&partition) {
+                continue;
+            }
+            let Ok(reader) = hub.core.reader(partition) else {
+                continue;
+            };
+            let Ok((position, interest)) = hub.follow(topic, partition) else {
+                continue;
+            };
+            let (ends, ledger) = (reader.ends(), &mut state.ledger);
+            let cursor = ledger.fetch_offset(partition).filter(|_| !state.is_new);
+            ledger.add_partition(
+                partition,
+                mapping::first_offset(image, filter, topic, partition),
+            );
+            ledger.rewind(partition, hub.left_off(Offset(i64::MAX), &ends));
+            if start == StartAt::End {
+                ledger.skip_to(partition, ends.committed_end);
+            }
+            let feed = Feed {
+                mode: Mode::Behind(Offset::ZERO),
+                position,
+                online_from: start.online_from(cursor, &ends),
+                _interest: Some(interest),
+            };
+            state.feeds.insert(partition, feed);
+            state.behind.push_back(partition);
+            self.readable.notify_one();
+        }
+    }
+
+    /// Drops the feeds that `keep` rejects, and all that is known of deleted partitions among them.
+    pub(super) fn retain_feeds(&self, image: &Image, keep: impl Fn(PartitionId) -> bool) {
+        let state = &mut *self.state.lock();
+        state.skip_passed();
+        state.retain_feeds(&keep);
+        let exists = |partition| keep(partition) || image.partition(partition).is_some();
+        state.ledger.retain_partitions(exists);
+        self.resume(state);
+    }
+
+    /// What the dispatcher of a partition found, in order.
+    pub(crate) fn push_live(&self, hub: &Hub, partition: PartitionId, candidates: Vec<Candidate>) {
+        let state = &mut *self.state.lock();
+        let feed = state.feeds.get(&partition);
+        let Some(online_from) = feed.filter(|it| is_live(it)).map(|it| it.online_from) else {
+            return;
+        };
+        for candidate in candidates {
+            let offset = candidate.offset;
+            let is_kept = offset >= online_from || candidate.message.qos > QoS::AtMostOnce;
+            if is_kept && !state.assign(hub, partition, candidate) {
+                state.ledger.skip_to(partition, offset);
+                state.fall_behind(partition);
+                break;
+            }
+        }
+        state.members.flush();
+        self.mark_dirty(state);
+    }
+
+    /// Reads the log for the feeds that are behind. Never returns.
+    pub(super) async fn catch_up(&self, hub: &Hub) {
+        let mut retry_at = None;
+        loop {
+            let next = self.state.lock().next_behind(hub);
+            if let Some(fetch) = next {
+                if !Box::pin(self.read(hub, fetch)).await {
+                    retry_at.get_or_insert(hub.core.env.now() + RETRY_PAUSE);
+                }
+                tokio::task::yield_now().await;
+            } else if retry_at.is_none() {
+                self.readable.notified().await;
+            } else {
+                let left = retry_at
+                    .unwrap_or_default()
+                    .saturating_sub(hub.core.env.now());
+                let _ = hub.core.env.timeout(left, self.readable.notified()).await;
+            }
+            if retry_at.take_if(|at| *at <= hub.core.env.now()).is_some() {
+                self.resume(&mut self.state.lock());
+            }
+        }
+    }
+
+    /// One read for the first feed that is behind. Returns `false` if it has to be tried again later.
+    async fn read(&self, hub: &Hub, fetch: Fetch) -> bool {
+        let (partition, from) = (fetch.partition, fetch.from);
+        let reads = &hub.shares.coordinator.reads;
+        let _turn = reads.wait(&hub.core, partition, from).await;
+        let reading = hub.delivery.read_behind(partition, from).await;
+        let state = &mut *self.state.lock();
+        // An earlier record may have been released meanwhile.
+        let is_current = state.ledger.fetch_offset(partition) == Some(from);
+        if !is_current || state.behind.front() != Some(&partition) {
+            return true;
+        }
+        state.behind.pop_front();
+        let client_id = state.client_id();
+        let (goes_on, is_read) = match reading {
+            Reading::Chunk(chunk) => (self.assign_chunk(hub, state, fetch, &chunk), true),
+            Reading::Gap(next, why) => {
+                hub.delivery
+                    .record_gap(&client_id, partition, from..next, why);
+                state.ledger.skip_to(partition, next);
+                if next < from {
+                    state.ledger.rewind(partition, next);
+                }
+                (next > from, next > from)
+            }
+            // The refresh drops the feed of a deleted topic.
+            Reading::Gone | Reading::Retry => (false, false),
+        };
+        match goes_on {
+            true => state.behind.push_back(partition),
+            false => state.blocked.push(partition),
+        }
+        if is_read {
+            self.mark_dirty(state);
+        }
+        is_read
+    }
+
+    /// Assigns the available records of a chunk. Returns whether it got to the end.
+    fn assign_chunk(&self, hub: &Hub, state: &mut State, fetch: Fetch, chunk: &Chunk) -> bool {
+        let (id, from) = (fetch.partition, fetch.from);
+        let end = fetch
+            .limit
+            .map_or(chunk.next, |limit| limit.min(chunk.next));
+        let image = hub.core.image();
+        let Some(kafka_topic) = image.topic_by_id(id.topic) else {
+            return false;
+        };
+        let how = Scan {
+            kafka_topic: &kafka_topic.name,
+            partition: id,
+            image: &image,
+            decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
+            metrics: &hub.metrics,
+        };
+        let (filter, client_id) = (filter_of(&self.name), state.client_id());
+        let (now_ms, lag_max) = (
+            hub.core.env.wall_ms(),
+            hub.core.config.mqtt.subscriber_lag_max,
+        );
+        let (mut blocked_at, mut shed, mut expired) = (None, 0, 0);
+        scan(&how, chunk, from, &mut String::new(), |scanned| {
+            let offset = scanned.offset;
+            if offset >= end {
+                return ControlFlow::Break(());
+            }
+            if state.ledger.available(id, offset).is_none()
+                || !topic::matches(filter, scanned.topic)
+            {
+                return ControlFlow::Continue(());
+            }
+            if scanned.view.qos() == QoS::AtMostOnce
+                && let Some(feed) = state.feeds.get(&id)
+            {
+                let fate = feed.qos0_at(offset, lag_max);
+                shed += u64::from(fate == Qos0::Shed);
+                if fate != Qos0::Deliver {
+                    return ControlFlow::Continue(());
+                }
+            }
+            let message = Arc::new(scanned.message(&client_id));
+            if message.is_expired(now_ms) {
+                expired += 1;
+            } else if !state.assign(hub, id, Candidate::new(scanned, message, self.strategy)) {
+                blocked_at = Some(offset);
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
+        });
+        state.ledger.skip_to(id, blocked_at.unwrap_or(end));
+        state.members.flush();
+        hub.delivery
+            .record_drops(Dropped::Behind, &client_id, shed, id);
+        hub.delivery
+            .record_drops(Dropped::Expired, &client_id, expired, id);
+        blocked_at.is_none()
+    }
+}
+
+fn is_live(feed: &Feed) -> bool {
+    matches!(feed.mode, Mode::Live(_))
+}
+
+// === impl State ===
+
+impl State {
+    /// The member in whose name drops are logged.
+    fn client_id(&self) -> Arc<str> {
+        let first = self.members.iter().next();
+        first.map_or_else(Arc::default, |member| member.client_id.clone())
+    }
+
+    /// Returns whether the group may go on past the record.
+    fn assign(&mut self, hub: &Hub, partition: PartitionId, candidate: Candidate) -> bool {
+        let offset = candidate.offset;
+        let assignment = self.members.assign(&mut self.ledger, partition, candidate);
+        if assignment == Assignment::Denied {
+            self.ledger.skip_to(partition, offset.next());
+            if let Some(rules) = &hub.rules {
+                rules.count_skipped(1);
+            }
+        }
+        assignment != Assignment::Blocked
+    }
+
+    /// Skips what the dispatchers have passed without a match for the live feeds.
+    pub(super) fn skip_passed(&mut self) {
+        for (partition, feed) in self.feeds.iter().filter(|(_, feed)| is_live(feed)) {
+            self.ledger.skip_to(*partition, feed.position.done());
+        }
+    }
+
+    /// Stops the pushes to a feed. Must come before a record that the dispatcher has passed becomes
+    /// available again.
+    pub(super) fn fall_behind(&mut self, partition: PartitionId) {
+        if let Some(feed) = self.feeds.get_mut(&partition).filter(|feed| is_live(feed)) {
+            self.ledger.skip_to(partition, feed.position.done());
+            feed.mode = Mode::Behind(Offset::ZERO);
+            self.blocked.push(partition);
+        }
+    }
+
+    fn retain_feeds(&mut self, keep: impl Fn(PartitionId) -> bool) {
+        self.feeds.retain(|partition, _| keep(*partition));
+        self.behind.retain(|partition| keep(*partition));
+        self.blocked.retain(|partition| keep(*partition));
+    }
+
+    /// Where a feed has records to read, if it has any.
+    fn unread(&self, partition: PartitionId) -> Option<Offset> {
+        let feed = self.feeds.get(&partition).filter(|feed| !is_live(feed))?;
+        let from = self.ledger.fetch_offset(partition)?;
+        (from < feed.position.begun()).then_some(from)
+    }
+
+    /// The next read, if a member has credit; its feed is the first of `behind`. Feeds that have caught
+    /// up become live on the way. One waits at a change of the routes for those that lead up to it.
+    fn next_behind(&mut self, hub: &Hub) -> Option<Fetch> {
+        let image = hub.core.image();
+        let handovers = (self.behind.len() + self.blocked.len() > 1)
+            .then(|| Handovers::new(&image, |partition| self.unread(partition)));
+        for _ in 0..self.behind.len() {
+            let partition = *self.behind.front()?;
+            let limit = handovers.as_ref().and_then(|all| all.limit(partition));
+            let is_allowed = |from: &Offset| limit.is_none_or(|limit| *from < limit);
+            if let Some(from) = self.unread(partition).filter(is_allowed) {
+                return self.members.has_room().then_some(Fetch {
+                    partition,
+                    from,
+                    limit,
+                });
+            }
+            self.behind.pop_front();
+            if limit.is_some() {
+                self.behind.push_back(partition);
+            } else if let Some(feed) = self.feeds.get_mut(&partition) {
+                feed.mode = Mode::Live(Offset::ZERO);
+            }
+        }
+        None
+    }
+
+    /// The records that its feeds have yet to read.
+    pub(super) fn lag(&self) -> i64 {
+        let behind = self.feeds.iter().filter(|(_, feed)| !is_live(feed));
+        let lags = behind.filter_map(|(partition, feed)| {
+            Some(feed.position.begun().0 - self.ledger.fetch_offset(*partition)?.0)
+        });
+        lags.map(|lag| lag.max(0)).sum()
+    }
+}

@@ -1,0 +1,226 @@
+//! One group at its coordinator: its state, and what its members' requests do to it.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_broker_core::share::{Ledger, MemberId, Outcome};
+use mainstem_config::ShareStrategy;
+use mainstem_record::{Member as Node, Offset, PartitionId};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    assign::{Assignor, Consumer},
+    coordinator::Term,
+    lifecycle,
+    protocol::{Event, Request},
+};
+use crate::{
+    hub::Hub,
+    limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
+    session::inbox::Feed,
+};
+
+/// One group, for one term.
+pub(crate) struct Group {
+    /// Names it in the trie.
+    pub(crate) number: u64,
+    /// `{group}/{filter}`.
+    pub(crate) name: Arc<str>,
+    pub(crate) strategy: ShareStrategy,
+    pub(super) term: Term,
+    pub(super) state: Mutex<State>,
+    /// Wakes the loop that admits members and writes checkpoints.
+    pub(super) changed: Notify,
+    /// Wakes the loop that reads the log.
+    pub(super) readable: Notify,
+    /// Held while a checkpoint is built and enqueued.
+    pub(super) writing: tokio::sync::Mutex<()>,
+    /// Cancelled when it ends.
+    pub(super) ended: CancellationToken,
+}
+
+pub(super) struct State {
+    pub(super) ledger: Ledger,
+    /// Whether the ledger is that of a group: it has been loaded or created, and not removed.
+    pub(super) exists: bool,
+    /// It has had a connected member ever since it was created, so no QoS 0 is skipped.
+    pub(super) is_new: bool,
+    /// The members that wait to be admitted.
+    pub(super) joining: Vec<Consumer>,
+    pub(super) members: Assignor,
+    /// Nodes whose members may join again, and until when they keep the group alive.
+    pub(super) expected: BTreeMap<Node, Duration>,
+    /// Whether it is in the trie and has feeds.
+    pub(super) is_following: bool,
+    pub(super) feeds: BTreeMap<PartitionId, Feed>,
+    /// The feeds that are behind: those to be read, and those that wait for credit.
+    pub(super) behind: VecDeque<PartitionId>,
+    pub(super) blocked: Vec<PartitionId>,
+    /// It has changed since its last checkpoint.
+    pub(super) is_dirty: bool,
+}
+
+// === impl Group ===
+
+impl Group {
+    /// Creates it and starts its task, which loads it.
+    pub(super) fn start(hub: &Arc<Hub>, name: Arc<str>, term: Term) -> Arc<Self> {
+        let strategy = hub.core.config.mqtt.share_strategy;
+        let group = Arc::new(Self {
+            number: hub.next_number(),
+            name,
+            strategy,
+            term,
+            state: Mutex::new(State {
+                ledger: Ledger::new(&[], SHARE_OUTSTANDING_MAX),
+                exists: false,
+                is_new: false,
+                joining: Vec::new(),
+                members: Assignor::new(strategy),
+                expected: BTreeMap::new(),
+                is_following: false,
+                feeds: BTreeMap::new(),
+                behind: VecDeque::new(),
+                blocked: Vec::new(),
+                is_dirty: false,
+            }),
+            changed: Notify::new(),
+            readable: Notify::new(),
+            writing: tokio::sync::Mutex::default(),
+            ended: hub.core.stop.child_token(),
+        });
+        let running = lifecycle::run(hub.clone(), group.clone());
+        hub.core.spawn("mqtt share group", running);
+        group
+    }
+
+    pub(super) fn add_member(&self, member: Consumer) {
+        self.state.lock().joining.push(member);
+        self.changed.notify_one();
+    }
+
+    /// Applies a request of a member.
+    pub(super) fn handle(&self, hub: &Hub, member: MemberId, request: Request) {
+        let state = &mut *self.state.lock();
+        match request {
+            Request::Join { .. } => {}
+            Request::Credit { received, room } => {
+                if let Some(consumer) = state.members.get_mut(member) {
+                    consumer.set_credit(received, room);
+                }
+            }
+            Request::Rewind { received } => {
+                if let Some(consumer) = state.members.get_mut(member) {
+                    consumer.rewind(received);
+                }
+                let discarded = state.ledger.held_by(member, received.messages);
+                self.settle(hub, state, (member, Outcome::Released), &discarded);
+            }
+            Request::Settle(outcome, records) => {
+                self.settle(hub, state, (member, outcome), &records);
+            }
+            Request::Leave => _ = self.remove_member(state, member),
+            Request::Close => {
+                let held = state.ledger.held_by(member, 0);
+                self.settle(hub, state, (member, Outcome::Released), &held);
+                // One that has not left is still connected at its node, and looks for the group again.
+                if let Some(lost) = self.remove_member(state, member) {
+                    state.expect(hub, lost.peer.node);
+                }
+            }
+        }
+        self.resume(state);
+    }
+
+    /// Returns it, if it was taking records.
+    fn remove_member(&self, state: &mut State, member: MemberId) -> Option<Consumer> {
+        state.joining.retain(|joining| joining.id != member);
+        state.is_dirty = true;
+        self.changed.notify_one();
+        state.members.remove(member)
+    }
+
+    fn settle(
+        &self,
+        hub: &Hub,
+        state: &mut State,
+        (member, outcome): (MemberId, Outcome),
+        records: &[(PartitionId, Offset)],
+    ) {
+        let is_released = outcome != Outcome::Acknowledged;
+        let mut settled = 0;
+        for record in records {
+            if is_released {
+                state.fall_behind(record.0);
+            }
+            settled += u64::from(state.ledger.settle(*record, member, outcome));
+        }
+        if is_released {
+            hub.shares.metrics.released.inc_by(settled);
+        }
+        self.mark_dirty(state);
+    }
+
+    pub(super) fn mark_dirty(&self, state: &mut State) {
+        if !std::mem::replace(&mut state.is_dirty, true) {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Credit or members have changed: the feeds that are behind may get further.
+    pub(super) fn resume(&self, state: &mut State) {
+        state.behind.extend(state.blocked.drain(..));
+        if !state.behind.is_empty() {
+            self.readable.notify_one();
+        }
+    }
+
+    /// Ends it if its term is over. A node's own group hands its position over first.
+    pub(super) fn check_term(&self, hub: &Hub) {
+        match self.term {
+            term if term.holds(hub) => {}
+            Term::Node => self.changed.notify_one(),
+            Term::Leader(..) => _ = self.end_if(hub, |_| true),
+        }
+    }
+
+    /// Ends it, if `is_due` says so, and tells its members to join again. Returns whether it has ended.
+    pub(super) fn end_if(&self, hub: &Hub, is_due: impl FnOnce(&State) -> bool) -> bool {
+        let mut groups = hub.shares.coordinator.groups.lock();
+        let state = &mut *self.state.lock();
+        if !is_due(state) {
+            return false;
+        }
+        let is_listed = groups.get(&self.name);
+        if is_listed.is_some_and(|listed| listed.number == self.number) {
+            groups.remove(&self.name);
+        }
+        let members = std::mem::replace(&mut state.members, Assignor::new(self.strategy));
+        for member in members.iter().chain(&std::mem::take(&mut state.joining)) {
+            member.send(Event::Ended);
+        }
+        self.ended.cancel();
+        true
+    }
+}
+
+impl std::fmt::Debug for Group {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Group").field(&self.name).finish()
+    }
+}
+
+// === impl State ===
+
+impl State {
+    /// Keeps the group for the members that a node may have.
+    pub(super) fn expect(&mut self, hub: &Hub, node: Node) {
+        let deadline = hub.core.env.now() + SHARE_REJOIN_WAIT;
+        self.expected.insert(node, deadline);
+    }
+}

@@ -1,0 +1,430 @@
+//! The lifecycle of a group at its coordinator: it is loaded or created, admits members, writes checkpoints,
+//! and is removed when it has no member, connected or not.
+//!
+//! I-SHARE-2: a member is admitted only once a checkpoint that names its node is durable. So the next
+//! coordinator finds the group, starts at or below every record that is not acknowledged, and keeps it
+//! until that node's members have joined again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_broker_core::{
+    ErrorCode,
+    coordinator::{Batch, KeyValue, StateLog, code_of},
+    share::{Ledger, Progress},
+};
+use mainstem_record::{Member as Node, Offset};
+
+use super::{
+    Group,
+    coordinator::Term,
+    filter_of,
+    protocol::Event,
+    records::{Checkpoint, Kind},
+    registry::{Record, Registry},
+};
+use crate::{
+    hub::Hub,
+    limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_SWEEP_INTERVAL},
+};
+
+/// The loop of one group, and what it knows of the group's records.
+struct Lifecycle<'a> {
+    hub: &'a Arc<Hub>,
+    group: &'a Arc<Group>,
+    registry: &'a Registry,
+    is_loaded: bool,
+    /// The records that may be in the log.
+    stored: BTreeSet<Kind>,
+    /// The nodes that every checkpoint names that may be the last one in the log.
+    stored_nodes: BTreeSet<Node>,
+    /// The records below this offset are part of the ledger.
+    merged_to: Offset,
+    /// When the changes since the last checkpoint are written.
+    checkpoint_at: Option<Duration>,
+}
+
+/// Runs a group until it ends.
+pub(super) async fn run(hub: Arc<Hub>, group: Arc<Group>) {
+    let lifecycle = Lifecycle {
+        hub: &hub,
+        group: &group,
+        registry: &hub.shares.registry,
+        is_loaded: false,
+        stored: BTreeSet::new(),
+        stored_nodes: BTreeSet::new(),
+        merged_to: Offset::ZERO,
+        checkpoint_at: None,
+    };
+    tokio::select! {
+        biased;
+        () = group.ended.cancelled() => {}
+        () = lifecycle.run() => {}
+        () = group.catch_up(&hub) => {}
+    }
+    group.end_if(&hub, |_| true);
+    group.unfollow(&hub);
+}
+
+// === impl Lifecycle ===
+
+impl Lifecycle<'_> {
+    async fn run(mut self) {
+        let (env, group) = (&self.hub.core.env, self.group);
+        loop {
+            match Box::pin(self.step()).await {
+                Ok(ControlFlow::Break(())) => return,
+                Ok(ControlFlow::Continue(None)) => group.changed.notified().await,
+                Ok(ControlFlow::Continue(Some(limit))) => {
+                    let _ = env.timeout(limit, group.changed.notified()).await;
+                }
+                Err(code) => {
+                    let (group, reason) = (&group.name, code.name());
+                    tracing::debug!(%group, reason, "failed to update share group; retrying");
+                    env.sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Does what is due. Continues with how long it may wait for a change.
+    async fn step(&mut self) -> Result<ControlFlow<(), Option<Duration>>, ErrorCode> {
+        let (hub, group) = (self.hub, self.group);
+        if !group.term.holds(hub) {
+            return self.hand_over().await.map(ControlFlow::Break);
+        }
+        if !self.is_loaded {
+            self.load().await?;
+        } else if group.term != Term::Node {
+            let is_new = |kind, offset| kind != Kind::Checkpoint && offset >= self.merged_to;
+            self.merge(self.registry.records(&group.name, is_new));
+        }
+        let mut is_settled = self.forget_gone_nodes();
+        if group.state.lock().members.is_empty() {
+            group.unfollow(hub);
+            is_settled &= self.remove_if_vacant().await;
+        }
+        let (exists, has_joining) = {
+            let state = group.state.lock();
+            (state.exists, !state.joining.is_empty())
+        };
+        if has_joining {
+            self.admit(exists).await?;
+        } else if !exists {
+            self.delete_records().await?;
+            if group.end_if(hub, |state| state.joining.is_empty()) {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        let wait = self.checkpoint_when_due().await?;
+        let look_again = (!is_settled).then_some(SHARE_SWEEP_INTERVAL);
+        Ok(ControlFlow::Continue(
+            wait.into_iter().chain(look_again).min(),
+        ))
+    }
+
+    async fn load(&mut self) -> Result<(), ErrorCode> {
+        let (registry, name) = (self.registry, &self.group.name);
+        let mut is_complete = false;
+        if let Term::Leader(index, _) = self.group.term {
+            // What earlier leaders have written and is not committed yet will be, and counts.
+            let partition = self
+                .hub
+                .core
+                .partition(registry.store.partition_id(index))?;
+            self.hub
+                .sessions
+                .owners
+                .wait_applied(index, partition.ends().log_end)
+                .await?;
+            let has_records = !registry.records(name, |_, _| true).is_empty();
+            is_complete = has_records || registry.has_caught_up();
+        }
+        if !is_complete {
+            // A partition without a leader must not keep all groups from starting.
+            let _ = registry.catch_up(&self.hub.sessions.owners).await;
+        }
+        // This node may not know yet that the level has risen, and must not replace the coordinator's.
+        let is_own = |kind, _| self.group.term != Term::Node || kind == Kind::Positions;
+        self.merge(registry.records(name, is_own));
+        let state = &mut *self.group.state.lock();
+        if !state.exists
+            && let Some(starts) = registry.starts(name)
+        {
+            state.ledger = Ledger::new(&starts, SHARE_OUTSTANDING_MAX);
+            state.exists = true;
+        }
+        let image = self.hub.core.image();
+        let exists = |partition| image.partition(partition).is_some();
+        state.ledger.retain_partitions(exists);
+        self.is_loaded = true;
+        Ok(())
+    }
+
+    /// Makes the ledger start at or below each of `records`.
+    fn merge(&mut self, records: Vec<Record>) {
+        let state = &mut *self.group.state.lock();
+        for Record {
+            kind,
+            offset,
+            value,
+        } in records
+        {
+            self.stored.insert(kind);
+            self.merged_to = self.merged_to.max(offset.next());
+            for node in value.nodes {
+                state.expect(self.hub, node);
+            }
+            state.is_dirty |= kind != Kind::Checkpoint;
+            if !std::mem::replace(&mut state.exists, true) {
+                state.ledger = Ledger::new(&value.partitions, SHARE_OUTSTANDING_MAX);
+                continue;
+            }
+            let starts = value.partitions.iter().map(|it| (it.partition, it.start()));
+            let starts: BTreeMap<_, _> = starts.collect();
+            for partition in state.ledger.partitions().collect::<Vec<_>>() {
+                state.fall_behind(partition);
+                let start = starts.get(&partition).copied();
+                state
+                    .ledger
+                    .rewind(partition, start.unwrap_or(Offset::ZERO));
+            }
+            self.group.resume(state);
+        }
+    }
+
+    /// Stops waiting for nodes that have restarted or stayed away. Returns whether none is left.
+    fn forget_gone_nodes(&self) -> bool {
+        let (image, now) = (self.hub.core.image(), self.hub.core.env.now());
+        let state = &mut *self.group.state.lock();
+        let before = state.expected.len();
+        state.expected.retain(|node, deadline| {
+            // This node's image may not have that incarnation yet.
+            let known = image.member(node.broker);
+            now < *deadline && known.is_none_or(|known| known.incarnation <= node.incarnation)
+        });
+        state.is_dirty |= state.expected.len() < before;
+        state.expected.is_empty()
+    }
+
+    /// Forgets the position of a group without connected members, if it has no others either. Returns
+    /// `false` if that cannot be known at the moment.
+    async fn remove_if_vacant(&self) -> bool {
+        let (registry, name) = (self.registry, &self.group.name);
+        let (may_be_vacant, has_joining) = {
+            let state = self.group.state.lock();
+            (
+                state.exists && state.expected.is_empty(),
+                !state.joining.is_empty(),
+            )
+        };
+        // A subscription that is deleted later wakes the group, but a new member cannot wait for that.
+        if !may_be_vacant || (!has_joining && registry.has_subscribers(name)) {
+            return true;
+        }
+        // The last change of a subscription may not be applied here yet.
+        if registry.catch_up(&self.hub.sessions.owners).await.is_err() {
+            return false;
+        }
+        if !registry.has_subscribers(name) {
+            let state = &mut *self.group.state.lock();
+            state.ledger = Ledger::new(&[], SHARE_OUTSTANDING_MAX);
+            state.exists = false;
+        }
+        true
+    }
+
+    /// Admits the members that are waiting. A group that does not exist begins at the present ends.
+    async fn admit(&mut self, exists: bool) -> Result<(), ErrorCode> {
+        let (hub, group) = (self.hub, self.group);
+        if exists {
+            self.open_partitions().await;
+        } else {
+            let ends = hub.starts(&hub.core.image(), filter_of(&group.name)).await;
+            let ends = ends.map_err(|_| ErrorCode::LeaderNotAvailable)?;
+            let starts: Vec<_> = ends.iter().map(|(id, at)| Progress::at(*id, *at)).collect();
+            let state = &mut *group.state.lock();
+            state.ledger = Ledger::new(&starts, SHARE_OUTSTANDING_MAX);
+            (state.exists, state.is_new) = (true, true);
+            self.stored_nodes.clear();
+        }
+        let is_named = |node: &Node| group.term == Term::Node || self.stored_nodes.contains(node);
+        let is_stored = group
+            .state
+            .lock()
+            .joining
+            .iter()
+            .all(|it| is_named(&it.peer.node));
+        if !is_stored {
+            self.checkpoint().await?;
+        }
+        group.follow(hub);
+        let state = &mut *group.state.lock();
+        for member in std::mem::take(&mut state.joining) {
+            if group.term == Term::Node || self.stored_nodes.contains(&member.peer.node) {
+                state.expected.remove(&member.peer.node);
+                member.send(Event::Joined);
+                state.members.insert(member);
+            } else {
+                state.joining.push(member);
+            }
+        }
+        group.resume(state);
+        Ok(())
+    }
+
+    /// Gives partitions without a replica here a moment to open, so that the QoS 0 messages that are
+    /// published after the member has joined are above their known ends.
+    async fn open_partitions(&self) {
+        let partitions: Vec<_> = match &*self.group.state.lock() {
+            state if state.is_following => return,
+            state => state.ledger.partitions().collect(),
+        };
+        let core = &self.hub.core;
+        let opening = async {
+            for partition in partitions {
+                let _ = core.reader_when_open(partition).await;
+            }
+        };
+        let _ = core.env.timeout(SHARE_OPEN_WAIT, opening).await;
+    }
+
+    /// Returns the time until the next checkpoint, if there are changes.
+    async fn checkpoint_when_due(&mut self) -> Result<Option<Duration>, ErrorCode> {
+        let is_due = |group: &Group| {
+            let state = group.state.lock();
+            state.is_dirty && state.exists
+        };
+        if !is_due(self.group) {
+            return Ok(None);
+        }
+        let now = self.hub.core.env.now();
+        let interval = Duration::from_millis(self.hub.core.config.mqtt.cursor_checkpoint_ms);
+        let at = *self.checkpoint_at.get_or_insert(now + interval);
+        if now < at {
+            return Ok(Some(at - now));
+        }
+        self.checkpoint().await.map(|()| None)
+    }
+
+    /// Writes a checkpoint, which replaces the group's other records, and waits until it is durable.
+    async fn checkpoint(&mut self) -> Result<(), ErrorCode> {
+        let (hub, group) = (self.hub, self.group);
+        let order = group.writing.lock().await;
+        let checkpoint = group.snapshot();
+        let Some(kind) = group.checkpoint_kind(hub) else {
+            self.checkpoint_at = None;
+            return Ok(());
+        };
+        self.stored.insert(kind);
+        self.stored_nodes.retain(|it| checkpoint.nodes.contains(it));
+        let value = |of: Kind| (of == kind).then(|| checkpoint.encode(kind));
+        let records = self.stored.iter().map(|of| group.record(*of, value(*of)));
+        let appended = group.append(hub, records.collect()).await;
+        drop(order);
+        if let Err(code) = async { appended?.await }.await {
+            group.state.lock().is_dirty = true;
+            return Err(code);
+        }
+        self.checkpoint_at = None;
+        self.stored = BTreeSet::from([kind]);
+        self.stored_nodes = checkpoint.nodes.into_iter().collect();
+        Ok(())
+    }
+
+    async fn delete_records(&mut self) -> Result<(), ErrorCode> {
+        let group = self.group;
+        let records: Vec<_> = self
+            .stored
+            .iter()
+            .map(|it| group.record(*it, None))
+            .collect();
+        if !records.is_empty() {
+            group.append(self.hub, records).await?.await?;
+            self.stored.clear();
+        }
+        Ok(())
+    }
+
+    /// The feature level has risen: stores this node's own position for the group's coordinator.
+    async fn hand_over(&self) -> Result<(), ErrorCode> {
+        let group = self.group;
+        if group.term != Term::Node || !group.state.lock().exists {
+            return Ok(());
+        }
+        group.unfollow(self.hub);
+        let kind = Kind::Handover(self.hub.core.node_id());
+        let record = group.record(kind, Some(group.snapshot().encode(kind)));
+        group.append(self.hub, vec![record]).await?.await
+    }
+}
+
+// === impl Group ===
+
+impl Group {
+    /// What a checkpoint has to say at this moment.
+    fn snapshot(&self) -> Checkpoint {
+        let state = &mut *self.state.lock();
+        state.skip_passed();
+        state.is_dirty = false;
+        let members = state.members.iter().chain(&state.joining);
+        let nodes = members.map(|member| member.peer.node);
+        let nodes: BTreeSet<_> = nodes.chain(state.expected.keys().copied()).collect();
+        Checkpoint {
+            nodes: nodes.into_iter().collect(),
+            partitions: state.ledger.progress(),
+        }
+    }
+
+    /// `None`: a node's own group without persistent members does not outlive the node.
+    fn checkpoint_kind(&self, hub: &Hub) -> Option<Kind> {
+        let has_subscribers = || hub.shares.registry.has_subscribers(&self.name);
+        match self.term {
+            Term::Node => has_subscribers().then_some(Kind::Positions),
+            Term::Leader(..) => Some(Kind::Checkpoint),
+        }
+    }
+
+    fn record(&self, kind: Kind, value: Option<bytes::Bytes>) -> KeyValue {
+        let key = kind.key(&self.name);
+        KeyValue { key, value }
+    }
+
+    /// Enqueues records of the group, as its leader only within its term. The returned future waits until
+    /// they are durable.
+    async fn append(
+        &self,
+        hub: &Hub,
+        records: Vec<KeyValue>,
+    ) -> Result<mainstem_env::BoxFuture<'static, Result<(), ErrorCode>>, ErrorCode> {
+        let store = &hub.shares.registry.store;
+        let index = store.partition_of(self.name.as_bytes());
+        if self.term == Term::Node {
+            let ticket = store.append_anywhere(index, records).await?;
+            let durable = async { ticket.await.map(drop).map_err(|error| code_of(&error)) };
+            return Ok(Box::pin(durable));
+        }
+        if !self.term.holds(hub) {
+            return Err(ErrorCode::NotCoordinator);
+        }
+        let enqueued = store.enqueue(index, Batch::Plain(records)).await?;
+        Ok(Box::pin(async { enqueued.await.map(drop) }))
+    }
+
+    /// Enqueues a last checkpoint. Without it the next coordinator repeats more.
+    pub(super) async fn checkpoint_at_close(&self, hub: &Hub) {
+        let _order = self.writing.lock().await;
+        let has_changed = {
+            let state = self.state.lock();
+            state.exists && state.is_dirty
+        };
+        if has_changed && let Some(kind) = self.checkpoint_kind(hub) {
+            let record = self.record(kind, Some(self.snapshot().encode(kind)));
+            let _ = self.append(hub, vec![record]).await;
+        }
+    }
+}

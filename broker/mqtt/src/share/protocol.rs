@@ -1,0 +1,328 @@
+//! The messages between a member's node and a coordinator's. Pure.
+//!
+//! A body is a version and then messages, each a join id, a kind and the fields of its variant. The
+//! messages of one direction arrive in order, or the link ends with all its memberships.
+//!
+//! Flow control is go-back-N. Deliveries to a member are numbered, and the coordinator stays within
+//! the member's last [`Request::Credit`]. If its queue is full even so, because the session has other
+//! subscriptions, the member sends [`Request::Rewind`] and discards what is still in transit.
+
+use std::{ops::AddAssign, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    codec::{Reader, Writer},
+    share::Outcome,
+};
+use mainstem_broker_mapping::{Message, MessageProperties, QoS};
+use mainstem_record::{Offset, PartitionId};
+
+/// The version of all bodies.
+pub(super) const VERSION: u8 = 1;
+
+/// Names one attempt of a member to join; unique at the member's node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct JoinId(pub(super) u64);
+
+/// A number of messages, and their bytes in a queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Amount {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+}
+
+/// From a member to the coordinator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Request {
+    /// Adds a member, with its first credit.
+    Join {
+        group: Arc<str>,
+        client_id: Arc<str>,
+        room: Amount,
+    },
+    /// The member has `room` after all that it has `received` since it joined.
+    Credit { received: Amount, room: Amount },
+    /// The member has no room and discards all after what it has `received`.
+    Rewind { received: Amount },
+    /// Reports on records that the member holds.
+    Settle(Outcome, Vec<(PartitionId, Offset)>),
+    /// The member takes no new records. It keeps those that it holds.
+    Leave,
+    /// The last request of a join id: releases all that the member still holds.
+    Close,
+}
+
+/// From the coordinator to a member.
+#[derive(Debug)]
+pub(super) enum Event {
+    /// Every record that is committed from here on goes to the group.
+    Joined,
+    /// The node does not coordinate the group. The member has to join again.
+    Ended,
+    /// Records for the member, after the first `sequence` that it was sent.
+    Deliver {
+        sequence: u64,
+        records: Vec<Assigned>,
+    },
+}
+
+/// A record for a member.
+#[derive(Debug)]
+pub(super) struct Assigned {
+    pub(super) partition: PartitionId,
+    pub(super) offset: Offset,
+    pub(super) message: Arc<Message>,
+}
+
+/// What can be sent over a stream.
+pub(super) trait Wire: Sized + Send {
+    fn write(&self, writer: &mut Writer);
+    fn read(reader: &mut Reader<'_>) -> Option<Self>;
+}
+
+/// The messages of a body; `None` if it is malformed.
+pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
+    let mut reader = Reader::versioned(body, VERSION)?;
+    let mut messages = Vec::new();
+    while !reader.rest().is_empty() {
+        messages.push((JoinId(reader.varint()?), T::read(&mut reader)?));
+    }
+    Some(messages)
+}
+
+/// One body of the next `messages`, up to the one with which it reaches `bytes`.
+pub(super) fn encode<'a, T: Wire + 'a>(
+    messages: &mut impl Iterator<Item = &'a (JoinId, T)>,
+    bytes: usize,
+) -> Bytes {
+    let mut writer = Writer::new(VERSION);
+    while writer.len() < bytes
+        && let Some((id, message)) = messages.next()
+    {
+        message.write(writer.varint(id.0));
+    }
+    writer.finish()
+}
+
+// === impl Amount ===
+
+impl Amount {
+    pub(super) fn of(message: &Message) -> Self {
+        Self {
+            messages: 1,
+            bytes: message.queued_bytes() as u64,
+        }
+    }
+
+    fn write(self, writer: &mut Writer) {
+        writer.varint(self.messages).varint(self.bytes);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            messages: reader.varint()?,
+            bytes: reader.varint()?,
+        })
+    }
+}
+
+impl AddAssign for Amount {
+    fn add_assign(&mut self, other: Self) {
+        self.messages = self.messages.saturating_add(other.messages);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+    }
+}
+
+// === impl Request ===
+
+impl Wire for Request {
+    fn write(&self, writer: &mut Writer) {
+        match self {
+            Self::Join {
+                group,
+                client_id,
+                room,
+            } => room.write(writer.u8(0).text(group).text(client_id)),
+            Self::Credit { received, room } => {
+                received.write(writer.u8(1));
+                room.write(writer);
+            }
+            Self::Rewind { received } => received.write(writer.u8(2)),
+            Self::Settle(outcome, records) => {
+                writer.u8(match outcome {
+                    Outcome::Acknowledged => 3,
+                    Outcome::Released => 4,
+                    Outcome::Declined => 5,
+                });
+                writer.varint(records.len() as u64);
+                for (partition, offset) in records {
+                    writer.partition(*partition).offset(*offset);
+                }
+            }
+            Self::Leave => _ = writer.u8(6),
+            Self::Close => _ = writer.u8(7),
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let records =
+            |reader: &mut Reader<'_>| reader.list(|r| Some((r.partition()?, r.offset()?)));
+        Some(match reader.u8()? {
+            0 => Self::Join {
+                group: Arc::from(reader.text()?),
+                client_id: Arc::from(reader.text()?),
+                room: Amount::read(reader)?,
+            },
+            1 => Self::Credit {
+                received: Amount::read(reader)?,
+                room: Amount::read(reader)?,
+            },
+            2 => Self::Rewind {
+                received: Amount::read(reader)?,
+            },
+            3 => Self::Settle(Outcome::Acknowledged, records(reader)?),
+            4 => Self::Settle(Outcome::Released, records(reader)?),
+            5 => Self::Settle(Outcome::Declined, records(reader)?),
+            6 => Self::Leave,
+            7 => Self::Close,
+            _ => return None,
+        })
+    }
+}
+
+// === impl Event ===
+
+impl Event {
+    /// What its messages take in a queue.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Joined | Self::Ended => 0,
+            Self::Deliver { records, .. } => {
+                let sizes = records.iter().map(|record| record.message.queued_bytes());
+                sizes.sum()
+            }
+        }
+    }
+}
+
+impl Wire for Event {
+    fn write(&self, writer: &mut Writer) {
+        match self {
+            Self::Joined => _ = writer.u8(0),
+            Self::Ended => _ = writer.u8(1),
+            Self::Deliver { sequence, records } => {
+                writer.u8(2).varint(*sequence).varint(records.len() as u64);
+                for record in records {
+                    record.write(writer);
+                }
+            }
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(match reader.u8()? {
+            0 => Self::Joined,
+            1 => Self::Ended,
+            2 => Self::Deliver {
+                sequence: reader.varint()?,
+                records: reader.list(Assigned::read)?,
+            },
+            _ => return None,
+        })
+    }
+}
+
+// === impl Assigned ===
+
+impl Assigned {
+    fn write(&self, writer: &mut Writer) {
+        let message = &self.message;
+        writer.partition(self.partition).offset(self.offset);
+        writer.text(&message.topic).bytes(&message.payload);
+        writer.u8(message.qos as u8).u8(message.retain.into());
+        message.properties.write(writer);
+        writer.i64(message.timestamp_ms);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let (partition, offset) = (reader.partition()?, reader.offset()?);
+        let topic = reader.text()?.to_owned();
+        // A copy, so that a queued message does not keep the whole body in memory.
+        let payload = Bytes::copy_from_slice(reader.bytes()?);
+        let flags = (QoS::read(reader)?, reader.bool()?);
+        let message = Message::new(
+            topic,
+            payload,
+            flags,
+            MessageProperties::read(reader)?,
+            reader.i64()?,
+        );
+        Some(Self {
+            partition,
+            offset,
+            message: Arc::new(message),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_broker_mapping::{MessageProperties, QoS};
+    use mainstem_record::{PartitionIndex, TopicId};
+    use uuid::Uuid;
+
+    use super::*;
+
+    const PARTITION: PartitionId = PartitionId {
+        topic: TopicId(Uuid::from_u128(1)),
+        index: PartitionIndex(3),
+    };
+
+    #[test]
+    fn requests_round_trip() {
+        let received = Amount {
+            messages: 300,
+            bytes: 70_000,
+        };
+        let room = Amount::default();
+        let requests = [
+            Request::Join {
+                group: Arc::from("g/a/#"),
+                client_id: Arc::from("c"),
+                room: received,
+            },
+            Request::Credit { received, room },
+            Request::Rewind { received },
+            Request::Settle(Outcome::Acknowledged, vec![(PARTITION, Offset(4))]),
+            Request::Settle(Outcome::Released, Vec::new()),
+            Request::Settle(Outcome::Declined, Vec::new()),
+            Request::Leave,
+            Request::Close,
+        ];
+        let all: Vec<_> = (200..).map(JoinId).zip(requests).collect();
+        assert_eq!(decode(&encode(&mut all.iter(), 1000)), Some(all.clone()));
+        assert_eq!(decode(&encode(&mut all.iter(), 2)), Some(all[..1].to_vec()));
+    }
+
+    #[test]
+    fn delivery_keeps_its_deadline_and_a_truncated_one_is_rejected() {
+        let properties = MessageProperties {
+            expiry_s: Some(10),
+            user: vec![("k".to_owned(), "v".to_owned())],
+            ..MessageProperties::default()
+        };
+        let flags = (QoS::ExactlyOnce, true);
+        let message = Message::new("a/b".to_owned(), "x".into(), flags, properties, 5000);
+        let records = vec![Assigned {
+            partition: PARTITION,
+            offset: Offset(9),
+            message: Arc::new(message),
+        }];
+        let sequence = 7;
+        let sent = vec![(JoinId(1), Event::Deliver { sequence, records })];
+        let body = encode(&mut sent.iter(), 1000);
+        let received = decode::<Event>(&body).expect("decodes");
+        assert_eq!(format!("{received:?}"), format!("{sent:?}"));
+        assert!((2..body.len()).all(|cut| decode::<Event>(&body[..cut]).is_none()));
+    }
+}

@@ -1,0 +1,160 @@
+//! The records of share groups in `__mqtt_sessions`, hashed by `{group}/{filter}`. Pure.
+//!
+//! ```text
+//! 4 name        -> below feature level 2: per partition the start offset. Any node writes it
+//! 8 name        -> the coordinator's checkpoint: the nodes with members; per partition the next
+//!                  offset, and the offsets below it that are not acknowledged
+//! 9 name, node  -> the same of one node's own group, handed over when the level rises to 2
+//! ```
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    codec::{Reader, Writer},
+    share::Progress,
+};
+use mainstem_record::{BrokerId, Incarnation, Member as Node, Offset};
+
+/// The format of all values.
+const FORMAT: u8 = 1;
+
+/// Which of a group's records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Checkpoint,
+    Positions,
+    Handover(BrokerId),
+}
+
+/// The value of a record.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Checkpoint {
+    /// The nodes that have connected members.
+    pub(super) nodes: Vec<Node>,
+    pub(super) partitions: Vec<Progress>,
+}
+
+// === impl Kind ===
+
+impl Kind {
+    pub(super) fn key(self, name: &str) -> Bytes {
+        let mut writer = Writer::new(match self {
+            Self::Positions => 4,
+            Self::Checkpoint => 8,
+            Self::Handover(_) => 9,
+        });
+        writer.text(name);
+        if let Self::Handover(node) = self {
+            writer.u32(node.0.cast_unsigned());
+        }
+        writer.finish()
+    }
+
+    /// The kind and the group's name, if `key` is that of a group.
+    pub(super) fn of(key: &[u8]) -> Option<(Self, &str)> {
+        let mut reader = Reader::new(key);
+        let kind = reader.u8().filter(|kind| matches!(kind, 4 | 8 | 9))?;
+        let name = reader.text()?;
+        let kind = match kind {
+            4 => Self::Positions,
+            8 => Self::Checkpoint,
+            _ => Self::Handover(BrokerId(reader.u32()?.cast_signed())),
+        };
+        Some((kind, name))
+    }
+}
+
+// === impl Checkpoint ===
+
+impl Checkpoint {
+    pub(super) fn encode(&self, kind: Kind) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        if kind != Kind::Positions {
+            writer.varint(self.nodes.len() as u64);
+            for node in &self.nodes {
+                write_node(&mut writer, *node);
+            }
+        }
+        writer.varint(self.partitions.len() as u64);
+        for progress in &self.partitions {
+            writer.partition(progress.partition);
+            if kind == Kind::Positions {
+                writer.offset(progress.start());
+                continue;
+            }
+            writer.offset(progress.next);
+            writer.varint(progress.pending.len() as u64);
+            let mut previous = Offset::ZERO;
+            for offset in &progress.pending {
+                writer.varint(offset.0.abs_diff(previous.0));
+                previous = *offset;
+            }
+        }
+        writer.finish()
+    }
+
+    pub(super) fn decode(kind: Kind, bytes: &[u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        reader.u8().filter(|format| *format == FORMAT)?;
+        let nodes = match kind {
+            Kind::Positions => Vec::new(),
+            _ => reader.list(read_node)?,
+        };
+        let partitions = reader.list(|reader| {
+            let mut progress = Progress::at(reader.partition()?, reader.offset()?);
+            if kind != Kind::Positions {
+                let mut previous = 0i64;
+                progress.pending = reader.list(|reader| {
+                    previous = previous.checked_add(reader.offset()?.0)?;
+                    Some(Offset(previous))
+                })?;
+            }
+            Some(progress)
+        })?;
+        Some(Self { nodes, partitions })
+    }
+}
+
+pub(super) fn write_node(writer: &mut Writer, node: Node) {
+    let broker = node.broker.0.cast_unsigned();
+    writer.u32(broker).u64(node.incarnation.0);
+}
+
+pub(super) fn read_node(reader: &mut Reader<'_>) -> Option<Node> {
+    let broker = BrokerId(reader.u32()?.cast_signed());
+    Some(Node::new(broker, Incarnation(reader.u64()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn records_round_trip_and_positions_keep_the_released_format() {
+        let partition = PartitionId {
+            topic: TopicId(Uuid::from_bytes([7; 16])),
+            index: PartitionIndex(2),
+        };
+        let checkpoint = Checkpoint {
+            nodes: vec![Node::new(BrokerId(3), Incarnation(9))],
+            partitions: vec![Progress {
+                partition,
+                next: Offset(1000),
+                pending: vec![Offset(5), Offset(6), Offset(900)],
+            }],
+        };
+        for kind in [Kind::Checkpoint, Kind::Handover(BrokerId(3))] {
+            assert_eq!(Kind::of(&kind.key("g/a")), Some((kind, "g/a")));
+            let bytes = checkpoint.encode(kind);
+            assert_eq!(Checkpoint::decode(kind, &bytes).as_ref(), Some(&checkpoint));
+            assert!((0..bytes.len()).all(|cut| Checkpoint::decode(kind, &bytes[..cut]).is_none()));
+        }
+        assert_eq!(&Kind::Positions.key("g/a")[..], b"\x04\x03g/a");
+        let released = [&[1, 1][..], &[7; 16], &[2, 5]].concat();
+        assert_eq!(checkpoint.encode(Kind::Positions), released);
+        let read = Checkpoint::decode(Kind::Positions, &released).expect("decodes");
+        assert_eq!(read.partitions, [Progress::at(partition, Offset(5))]);
+    }
+}

@@ -1,0 +1,199 @@
+//! What the committed records of `__mqtt_sessions` say of share groups: their checkpoints, and the
+//! persistent sessions that subscribe to them. Every node keeps it, so any node can take a group over,
+//! and a session without a connection is a member for exactly as long as its subscription is stored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    ErrorCode,
+    coordinator::{InternalTopic, ReplayRecord},
+    share::Progress,
+};
+use mainstem_record::{Offset, PartitionId};
+use parking_lot::Mutex;
+
+use super::records::{Checkpoint, Kind};
+use crate::session::{
+    Owners,
+    records::{Key, SubscriptionRecord},
+};
+
+/// The stored state of all groups.
+pub(super) struct Registry {
+    pub(super) store: InternalTopic,
+    groups: Mutex<BTreeMap<Arc<str>, Stored>>,
+    /// The number of catch-ups that have begun.
+    rounds: AtomicU64,
+    /// The last one that has ended, and its result.
+    last_round: tokio::sync::Mutex<(u64, Result<(), ErrorCode>)>,
+    has_caught_up: AtomicBool,
+}
+
+#[derive(Default)]
+struct Stored {
+    /// The values, with the offsets of their records.
+    records: BTreeMap<Kind, (Offset, Bytes)>,
+    /// By client id.
+    subscribers: BTreeSet<String>,
+    /// Without a checkpoint: where the oldest subscription began.
+    starts: Option<BTreeMap<PartitionId, Offset>>,
+}
+
+/// One record of a group.
+pub(super) struct Record {
+    pub(super) kind: Kind,
+    pub(super) offset: Offset,
+    pub(super) value: Checkpoint,
+}
+
+// === impl Registry ===
+
+impl Registry {
+    pub(super) fn new(store: InternalTopic) -> Self {
+        Self {
+            store,
+            groups: Mutex::default(),
+            rounds: AtomicU64::new(0),
+            last_round: tokio::sync::Mutex::new((0, Ok(()))),
+            has_caught_up: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the name of the group if its coordinator has to act on the record.
+    pub(super) fn apply<'a>(&self, record: &ReplayRecord<'a>) -> Option<&'a str> {
+        if let Some((kind, name)) = Kind::of(record.key) {
+            self.update(name, |stored| stored.set_record(kind, record));
+            return (kind != Kind::Checkpoint).then_some(name);
+        }
+        let Key::Subscription { client, filter } = Key::decode(record.key)? else {
+            return None;
+        };
+        let name = filter.strip_prefix("$share/")?;
+        self.update(name, |stored| stored.set_subscriber(client, record.value));
+        Some(name)
+    }
+
+    fn update(&self, name: &str, change: impl FnOnce(&mut Stored)) {
+        let mut groups = self.groups.lock();
+        let stored = groups.entry(Arc::from(name)).or_default();
+        change(stored);
+        if stored.records.is_empty() && stored.subscribers.is_empty() {
+            groups.remove(name);
+        }
+    }
+
+    /// Waits until all is applied that was committed before the call. Concurrent callers share the
+    /// requests to the leaders.
+    pub(super) async fn catch_up(&self, owners: &Owners) -> Result<(), ErrorCode> {
+        let begun = self.rounds.load(Ordering::SeqCst);
+        let mut last = self.last_round.lock().await;
+        if last.0 > begun {
+            return last.1;
+        }
+        let round = self.rounds.fetch_add(1, Ordering::SeqCst) + 1;
+        let result = owners.apply_all_committed().await;
+        self.has_caught_up
+            .fetch_or(result.is_ok(), Ordering::SeqCst);
+        *last = (round, result);
+        result
+    }
+
+    /// Whether all that was stored before this node started is known to be applied.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.has_caught_up.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.groups.lock().len()
+    }
+
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.groups.lock().contains_key(name)
+    }
+
+    /// Whether a persistent session subscribes to a group.
+    pub(super) fn has_subscribers(&self, name: &str) -> bool {
+        let groups = self.groups.lock();
+        groups
+            .get(name)
+            .is_some_and(|it| !it.subscribers.is_empty())
+    }
+
+    /// The groups that have records and no persistent member.
+    pub(super) fn without_subscribers(&self) -> Vec<Arc<str>> {
+        let groups = self.groups.lock();
+        let found = groups.iter().filter(|(_, it)| it.subscribers.is_empty());
+        found.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The records of a group that `is_wanted` selects, the checkpoint first.
+    pub(super) fn records(
+        &self,
+        name: &str,
+        is_wanted: impl Fn(Kind, Offset) -> bool,
+    ) -> Vec<Record> {
+        let groups = self.groups.lock();
+        let all = groups.get(name).into_iter().flat_map(|it| &it.records);
+        let wanted = all.filter(|(kind, (offset, _))| is_wanted(**kind, *offset));
+        let decoded = wanted.map(|(kind, (offset, bytes))| Record {
+            kind: *kind,
+            offset: *offset,
+            value: Checkpoint::decode(*kind, bytes).unwrap_or_else(|| {
+                tracing::error!(
+                    group = %name,
+                    "failed to decode share group record; delivering from the start of the log"
+                );
+                Checkpoint::default()
+            }),
+        });
+        decoded.collect()
+    }
+
+    /// Where a group with subscribers and without records begins. Below feature level 2 a subscription
+    /// is stored before its group is.
+    pub(super) fn starts(&self, name: &str) -> Option<Vec<Progress>> {
+        let groups = self.groups.lock();
+        let starts = groups.get(name)?.starts.as_ref()?.iter();
+        Some(starts.map(|(id, at)| Progress::at(*id, *at)).collect())
+    }
+}
+
+// === impl Stored ===
+
+impl Stored {
+    fn set_record(&mut self, kind: Kind, record: &ReplayRecord<'_>) {
+        let Some(value) = record.value else {
+            self.records.remove(&kind);
+            return;
+        };
+        let value = (record.offset, Bytes::copy_from_slice(value));
+        self.records.insert(kind, value);
+        self.starts.take_if(|_| kind == Kind::Checkpoint);
+    }
+
+    fn set_subscriber(&mut self, client: &str, value: Option<&[u8]>) {
+        let Some(value) = value else {
+            self.subscribers.remove(client);
+            self.starts.take_if(|_| self.subscribers.is_empty());
+            return;
+        };
+        self.subscribers.insert(client.to_owned());
+        if !self.records.contains_key(&Kind::Checkpoint)
+            && let Some(record) = SubscriptionRecord::decode(value)
+        {
+            let mut starts: BTreeMap<_, _> = record.starts.into_iter().collect();
+            if let Some(known) = &self.starts {
+                // A partition that one of them lacks was created later, and belongs to it whole.
+                starts.retain(|id, at| known.get(id).map(|old| *at = (*at).min(*old)).is_some());
+            }
+            self.starts = Some(starts);
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! The MQTT side over a real log, without a protocol.
+
+mod broken;
+mod bursts;
+mod cluster;
+mod counts;
+mod dictionary;
+mod limits;
+mod one_node;
+mod remote_read;
+mod retained;
+mod waiting;
+
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use mainstem_broker_core::BrokerDeps;
+use mainstem_config::Config;
+use mainstem_env::Env;
+use mainstem_log::{Log, LogOptions};
+use mainstem_metadata::{Command, Metadata, MetadataOptions, StoreKind};
+use uuid::Uuid;
+
+use super::*;
+
+/// A node whose metadata outlives its crashes.
+struct Node {
+    dir: tempfile::TempDir,
+    metadata: Metadata,
+    running: Option<RunningNode>,
+    config: Arc<Config>,
+}
+
+struct RunningNode {
+    core: Arc<Core>,
+    log: Log,
+    mqtt: Mqtt,
+    registry: prometheus::Registry,
+}
+
+impl Node {
+    async fn start() -> Self {
+        Self::start_with(Config::default()).await
+    }
+
+    async fn start_with(config: Config) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let options = MetadataOptions {
+            dir: dir.path().join("metadata"),
+            node_id: 1,
+            store: StoreKind::Memory,
+        };
+        let metadata = Metadata::start(Env::real(), options)
+            .await
+            .expect("metadata");
+        let config = Arc::new(config);
+        let running = RunningNode::start(dir.path(), &metadata, &config).await;
+        Self {
+            dir,
+            metadata,
+            running: Some(running),
+            config,
+        }
+    }
+
+    fn mqtt(&self) -> &Mqtt {
+        &self.running.as_ref().expect("the node runs").mqtt
+    }
+
+    /// Only what is in the log survives.
+    async fn crash(&mut self) {
+        let running = self.running.take().expect("the node runs");
+        running.core.close().await;
+        running.log.close().await.expect("the log closes");
+        drop(running);
+        self.running =
+            Some(RunningNode::start(self.dir.path(), &self.metadata, &self.config).await);
+    }
+
+    async fn connect(&self, client_id: &str, expiry_s: u32) -> Connected {
+        self.connect_with(client_id, expiry_s, |_| ()).await
+    }
+
+    async fn connect_with(
+        &self,
+        client_id: &str,
+        expiry_s: u32,
+        change: impl FnOnce(&mut ConnectRequest),
+    ) -> Connected {
+        let mut request = ConnectRequest {
+            client_id: client_id.into(),
+            clean_start: expiry_s == 0,
+            session_expiry_s: expiry_s,
+            v5: true,
+            hands_over: false,
+            will: None,
+            receive_maximum: 100,
+        };
+        change(&mut request);
+        let caller = Caller::anonymous(
+            mainstem_broker_core::Protocol::Mqtt,
+            SocketAddr::from(([127, 0, 0, 1], 1)),
+            client_id,
+        );
+        self.mqtt()
+            .connect(&caller, request)
+            .await
+            .expect("connected")
+    }
+}
+
+impl RunningNode {
+    async fn start(dir: &Path, metadata: &Metadata, config: &Arc<Config>) -> Self {
+        Self::start_with_peers(dir, metadata, config, None).await
+    }
+
+    async fn start_with_peers(
+        dir: &Path,
+        metadata: &Metadata,
+        config: &Arc<Config>,
+        peers: Option<mainstem_peers::Peers>,
+    ) -> Self {
+        let registry = prometheus::Registry::new();
+        let options = LogOptions {
+            shards: 1,
+            tail_cache_bytes: 1 << 20,
+            shard_inflight_bytes_max: 1 << 22,
+            shard_inflight_count_max: 1024,
+            index_interval_bytes: 4096,
+            low_space_bytes: 0,
+            producer_expiry: Duration::from_secs(3600),
+            decompressed_bytes_max: 1 << 20,
+            open_files_max: 64,
+            dictionary_segment_bytes_min: 0,
+            journal_bytes: 1 << 20,
+            ..LogOptions::new(dir.join("log"))
+        };
+        let (log, log_events) = Log::start(Env::real(), options, &registry)
+            .await
+            .expect("the log");
+        let deps = BrokerDeps {
+            mqtt_addresses: Default::default(),
+            env: Env::real(),
+            config: Arc::new(Config {
+                data_dir: dir.to_owned(),
+                ..(**config).clone()
+            }),
+            metadata: metadata.clone(),
+            log: log.clone(),
+            log_events,
+            peer_address: peers
+                .as_ref()
+                .and_then(|peers| peers.local_addr())
+                .map(|address| address.to_string()),
+            peers,
+            registry: registry.clone(),
+            listeners: Default::default(),
+            directory_id: Uuid::from_u128(config.node_id.unsigned_abs().into()),
+            tier_store: None,
+        };
+        let core = Core::start(deps).await.expect("the core");
+        let mqtt = Mqtt::start(&core, None).await.expect("mqtt");
+        Self {
+            core,
+            log,
+            mqtt,
+            registry,
+        }
+    }
+}
+
+fn publish(topic: &str, payload: &str, qos: QoS, packet_id: u16) -> Publish {
+    Publish {
+        topic: topic.into(),
+        payload: Bytes::copy_from_slice(payload.as_bytes()),
+        qos,
+        retain: false,
+        packet_id,
+        properties: MessageProperties::default(),
+    }
+}
+
+fn filter(filter: &str, qos: QoS) -> SubscribeFilter {
+    SubscribeFilter {
+        filter: filter.into(),
+        qos,
+        no_local: false,
+        retain_as_published: false,
+        retain_handling: 0,
+        subscription_id: None,
+    }
+}
+
+async fn put(session: &Session, topic: &str, payload: &str, qos: QoS) {
+    let ticket = session
+        .publish(publish(topic, payload, qos, 1))
+        .await
+        .expect("published");
+    ticket.await.expect("stored");
+    if qos == QoS::ExactlyOnce {
+        assert!(session.release(1).await.expect("released"));
+    }
+}
+
+async fn subscribe(session: &Session, name: &str, qos: QoS) {
+    let granted = session
+        .subscribe(vec![filter(name, qos)])
+        .await
+        .expect("subscribed");
+    assert_eq!(granted, [Ok(qos)]);
+}
+
+async fn next(session: &Session) -> Vec<Delivery> {
+    let limit = Duration::from_secs(20);
+    match Env::real()
+        .timeout(limit, session.next(10))
+        .await
+        .expect("in time")
+    {
+        SessionEvent::Deliveries(deliveries) => deliveries,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn texts(deliveries: &[Delivery]) -> Vec<String> {
+    let text =
+        |delivery: &Delivery| String::from_utf8_lossy(&delivery.message.payload).into_owned();
+    deliveries.iter().map(text).collect()
+}
+
+/// Takes `count` messages and acknowledges each, as a client would.
+async fn take(session: &Session, count: usize) -> Vec<Delivery> {
+    let mut taken = Vec::new();
+    while taken.len() < count {
+        for delivery in next(session).await {
+            acknowledge(session, 7, &delivery).await;
+            taken.push(delivery);
+        }
+    }
+    assert_eq!(taken.len(), count, "{:?}", texts(&taken));
+    taken
+}
+
+async fn acknowledge(session: &Session, packet_id: u16, delivery: &Delivery) {
+    if delivery.qos == QoS::AtMostOnce {
+        return;
+    }
+    session
+        .sent(vec![(packet_id, delivery.clone())])
+        .await
+        .expect("sent");
+    if delivery.qos == QoS::ExactlyOnce {
+        session.received(vec![packet_id]).await.expect("received");
+    }
+    session.completed(vec![packet_id]).await.expect("completed");
+}
+
+/// Nothing more is to come: a marker is the next message.
+async fn assert_drained(publisher: &Session, session: &Session, topic: &str) {
+    put(publisher, topic, "marker", QoS::AtLeastOnce).await;
+    assert_eq!(texts(&take(session, 1).await), ["marker"]);
+}

@@ -1,0 +1,134 @@
+//! What keeps `__mqtt_retained` right: the sweep, and the isolation of a corrupt partition.
+
+use mainstem_broker_core::coordinator::{InternalTopic, KeyValue};
+use mainstem_record::PartitionIndex;
+
+use super::*;
+
+const PARTITIONS: i32 = 4;
+
+async fn start() -> (Node, Session) {
+    let mut config = Config::default();
+    config.mqtt.retained_partitions = PARTITIONS;
+    config.mqtt.retained_cache_bytes = 0;
+    let node = Node::start_with(config).await;
+    let publisher = node.connect("p", 0).await.session;
+    (node, publisher)
+}
+
+fn retained(topic: &str, payload: &str) -> Publish {
+    Publish {
+        retain: true,
+        ..publish(topic, payload, QoS::AtLeastOnce, 1)
+    }
+}
+
+async fn store(publisher: &Session, publish: Publish) -> Result<(), PublishError> {
+    publisher.publish(publish).await?.await
+}
+
+fn log_of(node: &Node) -> InternalTopic {
+    InternalTopic::find(&node.mqtt().hub.core, "__mqtt_retained").expect("created")
+}
+
+async fn records(log: &InternalTopic, index: PartitionIndex) -> Vec<KeyValue> {
+    let mut all = Vec::new();
+    log.load(index, &mut |record| {
+        all.push(KeyValue {
+            key: Bytes::copy_from_slice(record.key),
+            value: record.value.map(Bytes::copy_from_slice),
+        });
+    })
+    .await
+    .expect("readable");
+    all
+}
+
+/// The record of a topic that compaction would keep.
+async fn last_record(log: &InternalTopic, topic: &str) -> KeyValue {
+    let mut all = records(log, log.partition_of(topic.as_bytes())).await;
+    all.retain(|record| record.key[1..] == *topic.as_bytes());
+    all.pop().expect("a record")
+}
+
+/// Sweeps, and returns the payloads of all retained messages.
+async fn sweep(node: &Node) -> Vec<Bytes> {
+    let retained = &node.mqtt().hub.retained;
+    retained.catch_up(&["#"]).await;
+    retained.sweep_once(true).await.expect("swept");
+    let page = retained.page("#", None, 100).await.expect("read");
+    let entries = page.entries.iter();
+    entries.map(|it| it.message.payload.clone()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_entry_of_a_former_leader_does_not_stay_last_in_the_log() {
+    let (node, publisher) = start().await;
+    let log = log_of(&node);
+    for (topic, later) in [("t/cleared", ""), ("t/replaced", "new")] {
+        store(&publisher, retained(topic, "old"))
+            .await
+            .expect("stored");
+        let old = last_record(&log, topic).await;
+        store(&publisher, retained(topic, later))
+            .await
+            .expect("stored");
+        let expected = last_record(&log, topic).await.value;
+        let late = log.append(log.partition_of(topic.as_bytes()), vec![old]);
+        late.await.expect("enqueued").await.expect("stored");
+        assert!(sweep(&node).await.iter().all(|payload| payload == "new"));
+        assert_eq!(last_record(&log, topic).await.value, expected);
+    }
+    assert_eq!(sweep(&node).await, ["new"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_message_is_deleted_from_the_log_and_a_crash_does_not_bring_it_back() {
+    let (mut node, publisher) = start().await;
+    for (topic, expiry_s) in [("t/expired", 0), ("t/kept", 3600)] {
+        let mut publish = retained(topic, topic);
+        publish.properties.expiry_s = Some(expiry_s);
+        store(&publisher, publish).await.expect("stored");
+    }
+    assert_eq!(sweep(&node).await, ["t/kept"]);
+    assert_eq!(last_record(&log_of(&node), "t/expired").await.value, None);
+    node.crash().await;
+    node.mqtt().hub.retained.catch_up(&["#"]).await;
+    assert_eq!(node.mqtt().stats().retained, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_partition_rejects_its_topics_and_the_others_are_served() {
+    let (mut node, publisher) = start().await;
+    let topics: Vec<String> = (0..24).map(|number| format!("t/{number}")).collect();
+    for topic in &topics {
+        store(&publisher, retained(topic, "old"))
+            .await
+            .expect("stored");
+    }
+    // Not the one with the mark, which all topics of the Kafka partition need.
+    let log = log_of(&node);
+    let has_mark = records(&log, PartitionIndex(0))
+        .await
+        .iter()
+        .any(|it| it.key[0] == 1);
+    let corrupt = log.partition_id(PartitionIndex(has_mark.into()));
+    let running = node.running.take().expect("the node runs");
+    running.core.close().await;
+    running.log.close().await.expect("the log closes");
+    let dir = node.dir.path().join("log").join("partitions");
+    let dir = dir.join(corrupt.topic.0.to_string());
+    super::broken::flip(&dir.join(corrupt.index.0.to_string()), true);
+
+    node.running = Some(RunningNode::start(node.dir.path(), &node.metadata, &node.config).await);
+    let publisher = node.connect("p", 0).await.session;
+    let mut served = 0;
+    for topic in &topics {
+        let is_served = log.partition_of(topic.as_bytes()) != corrupt.index;
+        let stored = store(&publisher, retained(topic, "new")).await;
+        assert_eq!(stored.is_ok(), is_served, "{topic}: {stored:?}");
+        served += usize::from(is_served);
+    }
+    assert!(0 < served && served < topics.len());
+    assert_eq!(sweep(&node).await, vec!["new"; served]);
+}

@@ -1,0 +1,42 @@
+//! The figures that `$SYS` reports beside [`MqttStats`](crate::MqttStats).
+
+use std::sync::atomic::Ordering;
+
+use crate::Mqtt;
+
+/// Totals of this node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MqttTotals {
+    /// Sessions that have expired since the start.
+    pub sessions_expired: u64,
+    /// Messages dropped since the start.
+    pub messages_dropped: u64,
+    /// Offsets in the partitions that it leads, without internal topics. Compaction and transaction
+    /// markers make that more than the records that can be read.
+    pub stored_records: u64,
+    /// The size of those partitions.
+    pub stored_bytes: u64,
+}
+
+impl Mqtt {
+    /// The present totals. It visits every partition that the node leads.
+    pub fn totals(&self) -> MqttTotals {
+        let (core, metrics) = (&self.hub.core, &self.hub.metrics);
+        let mut totals = MqttTotals {
+            sessions_expired: metrics.sessions_expired.get(),
+            messages_dropped: metrics.messages_dropped.load(Ordering::Relaxed),
+            ..MqttTotals::default()
+        };
+        let image = core.image();
+        for partition in core.led_partitions() {
+            let topic = image.topic_by_id(partition.id().topic);
+            if topic.is_some_and(|topic| !topic.internal) {
+                let ends = partition.ends();
+                let records = ends.committed_end.0 - ends.log_start.0;
+                totals.stored_records += u64::try_from(records).unwrap_or(0);
+                totals.stored_bytes += partition.size_bytes();
+            }
+        }
+        totals
+    }
+}

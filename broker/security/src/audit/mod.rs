@@ -1,0 +1,185 @@
+//! The audit log: failed logins, denials and changes, as JSON lines in a file or in the node's log.
+//!
+//! Recording never waits for the disk. Events are gathered for [`GATHER`], which folds repeats, and
+//! then written by one task.
+
+mod events;
+mod recent;
+
+use std::{
+    fmt::Display,
+    io::{self, IoSlice},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_broker_core::{BrokerError, Caller, Core, Protocol, core::SecurityError};
+use mainstem_env::{Env, OpenMode};
+use parking_lot::Mutex;
+use prometheus::{IntCounter, IntCounterVec, Opts};
+use tokio::sync::Notify;
+
+pub use self::{events::rfc3339, recent::Denial};
+use self::{
+    events::{Event, Kind, Pending},
+    recent::Recent,
+};
+
+/// The `tracing` target of events that go to the node's log. Their message is the JSON line.
+pub const AUDIT_TARGET: &str = "mainstem::audit";
+
+/// How long events wait for their repeats.
+const GATHER: Duration = Duration::from_millis(500);
+
+/// Records security events. Cheap to clone; no method blocks.
+#[derive(Clone)]
+pub struct Audit(Arc<Shared>);
+
+struct Shared {
+    env: Env,
+    pending: Mutex<Pending>,
+    recent: Mutex<Recent>,
+    recorded: Notify,
+    logins: IntCounterVec,
+    denied: IntCounterVec,
+    skipped_deliveries: IntCounter,
+}
+
+// === impl Audit ===
+
+impl Audit {
+    pub(crate) fn start(core: &Arc<Core>) -> Result<Self, BrokerError> {
+        if let Some(path) = &core.config.security.audit_file {
+            append(&core.env, path, "").map_err(|source| SecurityError::AuditFile {
+                path: path.clone(),
+                source,
+            })?;
+        }
+        let counter = |name: &str, help: &str, label| {
+            let counter = IntCounterVec::new(Opts::new(name, help), &["protocol", label])?;
+            core.registry.register(Box::new(counter.clone()))?;
+            Ok::<_, prometheus::Error>(counter)
+        };
+        let logins = counter(
+            "mainstem_logins_total",
+            "Logins, by protocol and result (ok, failed). Each admin request is one.",
+            "result",
+        )?;
+        let denied = counter(
+            "mainstem_denied_total",
+            "Operations that the ACLs denied, and MQTT deliveries that they withheld (deliver).",
+            "operation",
+        )?;
+        for protocol in [Protocol::Kafka, Protocol::Mqtt, Protocol::Admin] {
+            for result in ["ok", "failed"] {
+                logins.with_label_values(&[protocol.name(), result]);
+            }
+        }
+        let audit = Self(Arc::new(Shared {
+            env: core.env.clone(),
+            pending: Mutex::default(),
+            recent: Mutex::new(Recent::new(core.node_id().0)),
+            recorded: Notify::new(),
+            skipped_deliveries: denied.with_label_values(&[Protocol::Mqtt.name(), "deliver"]),
+            logins,
+            denied,
+        }));
+        core.spawn("audit", audit.clone().run(core.clone()));
+        Ok(audit)
+    }
+
+    /// Counts a login.
+    pub(crate) fn logged_in(&self, caller: &Caller) {
+        let labels = [caller.protocol.name(), "ok"];
+        self.0.logins.with_label_values(&labels).inc();
+    }
+
+    /// Records and counts a failed login, with `caller.principal` as claimed. `method` says how it
+    /// was tried, and `reason` is a short label.
+    pub fn login_failed(&self, caller: &Caller, method: &'static str, reason: &'static str) {
+        let labels = [caller.protocol.name(), "failed"];
+        self.0.logins.with_label_values(&labels).inc();
+        self.record(Event::new(Kind::LoginFailed, caller, method, &reason));
+    }
+
+    /// Records and counts a denial.
+    pub fn denied(&self, caller: &Caller, operation: &'static str, resource: &dyn Display) {
+        let labels = [caller.protocol.name(), operation];
+        self.0.denied.with_label_values(&labels).inc();
+        let (resource, now_ms) = (resource.to_string(), self.0.env.wall_ms());
+        let recent = &self.0.recent;
+        recent.lock().add(caller, operation, &resource, now_ms);
+        self.record(Event::new(Kind::Denied, caller, operation, &resource));
+    }
+
+    /// The last denials, newest first.
+    pub fn recent_denials(&self) -> Vec<Denial> {
+        self.0.recent.lock().list()
+    }
+
+    /// Counts MQTT deliveries that were withheld. They are no events: the subscriber did nothing.
+    pub fn skipped_deliveries(&self, count: u64) {
+        self.0.skipped_deliveries.inc_by(count);
+    }
+
+    /// Records a change, such as `add-user`; `resource` is the user or the whole rule.
+    pub fn changed(&self, caller: &Caller, operation: &'static str, resource: &dyn Display) {
+        self.record(Event::new(Kind::Change, caller, operation, resource));
+    }
+
+    fn record(&self, event: Event) {
+        let now_ms = self.0.env.wall_ms();
+        self.0.pending.lock().add(event, now_ms);
+        self.0.recorded.notify_one();
+    }
+
+    async fn run(self, core: Arc<Core>) {
+        loop {
+            let gathered = core.stop.run_until_cancelled(async {
+                self.0.recorded.notified().await;
+                core.env.sleep(GATHER).await;
+            });
+            let is_last = gathered.await.is_none();
+            let pending = std::mem::take(&mut *self.0.pending.lock());
+            let (env, config) = (core.env.clone(), core.config.clone());
+            let write = move || write(&env, config.security.audit_file.as_deref(), pending);
+            core.env.blocking("audit", write).await;
+            if is_last {
+                return;
+            }
+        }
+    }
+}
+
+fn write(env: &Env, file: Option<&Path>, pending: Pending) {
+    let lines = pending.into_lines();
+    if lines.is_empty() {
+        return;
+    }
+    if let Some(path) = file {
+        let Err(error) = append(env, path, &lines) else {
+            return;
+        };
+        let file = path.display();
+        tracing::error!(%error, %file, "failed to write the audit file; its events follow here");
+    }
+    for line in lines.lines() {
+        tracing::info!(target: AUDIT_TARGET, "{line}");
+    }
+}
+
+/// Opens the file anew each time, so that it may be rotated by renaming or by truncating.
+fn append(env: &Env, path: &Path, lines: &str) -> io::Result<()> {
+    let file = env.fs.open(path, OpenMode::Create)?;
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let end = file.len()?;
+    let written = file.write_all_vectored_at(&[IoSlice::new(lines.as_bytes())], end);
+    if written.is_err() {
+        // Half a line would also break the next one.
+        let _ = file.set_len(end);
+    }
+    written
+}

@@ -1,0 +1,81 @@
+//! The private parsers of this module and of the users, for `tests/fuzz`. Each function takes
+//! arbitrary bytes, panics if an invariant breaks, and returns the outcome as a label.
+
+use super::{
+    Failure,
+    jwks::KeySet,
+    jwt::{Expected, Jwt},
+    messages::{Bearer, Plain},
+    scram::{Challenge, ClientFirst},
+};
+use crate::{
+    ScramMechanism,
+    users::{credential::ScramCredential, record::Record},
+};
+
+/// Both client messages of a SCRAM exchange whose server nonce is `server`. No proof may pass.
+pub fn scram(first: &[u8], last: &[u8]) -> &'static str {
+    let Some(first) = ClientFirst::parse(first) else {
+        return "malformed client-first";
+    };
+    assert!(!first.name.is_empty());
+    let credential = ScramCredential::from_salted(ScramMechanism::Sha256, 4096, vec![1], b"secret");
+    let challenge = Challenge::new(&first, credential, "server");
+    assert_eq!(challenge.server_first.split(',').count(), 3);
+    let failure = challenge.verify(last).expect_err("no input knows the key");
+    match (first.is_delegation_token, first.header.authzid) {
+        (true, _) => "delegation token",
+        (_, Some(_)) => "authzid",
+        _ => failure.label(),
+    }
+}
+
+/// The first message of PLAIN or of OAUTHBEARER.
+pub fn sasl_message(message: &[u8]) -> &'static str {
+    if let Some(plain) = Plain::parse(message) {
+        let authzid = plain.authzid.unwrap_or_default().as_bytes();
+        assert_eq!(
+            [authzid, plain.name.as_bytes(), plain.password].join(&0),
+            message
+        );
+        return plain.authzid.map_or("plain", |_| "plain with authzid");
+    }
+    let Some(bearer) = Bearer::parse(message) else {
+        return "malformed";
+    };
+    assert!(!bearer.token.contains('\x01'));
+    bearer.authzid.map_or("bearer", |_| "bearer with authzid")
+}
+
+/// A key set, and a token that none of its keys has signed: the outcomes of its signature and of
+/// its claims, for the issuer `i` and the audience `a` at second 1,000.
+pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> {
+    let keys = KeySet::parse(key_set)?;
+    let token = Jwt::parse(token).ok_or("malformed token")?;
+    let expected = Expected {
+        issuer: "i".to_owned(),
+        audiences: vec!["a".to_owned()],
+        user_claim: "sub".to_owned(),
+        clock_skew_ms: 30_000,
+    };
+    let signature = token
+        .verify_signature(&keys)
+        .expect_err("no input is signed");
+    let claims = token.verify_claims(&expected, 1_000_000);
+    assert!(claims.ok().is_none_or(|end_ms| end_ms > 1_000_000));
+    let user = token.user(&expected).map_or("no user", |_| "valid");
+    Ok([
+        signature.label(),
+        claims.map_or_else(Failure::label, |_| user),
+    ])
+}
+
+/// The value of a user's record; returns how many credentials and roles it has.
+pub fn user_record(value: &[u8]) -> Option<(usize, usize)> {
+    let record = Record::decode(value)?;
+    assert!(Record::decode(&record.encode()).as_ref() == Some(&record));
+    let credentials = &record.credentials;
+    let count =
+        credentials.scram.len() + credentials.fast.iter().len() + credentials.imported.iter().len();
+    Some((count, record.roles.len()))
+}

@@ -1,0 +1,208 @@
+//! Checks passwords: by one HMAC where that is possible, and otherwise in the hashing queue.
+//!
+//! Every wrong password takes the slow way, also for an unknown user, so that neither the time nor
+//! a full queue reveals who exists.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use mainstem_broker_core::{Caller, Core, Principal};
+use mainstem_broker_mapping::UserId;
+use ring::hmac;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use zeroize::Zeroizing;
+
+use super::{Authenticator, Failure, Login};
+use crate::{
+    PASSWORD_BYTES_MAX, ScramMechanism,
+    users::{
+        credential::{Credentials, ScramCredential, Tag, are_equal, stable_salt, tag},
+        record::Record,
+    },
+};
+
+/// How often a password is checked against a user that changes while it is hashed.
+const CHECKS_MAX: usize = 3;
+/// Imported hashes that are being replaced at a time. Others are replaced at a later login.
+const UPGRADES_MAX: usize = 1024;
+/// How long a login waits for that, so that SCRAM usually works as soon as it has returned.
+const UPGRADE_WAIT: Duration = Duration::from_millis(250);
+
+/// What this process keeps for checking passwords.
+pub(super) struct Passwords {
+    /// Random, and never stored.
+    key: hmac::Key,
+    bootstrap_tag: Tag,
+    pub(super) bootstrap_credentials: Credentials,
+    upgrades: Arc<Semaphore>,
+}
+
+/// The result of a slow check.
+enum Hashed {
+    Wrong,
+    Right,
+    /// Right for an imported hash, which these credentials are to replace.
+    Upgrade(Credentials, OwnedSemaphorePermit),
+}
+
+// === impl Passwords ===
+
+impl Passwords {
+    pub(super) fn new(core: &Core, bootstrap_password: &[u8]) -> Self {
+        let mut key = Zeroizing::new([0; 32]);
+        core.env.random.fill(&mut *key);
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_slice());
+        let (image, name) = (core.image(), &core.config.security.bootstrap_user);
+        let derive = |mechanism| {
+            let salt = stable_salt(image.cluster_id.as_bytes(), mechanism, name);
+            ScramCredential::derive(mechanism, bootstrap_password, salt)
+        };
+        Self {
+            bootstrap_tag: tag_of(&key, name, bootstrap_password),
+            bootstrap_credentials: Credentials {
+                scram: ScramMechanism::VALUES.map(derive).into(),
+                ..Credentials::default()
+            },
+            key,
+            upgrades: Arc::new(Semaphore::new(UPGRADES_MAX)),
+        }
+    }
+}
+
+/// With the name, so that two users with one password have different tags.
+fn tag_of(key: &hmac::Key, name: &str, password: &[u8]) -> Tag {
+    tag(key, &[&name.len().to_be_bytes(), name.as_bytes(), password])
+}
+
+pub(super) fn login_of(name: &str, user_id: Option<UserId>) -> Login {
+    Login {
+        principal: Principal::user(name),
+        user_id,
+        expires_at_ms: None,
+    }
+}
+
+/// Records a check that its client did not wait for. A right password is usually confirmed at once,
+/// so a client could otherwise guess without a trace by leaving early.
+struct Abandoned<'a> {
+    authenticator: &'a Authenticator,
+    claimed: &'a Caller,
+    method: &'static str,
+}
+
+impl Drop for Abandoned<'_> {
+    fn drop(&mut self) {
+        self.authenticator
+            .record_failure(self.claimed, self.method, Failure::Abandoned);
+    }
+}
+
+// === impl Authenticator ===
+
+impl Authenticator {
+    /// `claimed` and `method` are for the audit log.
+    pub(super) async fn check_password(
+        &self,
+        claimed: &Caller,
+        method: &'static str,
+        name: &str,
+        password: &[u8],
+    ) -> Result<Login, Failure> {
+        let abandoned = Abandoned {
+            authenticator: self,
+            claimed,
+            method,
+        };
+        let login = self.verify(claimed.address.ip(), name, password).await;
+        std::mem::forget(abandoned);
+        login
+    }
+
+    async fn verify(&self, address: IpAddr, name: &str, password: &[u8]) -> Result<Login, Failure> {
+        if password.is_empty() || password.len() > PASSWORD_BYTES_MAX {
+            return Err(Failure::BadPassword);
+        }
+        let (users, passwords) = (&self.0.users, &self.0.passwords);
+        let tag = tag_of(&passwords.key, name, password);
+        if self.is_bootstrap(name) {
+            if are_equal(&tag, &passwords.bootstrap_tag) {
+                return Ok(login_of(name, None));
+            }
+            self.hash(address, Credentials::default(), password).await?;
+            return Err(Failure::BadPassword);
+        }
+        self.check_loaded()?;
+        for _ in 0..CHECKS_MAX {
+            let Some(user) = users.stored(name) else {
+                self.hash(address, Credentials::default(), password).await?;
+                return Err(Failure::UnknownUser);
+            };
+            let (credentials, login) = (&user.record.credentials, login_of(name, user.record.id));
+            let is_remembered = user.remembered.is_some_and(|known| are_equal(&known, &tag));
+            if is_remembered || credentials.matches_fast(password) {
+                return Ok(login);
+            }
+            let hashed = self.hash(address, credentials.clone(), password).await?;
+            if users
+                .stored(name)
+                .is_none_or(|present| present.offset != user.offset)
+            {
+                continue;
+            }
+            match hashed {
+                Hashed::Wrong => return Err(Failure::BadPassword),
+                // Not remembered, so that the next login tries the upgrade.
+                Hashed::Right if credentials.imported.is_some() => {}
+                Hashed::Right => users.remember(name, user.offset, tag),
+                Hashed::Upgrade(new, permit) => self.upgrade(name, user.record, new, permit).await,
+            }
+            return Ok(login);
+        }
+        Err(Failure::CredentialChanged)
+    }
+
+    async fn hash(
+        &self,
+        address: IpAddr,
+        credentials: Credentials,
+        password: &[u8],
+    ) -> Result<Hashed, Failure> {
+        let (bytes, password) = (password.len(), Zeroizing::new(password.to_vec()));
+        let (random, upgrades) = (
+            self.0.core.env.random.clone(),
+            self.0.passwords.upgrades.clone(),
+        );
+        let work = move || {
+            if !credentials.matches(&password) {
+                return Hashed::Wrong;
+            }
+            match credentials
+                .imported
+                .and_then(|_| upgrades.try_acquire_owned().ok())
+            {
+                Some(permit) => Hashed::Upgrade(Credentials::derive(&password, &*random), permit),
+                None => Hashed::Right,
+            }
+        };
+        let hashed = self.0.queue.run(address, bytes, work).await;
+        hashed.ok_or(Failure::QueueFull)
+    }
+
+    /// Goes on in the background if the topic is slow or unavailable.
+    async fn upgrade(
+        &self,
+        name: &str,
+        verified: Record,
+        credentials: Credentials,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let (core, users, name) = (&self.0.core, self.0.users.clone(), name.to_owned());
+        let upgrading = core.tasks.track_future(async move {
+            if let Err(error) = users.upgrade(&name, &verified, &credentials).await {
+                tracing::debug!(user = %name, %error, "did not replace the imported hash");
+            }
+            drop(permit);
+        });
+        let upgraded = core.env.start("upgrade user", upgrading);
+        let _ = core.env.timeout(UPGRADE_WAIT, upgraded).await;
+    }
+}

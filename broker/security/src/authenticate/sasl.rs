@@ -1,0 +1,214 @@
+//! One SASL exchange, of any mechanism.
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use bytes::Bytes;
+use mainstem_broker_core::Caller;
+use mainstem_broker_mapping::UserId;
+use mainstem_config::SaslMechanism;
+
+use super::{
+    Authenticator, Failure, Login, LoginError,
+    messages::{Bearer, Plain},
+    password::login_of,
+    scram::{Challenge, ClientFirst},
+};
+use crate::{ScramMechanism, users::credential::ScramCredential};
+
+/// Random bytes in a server's nonce.
+const NONCE_BYTES: usize = 24;
+/// The error challenge of RFC 7628, section 3.2.2.
+const INVALID_TOKEN: &[u8] = br#"{"status":"invalid_token"}"#;
+
+/// What a client is sent next.
+pub enum SaslStep {
+    /// Send this, and give the client's next message to [`SaslExchange::step`].
+    Challenge(Bytes),
+    /// The client has logged in.
+    Done {
+        /// Who it is.
+        login: Login,
+        /// The last message to send: SCRAM's server-final, and otherwise empty.
+        response: Bytes,
+    },
+}
+
+/// One SASL exchange.
+pub struct SaslExchange {
+    authenticator: Authenticator,
+    /// Its principal is as claimed, once there is a claim.
+    caller: Caller,
+    mechanism: SaslMechanism,
+    state: State,
+}
+
+enum State {
+    New,
+    /// SCRAM's server-first is sent.
+    Challenged(Box<Scram>),
+    /// The error challenge is sent, and the failure audited.
+    TokenRejected,
+    Ended,
+}
+
+struct Scram {
+    name: String,
+    challenge: Challenge,
+    /// Whose credential the challenge has; `None` if it is a decoy.
+    owner: Option<Owner>,
+}
+
+/// A stored user's id, or none for the bootstrap user.
+type Owner = Option<UserId>;
+
+// === impl SaslExchange ===
+
+impl SaslExchange {
+    pub(super) fn new(
+        authenticator: Authenticator,
+        caller: Caller,
+        mechanism: SaslMechanism,
+    ) -> Self {
+        Self {
+            authenticator,
+            caller,
+            mechanism,
+            state: State::New,
+        }
+    }
+
+    /// Takes the client's next message. A bad OAUTHBEARER token gives RFC 7628's error challenge,
+    /// and the next step fails.
+    ///
+    /// # Errors
+    /// The exchange has failed, and every further step fails too.
+    pub async fn step(&mut self, message: &[u8]) -> Result<SaslStep, LoginError> {
+        let began = self.authenticator.now();
+        let state = std::mem::replace(&mut self.state, State::Ended);
+        let step = match (state, self.mechanism) {
+            (State::New, SaslMechanism::Plain) => self.plain(message).await,
+            (State::New, SaslMechanism::ScramSha256) => {
+                self.challenge(ScramMechanism::Sha256, message)
+            }
+            (State::New, SaslMechanism::ScramSha512) => {
+                self.challenge(ScramMechanism::Sha512, message)
+            }
+            (State::New, SaslMechanism::OauthBearer) => self.bearer(message).await,
+            (State::Challenged(scram), _) => self.verify(&scram, message),
+            (State::TokenRejected, _) => {
+                self.authenticator.delay_failure(began).await;
+                return Err(LoginError::BadCredentials);
+            }
+            (State::Ended, _) => Err(Failure::Malformed),
+        };
+        let failure = match step {
+            Ok(step) => return Ok(step),
+            Err(failure) => failure,
+        };
+        let method = self.mechanism.name();
+        let error = self
+            .authenticator
+            .fail(&self.caller, method, failure, began)
+            .await;
+        match self.state {
+            State::TokenRejected => Ok(SaslStep::Challenge(Bytes::from_static(INVALID_TOKEN))),
+            _ => Err(error),
+        }
+    }
+
+    async fn plain(&mut self, message: &[u8]) -> Result<SaslStep, Failure> {
+        let plain = Plain::parse(message).ok_or(Failure::Malformed)?;
+        self.claim(plain.name, plain.authzid)?;
+        let (authenticator, method) = (&self.authenticator, self.mechanism.name());
+        let login = authenticator.check_password(&self.caller, method, plain.name, plain.password);
+        Ok(done(login.await?, String::new()))
+    }
+
+    async fn bearer(&mut self, message: &[u8]) -> Result<SaslStep, Failure> {
+        let Bearer { authzid, token } = Bearer::parse(message).ok_or(Failure::Malformed)?;
+        let (name, token) = (authzid.as_deref(), token.as_bytes());
+        let login = self
+            .authenticator
+            .check_token(&mut self.caller, name, token)
+            .await;
+        if matches!(&login, Err(failure) if failure.error() == LoginError::BadCredentials) {
+            self.state = State::TokenRejected;
+        }
+        Ok(done(login?, String::new()))
+    }
+
+    fn challenge(
+        &mut self,
+        mechanism: ScramMechanism,
+        message: &[u8],
+    ) -> Result<SaslStep, Failure> {
+        let first = ClientFirst::parse(message).ok_or(Failure::Malformed)?;
+        self.claim(&first.name, first.header.authzid.as_deref())?;
+        if first.is_delegation_token {
+            return Err(Failure::DelegationToken);
+        }
+        let shared = &self.authenticator.0;
+        // Derived for every user, so that the time is the same.
+        let false_salt = shared.users.false_salt(mechanism, &first.name);
+        let (owner, credential) = match self.credential(mechanism, &first.name)? {
+            Some((owner, credential)) => (Some(owner), credential),
+            None => (None, ScramCredential::decoy(mechanism, false_salt)),
+        };
+        let mut nonce = [0; NONCE_BYTES];
+        shared.core.env.random.fill(&mut nonce);
+        let challenge = Challenge::new(&first, credential, &BASE64_URL_SAFE_NO_PAD.encode(nonce));
+        let server_first = challenge.server_first.clone().into();
+        self.state = State::Challenged(Box::new(Scram {
+            name: first.name,
+            challenge,
+            owner,
+        }));
+        Ok(SaslStep::Challenge(server_first))
+    }
+
+    fn verify(&self, scram: &Scram, message: &[u8]) -> Result<SaslStep, Failure> {
+        let verified = scram.challenge.verify(message);
+        let Some(owner) = scram.owner else {
+            return Err(match self.authenticator.0.users.id_of(&scram.name) {
+                Some(_) => Failure::NoScramCredential,
+                None => Failure::UnknownUser,
+            });
+        };
+        let server_final = verified?;
+        let used = &scram.challenge.credential;
+        match self.credential(used.mechanism, &scram.name)? {
+            Some(present) if present.0 == owner && present.1 == *used => {
+                Ok(done(login_of(&scram.name, owner), server_final))
+            }
+            _ => Err(Failure::CredentialChanged),
+        }
+    }
+
+    fn credential(
+        &self,
+        mechanism: ScramMechanism,
+        name: &str,
+    ) -> Result<Option<(Owner, ScramCredential)>, Failure> {
+        let shared = &self.authenticator.0;
+        if self.authenticator.is_bootstrap(name) {
+            let credential = shared.passwords.bootstrap_credentials.scram(mechanism);
+            return Ok(credential.map(|credential| (None, credential.clone())));
+        }
+        self.authenticator.check_loaded()?;
+        let user = shared.users.stored(name).map(|stored| stored.record);
+        Ok(user.and_then(|user| Some((user.id, user.credentials.scram(mechanism)?.clone()))))
+    }
+
+    /// Nobody may act as somebody else.
+    fn claim(&mut self, name: &str, authzid: Option<&str>) -> Result<(), Failure> {
+        super::claim(&mut self.caller, name);
+        match authzid {
+            Some(authzid) if authzid != name => Err(Failure::NameMismatch),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn done(login: Login, response: String) -> SaslStep {
+    let response = response.into();
+    SaslStep::Done { login, response }
+}

@@ -1,0 +1,118 @@
+//! What logins need from outside the cluster: the bootstrap password and the token keys.
+
+use std::path::Path;
+
+use mainstem_broker_core::core::SecurityError;
+use mainstem_config::{Config, SecurityConfig};
+use mainstem_env::Env;
+use zeroize::Zeroizing;
+
+use super::{HttpsGet, tokens::Tokens};
+use crate::PASSWORD_BYTES_MAX;
+
+/// Bytes of the password file and of a JWKS file.
+const FILE_BYTES_MAX: usize = 1 << 20;
+/// What some editors put at the start of a file.
+const BOM: &[u8] = b"\xef\xbb\xbf";
+
+/// The bootstrap password and the token keys: read first, so that a bad file ends the start early.
+pub struct LoginSecrets {
+    pub(super) bootstrap_password: Zeroizing<Vec<u8>>,
+    pub(super) tokens: Option<Tokens>,
+}
+
+// === impl LoginSecrets ===
+
+impl LoginSecrets {
+    /// `None` without security.
+    ///
+    /// # Errors
+    /// The password file or the JWKS cannot be used.
+    pub async fn load(
+        env: &Env,
+        config: &Config,
+        https_get: HttpsGet,
+    ) -> Result<Option<Self>, SecurityError> {
+        let config = &config.security;
+        if !config.enable {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            bootstrap_password: bootstrap_password(env, config).await?,
+            tokens: Tokens::load(env, config, https_get).await?,
+        }))
+    }
+
+    /// Reads only the bootstrap password, if security is on.
+    ///
+    /// # Errors
+    /// Its file cannot be used.
+    pub async fn check_password_file(env: &Env, config: &Config) -> Result<(), SecurityError> {
+        if config.security.enable {
+            bootstrap_password(env, &config.security).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn bootstrap_password(
+    env: &Env,
+    config: &SecurityConfig,
+) -> Result<Zeroizing<Vec<u8>>, SecurityError> {
+    let path = config.bootstrap_password_file.as_deref();
+    let password = match path {
+        Some(path) => read_file(env, path)
+            .await
+            .and_then(|file| first_line(&file)),
+        None => Err("security needs a password for the bootstrap user".to_owned()),
+    };
+    password.map_err(|reason| SecurityError::Unusable {
+        key: "mainstem.bootstrap.password.file",
+        location: path.map_or("not set".to_owned(), |path| path.display().to_string()),
+        reason,
+    })
+}
+
+pub(super) async fn read_file(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
+    let (fs, path) = (env.fs.clone(), path.to_owned());
+    let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
+    let read = read.await.ok_or("the node is shutting down")?;
+    read.map(Zeroizing::new).map_err(|error| error.to_string())
+}
+
+pub(super) fn without_bom(file: &[u8]) -> &[u8] {
+    file.strip_prefix(BOM).unwrap_or(file)
+}
+
+fn first_line(file: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
+    let mut lines = without_bom(file).split(|byte| *byte == b'\n');
+    let line = lines.next().unwrap_or_default();
+    let line = line.strip_suffix(b"\r").unwrap_or(line);
+    if line.trim_ascii().is_empty() {
+        Err("the first line is empty".to_owned())
+    } else if line.len() > PASSWORD_BYTES_MAX {
+        Err(format!(
+            "the first line is longer than {PASSWORD_BYTES_MAX} bytes"
+        ))
+    } else if line.contains(&0) {
+        Err("the first line contains a zero byte; save the file as UTF-8".to_owned())
+    } else {
+        Ok(Zeroizing::new(line.to_vec()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_password_is_the_first_line_without_bom_and_line_end() {
+        for file in ["a b ", "a b \n", "a b \r\nsecond\r\n", "\u{feff}a b \r\n"] {
+            assert_eq!(*first_line(file.as_bytes()).expect(file), b"a b ");
+        }
+        let long = "x".repeat(PASSWORD_BYTES_MAX + 1);
+        for file in ["", "\nsecond", "\r\n", "\u{feff}", " \t\n", "a\0b\0", &long] {
+            assert!(first_line(file.as_bytes()).is_err(), "{file:?}");
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! ACLs as clients state them: which are valid, and which a filter selects. Pure.
+
+use std::{net::IpAddr, sync::Arc};
+
+use mainstem_broker_core::{ErrorCode, core::is_legal_topic_name};
+use mainstem_broker_mapping::{filter, topic};
+use mainstem_metadata::security::SecurityState;
+
+use crate::{Acl, AdminError, Operation, PatternType, Permission, ResourceType};
+
+/// What the name of a filter rule begins with.
+pub const FILTER_PREFIX: &str = "mqtt:";
+/// The name of the one Cluster resource.
+pub const CLUSTER_NAME: &str = "kafka-cluster";
+/// Bytes of the user or role name in an ACL.
+pub const ACL_PRINCIPAL_BYTES_MAX: usize = 1024;
+/// Bytes of an ACL's resource name, with the `mqtt:` of a filter rule.
+pub const ACL_NAME_BYTES_MAX: usize = 4096;
+/// Levels of a filter rule: as many as Mosquitto accepts in a topic.
+pub const FILTER_LEVELS_MAX: usize = 201;
+
+/// Every name, host or user.
+pub(super) const WILDCARD: &str = "*";
+pub(super) const USER_PREFIX: &str = "User:";
+pub(super) const ROLE_PREFIX: &str = "Role:";
+
+/// The filter of DescribeAcls and DeleteAcls; `None` is any.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AclFilter {
+    /// The principal as the ACL has it: `User:*` selects only the ACLs of `User:*`.
+    pub principal: Option<String>,
+    /// The type of resource.
+    pub resource: Option<ResourceType>,
+    /// The resource's name, compared as `pattern` says.
+    pub name: Option<String>,
+    /// How `name` is compared, and which pattern types are selected.
+    pub pattern: PatternFilter,
+    /// `*`, or an address in any spelling.
+    pub host: Option<String>,
+    /// The operation as the ACL has it: All selects only ACLs with All.
+    pub operation: Option<Operation>,
+    /// Allow or Deny.
+    pub permission: Option<Permission>,
+}
+
+/// Kafka's pattern type filter.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PatternFilter {
+    /// ACLs with this very name, literal or prefixed.
+    #[default]
+    Any,
+    /// ACLs that apply to a resource of this name: literal, `*` and prefixed ones.
+    Match,
+    /// ACLs with this very name and this pattern type.
+    Exactly(PatternType),
+}
+
+impl AclFilter {
+    /// Whether it selects `acl`.
+    pub fn matches(&self, acl: &Acl) -> bool {
+        let is_name = |name: &str| match (self.pattern, acl.pattern) {
+            (PatternFilter::Match, PatternType::Prefixed) => name.starts_with(&acl.name),
+            (PatternFilter::Match, PatternType::Literal) => name == acl.name || is_on_all(acl),
+            _ => name == acl.name,
+        };
+        let is_host = |host: &str| {
+            host == acl.host || address(host).is_some_and(|ip| Some(ip) == address(&acl.host))
+        };
+        (self.principal.as_ref()).is_none_or(|principal| *principal == acl.principal)
+            && self.resource.is_none_or(|kind| kind == acl.resource)
+            && self.operation.is_none_or(|one| one == acl.operation)
+            && self.permission.is_none_or(|one| one == acl.permission)
+            && !matches!(self.pattern, PatternFilter::Exactly(one) if one != acl.pattern)
+            && self.name.as_deref().is_none_or(is_name)
+            && self.host.as_deref().is_none_or(is_host)
+    }
+
+    /// The ACLs that it may select, in order. They are sorted by principal, type and name, so a
+    /// filter that has these examines few.
+    pub(super) fn candidates<'a>(
+        &self,
+        state: &'a SecurityState,
+    ) -> impl Iterator<Item = &'a Arc<Acl>> {
+        let principal = self.principal.as_ref();
+        let resource = principal.and(self.resource);
+        let name = resource.and(self.name.as_ref());
+        let name = name.filter(|_| self.pattern != PatternFilter::Match);
+        // The other fields have their lowest values.
+        let first = Arc::new(Acl {
+            principal: principal.cloned().unwrap_or_default(),
+            resource: resource.unwrap_or(ResourceType::Topic),
+            name: name.cloned().unwrap_or_default(),
+            pattern: PatternType::Literal,
+            host: String::new(),
+            operation: Operation::All,
+            permission: Permission::Deny,
+        });
+        let from_first = state.acls.range::<_, Arc<Acl>>(first..);
+        from_first.take_while(move |acl| {
+            principal.is_none_or(|principal| *principal == acl.principal)
+                && resource.is_none_or(|kind| kind == acl.resource)
+                && name.is_none_or(|name| *name == acl.name)
+        })
+    }
+}
+
+/// The filter, if it is a filter rule.
+pub(super) fn filter_of(acl: &Acl) -> Option<&str> {
+    let filter = acl.name.strip_prefix(FILTER_PREFIX)?;
+    (acl.resource == ResourceType::Topic).then_some(filter)
+}
+
+/// Whether it is on every resource of its type.
+pub(super) fn is_on_all(acl: &Acl) -> bool {
+    acl.pattern == PatternType::Literal && acl.name == WILDCARD
+}
+
+/// An IPv4 address that is mapped into IPv6 is the IPv4 address.
+pub(super) fn address(host: &str) -> Option<IpAddr> {
+    Some(host.parse::<IpAddr>().ok()?.to_canonical())
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> AdminError {
+    AdminError::new(ErrorCode::InvalidRequest, message)
+}
+
+/// Kafka's checks, and ours for what could never match: such a Deny would protect nothing.
+pub(super) fn validate(acl: &Acl) -> Result<(), AdminError> {
+    if acl.resource == ResourceType::Cluster && acl.name != CLUSTER_NAME {
+        return Err(invalid(format!(
+            "The only valid name for the CLUSTER resource is {CLUSTER_NAME}"
+        )));
+    }
+    if acl.name.is_empty() {
+        return Err(invalid("Invalid empty resource name"));
+    }
+    if acl.name.len() > ACL_NAME_BYTES_MAX {
+        return Err(invalid(format!(
+            "the resource name has {} bytes; the limit is {ACL_NAME_BYTES_MAX}",
+            acl.name.len()
+        )));
+    }
+    validate_principal(&acl.principal)?;
+    if acl.host != WILDCARD && address(&acl.host).is_none() {
+        return Err(invalid("the host must be one IP address, or *"));
+    }
+    filter_of(acl).map_or(Ok(()), |filter| validate_filter_rule(acl, filter))
+}
+
+/// Rejects a topic rule that no topic can match.
+pub(super) fn validate_topic_name(acl: &Acl) -> Result<(), AdminError> {
+    let name = acl.name.as_str();
+    let is_topic_rule = acl.resource == ResourceType::Topic && filter_of(acl).is_none();
+    let is_dot_prefix = acl.pattern == PatternType::Prefixed && matches!(name, "." | "..");
+    if !is_topic_rule || is_on_all(acl) || is_dot_prefix || is_legal_topic_name(name) {
+        return Ok(());
+    }
+    let hint = match name.contains(['/', '+', '#']) {
+        true => "for an MQTT topic or filter use --mqtt FILTER (the name mqtt:FILTER)",
+        false => "for all topics with a prefix use --prefixed, without *",
+    };
+    Err(invalid(format!(
+        "no Kafka topic can match {name:?}: a name has 1 to 249 of the characters \
+         a-z A-Z 0-9 . _ -; {hint}"
+    )))
+}
+
+fn validate_principal(principal: &str) -> Result<(), AdminError> {
+    let role = principal.strip_prefix(ROLE_PREFIX);
+    let role = role.filter(|name| *name != WILDCARD);
+    match principal.strip_prefix(USER_PREFIX).or(role) {
+        None | Some("") => Err(invalid(
+            "the principal must be User:NAME, User:* or Role:NAME",
+        )),
+        Some(name) if name.len() > ACL_PRINCIPAL_BYTES_MAX => Err(invalid(format!(
+            "the principal's name has {} bytes; the limit is {ACL_PRINCIPAL_BYTES_MAX}",
+            name.len()
+        ))),
+        Some(_) => Ok(()),
+    }
+}
+
+fn validate_filter_rule(acl: &Acl, text: &str) -> Result<(), AdminError> {
+    let has_partial_placeholder = text.split('/').any(|level| {
+        let is_partial = |placeholder: &str| level != placeholder && level.contains(placeholder);
+        is_partial(filter::USER) || is_partial(filter::CLIENT)
+    });
+    let problem = if acl.pattern != PatternType::Literal {
+        "a filter rule must be literal, not prefixed; end the filter with /# instead".to_owned()
+    } else if ![Operation::Read, Operation::Write, Operation::All].contains(&acl.operation) {
+        let operation = acl.operation.name();
+        format!("the operation of a filter rule must be read, write or all, not {operation}")
+    } else if !topic::is_legal_filter(text) {
+        "a filter is not empty, has no NUL, + fills a level, and # fills the last level".to_owned()
+    } else if has_partial_placeholder {
+        "%u and %c must fill a level".to_owned()
+    } else if topic::level_count(text) > FILTER_LEVELS_MAX {
+        format!("a filter has at most {FILTER_LEVELS_MAX} levels")
+    } else {
+        return Ok(());
+    };
+    Err(invalid(format!("invalid rule {:?}: {problem}", acl.name)))
+}

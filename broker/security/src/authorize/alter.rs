@@ -1,0 +1,171 @@
+//! Lists, creates and deletes ACLs in the metadata.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use mainstem_broker_core::{Caller, ErrorCode};
+use mainstem_metadata::{Command, apply::ACLS_MAX};
+use tokio::sync::oneshot;
+
+use super::{
+    AclFilter, Authorizer,
+    acl::{self, invalid},
+    rule::Change,
+};
+use crate::{Acl, AdminError, Permission};
+
+/// Bytes of JSON in one metadata command, about 14,000 usual ACLs. A command may have 8 MiB, but
+/// one that large delays the others.
+pub(super) const COMMAND_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// ACLs that the filters of one deletion examine together.
+const EXAMINED_MAX: usize = 200 * ACLS_MAX;
+/// ACLs that they match together; several filters may match the same one.
+const MATCHED_MAX: usize = 4 * ACLS_MAX;
+
+impl Authorizer {
+    /// The ACLs that `filter` selects, sorted by principal and then by resource.
+    pub fn acls(&self, filter: &AclFilter) -> Vec<Arc<Acl>> {
+        // What is listed is in force.
+        self.refresh();
+        let state = self.0.state.load();
+        let candidates = filter.candidates(&state.image.security);
+        let selected = candidates.filter(|acl| filter.matches(acl));
+        selected.cloned().collect()
+    }
+
+    /// Whether `acl` may be created. Pure.
+    ///
+    /// # Errors
+    /// 42 with a reason.
+    pub fn validate(acl: &Acl) -> Result<(), AdminError> {
+        acl::validate(acl)
+    }
+
+    /// As [`Self::validate`], and a topic rule must be able to match a topic. Kafka's API does not
+    /// ask for that. Pure.
+    ///
+    /// # Errors
+    /// 42 with a reason.
+    pub fn validate_strictly(acl: &Acl) -> Result<(), AdminError> {
+        acl::validate(acl)?;
+        acl::validate_topic_name(acl)
+    }
+
+    /// Validates all before it adds any; audited. Returns how many were new.
+    ///
+    /// # Errors
+    /// 42 for an invalid ACL or beyond [`ACLS_MAX`]. 41 without a metadata quorum: some may have been
+    /// created, Denies before Allows, and the call can be repeated.
+    pub async fn create_acls(&self, caller: &Caller, acls: Vec<Acl>) -> Result<usize, AdminError> {
+        acls.iter().try_for_each(acl::validate)?;
+        // An ACL that this node still has may have been deleted through another.
+        self.0.core.metadata.barrier().await?;
+        let image = self.0.core.image();
+        let stored = &image.security.acls;
+        let new = acls.into_iter().map(Arc::new);
+        let new: BTreeSet<_> = new.filter(|acl| !stored.contains(acl)).collect();
+        let count = new.len();
+        if stored.len() + count > ACLS_MAX {
+            return Err(invalid(format!(
+                "the cluster has {} ACLs, and {count} more would exceed the limit of {ACLS_MAX}",
+                stored.len()
+            )));
+        }
+        self.commit(caller, Change::Add, new).await?;
+        Ok(count)
+    }
+
+    /// Audited. Returns what each filter matched.
+    ///
+    /// # Errors
+    /// 42 for too many broad filters. 41 without a metadata quorum: some may have been deleted, Allows
+    /// before Denies, and the call can be repeated.
+    pub async fn delete_acls(
+        &self,
+        caller: &Caller,
+        filters: &[AclFilter],
+    ) -> Result<Vec<Vec<Arc<Acl>>>, AdminError> {
+        // The filters must also match what was just created through another node.
+        self.0.core.metadata.barrier().await?;
+        let image = self.0.core.image();
+        let (mut examined, mut count) = (0, 0);
+        let mut matched = Vec::new();
+        for filter in filters {
+            let candidates = filter.candidates(&image.security);
+            let candidates = candidates.inspect(|_| examined += 1);
+            let selected = candidates.filter(|acl| filter.matches(acl));
+            let selected: Vec<_> = selected.cloned().collect();
+            count += selected.len();
+            if examined > EXAMINED_MAX || count > MATCHED_MAX {
+                return Err(invalid(format!(
+                    "the filters of one request may examine {EXAMINED_MAX} ACLs and match \
+                     {MATCHED_MAX}; send fewer, or name a principal in each"
+                )));
+            }
+            matched.push(selected);
+        }
+        let doomed = matched.iter().flatten().cloned().collect();
+        self.commit(caller, Change::Remove, doomed).await?;
+        Ok(matched)
+    }
+
+    /// In a task of its own, so that a caller who disconnects does not escape the audit log.
+    async fn commit(
+        &self,
+        caller: &Caller,
+        change: Change,
+        acls: BTreeSet<Arc<Acl>>,
+    ) -> Result<(), AdminError> {
+        let (this, caller) = (self.clone(), caller.clone());
+        let (sender, receiver) = oneshot::channel();
+        self.0.core.spawn("alter acls", async move {
+            let proposing = this.propose(&caller, change, acls);
+            if let Some(result) = this.0.core.stop.run_until_cancelled(proposing).await {
+                this.refresh();
+                // The caller may be gone.
+                let _ = sender.send(result);
+            }
+        });
+        let stopping = || AdminError::new(ErrorCode::NotController, "the node is stopping");
+        receiver.await.map_err(|_| stopping())?
+    }
+
+    async fn propose(
+        &self,
+        caller: &Caller,
+        change: Change,
+        acls: BTreeSet<Arc<Acl>>,
+    ) -> Result<(), AdminError> {
+        for batch in batches(change, acls) {
+            let (operation, add, remove) = match change {
+                Change::Add => ("add-acl", batch.clone(), Vec::new()),
+                Change::Remove => ("remove-acl", Vec::new(), batch.clone()),
+            };
+            let command = Command::AlterAcls { add, remove };
+            self.0.core.metadata.propose(command).await?;
+            for acl in &batch {
+                self.0.audit.changed(caller, operation, acl);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The ACLs of each command. No state in between allows what both the first and the last deny.
+pub(super) fn batches(change: Change, acls: BTreeSet<Arc<Acl>>) -> Vec<Vec<Arc<Acl>>> {
+    let mut acls = Vec::from_iter(acls);
+    acls.sort_by_key(|acl| (acl.permission == Permission::Allow) == (change == Change::Add));
+    let mut batches: Vec<Vec<_>> = Vec::new();
+    let mut room = 0;
+    for acl in acls {
+        let bytes = serde_json::to_vec(&*acl).map_or(COMMAND_BYTES_MAX, |json| json.len() + 1);
+        match batches.last_mut() {
+            Some(batch) if bytes <= room => batch.push(acl),
+            _ => {
+                batches.push(vec![acl]);
+                room = COMMAND_BYTES_MAX;
+            }
+        }
+        room = room.saturating_sub(bytes);
+    }
+    batches
+}

@@ -1,0 +1,164 @@
+//! Explains a decision, for `mainstem acl check`.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::{
+    self as mapping, replay,
+    topic::{self, ParsedFilter},
+};
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+
+use super::{Authorizer, MqttRights, Resource, Subject, rights::Verdict, routing::SYS};
+use crate::{Acl, Operation};
+
+/// What `mainstem acl check` asks about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckTarget<'a> {
+    /// A resource, over Kafka or admin HTTP.
+    Kafka(Resource<'a>),
+    /// An MQTT topic, or for Read also a filter.
+    Mqtt(&'a str),
+}
+
+/// A decision and its cause.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Decision {
+    /// Whether the operation is allowed.
+    pub is_allowed: bool,
+    /// The deciding rule, if one decided.
+    pub acl: Option<Arc<Acl>>,
+    /// For people: "super user", "no ACL allows it", "internal topic", the rule…
+    pub reason: String,
+}
+
+// === impl Decision ===
+
+impl Decision {
+    fn denied(reason: impl Into<String>) -> Self {
+        Self {
+            is_allowed: false,
+            acl: None,
+            reason: reason.into(),
+        }
+    }
+
+    fn of(verdict: Verdict<'_>) -> Self {
+        let (rule, reason) = match verdict {
+            Verdict::SuperUser => (None, "super user".to_owned()),
+            Verdict::Rule(rule) => (Some(rule), rule.acl.to_string()),
+            Verdict::Closed(rule) => {
+                let reason = format!("{}, which closes the whole topic over Kafka", rule.acl);
+                (Some(rule), reason)
+            }
+            Verdict::Protected => (None, "internal topic".to_owned()),
+            Verdict::NoRule => (None, "no ACL allows it".to_owned()),
+        };
+        Self {
+            is_allowed: verdict.is_allowed(),
+            acl: rule.map(|rule| rule.acl.clone()),
+            reason,
+        }
+    }
+}
+
+// === impl Authorizer ===
+
+impl Authorizer {
+    /// What would be decided, and why. Nothing is audited.
+    pub fn check(
+        &self,
+        subject: &Subject,
+        operation: Operation,
+        target: CheckTarget<'_>,
+    ) -> Decision {
+        self.refresh();
+        match target {
+            CheckTarget::Kafka(resource) => {
+                let state = self.0.state.load();
+                let rights = self.rights(&state, subject.clone());
+                Decision::of(rights.over_kafka(&state.routing, operation, resource))
+            }
+            CheckTarget::Mqtt(text) => {
+                let rights = self.mqtt_rights(subject);
+                match operation {
+                    Operation::Read => self.check_subscribe(&rights, text),
+                    Operation::Write | Operation::Create => {
+                        self.check_publish(&rights, operation, text)
+                    }
+                    _ => Decision::denied("over MQTT the operations are read, write and create"),
+                }
+            }
+        }
+    }
+
+    fn check_subscribe(&self, rights: &MqttRights, text: &str) -> Decision {
+        match replay::parse_subscription(text).map(|(_, filter)| filter) {
+            None => Decision::denied("not a valid MQTT topic filter"),
+            Some(ParsedFilter::Shared { group, filter }) => {
+                Decision::of(rights.share(group, filter))
+            }
+            Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
+                let is_stored = topic::split_first_level(name).0 != SYS;
+                let stored_in = is_stored.then(|| self.stored_in(name));
+                let stored_in = stored_in.as_deref();
+                match stored_in.and_then(|stored_in| self.access(stored_in)) {
+                    Some(access) if !mapping::is_readable(access) => {
+                        Decision::denied("mqtt.access of its Kafka topic does not allow reading")
+                    }
+                    _ => Decision::of(rights.record(Operation::Read, name, stored_in)),
+                }
+            }
+            Some(ParsedFilter::Plain(filter)) => match rights.subscribe(filter) {
+                (None, filters) if !filters.is_empty() => Decision::of(Verdict::SuperUser),
+                (rule, _) => Decision::of(Verdict::of(rule.as_ref())),
+            },
+        }
+    }
+
+    fn check_publish(&self, rights: &MqttRights, operation: Operation, name: &str) -> Decision {
+        if !topic::is_legal_name(name) {
+            return Decision::denied("not a valid MQTT topic name: a publish has no wildcards");
+        }
+        if topic::is_reserved(name) {
+            return Decision::denied("only the broker publishes to this topic");
+        }
+        let stored_in = &*self.stored_in(name);
+        let access = self.access(stored_in);
+        if matches!(access, Some(MqttAccess::Read | MqttAccess::None))
+            && stored_in != OVERFLOW_TOPIC
+        {
+            return Decision::denied("mqtt.access of its Kafka topic does not allow writing");
+        }
+        let write = rights.record(Operation::Write, name, Some(stored_in));
+        if !write.is_allowed() || (access.is_some() && operation == Operation::Write) {
+            return Decision::of(write);
+        }
+        let create = Decision::of(rights.create(name, stored_in));
+        if operation == Operation::Create {
+            return create;
+        }
+        let mut decision = Decision::of(write);
+        if !create.is_allowed {
+            decision.reason += &format!("; but topic {stored_in} must be created first");
+        }
+        decision
+    }
+
+    /// The Kafka topic that a publish goes to.
+    fn stored_in(&self, name: &str) -> String {
+        let (level, _) = topic::split_first_level(name);
+        let routing = self.0.state.load().routing.clone();
+        match routing.routes.find(name) {
+            Some(route) => route.topic.clone(),
+            None if routing.placement(level).publishes_overflow() => OVERFLOW_TOPIC.to_owned(),
+            None => level.to_owned(),
+        }
+    }
+
+    /// `None` if the topic does not exist.
+    fn access(&self, name: &str) -> Option<MqttAccess> {
+        let image = self.0.core.image();
+        let topic = image.topic(name)?;
+        Some(mapping::access(topic, &self.0.core.topic_config(topic)))
+    }
+}

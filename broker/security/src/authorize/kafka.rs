@@ -1,0 +1,203 @@
+//! Decisions over Kafka and admin HTTP: those of Kafka's StandardAuthorizer, with the protection of
+//! internal topics and with filter Denies. Pure.
+
+use mainstem_broker_core::Principal;
+use mainstem_broker_mapping::{
+    filter::{self, Value, Values},
+    topic::split_first_level,
+};
+use mainstem_config::OVERFLOW_TOPIC;
+
+use super::{
+    Resource,
+    acl::{self, USER_PREFIX, WILDCARD},
+    rights::{Rights, Verdict},
+    routing::{Routing, has_own_topic_name},
+    rule::Rule,
+    trie::Search,
+};
+use crate::{
+    Acl, Operation, PatternType,
+    Permission::{Allow, Deny},
+    ResourceType, USERS_TOPIC,
+};
+
+/// What the names of the MQTT engine's internal topics begin with.
+const MQTT_TOPICS_PREFIX: &str = "__mqtt_";
+
+/// Whether no client, not even a super user, may create, write, alter or delete this topic.
+pub fn is_protected_topic(name: &str) -> bool {
+    name.starts_with(MQTT_TOPICS_PREFIX) || name == USERS_TOPIC
+}
+
+impl Rights {
+    pub(super) fn over_kafka(
+        &self,
+        routing: &Routing,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> Verdict<'_> {
+        let (kind, name) = resource.parts();
+        let is_topic = kind == ResourceType::Topic;
+        if is_topic && is_protected_topic(name) {
+            match operation {
+                Operation::Describe | Operation::DescribeConfigs => {}
+                Operation::Read if self.is_super_user && name != USERS_TOPIC => {}
+                _ => return Verdict::Protected,
+            }
+        }
+        if self.is_super_user {
+            return Verdict::SuperUser;
+        }
+        if let Some(deny) = self.on(Deny, operation, kind, name) {
+            return Verdict::Rule(deny);
+        }
+        if is_topic && let Some(deny) = self.closing(routing, operation, name) {
+            return Verdict::Closed(deny);
+        }
+        Verdict::of(self.on(Allow, operation, kind, name))
+    }
+
+    /// Whether some Allow on this type is not dominated by a Deny.
+    pub(super) fn allows_some(&self, operation: Operation, kind: ResourceType) -> bool {
+        let is_undominated = |allow: &Rule| {
+            let name = allow.acl.name.as_str();
+            let deny = match allow.acl.pattern {
+                PatternType::Literal if name == WILDCARD => {
+                    self.on_prefix(Deny, operation, kind, "")
+                }
+                PatternType::Literal => self.on(Deny, operation, kind, name),
+                PatternType::Prefixed => self.on_prefix(Deny, operation, kind, name),
+            };
+            deny.is_none()
+        };
+        self.is_super_user
+            || self
+                .on_any(Allow, operation, kind, is_undominated)
+                .is_some()
+    }
+
+    /// A filter Deny that the MQTT topic of some record of `topic` could match.
+    fn closing(&self, routing: &Routing, operation: Operation, topic: &str) -> Option<&Rule> {
+        let values = Values {
+            // A Kafka client chooses its id anew with each request.
+            client: Value::Any,
+            ..self.values(Deny)
+        };
+        let mut search = Search {
+            permission: Deny,
+            request: self.request(operation),
+            values,
+            accept: |_: &Rule| true,
+        };
+        let mut tries = self.filters(Deny).filter(|trie| trie.has(operation));
+        tries.find_map(|trie| {
+            if has_own_topic_name(topic) {
+                let own = search.run(trie, topic, Some("#"));
+                return own.or_else(|| {
+                    routing.routes.to_topic(topic).iter().find_map(|route| {
+                        let (level, rest) = split_first_level(route.pattern.plain());
+                        search.run(trie, level, rest)
+                    })
+                });
+            }
+            if topic != OVERFLOW_TOPIC {
+                return None;
+            }
+            let mut under =
+                |level: &str| search.run(trie, level, Some(routing.overflowing_rest(level)?));
+            // The level of its own name is always there, and every leading wildcard matches it.
+            under(OVERFLOW_TOPIC)
+                .or_else(|| match values.user {
+                    Value::Level(user) => under(user),
+                    Value::Any | Value::Nothing => None,
+                })
+                .or_else(|| trie.find_first_level(&mut under))
+        })
+    }
+}
+
+/// The topics that a filter Deny closes: `*` for all, `%u` for the one with each user's name.
+pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
+    let Some(text) = acl::filter_of(acl).filter(|_| acl.permission == Deny) else {
+        return Vec::new();
+    };
+    let user = match acl.principal.strip_prefix(USER_PREFIX) {
+        None | Some(WILDCARD) => None,
+        Some(name) if filter::is_safe_value(name) && !Principal::user(name).is_anonymous() => {
+            Some(Value::Level(name))
+        }
+        Some(_) => Some(Value::Any),
+    };
+    if user.is_none() && split_first_level(text).0 == filter::USER {
+        let own = [filter::USER, OVERFLOW_TOPIC];
+        let any = Values {
+            user: Value::Any,
+            client: Value::Any,
+        };
+        return with_routed(routing, own, &any.resolve(text).unwrap_or_default());
+    }
+    let values = Values {
+        user: user.unwrap_or(Value::Any),
+        client: Value::Any,
+    };
+    let denied = values.resolve(text).unwrap_or_default();
+    let (level, _) = split_first_level(&denied);
+    if filter::is_wildcard(level) {
+        return vec![WILDCARD.to_owned()];
+    }
+    let rest = routing.overflowing_rest(level);
+    let overflows = rest.is_some_and(|rest| filter::overlaps(&denied, &format!("{level}/{rest}")));
+    let own = has_own_topic_name(level).then_some(level);
+    let closed = own.into_iter().chain(overflows.then_some(OVERFLOW_TOPIC));
+    with_routed(routing, closed, &denied)
+}
+
+/// `topics`, and after them those of the routes whose filters overlap `denied`.
+fn with_routed<'a>(
+    routing: &Routing,
+    topics: impl IntoIterator<Item = &'a str>,
+    denied: &str,
+) -> Vec<String> {
+    let mut closed: Vec<String> = topics.into_iter().map(str::to_owned).collect();
+    for route in routing.routes.all() {
+        if filter::overlaps(route.pattern.plain(), denied) && !closed.contains(&route.topic) {
+            closed.push(route.topic.clone());
+        }
+    }
+    closed
+}
+
+/// The operations that Kafka reports in `authorized_operations`.
+pub(super) fn operations_of(resource: Resource<'_>) -> &'static [Operation] {
+    use Operation as Op;
+    match resource {
+        Resource::Topic(_) => &[
+            Op::Read,
+            Op::Write,
+            Op::Create,
+            Op::Delete,
+            Op::Alter,
+            Op::Describe,
+            Op::DescribeConfigs,
+            Op::AlterConfigs,
+        ],
+        Resource::Group(_) => &[
+            Op::Read,
+            Op::Delete,
+            Op::Describe,
+            Op::DescribeConfigs,
+            Op::AlterConfigs,
+        ],
+        Resource::TransactionalId(_) => &[Op::Write, Op::Describe, Op::TwoPhaseCommit],
+        Resource::Cluster => &[
+            Op::Create,
+            Op::Alter,
+            Op::Describe,
+            Op::ClusterAction,
+            Op::DescribeConfigs,
+            Op::AlterConfigs,
+            Op::IdempotentWrite,
+        ],
+    }
+}

@@ -1,0 +1,276 @@
+//! Authorization: one list of ACLs decides for Kafka, MQTT and admin HTTP.
+//!
+//! A *filter rule* is a literal Topic ACL named `mqtt:FILTER`; other Topic ACLs are *topic rules*. A
+//! record has an MQTT topic T and is stored in a Kafka topic K. To read or write it:
+//!
+//! | over | denied by | else allowed by |
+//! |---|---|---|
+//! | MQTT | a topic Deny on K, or a filter Deny matching T | a topic Allow on K, or a filter Allow matching T |
+//! | Kafka | a topic Deny on K, or a filter Deny that any T in K could match | a topic Allow on K |
+//!
+//! No ACL binds a super user, so those who may change ACLs cannot lock one out.
+//!
+//! ```text
+//! Image ─► State ─┬─ RuleSet ─► PrincipalRules (NameIndex, FilterTrie) ─► Rights ─┬─► kafka
+//!                 └─ Routing ─────────────────────────────────────────────────────┴─► MqttRights
+//! ```
+//!
+//! Everything but [`Authorizer`] is pure and immutable. The authorizer swaps the `State` when the
+//! metadata changes, at a cost that depends on the change and not on the number of ACLs.
+
+mod acl;
+mod alter;
+mod check;
+mod kafka;
+mod map;
+mod mqtt;
+mod names;
+mod rights;
+mod routing;
+mod rule;
+mod rule_set;
+mod state;
+#[cfg(test)]
+mod tests;
+mod trie;
+
+use std::{
+    fmt,
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use arc_swap::ArcSwap;
+use mainstem_broker_core::{Caller, Core, Principal};
+use mainstem_broker_mapping as mapping;
+use mainstem_config::OVERFLOW_TOPIC;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+pub use self::{
+    acl::{
+        ACL_NAME_BYTES_MAX, ACL_PRINCIPAL_BYTES_MAX, AclFilter, CLUSTER_NAME, FILTER_LEVELS_MAX,
+        FILTER_PREFIX, PatternFilter,
+    },
+    check::{CheckTarget, Decision},
+    kafka::is_protected_topic,
+    mqtt::MqttRights,
+};
+use self::{rights::Rights, state::State};
+use crate::{Acl, Audit, Operation, ResourceType, Users, super_users::is_super_user};
+
+/// What a Kafka or admin request is about. `Display` is for the audit log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resource<'a> {
+    /// The Kafka topic of this name, whether or not it exists.
+    Topic(&'a str),
+    /// A consumer group.
+    Group(&'a str),
+    /// A transactional id.
+    TransactionalId(&'a str),
+    /// The cluster.
+    Cluster,
+}
+
+/// Whose rights are asked for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Subject {
+    /// The user.
+    pub principal: Principal,
+    /// `None`: hosts are ignored (an Allow for any one host counts, a Deny only with `*`).
+    pub host: Option<IpAddr>,
+    /// For `%c`. `None`: unknown, so an Allow reads `+` and a Deny with `%c` matches nothing.
+    pub client_id: Option<Arc<str>>,
+}
+
+/// Decides by the ACLs, and changes them. Cheap to clone.
+#[derive(Clone)]
+pub struct Authorizer(Arc<Shared>);
+
+struct Shared {
+    core: Arc<Core>,
+    users: Users,
+    audit: Audit,
+    state: ArcSwap<State>,
+    /// The version of `state`, stored after it.
+    state_version: AtomicU64,
+    /// Held while the next state is compiled.
+    refreshing: Mutex<()>,
+    changes: watch::Sender<u64>,
+}
+
+// === impl Resource ===
+
+impl<'a> Resource<'a> {
+    /// Its type and name, as in an ACL.
+    fn parts(self) -> (ResourceType, &'a str) {
+        match self {
+            Self::Topic(name) => (ResourceType::Topic, name),
+            Self::Group(name) => (ResourceType::Group, name),
+            Self::TransactionalId(name) => (ResourceType::TransactionalId, name),
+            Self::Cluster => (ResourceType::Cluster, CLUSTER_NAME),
+        }
+    }
+}
+
+impl fmt::Display for Resource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name) = self.parts();
+        write!(f, "{} {name}", kind.name())
+    }
+}
+
+// === impl Subject ===
+
+impl Subject {
+    /// The caller, with its address and client id.
+    pub fn of(caller: &Caller) -> Self {
+        Self {
+            principal: caller.principal.clone(),
+            host: Some(caller.address.ip().to_canonical()),
+            client_id: Some(caller.client_id.clone()),
+        }
+    }
+}
+
+// === impl Authorizer ===
+
+impl Authorizer {
+    /// Compiles the present ACLs, and follows the metadata until the node stops.
+    pub(crate) fn start(core: &Arc<Core>, users: &Users, audit: &Audit) -> Self {
+        let this = Self(Arc::new(Shared {
+            core: core.clone(),
+            users: users.clone(),
+            audit: audit.clone(),
+            state: ArcSwap::default(),
+            state_version: AtomicU64::new(0),
+            refreshing: Mutex::new(()),
+            changes: watch::channel(0).0,
+        }));
+        this.refresh();
+        core.spawn("authorizer", this.clone().follow());
+        this
+    }
+
+    /// Over Kafka or admin HTTP, with Kafka's implied operations, filter Denies that close a topic,
+    /// and the protection of `__mqtt_*` and `__mainstem_users`. A denial is audited and counted.
+    pub fn authorize(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
+        let is_allowed = self.allows(caller, operation, resource);
+        if !is_allowed {
+            self.0.audit.denied(caller, operation.name(), &resource);
+        }
+        is_allowed
+    }
+
+    /// The same without audit: for filtering lists and for a first try.
+    pub fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
+        if let Resource::Topic(name) = resource
+            && (name == OVERFLOW_TOPIC
+                || !self.0.core.image().mqtt_routes.to_topic(name).is_empty())
+        {
+            // The first record of a level or a route can arrive there before the task has seen it.
+            self.refresh();
+        }
+        let state = self.0.state.load();
+        let rights = self.rights(&state, Subject::of(caller));
+        let verdict = rights.over_kafka(&state.routing, operation, resource);
+        verdict.is_allowed()
+    }
+
+    /// Kafka's `authorizeByResourceType`, without audit. Filter rules do not count.
+    pub fn allows_some(&self, caller: &Caller, operation: Operation, kind: ResourceType) -> bool {
+        let rights = self.rights(&self.0.state.load(), Subject::of(caller));
+        rights.allows_some(operation, kind)
+    }
+
+    /// Kafka's `authorized_operations` bit field.
+    pub fn authorized_operations(&self, caller: &Caller, resource: Resource<'_>) -> i32 {
+        let state = self.0.state.load();
+        let rights = self.rights(&state, Subject::of(caller));
+        let allowed = kafka::operations_of(resource).iter().filter(|operation| {
+            let verdict = rights.over_kafka(&state.routing, **operation, resource);
+            verdict.is_allowed()
+        });
+        allowed.fold(0, |bits, operation| bits | (1 << operation.code()))
+    }
+
+    /// Whether it is the bootstrap user or one of `super.users`.
+    pub fn is_super_user(&self, principal: &Principal) -> bool {
+        is_super_user(&self.0.core.config.security, principal.name())
+    }
+
+    /// Moves when ACLs or roles change, and with routes that can change a decision over MQTT: two
+    /// atomic loads. It has moved when `create_acls`, `delete_acls` or a change of roles returns on
+    /// this node.
+    pub fn version(&self) -> u64 {
+        self.0.state_version.load(Ordering::Acquire) + self.0.users.version()
+    }
+
+    /// Wakes after [`Self::version`] has moved.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.0.changes.subscribe()
+    }
+
+    /// The subject's present rules. It costs a lookup for the user and each role, and copies no rule.
+    pub fn mqtt_rights(&self, subject: &Subject) -> MqttRights {
+        // The version first: rules that are newer than it are only compiled once more.
+        let version = self.version();
+        let state = self.0.state.load();
+        let rights = self.rights(&state, subject.clone());
+        MqttRights::new(version, rights, state.subscription_routing.clone())
+    }
+
+    /// The Kafka topics (existing or not yet) that a filter Deny closes over Kafka; `*` for all, and
+    /// `%u` for the one with each user's name. Empty for other ACLs.
+    pub fn topics_closed_by(&self, acl: &Acl) -> Vec<String> {
+        self.refresh();
+        kafka::topics_closed_by(&self.0.state.load().routing, acl)
+    }
+
+    fn rights(&self, state: &State, subject: Subject) -> Rights {
+        let principal = subject.principal.clone();
+        let roles = || self.0.users.roles(principal.name());
+        Rights::new(&state.rules, subject, self.is_super_user(&principal), roles)
+    }
+
+    /// Brings the state up to the present image.
+    pub fn refresh(&self) {
+        let Shared { core, state, .. } = &*self.0;
+        let is_current = || {
+            // The version is stored last, and belongs to the refresh.
+            let held = state.load();
+            Arc::ptr_eq(&held.image, &core.image())
+                && held.version == self.0.state_version.load(Ordering::Acquire)
+        };
+        if is_current() {
+            return;
+        }
+        let _turn = self.0.refreshing.lock();
+        let next = state.load().advance(core.image(), |topic| {
+            mapping::access(topic, &core.topic_config(topic))
+        });
+        let version = next.version;
+        state.store(Arc::new(next));
+        self.0.state_version.store(version, Ordering::Release);
+    }
+
+    async fn follow(self) {
+        let mut images = self.0.core.metadata.changes();
+        let mut users = self.0.users.changes();
+        loop {
+            self.refresh();
+            let version = self.version();
+            let announce = |announced: &mut u64| std::mem::replace(announced, version) != version;
+            self.0.changes.send_if_modified(announce);
+            tokio::select! {
+                biased;
+                () = self.0.core.stop.cancelled() => return,
+                changed = images.changed() => if changed.is_err() { return },
+                changed = users.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+}

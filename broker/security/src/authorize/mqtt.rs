@@ -1,0 +1,377 @@
+//! Decisions over MQTT. Pure.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use mainstem_broker_mapping::{filter, topic::split_first_level};
+use mainstem_config::OVERFLOW_TOPIC;
+
+use super::{
+    acl::{self, CLUSTER_NAME, FILTER_PREFIX},
+    names::NameIndex,
+    rights::{Rights, Verdict},
+    routing::{Placement, Routing, SYS, has_own_topic_name},
+    rule::Rule,
+};
+use crate::{
+    Operation::{self, Create, Read, Write},
+    PatternType,
+    Permission::{self, Allow, Deny},
+    ResourceType::{Cluster, Group, Topic},
+};
+
+/// Filters that one subscription is narrowed to. Beyond them it keeps the filter that was asked for.
+pub(super) const NARROWED_FILTERS_MAX: usize = 256;
+/// The same for their bytes together.
+const NARROWED_BYTES_MAX: usize = 32 * 1024;
+
+/// One subject's rules over MQTT at one version: immutable, Send + Sync, pure. Nothing here audits.
+/// `topic` is the MQTT topic, `stored_in` the name of the Kafka topic of its record. No method that
+/// returns `bool` for a topic allocates.
+#[derive(Debug, Clone)]
+pub struct MqttRights {
+    version: u64,
+    rights: Rights,
+    routing: Arc<Routing>,
+}
+
+/// The intersections of a subscription's filter with the Allows.
+struct Narrowing<'a> {
+    asked: &'a str,
+    filters: BTreeSet<String>,
+    bytes: usize,
+    /// The first Allow that overlaps the filter.
+    granted_by: Option<Rule>,
+    /// Whether the result is the filter that was asked for.
+    is_whole: bool,
+}
+
+// === impl MqttRights ===
+
+impl MqttRights {
+    pub(super) fn new(version: u64, rights: Rights, routing: Arc<Routing>) -> Self {
+        Self {
+            version,
+            rights,
+            routing,
+        }
+    }
+
+    /// The `Authorizer::version` that it was compiled at.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Whether every method is known to give what it gives on `other`: the version has moved because
+    /// of somebody else's rules. It compares a few pointers.
+    pub fn decides_like(&self, other: &Self) -> bool {
+        self.rights.is_same(&other.rights)
+            && (Arc::ptr_eq(&self.routing, &other.routing)
+                || !self.rights.names(Topic).any(NameIndex::has_names))
+    }
+
+    /// Whether the subject may publish to `topic`, whose records go to the Kafka topic `stored_in`.
+    pub fn may_write(&self, topic: &str, stored_in: &str) -> bool {
+        self.record(Write, topic, Some(stored_in)).is_allowed()
+    }
+
+    /// Whether a publish to `topic`, which it may write, may also create `stored_in`.
+    pub fn may_create(&self, topic: &str, stored_in: &str) -> bool {
+        self.create(topic, stored_in).is_allowed()
+    }
+
+    /// `stored_in` is `None` for `$SYS`.
+    pub fn may_read(&self, topic: &str, stored_in: Option<&str>) -> bool {
+        self.record(Read, topic, stored_in).is_allowed()
+    }
+
+    /// What goes into the trie for a subscription: its intersection with the Allows, without filters
+    /// that another one covers (they may still overlap). Empty: denied. A super user gets `[filter]`,
+    /// and so does a subject whose Allows are too many or cannot be written as filters.
+    pub fn narrow(&self, filter: &str) -> Vec<String> {
+        self.subscribe(filter).1
+    }
+
+    /// `$share/group/filter`.
+    pub fn may_share(&self, group: &str, filter: &str) -> bool {
+        self.share(group, filter).is_allowed()
+    }
+
+    pub(super) fn record(
+        &self,
+        operation: Operation,
+        topic: &str,
+        stored_in: Option<&str>,
+    ) -> Verdict<'_> {
+        let rights = &self.rights;
+        if rights.is_super_user {
+            return Verdict::SuperUser;
+        }
+        let levels = split_first_level(topic);
+        let on_topic = |permission| rights.on(permission, operation, Topic, stored_in?);
+        let on_filter = |permission| rights.on_filter(permission, operation, levels, |_| true);
+        let rule = on_topic(Deny)
+            .or_else(|| on_filter(Deny))
+            .or_else(|| on_topic(Allow).filter(|_| levels.0 != SYS))
+            .or_else(|| on_filter(Allow));
+        Verdict::of(rule)
+    }
+
+    pub(super) fn create(&self, topic: &str, stored_in: &str) -> Verdict<'_> {
+        let rights = &self.rights;
+        if rights.is_super_user {
+            return Verdict::SuperUser;
+        }
+        let on_create = |permission| {
+            let on_topic = rights.on(permission, Create, Topic, stored_in);
+            on_topic.or_else(|| rights.on(permission, Create, Cluster, CLUSTER_NAME))
+        };
+        let rule = on_create(Deny)
+            .or_else(|| rights.on_filter(Allow, Write, split_first_level(topic), |_| true))
+            .or_else(|| on_create(Allow));
+        Verdict::of(rule)
+    }
+
+    /// The deciding rule, if one decides, and the narrowed filters.
+    pub(super) fn subscribe(&self, asked: &str) -> (Option<Rule>, Vec<String>) {
+        if self.rights.is_super_user {
+            return (None, vec![asked.to_owned()]);
+        }
+        let (level, _) = split_first_level(asked);
+        let deny = self.filter_rule(Deny, asked, filter::covers);
+        if let Some(deny) = deny.or_else(|| self.topic_denies_covering(asked)) {
+            return (Some(deny.clone()), Vec::new());
+        }
+        let mut narrowing = Narrowing::new(asked);
+        if !self.routing.is_only_routed(asked) {
+            self.add_topic_allows(level, &mut narrowing);
+        }
+        self.add_route_allows(&mut narrowing);
+        if !narrowing.is_whole {
+            let values = self.rights.values(Allow);
+            let add = |allow: &Rule| {
+                let allowed = values.resolve(allow.filter());
+                allowed.is_some_and(|allowed| narrowing.add(allow, &allowed))
+            };
+            self.rights
+                .on_filter(Allow, Read, split_first_level(asked), add);
+        }
+        // The level may be routed there at any moment, before the subscription is narrowed again.
+        narrowing.is_whole |= level != SYS && self.open_topic(OVERFLOW_TOPIC).is_some();
+        narrowing.finish()
+    }
+
+    pub(super) fn share(&self, group: &str, asked: &str) -> Verdict<'_> {
+        let rights = &self.rights;
+        if rights.is_super_user {
+            return Verdict::SuperUser;
+        }
+        let group = format!("{FILTER_PREFIX}{group}");
+        let deny = (rights.on(Deny, Read, Group, &group))
+            .or_else(|| self.filter_rule(Deny, asked, filter::overlaps))
+            .or_else(|| self.topic_denies_overlapping(asked));
+        Verdict::of(deny.or_else(|| {
+            rights.on(Allow, Read, Group, &group)?;
+            let on_topic = self.topic_allows_covering(asked);
+            on_topic.or_else(|| self.filter_rule(Allow, asked, filter::covers))
+        }))
+    }
+
+    /// A filter rule about Read whose filter is in `relation` to `asked`.
+    fn filter_rule(
+        &self,
+        permission: Permission,
+        asked: &str,
+        relation: fn(&str, &str) -> bool,
+    ) -> Option<&Rule> {
+        let values = self.rights.values(permission);
+        let is_related = |rule: &Rule| {
+            let own = values.resolve(rule.filter());
+            own.is_some_and(|own| relation(&own, asked))
+        };
+        self.rights
+            .on_filter(permission, Read, split_first_level(asked), is_related)
+    }
+
+    fn topic_rule(&self, permission: Permission, name: &str) -> Option<&Rule> {
+        self.rights.on(permission, Read, Topic, name)
+    }
+
+    /// A rule on the Kafka topic that has the name of `level`.
+    fn own_topic_rule(&self, permission: Permission, level: &str) -> Option<&Rule> {
+        let rule = self.topic_rule(permission, level);
+        rule.filter(|_| has_own_topic_name(level))
+    }
+
+    /// The Allow on a Kafka topic that is not denied.
+    fn open_topic(&self, name: &str) -> Option<&Rule> {
+        let allow = self.topic_rule(Allow, name)?;
+        self.topic_rule(Deny, name).is_none().then_some(allow)
+    }
+
+    /// A topic Deny, if all Kafka topics that hold records of `asked` are denied.
+    fn topic_denies_covering(&self, asked: &str) -> Option<&Rule> {
+        let mut deny = match self.routing.is_only_routed(asked) {
+            true => None,
+            false => Some(self.topic_deny_covering(split_first_level(asked).0)?),
+        };
+        for route in self.routing.routes_of(asked) {
+            deny = Some(self.topic_rule(Deny, &route.topic)?);
+        }
+        deny
+    }
+
+    /// A topic Deny on any Kafka topic that holds records of `asked`.
+    fn topic_denies_overlapping(&self, asked: &str) -> Option<&Rule> {
+        let mut routes = self.routing.routes_of(asked);
+        let on_route = routes.find_map(|route| self.topic_rule(Deny, &route.topic));
+        on_route.or_else(|| {
+            let on_level = self.topic_deny_overlapping(split_first_level(asked).0);
+            on_level.filter(|_| !self.routing.is_only_routed(asked))
+        })
+    }
+
+    /// A topic Allow, if all Kafka topics that publishes to `asked` go to are allowed.
+    fn topic_allows_covering(&self, asked: &str) -> Option<&Rule> {
+        let mut allow = match self.routing.route_covering(asked) {
+            Some(_) => None,
+            None => Some(self.topic_allow_covering(split_first_level(asked).0)?),
+        };
+        let routes = self.routing.routes_of(asked);
+        for route in routes.filter(|route| route.is_active()) {
+            allow = Some(self.topic_rule(Allow, &route.topic)?);
+        }
+        allow
+    }
+
+    /// An Allow on the topic of a route counts as the route's filter.
+    fn add_route_allows(&self, narrowing: &mut Narrowing<'_>) {
+        for route in self.routing.routes_of(narrowing.asked) {
+            if narrowing.is_whole {
+                return;
+            }
+            if let Some(allow) = self.open_topic(&route.topic) {
+                narrowing.add(allow, route.pattern.plain());
+            }
+        }
+    }
+
+    /// A topic Deny, if all Kafka topics that hold records of the first level are denied.
+    fn topic_deny_covering(&self, level: &str) -> Option<&Rule> {
+        if level == SYS {
+            return None;
+        }
+        if filter::is_wildcard(level) {
+            return self.rights.on_prefix(Deny, Read, Topic, "");
+        }
+        let own = || self.own_topic_rule(Deny, level);
+        let overflow = || self.topic_rule(Deny, OVERFLOW_TOPIC);
+        match self.routing.placement(level) {
+            Placement::Undecided | Placement::Own => own(),
+            Placement::Moved | Placement::Both => overflow().and(own()),
+            // Its own topic may still be created.
+            Placement::Overflow if self.own_topic_rule(Allow, level).is_some() => {
+                overflow().and(own())
+            }
+            Placement::Overflow => overflow(),
+        }
+    }
+
+    fn topic_deny_overlapping(&self, level: &str) -> Option<&Rule> {
+        if level == SYS {
+            return None;
+        }
+        if filter::is_wildcard(level) {
+            return self.rights.on_any(Deny, Read, Topic, |deny| {
+                let name = deny.acl.name.as_str();
+                acl::is_on_all(&deny.acl) || name == OVERFLOW_TOPIC || may_name_levels(deny)
+            });
+        }
+        let overflows = self.routing.placement(level).publishes_overflow();
+        let overflow = self.topic_rule(Deny, OVERFLOW_TOPIC).filter(|_| overflows);
+        overflow.or_else(|| self.own_topic_rule(Deny, level))
+    }
+
+    /// An Allow on the Kafka topic that publishes under the first level go to.
+    fn topic_allow_covering(&self, level: &str) -> Option<&Rule> {
+        if level == SYS {
+            None
+        } else if filter::is_wildcard(level) {
+            self.rights.on_prefix(Allow, Read, Topic, "")
+        } else if self.routing.placement(level).publishes_overflow() {
+            self.topic_rule(Allow, OVERFLOW_TOPIC)
+        } else {
+            self.topic_rule(Allow, level)
+        }
+    }
+
+    /// An Allow on K counts as `K/#` whether or not K exists.
+    fn add_topic_allows(&self, level: &str, narrowing: &mut Narrowing<'_>) {
+        if filter::is_wildcard(level) {
+            self.rights.on_any(Allow, Read, Topic, |allow| {
+                let name = allow.acl.name.as_str();
+                if acl::is_on_all(&allow.acl) || name == OVERFLOW_TOPIC {
+                    return narrowing.add(allow, "#");
+                }
+                may_name_levels(allow)
+                    && match allow.acl.pattern {
+                        PatternType::Literal => narrowing.add(allow, &format!("{name}/#")),
+                        PatternType::Prefixed => narrowing.add(allow, "#"),
+                    }
+            });
+        } else if level != SYS {
+            let own = self.open_topic(level).filter(|_| has_own_topic_name(level));
+            let has_overflowed = self.routing.placement(level).has_overflowed();
+            let overflow = self.open_topic(OVERFLOW_TOPIC).filter(|_| has_overflowed);
+            if let Some(allow) = own.or(overflow) {
+                narrowing.add(allow, narrowing.asked);
+            }
+        }
+    }
+}
+
+/// Whether a literal or prefixed topic rule can match a Kafka topic that has a first level's name.
+fn may_name_levels(rule: &Rule) -> bool {
+    match rule.acl.pattern {
+        PatternType::Literal => has_own_topic_name(&rule.acl.name),
+        // The prefix may itself be a name that no level has, such as `.`.
+        PatternType::Prefixed => {
+            has_own_topic_name(&rule.acl.name) || has_own_topic_name(&format!("{}0", rule.acl.name))
+        }
+    }
+}
+
+// === impl Narrowing ===
+
+impl<'a> Narrowing<'a> {
+    fn new(asked: &'a str) -> Self {
+        Self {
+            asked,
+            filters: BTreeSet::new(),
+            bytes: 0,
+            granted_by: None,
+            is_whole: false,
+        }
+    }
+
+    /// Adds what `allow` allows. Returns whether further Allows can change nothing.
+    fn add(&mut self, allow: &Rule, allowed: &str) -> bool {
+        let Some(common) = filter::intersection(self.asked, allowed) else {
+            return false;
+        };
+        self.granted_by.get_or_insert_with(|| allow.clone());
+        self.bytes += common.len();
+        self.filters.insert(common);
+        self.is_whole = filter::covers(allowed, self.asked)
+            || self.filters.len() > NARROWED_FILTERS_MAX
+            || self.bytes > NARROWED_BYTES_MAX;
+        self.is_whole
+    }
+
+    fn finish(self) -> (Option<Rule>, Vec<String>) {
+        let filters = match self.granted_by.is_some() && self.is_whole {
+            true => vec![self.asked.to_owned()],
+            false => filter::without_covered(self.filters),
+        };
+        (self.granted_by, filters)
+    }
+}

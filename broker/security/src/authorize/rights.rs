@@ -1,0 +1,177 @@
+//! The rules that bind one subject, and the lookups that both protocols' decisions are made of. Pure.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::filter::{self, Value, Values};
+
+use super::{
+    Subject,
+    names::NameIndex,
+    rule::{Request, Rule},
+    rule_set::{PrincipalRules, RuleSet},
+    trie::{FilterTrie, Search},
+};
+use crate::{Operation, Permission, ResourceType};
+
+/// A decision with its cause.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Verdict<'a> {
+    SuperUser,
+    /// This Allow or Deny decides.
+    Rule(&'a Rule),
+    /// This filter Deny closes the topic over Kafka.
+    Closed(&'a Rule),
+    /// No ACL opens this internal topic.
+    Protected,
+    NoRule,
+}
+
+/// It shares all rules with the rule set, and holds no copy of any.
+#[derive(Debug, Clone)]
+pub(super) struct Rights {
+    subject: Subject,
+    pub(super) is_super_user: bool,
+    is_user_safe: bool,
+    is_client_safe: bool,
+    /// Those of the user, its roles and `User:*`; none for a super user.
+    parts: Box<[Arc<PrincipalRules>]>,
+}
+
+// === impl Verdict ===
+
+impl<'a> Verdict<'a> {
+    pub(super) fn of(rule: Option<&'a Rule>) -> Self {
+        rule.map_or(Self::NoRule, Self::Rule)
+    }
+
+    pub(super) fn is_allowed(self) -> bool {
+        match self {
+            Self::SuperUser => true,
+            Self::Rule(rule) => rule.is_allow(),
+            Self::Closed(_) | Self::Protected | Self::NoRule => false,
+        }
+    }
+}
+
+// === impl Rights ===
+
+impl Rights {
+    pub(super) fn new(
+        rules: &RuleSet,
+        mut subject: Subject,
+        is_super_user: bool,
+        roles: impl FnOnce() -> Vec<String>,
+    ) -> Self {
+        subject.host = subject.host.map(|host| host.to_canonical());
+        let name = subject.principal.name();
+        Self {
+            is_super_user,
+            is_user_safe: !subject.principal.is_anonymous() && filter::is_safe_value(name),
+            is_client_safe: (subject.client_id.as_deref()).is_some_and(filter::is_safe_value),
+            parts: match is_super_user {
+                true => Box::default(),
+                false => rules.of(name, roles),
+            },
+            subject,
+        }
+    }
+
+    /// Whether both are the same subject with the same rules. It compares addresses, not rules.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        let mut pairs = self.parts.iter().zip(&other.parts);
+        self.subject == other.subject
+            && self.parts.len() == other.parts.len()
+            && pairs.all(|(one, other)| Arc::ptr_eq(one, other))
+    }
+
+    pub(super) fn request(&self, operation: Operation) -> Request {
+        let host = self.subject.host;
+        Request { operation, host }
+    }
+
+    pub(super) fn names(&self, kind: ResourceType) -> impl Iterator<Item = &NameIndex> {
+        self.parts.iter().filter_map(move |part| part.names(kind))
+    }
+
+    pub(super) fn filters(&self, permission: Permission) -> impl Iterator<Item = &FilterTrie> {
+        self.parts.iter().map(move |part| part.filters(permission))
+    }
+
+    /// A rule, other than a filter rule, on the resource.
+    pub(super) fn on(
+        &self,
+        permission: Permission,
+        operation: Operation,
+        kind: ResourceType,
+        name: &str,
+    ) -> Option<&Rule> {
+        let request = self.request(operation);
+        self.names(kind)
+            .find_map(|names| names.on(name, permission, request))
+    }
+
+    /// A rule on every resource whose name begins with `prefix`.
+    pub(super) fn on_prefix(
+        &self,
+        permission: Permission,
+        operation: Operation,
+        kind: ResourceType,
+        prefix: &str,
+    ) -> Option<&Rule> {
+        let request = self.request(operation);
+        self.names(kind)
+            .find_map(|names| names.on_prefix(prefix, permission, request))
+    }
+
+    /// A rule on any resource of this type that `accept` takes.
+    pub(super) fn on_any(
+        &self,
+        permission: Permission,
+        operation: Operation,
+        kind: ResourceType,
+        mut accept: impl FnMut(&Rule) -> bool,
+    ) -> Option<&Rule> {
+        let request = self.request(operation);
+        self.names(kind)
+            .find_map(|names| names.find(permission, request, &mut accept))
+    }
+
+    /// A filter rule that `accept` takes, of those that overlap the filter of `level` and `rest`.
+    pub(super) fn on_filter(
+        &self,
+        permission: Permission,
+        operation: Operation,
+        (level, rest): (&str, Option<&str>),
+        accept: impl FnMut(&Rule) -> bool,
+    ) -> Option<&Rule> {
+        let tries = self.filters(permission);
+        let mut tries = tries.filter(|trie| trie.has(operation)).peekable();
+        tries.peek()?;
+        let mut search = Search {
+            permission,
+            request: self.request(operation),
+            values: self.values(permission),
+            accept,
+        };
+        tries.find_map(|trie| search.run(trie, level, rest))
+    }
+
+    /// An unsafe value never gains anything: an Allow matches nothing, and a Deny reads `+`.
+    pub(super) fn values(&self, permission: Permission) -> Values<'_> {
+        let (if_unsafe, if_unknown) = match permission {
+            Permission::Allow => (Value::Nothing, Value::Any),
+            Permission::Deny => (Value::Any, Value::Nothing),
+        };
+        Values {
+            user: match self.is_user_safe {
+                true => Value::Level(self.subject.principal.name()),
+                false => if_unsafe,
+            },
+            client: match &self.subject.client_id {
+                Some(id) if self.is_client_safe => Value::Level(id),
+                Some(_) => if_unsafe,
+                None => if_unknown,
+            },
+        }
+    }
+}

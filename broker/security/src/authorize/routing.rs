@@ -1,0 +1,179 @@
+//! Which Kafka topics can hold the records of a first level, as far as rules depend on it. Pure.
+//!
+//! A record in a Kafka topic K has the first level K, whatever its key and headers say. The exceptions
+//! are the overflow topic, which can hold any level that is, was or will be sent there, and the topics
+//! of routes, which also hold what their filters match, after a removal too.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_broker_core::core::is_legal_topic_name;
+use mainstem_broker_mapping::{self as mapping, filter, topic, was_always_own};
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_metadata::{
+    Image, RouteTarget, Topic,
+    apply::ROUTES_MAX,
+    mqtt_routes::{MqttRoute, RouteTable},
+};
+
+/// The first level of the broker's statistics.
+pub(super) const SYS: &str = "$SYS";
+/// What follows `$SYS` in the state topics of bridges, the only ones of it that are stored.
+const BRIDGE_STATES: &str = "broker/connection/+/+/#";
+
+/// Where the records of a first level are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// Nowhere yet. The first publish creates its topic, unless a limit is reached by then.
+    Undecided,
+    /// In the topic of its name.
+    Own,
+    /// In the topic of its name; older ones may be in the overflow topic.
+    Moved,
+    /// In the overflow topic.
+    Overflow,
+    /// Publishes are in the overflow topic, and Kafka producers' records in the topic of its name.
+    Both,
+}
+
+/// The placement of every first level.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Routing {
+    pub(super) levels: BTreeMap<String, Placement>,
+    /// Whether publishes to a level without a topic go to the overflow topic.
+    pub(super) is_full: bool,
+    /// The operator's routes, which come before the levels.
+    pub(super) routes: Arc<RouteTable>,
+}
+
+// === impl Placement ===
+
+impl Placement {
+    /// Whether a publish goes to the overflow topic.
+    pub(super) fn publishes_overflow(self) -> bool {
+        matches!(self, Self::Overflow | Self::Both)
+    }
+
+    /// Whether the overflow topic may hold records of the level already.
+    pub(super) fn has_overflowed(self) -> bool {
+        !matches!(self, Self::Undecided | Self::Own)
+    }
+}
+
+// === impl Routing ===
+
+impl Routing {
+    /// `access` gives a topic's `mqtt.access`.
+    pub(super) fn new(image: &Image, access: impl Fn(&Topic) -> MqttAccess) -> Self {
+        // A route of the overflow topic's name marks that levels overflow before it is recorded.
+        let is_full = image.routes.contains_key(OVERFLOW_TOPIC) || image.routes.len() >= ROUTES_MAX;
+        let mut levels = BTreeMap::new();
+        if !is_full {
+            let routes = image.routes.iter();
+            let overflowing = routes.filter(|(_, route)| route.target == RouteTarget::Overflow);
+            levels.extend(overflowing.map(|(level, _)| (level.clone(), Placement::Overflow)));
+        }
+        let topics = image.topics_by_id.values();
+        for topic in topics.filter(|topic| has_own_topic_name(&topic.name)) {
+            let level = topic.name.as_str();
+            let placement = if access(topic) == MqttAccess::None {
+                Placement::Overflow
+            } else if mapping::goes_to_overflow(image, level) {
+                Placement::Both
+            } else if is_full && !was_always_own(image, level) {
+                Placement::Moved
+            } else {
+                Placement::Own
+            };
+            levels.insert(level.to_owned(), placement);
+        }
+        let routes = image.mqtt_routes.clone();
+        Self {
+            levels,
+            is_full,
+            routes,
+        }
+    }
+
+    /// Whether [`Self::new`] gives the same for both. Most changes of the metadata are segment rolls.
+    pub(super) fn has_same_inputs(one: &Image, other: &Image) -> bool {
+        let has_same_configs = || {
+            let mut pairs = one.topics_by_id.values().zip(other.topics_by_id.values());
+            pairs.all(|(one, other)| one.configs.ptr_eq(&other.configs))
+        };
+        one.routes.ptr_eq(&other.routes)
+            && Arc::ptr_eq(&one.mqtt_routes, &other.mqtt_routes)
+            && one.topics.ptr_eq(&other.topics)
+            && one.broker_configs.ptr_eq(&other.broker_configs)
+            && one.per_broker_configs.ptr_eq(&other.per_broker_configs)
+            && (one.topics_by_id.ptr_eq(&other.topics_by_id) || has_same_configs())
+    }
+
+    pub(super) fn placement(&self, level: &str) -> Placement {
+        match self.levels.get(level) {
+            Some(placement) => *placement,
+            None if self.is_full || !mapping::may_have_own_topic(level) => Placement::Overflow,
+            None => Placement::Undecided,
+        }
+    }
+
+    /// Whether subscriptions are decided alike. To them, an undecided level has its own topic.
+    pub(super) fn decides_like(&self, other: &Self) -> bool {
+        self.is_full == other.is_full
+            && self.routes.version() == other.routes.version()
+            && self.routes.all().len() == other.routes.all().len()
+            && self.exceptions().eq(other.exceptions())
+    }
+
+    /// The routes that store or have stored some topic of `asked`, in order.
+    pub(super) fn routes_of<'a>(&'a self, asked: &'a str) -> impl Iterator<Item = &'a MqttRoute> {
+        let mut is_covered = false;
+        let all = self.routes.all().iter().map(|route| &**route);
+        all.filter(move |route| {
+            let own = route.pattern.plain();
+            let is_reached = !is_covered && mapping::shares_first_level(route, asked);
+            is_covered |= is_reached && route.is_active() && filter::covers(own, asked);
+            is_reached && filter::overlaps(own, asked)
+        })
+    }
+
+    /// The active route that leaves no topic of `asked` to its first level's Kafka topic.
+    pub(super) fn route_covering(&self, asked: &str) -> Option<&MqttRoute> {
+        let mut active = self.routes.active().map(|route| &**route);
+        active.find(|route| filter::covers(route.pattern.plain(), asked))
+    }
+
+    /// Whether the Kafka topics of its first level hold nothing of `asked`, not even older records.
+    pub(super) fn is_only_routed(&self, asked: &str) -> bool {
+        self.route_covering(asked)
+            .is_some_and(|route| !route.from_now)
+    }
+
+    fn exceptions(&self) -> impl Iterator<Item = (&String, &Placement)> {
+        self.levels.iter().filter(|(level, placement)| {
+            match self.is_full || !mapping::may_have_own_topic(level) {
+                true => **placement != Placement::Overflow,
+                false => **placement != Placement::Own,
+            }
+        })
+    }
+
+    /// The topics of `level` that the overflow topic holds or may come to hold, as the filter that
+    /// follows the level; `None` if there are none.
+    pub(super) fn overflowing_rest(&self, level: &str) -> Option<&'static str> {
+        if level == SYS {
+            return Some(BRIDGE_STATES);
+        }
+        (!topic::is_reserved(level) && self.placement(level) != Placement::Own).then_some("#")
+    }
+}
+
+/// Whether the records of a Kafka topic of this name would have it as their first level. Internal
+/// topics are never accessible over MQTT.
+pub(super) fn has_own_topic_name(name: &str) -> bool {
+    is_legal_topic_name(name)
+        && !matches!(
+            name,
+            OVERFLOW_TOPIC | "__consumer_offsets" | "__transaction_state"
+        )
+        && !super::is_protected_topic(name)
+}

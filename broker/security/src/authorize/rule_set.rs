@@ -1,0 +1,114 @@
+//! All ACLs, compiled and indexed by principal, then by resource. Pure and persistent: a clone is
+//! cheap, a change copies one path, and the rules of other principals keep their address.
+
+use std::sync::Arc;
+
+use super::{
+    acl::{self, ROLE_PREFIX, USER_PREFIX, WILDCARD},
+    map::{Container, Map},
+    names::NameIndex,
+    rule::{Change, Rule},
+    trie::FilterTrie,
+};
+use crate::{Acl, Operation, Permission, ResourceType};
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct RuleSet {
+    /// By the user's name; `*` is everyone.
+    users: Map<PrincipalRules>,
+    roles: Map<PrincipalRules>,
+    /// The number of topic rules about Read that are not on `*`.
+    named_topic_reads: u32,
+}
+
+/// The rules that name one principal.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PrincipalRules {
+    /// Filter rules are not among them, so they are never rules on a Kafka topic.
+    names: Vec<(ResourceType, NameIndex)>,
+    allowed_filters: FilterTrie,
+    denied_filters: FilterTrie,
+}
+
+// === impl RuleSet ===
+
+impl RuleSet {
+    /// Adds an ACL that it does not have, or removes one that it has. An invalid one, which no API
+    /// stores, has no effect.
+    pub(super) fn change(&mut self, change: Change, acl: &Arc<Acl>) {
+        let Some(rule) = Rule::new(acl).filter(|_| acl::validate(acl).is_ok()) else {
+            return;
+        };
+        let edit = |rules: &mut PrincipalRules| rules.change(change, &rule);
+        if let Some(name) = acl.principal.strip_prefix(USER_PREFIX) {
+            self.users.edit(name, edit);
+        } else if let Some(name) = acl.principal.strip_prefix(ROLE_PREFIX) {
+            self.roles.edit(name, edit);
+        }
+        let is_topic_rule = acl.resource == ResourceType::Topic && acl::filter_of(acl).is_none();
+        if is_topic_rule && !acl::is_on_all(acl) && rule.is_about(Operation::Read) {
+            change.count(&mut self.named_topic_reads);
+        }
+    }
+
+    /// Whether the route of a first level can decide some subscription.
+    pub(super) fn depends_on_routes(&self) -> bool {
+        self.named_topic_reads > 0
+    }
+
+    /// The rules that bind a user. `roles` is called only if some rule names a role.
+    pub(super) fn of(
+        &self,
+        user: &str,
+        roles: impl FnOnce() -> Vec<String>,
+    ) -> Box<[Arc<PrincipalRules>]> {
+        let roles = match self.roles.is_empty() {
+            true => Vec::new(),
+            false => roles(),
+        };
+        let of_roles = roles.iter().filter_map(|role| self.roles.get(role));
+        let own = self.users.get(user).into_iter();
+        let all = own.chain(of_roles).chain(self.users.get(WILDCARD));
+        all.cloned().collect()
+    }
+}
+
+// === impl PrincipalRules ===
+
+impl PrincipalRules {
+    fn change(&mut self, change: Change, rule: &Rule) {
+        if acl::filter_of(&rule.acl).is_some() {
+            return match rule.acl.permission {
+                Permission::Allow => self.allowed_filters.change(change, rule),
+                Permission::Deny => self.denied_filters.change(change, rule),
+            };
+        }
+        let kind = rule.acl.resource;
+        let found = self.names.iter().position(|(held, _)| *held == kind);
+        let index = found.unwrap_or_else(|| {
+            self.names.reserve_exact(1);
+            self.names.push((kind, NameIndex::default()));
+            self.names.len() - 1
+        });
+        self.names[index].1.change(change, rule);
+        self.names.retain(|(_, names)| !names.is_empty());
+    }
+
+    pub(super) fn names(&self, kind: ResourceType) -> Option<&NameIndex> {
+        let found = self.names.iter().find(|(held, _)| *held == kind);
+        found.map(|(_, names)| names)
+    }
+
+    pub(super) fn filters(&self, permission: Permission) -> &FilterTrie {
+        match permission {
+            Permission::Allow => &self.allowed_filters,
+            Permission::Deny => &self.denied_filters,
+        }
+    }
+}
+
+impl Container for PrincipalRules {
+    fn is_empty(&self) -> bool {
+        self.names.is_empty() && self.allowed_filters.is_empty() && self.denied_filters.is_empty()
+    }
+}

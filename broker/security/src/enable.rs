@@ -1,0 +1,56 @@
+//! The metadata's record that a cluster has run with security.
+
+use std::time::Duration;
+
+use mainstem_broker_core::core::SecurityError;
+use mainstem_config::Config;
+use mainstem_env::Env;
+use mainstem_metadata::{ApplyError, Command, Metadata, ProposeError, Unavailability};
+
+/// The pause between two attempts to record that security is on.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Compares `mainstem.security.enable` with the metadata, and records it if it is on. A node calls this
+/// before it registers as a broker, so no client is sent to a node that will not start.
+///
+/// Recording waits, without a limit, for a metadata leader and for feature level 2. A gateway records
+/// nothing, and waits until a broker has.
+///
+/// # Errors
+/// The cluster has run with security and the key is not set; or the metadata has failed.
+pub async fn reconcile_setting(
+    env: &Env,
+    config: &Config,
+    metadata: &Metadata,
+) -> Result<(), SecurityError> {
+    let was_enabled = || metadata.image().security.was_enabled;
+    if !config.security.enable {
+        let stated = config.configured_value_of("mainstem.security.enable");
+        return match was_enabled() && stated.is_none() {
+            true => Err(SecurityError::NotStated),
+            false => Ok(()),
+        };
+    }
+    let mut logged = None;
+    while !was_enabled() {
+        let needs = if config.cluster.roles.is_gateway() {
+            "a broker with mainstem.security.enable=true"
+        } else {
+            match metadata.propose(Command::EnableSecurity).await {
+                Ok(_) => break,
+                Err(ProposeError::Apply(ApplyError::FeatureLevelTooLow { .. })) => {
+                    "feature level 2: every node of the cluster must be upgraded and running"
+                }
+                Err(ProposeError::Unavailable(why)) if why != Unavailability::Closing => {
+                    "a metadata leader"
+                }
+                Err(error) => return Err(SecurityError::Enable(error)),
+            }
+        };
+        if logged.replace(needs) != Some(needs) {
+            tracing::warn!(needs, "waiting to enable security");
+        }
+        env.sleep(RETRY_PAUSE).await;
+    }
+    Ok(())
+}

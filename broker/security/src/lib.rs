@@ -1,0 +1,133 @@
+//! Who a client is, and what it may do: one set of users and rules for Kafka, MQTT and admin HTTP.
+//!
+//! ```text
+//! credentials ─► Authenticator ─► Login ─► Admission ─► Caller ─► Authorizer ─► allowed or denied
+//!                     │                     │    │                    │
+//!                   Users ◄─────────────────┘   Bans                 ACLs      Quotas
+//!             (__mainstem_users)                 └──── metadata ──────┴──────────┘
+//! ```
+//!
+//! - [`Authenticator`] turns a password, a SCRAM exchange, a token or a certificate into a [`Login`].
+//! - [`Admission`] admits a login unless it is banned, and revokes live connections.
+//! - [`Authorizer`] decides by the ACLs; [`MqttRights`] are those of one MQTT session, compiled.
+//! - [`Quotas`] slow clients down. They also work without security.
+//! - [`Audit`] records failed logins, denials and changes.
+//!
+//! The decisions are pure functions of stored state and the time. Each part has a thin task that
+//! follows its state, and reaches the outside only through `Env`.
+//!
+//! Methods that change something take the [`Caller`](mainstem_broker_core::Caller) for the audit log. The protocol
+//! has checked its right to the API before.
+
+mod admission;
+mod audit;
+mod authenticate;
+mod authorize;
+mod bans;
+mod enable;
+mod quotas;
+mod super_users;
+mod users;
+
+use std::sync::Arc;
+
+pub use mainstem_broker_core::SecurityError;
+use mainstem_broker_core::{BrokerError, Core};
+pub use mainstem_broker_mapping::UserId;
+pub use mainstem_metadata::security::{
+    Acl, BanTarget, EntityName, Operation, PatternType, Permission, QuotaChange, QuotaEntity,
+    QuotaKey, ResourceType,
+};
+
+use self::super_users::check_may_change;
+pub use self::{
+    admission::{Admission, Admitted, Revocation},
+    audit::{AUDIT_TARGET, Audit, Denial, rfc3339},
+    authenticate::{
+        Authenticator, HttpsGet, Login, LoginError, LoginSecrets, SaslExchange, SaslStep, fuzz,
+    },
+    authorize::{
+        ACL_NAME_BYTES_MAX, ACL_PRINCIPAL_BYTES_MAX, AclFilter, Authorizer, CLUSTER_NAME,
+        CheckTarget, Decision, FILTER_LEVELS_MAX, FILTER_PREFIX, MqttRights, PatternFilter,
+        Resource, Subject, is_protected_topic,
+    },
+    bans::{Ban, Bans},
+    enable::reconcile_setting,
+    quotas::{Meter, Quotas, Rate, TooManyConnections},
+    users::{
+        ImportedUser, NewPassword, PASSWORD_BYTES_MAX, ScramChange, ScramMechanism,
+        USER_NAME_BYTES_MAX, USERS_TOPIC, UserInfo, Users, generate_password,
+    },
+};
+
+/// Why a change of users, ACLs, quotas or bans was rejected: Kafka's code and a message.
+pub type AdminError = mainstem_broker_core::TopicError;
+
+/// Authentication and authorization on one node. Cheap to clone.
+#[derive(Clone)]
+pub struct Security(Arc<Parts>);
+
+struct Parts {
+    audit: Audit,
+    users: Users,
+    bans: Bans,
+    authenticator: Authenticator,
+    authorizer: Authorizer,
+    admission: Admission,
+}
+
+// === impl Security ===
+
+impl Security {
+    /// Returns once the users are loaded; `None` without `secrets`, which means without security.
+    pub async fn start(
+        core: &Arc<Core>,
+        secrets: Option<LoginSecrets>,
+    ) -> Result<Option<Self>, BrokerError> {
+        let Some(secrets) = secrets else {
+            users::stand_by(core);
+            return Ok(None);
+        };
+        let audit = Audit::start(core)?;
+        let users = Users::start(core, &audit).await?;
+        let bans = Bans::new(core, &audit);
+        Ok(Some(Self(Arc::new(Parts {
+            authenticator: Authenticator::start(core, secrets, &users, &audit)?,
+            authorizer: Authorizer::start(core, &users, &audit),
+            admission: Admission::start(core, &users, &bans, &audit),
+            audit,
+            users,
+            bans,
+        }))))
+    }
+
+    /// Checks credentials.
+    pub fn authenticator(&self) -> &Authenticator {
+        &self.0.authenticator
+    }
+
+    /// Admits and revokes connections.
+    pub fn admission(&self) -> &Admission {
+        &self.0.admission
+    }
+
+    /// Decides by the ACLs, and changes them.
+    pub fn authorizer(&self) -> &Authorizer {
+        &self.0.authorizer
+    }
+
+    /// The stored users.
+    pub fn users(&self) -> &Users {
+        &self.0.users
+    }
+
+    /// The bans.
+    pub fn bans(&self) -> &Bans {
+        &self.0.bans
+    }
+
+    /// The audit log.
+    pub fn audit(&self) -> &Audit {
+        &self.0.audit
+    }
+}

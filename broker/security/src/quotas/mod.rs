@@ -1,0 +1,333 @@
+//! Client quotas, for both protocols together.
+//!
+//! The limits are metadata ([`entities`]). Each node keeps a token bucket of one second per owner and
+//! rate ([`bucket`]), which outlives connections, and counts connections ([`slots`]). A connection's
+//! [`Meter`] finds its buckets again whenever the limits have changed.
+
+mod bucket;
+mod entities;
+mod slots;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU8, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_broker_core::{Caller, Core};
+use mainstem_metadata::{Command, security::SecurityState};
+use parking_lot::Mutex;
+
+use self::{bucket::Bucket, slots::Slots};
+use crate::{AdminError, Audit, EntityName, QuotaChange, QuotaEntity, QuotaKey, check_may_change};
+
+/// How often buckets that are full and unused are forgotten.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
+/// A new connection that would have to wait longer is closed, as in Kafka.
+const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Microseconds of one second that make one percent.
+const MICROS_PER_PERCENT: f64 = 10_000.0;
+
+/// What a client is charged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rate {
+    /// Bytes produced or published.
+    ProducedBytes,
+    /// Bytes fetched or delivered.
+    ConsumedBytes,
+    /// Microseconds spent on Kafka requests.
+    RequestMicros,
+    /// Partitions created or deleted.
+    Mutations,
+    /// MQTT messages published.
+    MqttMessages,
+}
+
+/// A connection would exceed a `max_connections` quota.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the max_connections quota is reached")]
+pub struct TooManyConnections;
+
+/// The quotas at one node. Cheap to clone.
+#[derive(Clone)]
+pub struct Quotas(Arc<Shared>);
+
+/// The quotas of one connection, which counts against them until this is dropped.
+pub struct Meter {
+    shared: Arc<Shared>,
+    /// Its number in [`Slots`].
+    number: u64,
+    /// The version of the limits that `limits` is from.
+    version: AtomicU64,
+    /// One bit for each [`Rate`] that has a limit.
+    limited: AtomicU8,
+    limits: Mutex<Vec<Limit>>,
+}
+
+struct Shared {
+    core: Arc<Core>,
+    audit: Option<Audit>,
+    /// Rises when the limits change; 0 until there has been one.
+    version: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// What the metadata held at the last change of quotas.
+    stored: SecurityState,
+    buckets: HashMap<(QuotaEntity, QuotaKey), Arc<Mutex<Bucket>>>,
+    slots: Slots,
+}
+
+struct Limit {
+    rate: Rate,
+    per_second: f64,
+    bucket: Arc<Mutex<Bucket>>,
+}
+
+// === impl Rate ===
+
+impl Rate {
+    const ALL: [Self; 5] = [
+        Self::ProducedBytes,
+        Self::ConsumedBytes,
+        Self::RequestMicros,
+        Self::Mutations,
+        Self::MqttMessages,
+    ];
+
+    /// Its key, and how many of its units one of the key's is.
+    fn key(self) -> (QuotaKey, f64) {
+        match self {
+            Self::ProducedBytes => (QuotaKey::ProducerByteRate, 1.0),
+            Self::ConsumedBytes => (QuotaKey::ConsumerByteRate, 1.0),
+            Self::RequestMicros => (QuotaKey::RequestPercentage, MICROS_PER_PERCENT),
+            Self::Mutations => (QuotaKey::ControllerMutationRate, 1.0),
+            Self::MqttMessages => (QuotaKey::MqttMessageRate, 1.0),
+        }
+    }
+
+    fn bit(self) -> u8 {
+        1 << self as u8
+    }
+}
+
+// === impl Quotas ===
+
+impl Quotas {
+    /// Follows the limits in the metadata until the node stops.
+    pub fn start(core: &Arc<Core>, audit: Option<Audit>) -> Self {
+        let shared = Arc::new(Shared {
+            core: core.clone(),
+            audit,
+            version: AtomicU64::new(0),
+            state: Mutex::default(),
+        });
+        shared.refresh();
+        core.spawn("quotas", shared.clone().follow());
+        Self(shared)
+    }
+
+    /// Charges a new connection to `connection_creation_rate`. Returns how long it must wait before it
+    /// is served, or `None` if it is to be closed.
+    pub fn accept(&self, address: IpAddr) -> Option<Duration> {
+        if self.0.version.load(Ordering::Acquire) == 0 {
+            return Some(Duration::ZERO);
+        }
+        let key = QuotaKey::ConnectionCreationRate;
+        let mut state = self.0.state.lock();
+        let Some((owner, per_second)) = entities::of_address(&state.stored, address, key) else {
+            return Some(Duration::ZERO);
+        };
+        let mut bucket = state.buckets.entry((owner, key)).or_default().lock();
+        let now = self.0.core.env.now();
+        let wait = bucket.charge(per_second, 1.0, now);
+        if wait > ACCEPT_WAIT_MAX {
+            bucket.charge(per_second, -1.0, now);
+            return None;
+        }
+        Some(wait)
+    }
+
+    /// Counts a connection once its user and client id are known. An MQTT connection that takes over
+    /// the same client id of the same user does not count twice.
+    ///
+    /// # Errors
+    /// Its user, client id or address has as many connections as it may.
+    pub fn connect(&self, caller: &Caller) -> Result<Meter, TooManyConnections> {
+        let state = &mut *self.0.state.lock();
+        // A default or an address's limit must not lock the bootstrap user out.
+        let is_exempt = caller.principal.name() == self.0.core.config.security.bootstrap_user;
+        Ok(Meter {
+            number: match is_exempt {
+                true => state.slots.add(&state.stored, caller),
+                false => state.slots.take(&state.stored, caller)?,
+            },
+            shared: self.0.clone(),
+            version: AtomicU64::new(0),
+            limited: AtomicU8::new(0),
+            limits: Mutex::default(),
+        })
+    }
+
+    /// Every entity that has a quota.
+    pub fn list(&self) -> Vec<(QuotaEntity, BTreeMap<QuotaKey, f64>)> {
+        let quotas = self.0.core.image().security.quotas.clone();
+        quotas.into_iter().collect()
+    }
+
+    /// Kafka's checks of an entity, a key and a value.
+    ///
+    /// # Errors
+    /// INVALID_REQUEST, with the reason.
+    pub fn validate(change: &QuotaChange) -> Result<(), AdminError> {
+        entities::validate(change)
+    }
+
+    /// Applies all changes or none. They hold at this node when it returns.
+    ///
+    /// # Errors
+    /// One is invalid, or concerns a user that the caller may not change.
+    pub async fn alter(
+        &self,
+        caller: &Caller,
+        mut changes: Vec<QuotaChange>,
+    ) -> Result<(), AdminError> {
+        let Shared { core, audit, .. } = &*self.0;
+        for change in &mut changes {
+            entities::validate(change)?;
+            entities::normalize(&mut change.entity);
+            if let (Some(audit), Some(EntityName::Named(user))) = (audit, &change.entity.user) {
+                check_may_change(&core.config.security, audit, caller, user)?;
+            }
+        }
+        let command = Command::AlterQuotas {
+            changes: changes.clone(),
+        };
+        core.metadata.propose(command).await?;
+        self.0.refresh();
+        let Some(audit) = audit else {
+            return Ok(());
+        };
+        for QuotaChange { entity, key, value } in &changes {
+            let quota = format!("{entity}: {}", key.name());
+            match value {
+                Some(value) => audit.changed(caller, "set-quota", &format!("{quota}={value}")),
+                None => audit.changed(caller, "remove-quota", &quota),
+            }
+        }
+        Ok(())
+    }
+}
+
+// === impl Shared ===
+
+impl Shared {
+    async fn follow(self: Arc<Self>) {
+        let core = &self.core;
+        let mut changes = core.metadata.changes();
+        let mut prune = core.env.sleep(PRUNE_INTERVAL);
+        loop {
+            self.refresh();
+            tokio::select! {
+                biased;
+                () = core.stop.cancelled() => return,
+                () = &mut prune => {
+                    prune = core.env.sleep(PRUNE_INTERVAL);
+                    let now = core.env.now();
+                    self.state.lock().buckets.retain(|_, bucket| {
+                        Arc::strong_count(bucket) > 1 || !bucket.lock().is_full(now)
+                    });
+                }
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Takes the limits of the present metadata.
+    fn refresh(&self) {
+        let state = &mut *self.state.lock();
+        let image = self.core.image();
+        let (old, new) = (&state.stored.quotas, &image.security.quotas);
+        if old.ptr_eq(new) || (old.is_empty() && new.is_empty()) {
+            return;
+        }
+        state.slots.recount(&state.stored, &image.security);
+        state.stored.quotas = new.clone();
+        self.version.fetch_add(1, Ordering::Release);
+    }
+}
+
+// === impl Meter ===
+
+impl Meter {
+    /// Takes `amount` from the bucket, and returns how long the client is to be paused. An amount of
+    /// 0 only asks. Without a quota for this rate it costs three atomic loads.
+    pub fn charge(&self, rate: Rate, amount: u64) -> Duration {
+        let pause = self.with_limit(rate, |limit| {
+            let now = self.shared.core.env.now();
+            let mut bucket = limit.bucket.lock();
+            bucket.charge(limit.per_second, amount as f64, now)
+        });
+        pause.unwrap_or_default()
+    }
+
+    /// The units per second, if there is a quota.
+    pub fn limit(&self, rate: Rate) -> Option<f64> {
+        self.with_limit(rate, |limit| limit.per_second)
+    }
+
+    /// A Kafka client has changed its client id.
+    pub fn set_client_id(&self, client_id: &Arc<str>) {
+        {
+            let state = &mut *self.shared.state.lock();
+            state.slots.rename(&state.stored, self.number, client_id);
+        }
+        self.find_limits();
+    }
+
+    fn with_limit<T>(&self, rate: Rate, each: impl FnOnce(&Limit) -> T) -> Option<T> {
+        if self.version.load(Ordering::Relaxed) != self.shared.version.load(Ordering::Acquire) {
+            self.find_limits();
+        }
+        if self.limited.load(Ordering::Relaxed) & rate.bit() == 0 {
+            return None;
+        }
+        let limits = self.limits.lock();
+        limits.iter().find(|limit| limit.rate == rate).map(each)
+    }
+
+    fn find_limits(&self) {
+        let state = &mut *self.shared.state.lock();
+        let Some(caller) = state.slots.caller(self.number) else {
+            return;
+        };
+        let limits = Rate::ALL.into_iter().filter_map(|rate| {
+            let (key, units) = rate.key();
+            let (owner, value) = entities::of_client(&state.stored, caller, key)?;
+            Some(Limit {
+                rate,
+                per_second: value * units,
+                bucket: state.buckets.entry((owner, key)).or_default().clone(),
+            })
+        });
+        let limits: Vec<Limit> = limits.collect();
+        let limited = limits.iter().map(|limit| limit.rate.bit()).sum();
+        *self.limits.lock() = limits;
+        self.limited.store(limited, Ordering::Relaxed);
+        let version = self.shared.version.load(Ordering::Acquire);
+        self.version.store(version, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        let state = &mut *self.shared.state.lock();
+        state.slots.release(&state.stored, self.number);
+    }
+}

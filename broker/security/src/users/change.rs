@@ -1,0 +1,400 @@
+//! The changes of users: who may ask for them, and what they make of a user.
+
+use std::{
+    collections::HashSet,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use mainstem_broker_core::{Caller, ErrorCode};
+use zeroize::Zeroizing;
+
+use super::{
+    ImportedUser, NewPassword, ScramChange, Users,
+    credential::{Credentials, generate_password},
+    record::Record,
+    store::{Decision, Store},
+    validate::{self, ScramEdit, check_name, invalid, unacceptable},
+};
+use crate::{AdminError, super_users::check_may_change};
+
+/// Users of an import that are stored together. A larger import is audited by batch, not by user.
+const IMPORT_BATCH_USERS: usize = 1000;
+
+/// What an import does to one user.
+struct ImportEdit {
+    hash: String,
+    /// Whether it takes the place of another password, by the last decision.
+    replaces: AtomicBool,
+}
+
+// === impl Users ===
+
+impl Users {
+    /// Creates a user, and returns its password if that was generated.
+    ///
+    /// # Errors
+    /// `DuplicateResource` if the user exists.
+    pub async fn add(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: NewPassword,
+        roles: Vec<String>,
+    ) -> Result<Option<String>, AdminError> {
+        check_name(name).map_err(invalid)?;
+        self.check_right(caller, name)?;
+        let roles = validate::roles(roles)?;
+        let (credentials, generated) = self.credentials_of(password).await?;
+        let resource = describe(name, Some(&roles).filter(|roles| !roles.is_empty()));
+        let record = Record {
+            id: None,
+            credentials,
+            roles,
+        };
+        let exists = AdminError::new(ErrorCode::DuplicateResource, format!("user {name} exists"));
+        let decide = move |present: Option<Record>| match present {
+            Some(_) => Err(exists.clone()),
+            None => Ok(Some(record.clone())),
+        };
+        self.change(caller, ("add-user", resource), name, decide)
+            .await?;
+        Ok(generated)
+    }
+
+    /// Replaces all credentials of a user, and its roles if they are given. Returns the password if
+    /// that was generated. Taking the last credential away revokes the user's logins, as a removal
+    /// does.
+    ///
+    /// # Errors
+    /// `ResourceNotFound` if there is no such user.
+    pub async fn set_password(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: NewPassword,
+        roles: Option<Vec<String>>,
+    ) -> Result<Option<String>, AdminError> {
+        check_name(name).map_err(invalid)?;
+        self.check_right(caller, name)?;
+        let roles = roles.map(validate::roles).transpose()?;
+        let (credentials, generated) = self.credentials_of(password).await?;
+        let (resource, missing) = (describe(name, roles.as_ref()), not_found(name));
+        let decide = move |present: Option<Record>| {
+            let present = present.ok_or_else(|| missing.clone())?;
+            let is_revoked = credentials.is_empty() && !present.credentials.is_empty();
+            Ok(Some(Record {
+                id: present.id.filter(|_| !is_revoked),
+                credentials: credentials.clone(),
+                roles: roles.clone().unwrap_or(present.roles),
+            }))
+        };
+        self.change(caller, ("set-password", resource), name, decide)
+            .await?;
+        Ok(generated)
+    }
+
+    /// Replaces the roles of a user, and keeps its credentials.
+    ///
+    /// # Errors
+    /// `ResourceNotFound` if there is no such user.
+    pub async fn set_roles(
+        &self,
+        caller: &Caller,
+        name: &str,
+        roles: Vec<String>,
+    ) -> Result<(), AdminError> {
+        check_name(name).map_err(invalid)?;
+        self.check_right(caller, name)?;
+        let roles = validate::roles(roles)?;
+        let (resource, missing) = (describe(name, Some(&roles)), not_found(name));
+        let decide = move |present: Option<Record>| {
+            let present = present.ok_or_else(|| missing.clone())?;
+            let roles = roles.clone();
+            Ok(Some(Record { roles, ..present }))
+        };
+        self.change(caller, ("set-roles", resource), name, decide)
+            .await
+    }
+
+    /// Removes a user.
+    ///
+    /// # Errors
+    /// `ResourceNotFound` if there is no such user.
+    pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), AdminError> {
+        check_name(name).map_err(invalid)?;
+        self.check_right(caller, name)?;
+        let missing = not_found(name);
+        let decide = move |present: Option<Record>| match present {
+            Some(_) => Ok(None),
+            None => Err(missing.clone()),
+        };
+        self.change(caller, ("remove-user", describe(name, None)), name, decide)
+            .await
+    }
+
+    /// One user's part of AlterUserScramCredentials, all or nothing. It creates the user if needed,
+    /// and removes it with its last credential.
+    ///
+    /// # Errors
+    /// Kafka's: `UnacceptableCredential`, `DuplicateResource` and `ResourceNotFound`.
+    pub async fn alter_scram(
+        &self,
+        caller: &Caller,
+        name: &str,
+        changes: Vec<ScramChange>,
+    ) -> Result<(), AdminError> {
+        if name.is_empty() {
+            return Err(unacceptable("Username must not be empty".to_owned()));
+        }
+        check_name(name).map_err(unacceptable)?;
+        self.check_right(caller, name)?;
+        let edits = validate::scram_changes(changes)?;
+        let operation = match edits.first() {
+            Some((_, Some(_))) => "set-scram-credential",
+            Some((_, None)) => "delete-scram-credential",
+            None => return Ok(()),
+        };
+        let decide = move |present| with_scram(present, &edits);
+        self.change(caller, (operation, describe(name, None)), name, decide)
+            .await
+    }
+
+    /// Gives users the hashes of a Mosquitto password file in place of their credentials. Users that
+    /// exist keep their roles and id. Returns how many had a password that was replaced.
+    ///
+    /// # Errors
+    /// All users are checked before any is written. If the topic becomes unavailable midway, the
+    /// error says how many are stored, and the import can be repeated.
+    pub async fn import(
+        &self,
+        caller: &Caller,
+        users: Vec<ImportedUser>,
+    ) -> Result<usize, AdminError> {
+        self.store()?;
+        let (this, caller) = (self.clone(), caller.clone());
+        let importing = async move {
+            let (checker, importer) = (this.clone(), caller.clone());
+            let check = move || checker.check_import(&importer, users);
+            let checked = this.0.core.env.blocking("check users", check).await;
+            this.store_import(&caller, &checked.ok_or_else(stopping)??)
+                .await
+        };
+        self.0.core.to_the_end("import users", importing).await
+    }
+
+    /// Replaces the imported hash in `verified` by `credentials` of the same password, unless the
+    /// user has been removed or has got another password meanwhile.
+    pub(crate) async fn upgrade(
+        &self,
+        name: &str,
+        verified: &Record,
+        credentials: &Credentials,
+    ) -> Result<(), AdminError> {
+        let decide = |(): &(), present: Option<Record>| match present {
+            Some(user) if user.id == verified.id && user.credentials == verified.credentials => {
+                let credentials = credentials.clone();
+                Ok(Some(Record {
+                    credentials,
+                    ..user
+                }))
+            }
+            _ => Err(not_found(name)),
+        };
+        self.store()?.update(&[(name.to_owned(), ())], decide).await
+    }
+
+    /// Stores and audits one change, also if the caller goes away meanwhile.
+    async fn change(
+        &self,
+        caller: &Caller,
+        (operation, resource): (&'static str, String),
+        name: &str,
+        decide: impl Fn(Option<Record>) -> Decision + Send + Sync + 'static,
+    ) -> Result<(), AdminError> {
+        let (this, caller, edits) = (self.clone(), caller.clone(), [(name.to_owned(), ())]);
+        let changing = async move {
+            this.store()?
+                .update(&edits, |(), present| decide(present))
+                .await?;
+            this.0.audit.changed(&caller, operation, &resource);
+            Ok(())
+        };
+        self.0.core.to_the_end("change user", changing).await
+    }
+
+    /// Names with their hashes.
+    fn check_import(
+        &self,
+        caller: &Caller,
+        users: Vec<ImportedUser>,
+    ) -> Result<Vec<(String, ImportEdit)>, AdminError> {
+        let mut names = HashSet::with_capacity(users.len());
+        for (number, user) in (1_usize..).zip(&users) {
+            user.check()
+                .map_err(|reason| invalid(format!("user {number} of the import: {reason}")))?;
+            self.check_right(caller, &user.name)?;
+            if !names.insert(&user.name) {
+                return Err(invalid(format!("user {} is listed twice", user.name)));
+            }
+        }
+        let edits = users.into_iter().map(|ImportedUser { name, hash }| {
+            let replaces = AtomicBool::new(false);
+            (name, ImportEdit { hash, replaces })
+        });
+        Ok(edits.collect())
+    }
+
+    async fn store_import(
+        &self,
+        caller: &Caller,
+        users: &[(String, ImportEdit)],
+    ) -> Result<usize, AdminError> {
+        let decide = |edit: &ImportEdit, present: Option<Record>| {
+            let credentials = Credentials {
+                imported: Some(edit.hash.clone()),
+                ..Credentials::default()
+            };
+            let user = present.unwrap_or_default();
+            let replaces = !user.credentials.is_empty() && user.credentials != credentials;
+            edit.replaces.store(replaces, Ordering::Relaxed);
+            Ok(Some(Record {
+                credentials,
+                ..user
+            }))
+        };
+        let (audit, mut stored) = (&self.0.audit, 0);
+        for batch in users.chunks(IMPORT_BATCH_USERS) {
+            self.store()?.update(batch, decide).await.map_err(|error| {
+                let message = format!("after {stored} of {} users: {}", users.len(), error.message);
+                AdminError::new(error.code, message)
+            })?;
+            stored += batch.len();
+            match batch {
+                [(first, _), .., (last, _)] if users.len() > IMPORT_BATCH_USERS => {
+                    let resource = format!("{} users, from {first} to {last}", batch.len());
+                    audit.changed(caller, "import-users", &resource);
+                }
+                _ => batch.iter().for_each(|(name, _)| {
+                    audit.changed(caller, "import-user", &describe(name, None));
+                }),
+            }
+        }
+        let replaced = users
+            .iter()
+            .filter(|(_, edit)| edit.replaces.load(Ordering::Relaxed));
+        Ok(replaced.count())
+    }
+
+    /// Also returns the password if it was generated.
+    async fn credentials_of(
+        &self,
+        password: NewPassword,
+    ) -> Result<(Credentials, Option<String>), AdminError> {
+        let env = &self.0.core.env;
+        let random = env.random.clone();
+        let chosen = match password {
+            NewPassword::None => return Ok((Credentials::default(), None)),
+            NewPassword::Generate => None,
+            NewPassword::Chosen(password) => Some(Zeroizing::new(password)),
+        };
+        chosen
+            .iter()
+            .try_for_each(|chosen| validate::password(chosen))?;
+        let derive = move || match chosen {
+            Some(password) => (Credentials::derive(password.as_bytes(), &*random), None),
+            None => {
+                let password = generate_password(&*random);
+                let credentials = Credentials::derive_generated(password.as_bytes(), &*random);
+                (credentials, Some(password))
+            }
+        };
+        env.blocking("derive credentials", derive)
+            .await
+            .ok_or_else(stopping)
+    }
+
+    /// Alter on Cluster must not be enough to become a super user.
+    fn check_right(&self, caller: &Caller, name: &str) -> Result<(), AdminError> {
+        let config = &self.0.core.config.security;
+        check_may_change(config, &self.0.audit, caller, name)?;
+        if name != config.bootstrap_user {
+            return Ok(());
+        }
+        self.0.audit.denied(caller, "alter", &describe(name, None));
+        let message = format!("{name} is the bootstrap user, which only the configuration changes");
+        Err(AdminError::new(
+            ErrorCode::ClusterAuthorizationFailed,
+            message,
+        ))
+    }
+
+    /// Whether this node holds users at all.
+    ///
+    /// # Errors
+    /// It is only a controller.
+    pub fn check_held(&self) -> Result<(), AdminError> {
+        self.store().map(drop)
+    }
+
+    /// Creates the users of a backup, from their records. One that exists here stays as it is.
+    pub async fn restore(&self, records: Vec<(Vec<u8>, Vec<u8>)>) -> Result<(), AdminError> {
+        let users = records.iter().filter_map(|(key, value)| {
+            let super::record::Key::User(name) = super::record::Key::decode(key)? else {
+                return None;
+            };
+            // A value that does not decode locks its user, here as there.
+            let record = Record::decode(value).unwrap_or_default();
+            Some((name.to_owned(), Record { id: None, ..record }))
+        });
+        let decide = |new: &Record, present: Option<Record>| Ok(present.or(Some(new.clone())));
+        self.store()?
+            .update(&users.collect::<Vec<_>>(), decide)
+            .await
+    }
+
+    fn store(&self) -> Result<&Store, AdminError> {
+        let reason =
+            || "this node is only a controller and holds no users; ask a broker".to_owned();
+        self.0.store.as_ref().ok_or_else(|| invalid(reason()))
+    }
+}
+
+/// The user after `edits`. An imported hash and the fast HMAC are of an older password, and go.
+fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
+    let mut user = present.unwrap_or_default();
+    let mut scram = user.credentials.scram;
+    for (mechanism, credential) in edits {
+        let before = scram.len();
+        scram.retain(|one| one.mechanism != *mechanism);
+        if credential.is_none() && scram.len() == before {
+            let message = "Attempt to delete a user credential that does not exist";
+            return Err(AdminError::new(ErrorCode::ResourceNotFound, message));
+        }
+        scram.extend(credential.clone());
+    }
+    scram.sort_by_key(|one| one.mechanism);
+    user.credentials = Credentials {
+        scram,
+        ..Credentials::default()
+    };
+    Ok(Some(user).filter(|user| !user.credentials.is_empty()))
+}
+
+/// A user, and the roles that it is given, for the audit log.
+fn describe(name: &str, roles: Option<&Vec<String>>) -> String {
+    match roles {
+        Some(roles) => format!("user {name} with roles [{}]", roles.join(", ")),
+        None => format!("user {name}"),
+    }
+}
+
+fn not_found(name: &str) -> AdminError {
+    AdminError::new(
+        ErrorCode::ResourceNotFound,
+        format!("user {name} does not exist"),
+    )
+}
+
+fn stopping() -> AdminError {
+    AdminError::new(ErrorCode::UnknownServerError, "the node is shutting down")
+}

@@ -1,0 +1,175 @@
+//! The password hashes of Mosquitto.
+//!
+//! ```text
+//! $6$SALT$HASH                           SHA-512 of the password and the salt
+//! $7$ITERATIONS$SALT$HASH                PBKDF2 with HMAC-SHA-512
+//! $argon2id$v=19$m=M,t=T,p=P$SALT$HASH   Argon2id with M KiB, T passes and P lanes
+//! ```
+//!
+//! Salts and hashes are base64. The costs are bounded, because anybody who knows a user's name can
+//! make a node pay them.
+
+use std::ops::RangeInclusive;
+
+use argon2::{Algorithm, Argon2, Params, Version};
+use base64::{Engine as _, engine::general_purpose::STANDARD_PAD_INDIFFERENT};
+use ring::digest;
+
+use super::credential::{ScramMechanism, are_equal};
+
+/// Bytes of a hash as text.
+const TEXT_BYTES_MAX: usize = 512;
+/// Mosquitto's salts have 12 or 64 bytes.
+const SALT_BYTES: RangeInclusive<usize> = 8..=128;
+const SHA512_BYTES: RangeInclusive<usize> = 64..=64;
+const PBKDF2_ITERATIONS: RangeInclusive<u32> = 1..=1_000_000;
+const ARGON2_HASH_BYTES: RangeInclusive<usize> = 16..=128;
+/// Each hashing thread may allocate this much. Mosquitto uses 47,104 KiB, one pass and one lane.
+const ARGON2_KIB: RangeInclusive<u32> = 8..=262_144;
+const ARGON2_PASSES: RangeInclusive<u32> = 1..=10;
+const ARGON2_LANES: RangeInclusive<u32> = 1..=16;
+
+/// A parsed hash.
+pub(crate) struct ImportedHash {
+    function: Function,
+    salt: Vec<u8>,
+    hash: Vec<u8>,
+}
+
+enum Function {
+    Sha512,
+    Pbkdf2 { iterations: u32 },
+    Argon2id(Params),
+}
+
+// === impl ImportedHash ===
+
+impl ImportedHash {
+    /// The error holds nothing of `text`, which may be a password in clear.
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(format!("the hash is longer than {TEXT_BYTES_MAX} bytes"));
+        }
+        let fields: Vec<&str> = text.split('$').collect();
+        let (function, salt, hash) = match fields[..] {
+            ["", "6", salt, hash] => (Function::Sha512, salt, decode("hash", hash, SHA512_BYTES)?),
+            ["", "7", iterations, salt, hash] => {
+                let iterations = number("iterations", iterations, PBKDF2_ITERATIONS)?;
+                let hash = decode("hash", hash, SHA512_BYTES)?;
+                (Function::Pbkdf2 { iterations }, salt, hash)
+            }
+            ["", "argon2id", "v=19", costs, salt, hash] => {
+                let hash = decode("hash", hash, ARGON2_HASH_BYTES)?;
+                (Function::Argon2id(argon2_params(costs)?), salt, hash)
+            }
+            _ => {
+                let reason = "expected a $6$, $7$ or $argon2id$v=19 hash \
+                              (`mosquitto_passwd -U` hashes a file of plain passwords)";
+                return Err(reason.to_owned());
+            }
+        };
+        Ok(Self {
+            function,
+            salt: decode("salt", salt, SALT_BYTES)?,
+            hash,
+        })
+    }
+
+    /// Slow.
+    pub(super) fn matches(&self, password: &[u8]) -> bool {
+        match &self.function {
+            Function::Sha512 => {
+                let mut context = digest::Context::new(&digest::SHA512);
+                context.update(password);
+                context.update(&self.salt);
+                are_equal(context.finish().as_ref(), &self.hash)
+            }
+            Function::Pbkdf2 { iterations } => {
+                let hash =
+                    ScramMechanism::Sha512.salted_password(password, &self.salt, *iterations);
+                are_equal(&hash, &self.hash)
+            }
+            Function::Argon2id(params) => {
+                let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params.clone());
+                let mut hash = vec![0; self.hash.len()];
+                let hashed = argon2.hash_password_into(password, &self.salt, &mut hash);
+                hashed.is_ok() && are_equal(&hash, &self.hash)
+            }
+        }
+    }
+}
+
+fn argon2_params(costs: &str) -> Result<Params, String> {
+    let costs: Vec<_> = costs.split(',').map(|cost| cost.split_once('=')).collect();
+    let [Some(("m", kib)), Some(("t", passes)), Some(("p", lanes))] = costs[..] else {
+        return Err("expected the Argon2 parameters m, t and p".to_owned());
+    };
+    let params = Params::new(
+        number("Argon2 memory (m)", kib, ARGON2_KIB)?,
+        number("Argon2 passes (t)", passes, ARGON2_PASSES)?,
+        number("Argon2 lanes (p)", lanes, ARGON2_LANES)?,
+        None,
+    );
+    params.map_err(|error| format!("invalid Argon2 parameters: {error}"))
+}
+
+fn number(what: &str, text: &str, allowed: RangeInclusive<u32>) -> Result<u32, String> {
+    let number = text.parse().ok().filter(|number| allowed.contains(number));
+    let (min, max) = allowed.into_inner();
+    number.ok_or_else(|| format!("the {what} must be a number from {min} to {max}"))
+}
+
+fn decode(what: &str, text: &str, allowed: RangeInclusive<usize>) -> Result<Vec<u8>, String> {
+    let bytes = STANDARD_PAD_INDIFFERENT.decode(text).ok();
+    let bytes = bytes.filter(|bytes| allowed.contains(&bytes.len()));
+    bytes.ok_or_else(|| match allowed.into_inner() {
+        (min, max) if min == max => format!("the {what} must be base64 of {min} bytes"),
+        (min, max) => format!("the {what} must be base64 of {min} to {max} bytes"),
+    })
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// By `mosquitto_passwd` 2.0.11, of `correct horse`.
+    pub(crate) const SHA512: &str = "$6$Z4yxD7wrowGjc44U$I7/SqqBlEPBP85I8YUGFc4iAxb3USHUL3RSXz7Cb+R5JYNqT99UrpFUoLQqqE/frJ16cXc8z2R9Wvq5ixcUfdg==";
+    const PBKDF2: &str = "$7$101$1M5UmVNe4IdoiiDv$QNrw9IMb314/BQ/vpsXob2tuWxgg2h+l3lEV3qRzNYBCRaoClV4ZCSRYeWQS2ULrJTHHY4KJvHSWTL1/123SOA==";
+    /// By OpenSSL, of the same password, with a salt and a hash of 64 bytes as in Mosquitto 2.1.
+    const ARGON2: &str = "$argon2id$v=19$m=64,t=1,p=1$AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw$jAZxiP8ws5uNPNrsuBClHBhMbw2IstINCcsKzL3Kkf+OHMmZ+gSEfbCcxuHRcCrcOE5DW6d5oHCORDKvRnZ20Q";
+
+    #[test]
+    fn each_kind_of_hash_matches_its_password_only() {
+        for text in [SHA512, PBKDF2, ARGON2] {
+            let hash = ImportedHash::parse(text).expect("well formed");
+            assert!(hash.matches(b"correct horse"), "{text}");
+            assert!(
+                !hash.matches(b"correct horsf") && !hash.matches(b""),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn malformed_or_too_costly_hashes_are_rejected_without_being_quoted() {
+        let bad = [
+            "hunter2".to_owned(),
+            "$6$$".to_owned(),
+            SHA512.replace("$6$", "$5$"),
+            SHA512.replace("fdg==", ""),
+            format!("{SHA512}$"),
+            PBKDF2.replace("$101$", "$0$"),
+            PBKDF2.replace("$101$", "$1000001$"),
+            ARGON2.replace("argon2id", "argon2i"),
+            ARGON2.replace("v=19", "v=16"),
+            ARGON2.replace("m=64", "m=262145"),
+            ARGON2.replace("t=1", "t=11"),
+            ARGON2.replace("p=1", "p=16"),
+            ARGON2.replace(",p=1", ""),
+        ];
+        for text in bad {
+            let reason = ImportedHash::parse(&text).err().expect(&text);
+            assert!(!reason.contains(&text), "{reason}");
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Stored users: their credentials and roles.
+//!
+//! Users live in the compacted topic `__mainstem_users`, one record each ([`record`] has the
+//! format). Every broker follows its only partition into memory, on one node as in a cluster, and
+//! so logs clients in without the partition's leader.
+//!
+//! ```text
+//! change ─► store ─► leader (compare-and-set) ─► the log ─► local ─► table ─► logins
+//!             ▲                                                        │
+//!             └───────────────── decides on ───────────────────────────┘
+//! ```
+//!
+//! A node that is only a controller follows nothing, and has no users.
+
+mod change;
+pub(super) mod credential;
+pub(super) mod imported;
+mod leader;
+mod local;
+pub(super) mod record;
+mod store;
+mod table;
+#[cfg(test)]
+pub(super) mod tests;
+mod validate;
+mod wire;
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{BrokerError, Core};
+use mainstem_broker_mapping::UserId;
+use mainstem_record::Offset;
+use tokio::sync::watch;
+
+pub use self::{
+    credential::{ScramMechanism, generate_password},
+    validate::{PASSWORD_BYTES_MAX, USER_NAME_BYTES_MAX},
+};
+use self::{
+    credential::{Tag, stable_salt},
+    local::LocalCopy,
+    record::Record,
+    store::Store,
+};
+pub(super) use self::{leader::stand_by, table::Stored, validate::check_name};
+use crate::Audit;
+
+/// The internal topic of users.
+pub const USERS_TOPIC: &str = "__mainstem_users";
+
+/// What may be shown of a user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UserInfo {
+    /// Its name, without `User:`.
+    pub name: String,
+    /// Its roles, sorted.
+    pub roles: Vec<String>,
+    /// Each credential with its iterations.
+    pub scram: Vec<(ScramMechanism, u32)>,
+    /// It has an imported hash that has not become SCRAM credentials yet.
+    pub is_imported: bool,
+}
+
+/// The password that a user is to have. Never `Debug`.
+pub enum NewPassword {
+    /// One from [`generate_password`].
+    Generate,
+    /// This one, of 1 to [`PASSWORD_BYTES_MAX`] bytes.
+    Chosen(String),
+    /// None: the user logs in with a certificate or a token.
+    None,
+}
+
+/// One change of AlterUserScramCredentials. Never `Debug`.
+pub enum ScramChange {
+    /// Sets a credential.
+    Upsert {
+        /// Which one.
+        mechanism: ScramMechanism,
+        /// From 4,096 to 16,384.
+        iterations: i32,
+        /// From 1 to 1,024 bytes.
+        salt: Vec<u8>,
+        /// The result of PBKDF2.
+        salted_password: Vec<u8>,
+    },
+    /// Deletes a credential.
+    Delete {
+        /// Which one.
+        mechanism: ScramMechanism,
+    },
+}
+
+/// A line of a Mosquitto password file. Never `Debug`.
+pub struct ImportedUser {
+    /// The text before the colon.
+    pub name: String,
+    /// The text after it.
+    pub hash: String,
+}
+
+/// The stored users. Cheap to clone.
+///
+/// Every change is audited and holds on this node when it returns. It is rejected with
+/// `ClusterAuthorizationFailed` if it concerns a super user and the caller is none, and for the
+/// bootstrap user always. `RequestTimedOut` means that the topic is unavailable.
+#[derive(Clone)]
+pub struct Users(Arc<Shared>);
+
+struct Shared {
+    core: Arc<Core>,
+    audit: Audit,
+    local: Arc<LocalCopy>,
+    /// `None` on a node that is only a controller.
+    store: Option<Store>,
+}
+
+// === impl Users ===
+
+impl Users {
+    /// Returns once the users are loaded, or the load has stalled ([`Self::is_loaded`]).
+    pub(crate) async fn start(core: &Arc<Core>, audit: &Audit) -> Result<Self, BrokerError> {
+        let local = Arc::new(LocalCopy::new());
+        let store = match core.config.cluster.roles.serves_clients() {
+            true => Some(Store::open(core, &local).await?),
+            false => None,
+        };
+        Ok(Self(Arc::new(Shared {
+            core: core.clone(),
+            audit: audit.clone(),
+            local,
+            store,
+        })))
+    }
+
+    /// Whether this node has read all that was stored when it started. Until then it is not ready,
+    /// users and roles may be missing or outdated, and only the bootstrap user logs in.
+    pub fn is_loaded(&self) -> bool {
+        !self.0.core.is_loading_users()
+    }
+
+    /// The user of this name.
+    pub fn get(&self, name: &str) -> Option<UserInfo> {
+        Some(UserInfo::of(name.to_owned(), self.stored(name)?.record))
+    }
+
+    /// At most `limit` users whose names sort after `after`, by name. Each call passes over all
+    /// users, so ask for large pages.
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Vec<UserInfo> {
+        let page = self.0.local.table.page(after, limit).into_iter();
+        page.map(|(name, record)| UserInfo::of(name, record))
+            .collect()
+    }
+
+    /// Empty for an unknown user.
+    pub fn roles(&self, name: &str) -> Vec<String> {
+        self.stored(name)
+            .map(|stored| stored.record.roles)
+            .unwrap_or_default()
+    }
+
+    /// Differs after every change of a stored user.
+    pub fn revision(&self, name: &str) -> Option<Offset> {
+        Some(self.stored(name)?.offset)
+    }
+
+    /// `None` for one that is not stored.
+    pub fn id_of(&self, name: &str) -> Option<UserId> {
+        self.0.local.table.id_of(name)
+    }
+
+    /// Whether that user is known to be gone (also if the name was given again). False while this
+    /// node's copy has not reached `id`.
+    pub fn is_removed(&self, name: &str, id: UserId) -> bool {
+        self.0.local.is_removed(name, id)
+    }
+
+    /// Moves when a user is removed or some user's roles change (also by being added with roles).
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.0.local.changes.subscribe()
+    }
+
+    /// What [`Self::changes`] holds: one atomic load. It has moved when a change returns.
+    pub fn version(&self) -> u64 {
+        self.0.local.version()
+    }
+
+    /// A user with its credentials.
+    pub(super) fn stored(&self, name: &str) -> Option<Stored> {
+        self.0.local.table.get(name)
+    }
+
+    /// Keeps the tag of a verified password until the user's record at `offset` is replaced.
+    pub(super) fn remember(&self, name: &str, offset: Offset, tag: Tag) {
+        self.0.local.table.remember(name, offset, tag);
+    }
+
+    /// The SCRAM salt of a user without such a credential: the same on every node and after a
+    /// restart, as a real one is.
+    pub(super) fn false_salt(&self, mechanism: ScramMechanism, name: &str) -> Vec<u8> {
+        match self.0.local.secret.get() {
+            Some(secret) => stable_salt(secret, mechanism, name),
+            // No user has ever been stored, so there is none to hide.
+            None => stable_salt(self.0.core.image().cluster_id.as_bytes(), mechanism, name),
+        }
+    }
+}
+
+// === impl UserInfo ===
+
+impl UserInfo {
+    fn of(name: String, record: Record) -> Self {
+        let scram = record.credentials.scram.iter();
+        Self {
+            name,
+            scram: scram.map(|one| (one.mechanism, one.iterations)).collect(),
+            is_imported: record.credentials.imported.is_some(),
+            roles: record.roles,
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Changes users from any node, by compare-and-set at the partition's leader.
+//!
+//! A change is decided on the local copy and sent with the offset that the copy had reached. The
+//! leader stores it only if the user has not changed since; otherwise it is decided again. If a
+//! response is lost, the same request is repeated, so a change is never applied twice and never
+//! undoes a later one.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use mainstem_broker_core::{
+    BrokerError, Core, ErrorCode, calls::Code, coordinator::InternalTopic, core::SecurityError,
+    routing::Leader,
+};
+use mainstem_peers::{CallError, Service};
+use mainstem_record::PartitionId;
+
+use super::{
+    USERS_TOPIC,
+    leader::{BATCH_BYTES, REQUEST_TIMEOUT, WriteError, Writer, write_bytes},
+    local::{LocalCopy, PARTITION, RETRY_PAUSE},
+    record::Record,
+    wire::{Request, Response},
+};
+use crate::AdminError;
+
+/// How long a change is tried: longer than a failover takes.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Configs of the topic, beside those of every internal one.
+const TOPIC_CONFIGS: [(&str, &str); 2] = [
+    // A century. A node that missed a tombstone would keep its user, however long it was cut off.
+    ("delete.retention.ms", "3153600000000"),
+    // Changes are rare, and a power cut must not bring a removed user back.
+    ("mainstem.flush", "always"),
+];
+
+/// The topic of users, as one broker sees it.
+pub(super) struct Store {
+    core: Arc<Core>,
+    partition: PartitionId,
+    local: Arc<LocalCopy>,
+    writer: Writer,
+}
+
+/// The next state of a user, if it is to exist, or why the change is rejected.
+pub(super) type Decision = Result<Option<Record>, AdminError>;
+
+// === impl Store ===
+
+impl Store {
+    /// Opens or creates the topic, and loads `local` from it.
+    pub(super) async fn open(
+        core: &Arc<Core>,
+        local: &Arc<LocalCopy>,
+    ) -> Result<Self, BrokerError> {
+        if core
+            .image()
+            .topic(USERS_TOPIC)
+            .is_some_and(|topic| !topic.internal)
+        {
+            return Err(SecurityError::Unusable {
+                key: "mainstem.security.enable",
+                location: USERS_TOPIC.to_owned(),
+                reason: "a client has created this topic; delete it with security off".to_owned(),
+            }
+            .into());
+        }
+        let topic = InternalTopic::open_with(core, USERS_TOPIC, 1, &TOPIC_CONFIGS).await?;
+        let writer = Writer::start(core, &topic, local);
+        local.load(core, &topic).await;
+        Ok(Self {
+            core: core.clone(),
+            partition: topic.partition_id(PARTITION),
+            local: local.clone(),
+            writer,
+        })
+    }
+
+    /// Changes the users that `edits` name, each once, and returns when that holds on this node.
+    /// `decide` gets an edit and the present user, and may be asked again. After an error, some of
+    /// the users may be changed.
+    pub(super) async fn update<E: Sync>(
+        &self,
+        edits: &[(String, E)],
+        decide: impl Fn(&E, Option<Record>) -> Decision + Sync,
+    ) -> Result<(), AdminError> {
+        let mut may_be_stored = false;
+        let updating = self.update_all(edits, &decide, &mut may_be_stored);
+        let updating = self.core.stop.run_until_cancelled(updating);
+        match self.core.env.timeout(CHANGE_TIMEOUT, updating).await {
+            Ok(Some(result)) => result,
+            _ if may_be_stored => Err(unknown_outcome()),
+            _ => Err(AdminError::new(
+                ErrorCode::RequestTimedOut,
+                format!(
+                    "{USERS_TOPIC} has no leader, too few in-sync replicas or no disk space; \
+                     the change was not stored"
+                ),
+            )),
+        }
+    }
+
+    async fn update_all<E: Sync>(
+        &self,
+        edits: &[(String, E)],
+        decide: &(impl Fn(&E, Option<Record>) -> Decision + Sync),
+        may_be_stored: &mut bool,
+    ) -> Result<(), AdminError> {
+        // So that a rejection, which the leader never sees, is not based on an old copy.
+        self.local.catch_up(&self.core, self.partition).await;
+        let mut waiting: VecDeque<_> = edits.iter().collect();
+        while !waiting.is_empty() {
+            let mut request = Request {
+                seen: self.local.reached(),
+                writes: Vec::new(),
+            };
+            let (mut sent, mut bytes) = (Vec::new(), 0);
+            while bytes < BATCH_BYTES
+                && let Some(next @ (name, edit)) = waiting.pop_front()
+            {
+                let present = self.local.table.get(name).map(|stored| stored.record);
+                let value = decide(edit, present)?.map(|record| record.encode());
+                let write = (name.clone(), value);
+                bytes += write_bytes(&write);
+                request.writes.push(write);
+                sent.push(next);
+            }
+            let (response, was_repeated) = self.send_until_answered(&request, may_be_stored).await;
+            self.local.reach(response.end).await;
+            for (edit, is_stored) in sent.into_iter().zip(response.stored) {
+                match (is_stored, was_repeated) {
+                    (true, _) => {}
+                    (false, false) => waiting.push_back(edit),
+                    // The conflicting change may have followed this one, and must stand.
+                    (false, true) => return Err(unknown_outcome()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Also returns whether an earlier attempt may have been stored.
+    async fn send_until_answered(
+        &self,
+        request: &Request,
+        may_be_stored: &mut bool,
+    ) -> (Response, bool) {
+        let mut was_repeated = false;
+        loop {
+            let before = std::mem::replace(may_be_stored, true);
+            match self.send(request).await {
+                Ok(response) => return (response, was_repeated),
+                Err(WriteError::Unknown) => was_repeated = true,
+                Err(WriteError::NotWritten) => *may_be_stored = before,
+            }
+            self.core.env.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn send(&self, request: &Request) -> Result<Response, WriteError> {
+        let (leader, access) = match (self.core.leader(self.partition), self.core.access()) {
+            (Leader::Here(_), _) => return self.writer.write(request.clone()).await,
+            (Leader::At(leader), Some(access)) => (leader, access),
+            _ => return Err(WriteError::NotWritten),
+        };
+        let peers = access.peers();
+        match peers
+            .call(leader, Service::USERS, request.encode(), REQUEST_TIMEOUT)
+            .await
+        {
+            Ok(body) => Response::decode(&body)
+                .filter(|response| response.stored.len() == request.writes.len())
+                .ok_or(WriteError::Unknown),
+            Err(CallError::Rejected { code, .. }) if code != Code::NotWritten.number() => {
+                Err(WriteError::Unknown)
+            }
+            Err(error) if error.is_outcome_unknown() => Err(WriteError::Unknown),
+            Err(_) => Err(WriteError::NotWritten),
+        }
+    }
+}
+
+fn unknown_outcome() -> AdminError {
+    AdminError::new(
+        ErrorCode::RequestTimedOut,
+        format!("the leader of {USERS_TOPIC} did not confirm the change; it may have been stored"),
+    )
+}

@@ -1,0 +1,130 @@
+//! The limits of names, roles, passwords and SCRAM credentials.
+
+use mainstem_broker_core::ErrorCode;
+use zeroize::Zeroizing;
+
+use super::{
+    ImportedUser, ScramChange, ScramMechanism,
+    credential::{ITERATIONS, ITERATIONS_MAX, SALT_BYTES_MAX, ScramCredential},
+    imported::ImportedHash,
+};
+use crate::AdminError;
+
+/// Bytes of a user's name: enough for the subject of a certificate.
+pub const USER_NAME_BYTES_MAX: usize = 1024;
+/// Bytes of a password: the most that MQTT carries.
+pub const PASSWORD_BYTES_MAX: usize = 65_535;
+/// Roles of one user.
+const ROLES_MAX: usize = 256;
+const ROLE_BYTES_MAX: usize = 255;
+
+/// A checked [`ScramChange`]: the new credential of a mechanism, or none.
+pub(super) type ScramEdit = (ScramMechanism, Option<ScramCredential>);
+
+/// Whether a credential of any kind may have this name.
+pub(crate) fn check_name(name: &str) -> Result<(), String> {
+    if name == "ANONYMOUS" {
+        return Err("the user name ANONYMOUS is reserved".to_owned());
+    }
+    check_text("user name", name, USER_NAME_BYTES_MAX)
+}
+
+fn check_text(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
+    if text.is_empty() || text.len() > bytes_max {
+        Err(format!("a {what} must have 1 to {bytes_max} bytes"))
+    } else if text == "*" {
+        Err(format!("the {what} * is reserved"))
+    } else if text.contains(char::is_control) {
+        Err(format!("a {what} must not contain control characters"))
+    } else {
+        Ok(())
+    }
+}
+
+/// The roles, sorted and without repeats.
+pub(super) fn roles(mut roles: Vec<String>) -> Result<Vec<String>, AdminError> {
+    roles.sort_unstable();
+    roles.dedup();
+    if roles.len() > ROLES_MAX {
+        return Err(invalid(format!("a user has at most {ROLES_MAX} roles")));
+    }
+    for role in &roles {
+        check_text("role", role, ROLE_BYTES_MAX).map_err(invalid)?;
+    }
+    Ok(roles)
+}
+
+pub(super) fn password(password: &str) -> Result<(), AdminError> {
+    match password.len() {
+        1..=PASSWORD_BYTES_MAX => Ok(()),
+        _ => Err(invalid(format!(
+            "a password must have 1 to {PASSWORD_BYTES_MAX} bytes"
+        ))),
+    }
+}
+
+/// As KIP-554 has it: one change per mechanism, and either upsertions or deletions.
+pub(super) fn scram_changes(changes: Vec<ScramChange>) -> Result<Vec<ScramEdit>, AdminError> {
+    let mut edits: Vec<ScramEdit> = Vec::new();
+    for change in changes {
+        let edit = scram_change(change)?;
+        let clashes =
+            |other: &ScramEdit| other.0 == edit.0 || other.1.is_some() != edit.1.is_some();
+        if edits.iter().any(clashes) {
+            let message = "A user credential cannot be altered twice in the same request";
+            return Err(AdminError::new(ErrorCode::DuplicateResource, message));
+        }
+        edits.push(edit);
+    }
+    Ok(edits)
+}
+
+fn scram_change(change: ScramChange) -> Result<ScramEdit, AdminError> {
+    let (mechanism, iterations, salt, salted) = match change {
+        ScramChange::Delete { mechanism } => return Ok((mechanism, None)),
+        ScramChange::Upsert {
+            mechanism,
+            iterations,
+            salt,
+            salted_password,
+        } => (mechanism, iterations, salt, Zeroizing::new(salted_password)),
+    };
+    let iterations = u32::try_from(iterations).unwrap_or(0);
+    let reason = if iterations < ITERATIONS {
+        "Too few iterations".to_owned()
+    } else if iterations > ITERATIONS_MAX {
+        "Too many iterations".to_owned()
+    } else if !(1..=SALT_BYTES_MAX).contains(&salt.len()) {
+        format!("The salt must have 1 to {SALT_BYTES_MAX} bytes")
+    } else if salted.len() != mechanism.key_bytes() {
+        format!(
+            "The salted password must have {} bytes",
+            mechanism.key_bytes()
+        )
+    } else {
+        let credential = ScramCredential::from_salted(mechanism, iterations, salt, &salted);
+        return Ok((mechanism, Some(credential)));
+    };
+    Err(unacceptable(reason))
+}
+
+pub(super) fn invalid(reason: String) -> AdminError {
+    AdminError::new(ErrorCode::InvalidRequest, reason)
+}
+
+pub(super) fn unacceptable(reason: String) -> AdminError {
+    AdminError::new(ErrorCode::UnacceptableCredential, reason)
+}
+
+// === impl ImportedUser ===
+
+impl ImportedUser {
+    /// Checks that the name is legal and the hash (`$6$`, `$7$`, `$argon2id$`) well formed.
+    ///
+    /// # Errors
+    /// The reason, which holds nothing of the hash.
+    pub fn check(&self) -> Result<(), String> {
+        check_name(&self.name)?;
+        ImportedHash::parse(&self.hash).map(drop)
+    }
+}

@@ -1,0 +1,76 @@
+//! The routes that read clients, sessions, subscriptions, retained messages and traces.
+
+use mainstem_broker::mqtt_api::{Paging, Selection};
+
+use super::requests::{
+    EventsQuery, OfClient, OfTopic, RetainedQuery, SessionsQuery, SubscriptionsQuery, TreeQuery,
+};
+use crate::http_api::{
+    call::Call,
+    query::paging,
+    reply::{Rejection, Reply, as_json},
+};
+
+pub(in crate::admin) async fn clients(mut call: Call) -> Reply {
+    let (selection, paging) = selection(call.parameters().await?)?;
+    let page = call.mqtt()?.admin().clients(selection, &paging).await?;
+    Ok(as_json(&page))
+}
+
+pub(in crate::admin) async fn sessions(mut call: Call) -> Reply {
+    let (selection, paging) = selection(call.parameters().await?)?;
+    let page = call.mqtt()?.admin().sessions(selection, &paging).await?;
+    Ok(as_json(&page))
+}
+
+pub(in crate::admin) async fn session(mut call: Call) -> Reply {
+    let OfClient { client_id } = call.parameters().await?;
+    Ok(as_json(&call.mqtt()?.admin().session(&client_id).await?))
+}
+
+pub(in crate::admin) async fn subscriptions(mut call: Call) -> Reply {
+    let query: SubscriptionsQuery = call.parameters().await?;
+    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let page = mqtt
+        .admin()
+        .subscriptions(query.client_id, query.topic, &paging);
+    Ok(as_json(&page.await?))
+}
+
+pub(in crate::admin) async fn retained(mut call: Call) -> Reply {
+    let query: RetainedQuery = call.parameters().await?;
+    let filter = query.filter.as_deref().unwrap_or("#");
+    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    Ok(as_json(&mqtt.admin().retained(filter, &paging).await?))
+}
+
+pub(in crate::admin) async fn retained_tree(mut call: Call) -> Reply {
+    let query: TreeQuery = call.parameters().await?;
+    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let page = mqtt.admin().retained_tree(query.parent.as_deref(), &paging);
+    Ok(as_json(&page.await?))
+}
+
+pub(in crate::admin) async fn retained_message(mut call: Call) -> Reply {
+    let OfTopic { topic } = call.parameters().await?;
+    let mqtt = call.mqtt()?;
+    let message = mqtt.admin().retained_message(&call.caller, &topic).await?;
+    Ok(as_json(&message))
+}
+
+pub(in crate::admin) async fn events(mut call: Call) -> Reply {
+    let EventsQuery { id, cursor } = call.parameters().await?;
+    let mqtt = call.mqtt()?;
+    let page = mqtt
+        .admin()
+        .read_trace(&call.caller, &id, cursor.as_deref());
+    Ok(as_json(&page.await?))
+}
+
+fn selection(query: SessionsQuery) -> Result<(Selection, Paging), Rejection> {
+    let selection = Selection {
+        prefix: query.prefix.unwrap_or_default(),
+        user: query.user,
+    };
+    Ok((selection, paging(query.limit, query.cursor)?))
+}

@@ -1,0 +1,166 @@
+//! `mainstem topic consume`.
+
+use std::{
+    io::{self, IsTerminal as _, Write},
+    process::ExitCode,
+    time::Duration,
+};
+
+use clap::Args;
+use mainstem_broker::operator_api::{Origin, RECORDS_PAGE_MAX, RecordPage, Unavailable};
+use mainstem_env::Env;
+use serde_json::{Value, json};
+
+use super::format::{Format, FormatArguments};
+use crate::remote_command::{
+    CommandError, client::Client, listing, options::ConnectionOptions, origin, output,
+};
+
+/// How long one request waits for new records.
+const FOLLOW_WAIT_MS: u64 = 10_000;
+/// How long unavailable partitions are retried once the others are read: enough for a fail-over.
+const UNAVAILABLE_WAIT_MAX: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How many unavailable partitions a message names.
+const NAMED_PARTITIONS_MAX: usize = 10;
+
+#[derive(Debug, Args)]
+pub(crate) struct ConsumeArguments {
+    /// The Kafka topic. Needs Read on it.
+    #[arg(required_unless_present = "filter")]
+    topic: Option<String>,
+    /// Read what this MQTT topic filter matches, such as 'sensors/+/temp', instead of a topic.
+    /// Needs the rights of a subscriber.
+    #[arg(long, conflicts_with_all = ["topic", "partition"])]
+    filter: Option<String>,
+    /// Only this partition.
+    #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    partition: Option<i32>,
+    /// Where to begin: earliest, latest, an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a
+    /// date in UTC, or @MILLISECONDS since the Unix epoch. `latest` implies --follow.
+    #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = origin::parse)]
+    from: Origin,
+    /// Stop after this many records.
+    #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// At the end, wait for new records.
+    #[arg(long, short)]
+    follow: bool,
+    #[command(flatten)]
+    format: FormatArguments,
+}
+
+/// Names the partitions, with the error of the first; `None` if there are none.
+fn describe(unavailable: &[Unavailable]) -> Option<String> {
+    let error = &unavailable.first()?.error;
+    let named = unavailable.iter().take(NAMED_PARTITIONS_MAX);
+    let names: Vec<_> = named
+        .map(|one| format!("{}-{}", one.topic, one.partition))
+        .collect();
+    let more = match unavailable.len() > names.len() {
+        true => " and more",
+        false => "",
+    };
+    Some(format!("cannot read {}{more}: {error}", names.join(", ")))
+}
+
+impl ConsumeArguments {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let (is_terminal, is_mqtt) = (io::stdout().is_terminal(), self.filter.is_some());
+        let format = self.format.format(options.json, is_terminal, is_mqtt)?;
+        let client = Client::new(options)?;
+        listing::print(|out| self.read(&client, &format, out))
+    }
+
+    /// Prints pages until the count or the end is reached.
+    fn read(
+        &self,
+        client: &Client,
+        format: &Format<'_>,
+        out: &mut dyn Write,
+    ) -> Result<(), CommandError> {
+        let is_following = self.follow || self.from == Origin::Latest;
+        let (env, count) = (Env::real(), self.count.unwrap_or(u64::MAX));
+        let (mut printed, mut start) = (0, self.start());
+        let (mut end, mut reported, mut stalled_since, mut is_waiting) = (None, None, None, false);
+        loop {
+            let limit = (count - printed).min(RECORDS_PAGE_MAX as u64);
+            let page = self.fetch(client, start, limit, format)?;
+            let is_idle = page.items.is_empty() && !page.more;
+            for record in page.items.into_iter().take(limit as usize) {
+                format.write(record, out)?;
+                printed += 1;
+            }
+            out.flush().map_err(CommandError::Output)?;
+            let problem = describe(&page.unavailable);
+            if let Some(problem) = problem.as_ref().filter(|_| problem != reported) {
+                output::warn(problem);
+            }
+            reported = problem;
+            if printed == count {
+                return Ok(());
+            }
+            match &reported {
+                None if !page.more && !is_following => break,
+                Some(problem) if is_idle => {
+                    let since = *stalled_since.get_or_insert_with(|| env.now());
+                    if !is_following && env.now().saturating_sub(since) >= UNAVAILABLE_WAIT_MAX {
+                        let reason = format!("the output is incomplete: {problem}");
+                        return Err(CommandError::rejected(reason));
+                    }
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+                _ => stalled_since = None,
+            }
+            if is_following && !page.more && !is_waiting {
+                eprintln!("mainstem: waiting for new records; end with Ctrl-C");
+                is_waiting = true;
+            }
+            start = match is_following {
+                true => {
+                    let wait_ms = is_waiting.then(|| FOLLOW_WAIT_MS.to_string());
+                    json!({ "cursor": page.next, "wait_ms": wait_ms })
+                }
+                // The end of the first page, or a busy topic would never be read to its end.
+                false => json!({ "cursor": page.next, "until": end.get_or_insert(page.tail) }),
+            };
+        }
+        if printed == 0 {
+            eprintln!("mainstem: no records; try {}", self.advice());
+        }
+        Ok(())
+    }
+
+    /// The parameters that say where the first page begins.
+    fn start(&self) -> Value {
+        match self.from {
+            Origin::Earliest => json!({ "from": "earliest" }),
+            Origin::Latest => json!({ "from": "latest" }),
+            Origin::Offset(offset) => json!({ "offset": offset.to_string() }),
+            Origin::TimeMs(time_ms) => json!({ "time_ms": time_ms.to_string() }),
+        }
+    }
+
+    fn fetch(
+        &self,
+        client: &Client,
+        mut query: Value,
+        limit: u64,
+        format: &Format<'_>,
+    ) -> Result<RecordPage, CommandError> {
+        query["topic"] = json!(self.topic);
+        query["filter"] = json!(self.filter);
+        query["partition"] = json!(self.partition.map(|index| index.to_string()));
+        query["limit"] = json!(limit.to_string());
+        query["bytes_max"] = json!(format.bytes_max().map(|bytes| bytes.to_string()));
+        client.look_up("/api/v1/records", &query)
+    }
+
+    fn advice(&self) -> &'static str {
+        match (self.from, &self.filter) {
+            (Origin::Earliest, None) => "--follow, or `mainstem topic produce`",
+            (Origin::Earliest, Some(_)) => "--follow, or `mainstem mqtt publish`",
+            _ => "--follow, or an earlier --from",
+        }
+    }
+}

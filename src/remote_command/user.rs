@@ -1,0 +1,243 @@
+//! `mainstem user`.
+
+use std::{
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::{Args, Subcommand};
+use mainstem::mosquitto::{self, BadLines, LineNote, PasswordLine};
+
+use super::{
+    Action, CommandError, client::Client, input, options::ConnectionOptions, output, spelling,
+};
+use crate::{
+    cli::path,
+    escape,
+    http_api::api::{
+        HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserChanged,
+        UsersImported, UsersPage, UsersQuery,
+    },
+};
+
+/// The number of users in one request of an import.
+const IMPORT_BATCH_USERS: usize = 10_000;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserAction {
+    /// Add a user, who may do nothing until an ACL allows it.
+    ///
+    /// Without --password-stdin or --no-password, a password is generated and printed alone on
+    /// standard output. It cannot be shown again. A password serves MQTT, SASL PLAIN, SCRAM-SHA-256,
+    /// SCRAM-SHA-512 and admin HTTP; generated ones are the cheapest to check.
+    Add(UserArguments),
+    /// Give a user a new password, new roles or both. Its connections stay open.
+    ///
+    /// Without --password-stdin, --no-password or --keep-password, a password is generated and
+    /// printed alone on standard output. The user keeps its roles unless --role or --no-roles is
+    /// given.
+    Passwd {
+        #[command(flatten)]
+        user: UserArguments,
+        /// Remove all of the user's roles.
+        #[arg(long, conflicts_with = "roles")]
+        no_roles: bool,
+        /// Change only the roles, to those of --role or --no-roles.
+        #[arg(long, conflicts_with_all = ["password_stdin", "no_password"])]
+        keep_password: bool,
+    },
+    /// Remove a user, close its connections and end its MQTT sessions. Its ACLs stay.
+    Remove {
+        /// The user's name.
+        name: String,
+    },
+    /// List the stored users with their roles and kinds of credentials.
+    List,
+    /// Import the users of a Mosquitto password file.
+    ///
+    /// Nothing changes if a line is bad. Hashes of the kinds $6$, $7$ and $argon2id$ serve MQTT
+    /// passwords and SASL PLAIN, and become SCRAM credentials at the first login. A user that exists
+    /// gets the file's password and keeps its roles.
+    Import {
+        /// The password file.
+        #[arg(long, value_name = "FILE", value_parser = path())]
+        mosquitto: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserArguments {
+    /// The user's name, without `User:`.
+    name: String,
+    /// Read the password from the first line of standard input. A terminal echoes it, so use a pipe.
+    #[arg(long, conflicts_with = "no_password")]
+    password_stdin: bool,
+    /// Store no password, for a user that logs in with a certificate or a token and needs roles.
+    #[arg(long)]
+    no_password: bool,
+    /// Give the user a role, which ACLs name as Role:ROLE. May be repeated.
+    #[arg(long = "role", value_name = "ROLE")]
+    roles: Vec<String>,
+}
+
+fn remove(options: &ConnectionOptions, name: &str) -> Result<ExitCode, CommandError> {
+    let name = name.to_owned();
+    let removed: UserChanged = Client::new(options)?.post("/users/remove", &RemoveUser { name })?;
+    output::show(options, &removed, |user| {
+        vec![format!("removed user {}", escape::value(&user.name))]
+    })
+}
+
+fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let mut query = UsersQuery {
+        prefix: None,
+        after: None,
+        limit: Some(USERS_PAGE_MAX.to_string()),
+    };
+    let mut users = Vec::new();
+    loop {
+        let page: UsersPage = client.query("/users", &query)?;
+        users.extend(page.users);
+        query.after = page.next;
+        if query.after.is_none() {
+            return output::show(options, &users, |users| users.iter().map(line).collect());
+        }
+    }
+}
+
+fn line(user: &User) -> String {
+    let (roles, credentials) = (output::list(&user.roles), output::list(&user.credentials));
+    let name = escape::value(&user.name);
+    format!("name={name} roles={roles} credentials={credentials}")
+}
+
+fn import(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
+    let client = Client::for_secrets(options)?;
+    let file = input::import_file(path)?;
+    let users = mosquitto::parse_passwords(&file);
+    let users = users.map_err(|lines| CommandError::import(path, lines))?;
+    if users.is_empty() {
+        output::warn(&format!("{}: the file has no users", path.display()));
+    }
+    // The node has reasons of its own to reject a user, so it checks all before any is written.
+    for batch in users.chunks(IMPORT_BATCH_USERS) {
+        send(&client, batch, true).map_err(|error| with_line(error, path, batch))?;
+    }
+    let mut total = UsersImported::default();
+    for batch in users.chunks(IMPORT_BATCH_USERS) {
+        let sent = send(&client, batch, false).map_err(|error| CommandError::Interrupted {
+            done: total.imported,
+            all: users.len(),
+            source: Box::new(error),
+        })?;
+        total.imported += sent.imported;
+        total.replaced += sent.replaced;
+    }
+    output::show(options, &total, |total| {
+        let mut summary = format!("imported {}", output::counted(total.imported, "user"));
+        if total.replaced > 0 {
+            let users = output::counted(total.replaced, "existing user");
+            summary += &format!(" (replaced the password of {users})");
+        }
+        vec![summary]
+    })
+}
+
+fn send(
+    client: &Client,
+    batch: &[PasswordLine<'_>],
+    validate_only: bool,
+) -> Result<UsersImported, CommandError> {
+    let users = batch.iter().map(|user| HashedUser {
+        name: user.name.to_owned(),
+        hash: user.hash.to_owned(),
+    });
+    let body = ImportUsers {
+        users: users.collect(),
+        validate_only,
+    };
+    client.post("/users/import", &body)
+}
+
+/// Names the line of the user that the node has rejected.
+fn with_line(error: CommandError, path: &Path, batch: &[PasswordLine<'_>]) -> CommandError {
+    if let CommandError::Rejected { reason, index, .. } = &error
+        && let Some(user) = index.and_then(|index| batch.get(index))
+    {
+        let (line, text) = (user.line, reason.clone());
+        return CommandError::import(path, BadLines(vec![LineNote { line, text }]));
+    }
+    error
+}
+
+// === impl UserAction ===
+
+impl Action for UserAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::Add(user) => {
+                spelling::check_user(&user.name)?;
+                user.send(options, user.body(true)?, "/users/add", "added")
+            }
+            Self::Passwd {
+                user,
+                no_roles,
+                keep_password,
+            } => {
+                let sets_roles = *no_roles || !user.roles.is_empty();
+                if *keep_password && !sets_roles {
+                    let problem = "--keep-password needs --role or --no-roles";
+                    return Err(CommandError::Usage(problem.to_owned()));
+                }
+                let body = SetUser {
+                    keep_password: *keep_password,
+                    ..user.body(sets_roles)?
+                };
+                user.send(options, body, "/users/passwd", "changed")
+            }
+            Self::Remove { name } => remove(options, name),
+            Self::List => list(options),
+            Self::Import { mosquitto } => import(options, mosquitto),
+        }
+    }
+}
+
+// === impl UserArguments ===
+
+impl UserArguments {
+    /// The request without its password.
+    fn body(&self, sets_roles: bool) -> Result<SetUser, CommandError> {
+        self.roles
+            .iter()
+            .try_for_each(|role| spelling::check_role(role))?;
+        Ok(SetUser {
+            name: self.name.clone(),
+            password: None,
+            no_password: self.no_password,
+            keep_password: false,
+            roles: sets_roles.then(|| self.roles.clone()),
+        })
+    }
+
+    fn send(
+        &self,
+        options: &ConnectionOptions,
+        mut body: SetUser,
+        route: &str,
+        verb: &str,
+    ) -> Result<ExitCode, CommandError> {
+        let client = Client::for_secrets(options)?;
+        let password = self.password_stdin.then(input::password_stdin);
+        body.password = password.transpose()?;
+        let changed: UserChanged = client.post(route, &body)?;
+        match &changed.password {
+            Some(password) => {
+                output::show_or_fail(options, &changed, |_| vec![escape::line(password)])
+            }
+            None => output::show(options, &changed, |user| {
+                vec![format!("{verb} user {}", escape::value(&user.name))]
+            }),
+        }
+    }
+}
