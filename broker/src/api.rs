@@ -10,6 +10,23 @@ use mainstem_record::{
 
 use crate::*;
 
+/// Methods that call the method of [`Core`] with the same name.
+macro_rules! delegate {
+    ($(fn $name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
+        #[doc = concat!("See [`Core::", stringify!($name), "`].")]
+        #[inline]
+        pub fn $name(&self, $($arg: $type),*) -> $out {
+            self.core.$name($($arg),*)
+        }
+    )+};
+    ($(async fn $name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
+        #[doc = concat!("See [`Core::", stringify!($name), "`].")]
+        pub async fn $name(&self, $($arg: $type),*) -> $out {
+            self.core.$name($($arg),*).await
+        }
+    )+};
+}
+
 /// A gateway's links to the brokers.
 pub struct Tunnels(tunnel::Tunnels);
 
@@ -30,6 +47,43 @@ impl Tunnels {
 // === impl Broker ===
 
 impl Broker {
+    delegate! {
+        fn allows_unsecured(operation: Operation, resource: Resource<'_>) -> bool;
+        fn image() -> Arc<Image>;
+        fn is_gateway() -> bool;
+        fn endpoint(listener: &str, id: BrokerId) -> Option<BrokerEndpoint>;
+        fn live_gateways(listener: &str) -> Vec<BrokerEndpoint>;
+        fn cluster(listener: &str) -> ClusterInfo;
+        fn leader_hint(topic: &TopicRef<'_>, index: PartitionIndex) -> Option<LeaderHint>;
+        fn gateway_view(listener: &str) -> Option<GatewayView>;
+        fn placement(topic: &TopicRef<'_>, index: PartitionIndex) -> Option<Placement>;
+        fn unfenced_brokers() -> Vec<BrokerId>;
+        fn fetch_follower(
+            partition: (&TopicRef<'_>, PartitionIndex),
+            request: (LeaderEpoch, Isolation),
+            consumer: (&str, Offset)
+        ) -> Option<FetchPartition>;
+    }
+
+    delegate! {
+        async fn newest_image() -> Result<Arc<Image>, TopicError>;
+        async fn elect_leaders(
+            election: Election,
+            partitions: &[PartitionId],
+            give_up: impl Future<Output = ()>
+        ) -> Result<BTreeMap<PartitionId, Result<(), TopicError>>, TopicError>;
+        async fn log_dir() -> LogDir;
+        async fn quorum() -> Result<Quorum, TopicError>;
+        async fn reassign(
+            targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>
+        ) -> Result<Vec<Result<(), TopicError>>, TopicError>;
+        async fn placement_to_produce(
+            topic: &TopicRef<'_>,
+            index: PartitionIndex
+        ) -> Option<Placement>;
+        async fn init_producer_id() -> Result<(ProducerId, ProducerEpoch), ErrorCode>;
+    }
+
     /// Accepts the channels of gateways from now on.
     pub fn serve_tunnels(&self, accept: Acceptor) {
         self.core.serve_tunnels(self.security.is_some(), accept);
@@ -42,96 +96,10 @@ impl Broker {
         self.core.topic_to_produce(&topic, PartitionIndex(0)).await
     }
 
-    /// See [`Core::image`].
-    pub fn image(&self) -> Arc<Image> {
-        self.core.image()
-    }
-
-    /// See [`Core::is_gateway`].
-    pub fn is_gateway(&self) -> bool {
-        self.core.is_gateway()
-    }
-
-    /// See [`Core::newest_image`].
-    pub async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
-        self.core.newest_image().await
-    }
-
-    /// See [`Core::elect_leaders`].
-    pub async fn elect_leaders(
-        &self,
-        election: Election,
-        partitions: &[PartitionId],
-        give_up: impl Future<Output = ()>,
-    ) -> Result<BTreeMap<PartitionId, Result<(), TopicError>>, TopicError> {
-        self.core.elect_leaders(election, partitions, give_up).await
-    }
-
-    /// See [`Core::log_dir`].
-    pub async fn log_dir(&self) -> LogDir {
-        self.core.log_dir().await
-    }
-
-    /// See [`Core::quorum`].
-    pub async fn quorum(&self) -> Result<Quorum, TopicError> {
-        self.core.quorum().await
-    }
-
-    /// See [`Core::reassign`].
-    pub async fn reassign(
-        &self,
-        targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>,
-    ) -> Result<Vec<Result<(), TopicError>>, TopicError> {
-        self.core.reassign(targets).await
-    }
-
-    /// See [`Core::endpoint`].
-    pub fn endpoint(&self, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
-        self.core.endpoint(listener, id)
-    }
-
-    /// See [`Core::live_gateways`].
-    pub fn live_gateways(&self, listener: &str) -> Vec<BrokerEndpoint> {
-        self.core.live_gateways(listener)
-    }
-
-    /// See [`Core::cluster`].
-    pub fn cluster(&self, listener: &str) -> ClusterInfo {
-        self.core.cluster(listener)
-    }
-
     /// See [`Core::unregister`].
     pub async fn unregister(&self, caller: &Caller, id: BrokerId) -> Result<(), TopicError> {
-        self.core.unregister(caller, id).await
-    }
-
-    /// See [`Core::leader_hint`].
-    pub fn leader_hint(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<LeaderHint> {
-        self.core.leader_hint(topic, index)
-    }
-
-    /// See [`Core::gateway_view`].
-    pub fn gateway_view(&self, listener: &str) -> Option<GatewayView> {
-        self.core.gateway_view(listener)
-    }
-
-    /// See [`Core::placement`].
-    pub fn placement(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<Placement> {
-        self.core.placement(topic, index)
-    }
-
-    /// See [`Core::placement_to_produce`].
-    pub async fn placement_to_produce(
-        &self,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-    ) -> Option<Placement> {
-        self.core.placement_to_produce(topic, index).await
-    }
-
-    /// See [`Core::unfenced_brokers`].
-    pub fn unfenced_brokers(&self) -> Vec<BrokerId> {
-        self.core.unfenced_brokers()
+        let permit = self.core.rights(caller).cluster(op::Alter)?;
+        self.core.unregister(permit, id).await
     }
 
     /// See [`Core::fetch_partition`].
@@ -143,18 +111,9 @@ impl Broker {
         current_leader_epoch: LeaderEpoch,
         isolation: Isolation,
     ) -> Result<FetchPartition, ErrorCode> {
+        let topic = self.core.rights(caller).topic(op::Read, *topic)?;
         self.core
-            .fetch_partition(caller, topic, index, current_leader_epoch, isolation)
-    }
-
-    /// See [`Core::fetch_follower`].
-    pub fn fetch_follower(
-        &self,
-        partition: (&TopicRef<'_>, PartitionIndex),
-        request: (LeaderEpoch, Isolation),
-        consumer: (&str, Offset),
-    ) -> Option<FetchPartition> {
-        self.core.fetch_follower(partition, request, consumer)
+            .fetch_partition(topic, index, current_leader_epoch, isolation)
     }
 
     /// See [`Core::list_offset`].
@@ -166,8 +125,12 @@ impl Broker {
         isolation: Isolation,
         query: OffsetQuery,
     ) -> Result<FoundOffset, ErrorCode> {
+        let partition = (
+            self.core.rights(caller).topic(op::Describe, *partition.0)?,
+            partition.1,
+        );
         self.core
-            .list_offset(caller, partition, current_leader_epoch, isolation, query)
+            .list_offset(partition, current_leader_epoch, isolation, query)
             .await
     }
 
@@ -179,8 +142,13 @@ impl Broker {
         current_leader_epoch: LeaderEpoch,
         asked: LeaderEpoch,
     ) -> Result<(LeaderEpoch, Offset), ErrorCode> {
-        self.core
-            .epoch_end(caller, partition, current_leader_epoch, asked)
+        let partition = (
+            self.core
+                .rights(caller)
+                .topic(op::DescribeEpochs, *partition.0)?,
+            partition.1,
+        );
+        self.core.epoch_end(partition, current_leader_epoch, asked)
     }
 
     /// See [`Core::delete_records`].
@@ -190,12 +158,11 @@ impl Broker {
         partition: (&TopicRef<'_>, PartitionIndex),
         before: Offset,
     ) -> Result<Offset, ErrorCode> {
-        self.core.delete_records(caller, partition, before).await
-    }
-
-    /// See [`Core::init_producer_id`].
-    pub async fn init_producer_id(&self) -> Result<(ProducerId, ProducerEpoch), ErrorCode> {
-        self.core.init_producer_id().await
+        let partition = (
+            self.core.rights(caller).topic(op::Delete, *partition.0)?,
+            partition.1,
+        );
+        self.core.delete_records(partition, before).await
     }
 
     /// See [`Core::produce`].
@@ -207,10 +174,11 @@ impl Broker {
         batch: Bytes,
         acks: Acks,
     ) -> Result<ProduceTicket, ProduceError> {
-        self.core.produce(caller, topic, index, batch, acks).await
+        self.produce_in(caller, None, topic, index, batch, acks)
+            .await
     }
 
-    /// See [`Core::produce_in`].
+    /// As [`Broker::produce`]. A transactional batch needs [`Broker::verify_transaction`] first.
     pub async fn produce_in(
         &self,
         caller: &Caller,
@@ -220,9 +188,12 @@ impl Broker {
         batch: Bytes,
         acks: Acks,
     ) -> Result<ProduceTicket, ProduceError> {
-        self.core
-            .produce_in(caller, verified, topic, index, batch, acks)
-            .await
+        if let TopicRef::Id(id) = topic {
+            // The check needs the name, which this node may not know yet.
+            self.topic_to_produce(*id).await?;
+        }
+        let topic = self.core.rights(caller).topic(op::Write, *topic)?;
+        self.core.produce(verified, topic, index, batch, acks).await
     }
 
     /// See [`Core::alter_configs`].
@@ -233,9 +204,11 @@ impl Broker {
         ops: Vec<(String, AlterOp, Option<String>)>,
         validate_only: bool,
     ) -> Result<(), TopicError> {
-        self.core
-            .alter_configs(caller, resource, ops, validate_only)
-            .await
+        let permit = self
+            .core
+            .rights(caller)
+            .configs(op::AlterConfigs, resource)?;
+        self.core.alter_configs(permit, ops, validate_only).await
     }
 
     /// See [`Core::replace_configs`].
@@ -246,8 +219,12 @@ impl Broker {
         configs: Vec<(String, Option<String>)>,
         validate_only: bool,
     ) -> Result<(), TopicError> {
+        let permit = self
+            .core
+            .rights(caller)
+            .configs(op::AlterConfigs, resource)?;
         self.core
-            .replace_configs(caller, resource, configs, validate_only)
+            .replace_configs(permit, configs, validate_only)
             .await
     }
 
@@ -258,7 +235,11 @@ impl Broker {
         resource: &ConfigResource,
         keys: Option<&[String]>,
     ) -> Result<Vec<ConfigEntry>, TopicError> {
-        self.core.describe_configs(caller, resource, keys)
+        let permit = self
+            .core
+            .rights(caller)
+            .configs(op::DescribeConfigs, resource)?;
+        self.core.describe_configs(permit, keys)
     }
 
     /// See [`Core::create_partitions`].
@@ -269,24 +250,25 @@ impl Broker {
         validate_only: bool,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<(), TopicError>> {
+        let check = |request| self.core.rights(caller).topic(op::Alter, request);
+        let requests = requests.into_iter().map(check).collect();
         self.core
-            .create_partitions(caller, requests, validate_only, quota)
+            .create_partitions(requests, validate_only, quota)
             .await
     }
 
-    /// See [`Core::create_topics`].
+    /// As [`Broker::create_topics_within`], without a quota.
     pub async fn create_topics(
         &self,
         caller: &Caller,
         requests: Vec<NewTopicRequest>,
         validate_only: bool,
     ) -> Vec<Result<CreatedTopic, TopicError>> {
-        self.core
-            .create_topics(caller, requests, validate_only)
+        self.create_topics_within(caller, requests, validate_only, &())
             .await
     }
 
-    /// See [`Core::create_topics_within`].
+    /// See [`Core::create_topics`].
     pub async fn create_topics_within(
         &self,
         caller: &Caller,
@@ -294,8 +276,10 @@ impl Broker {
         validate_only: bool,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<CreatedTopic, TopicError>> {
+        let check = |request| self.core.rights(caller).topic(op::CreateTopic, request);
+        let requests = requests.into_iter().map(check).collect();
         self.core
-            .create_topics_within(caller, requests, validate_only, quota)
+            .create_topics(requests, validate_only, quota)
             .await
     }
 
@@ -305,7 +289,9 @@ impl Broker {
         caller: &Caller,
         names: &[String],
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
-        self.core.auto_create_topics(caller, names).await
+        let check = |name| self.core.rights(caller).topic(op::CreateTopic, name);
+        let names = names.iter().map(String::as_str).map(check).collect();
+        self.core.auto_create_topics(names).await
     }
 
     /// See [`Core::delete_topics`].
@@ -315,7 +301,9 @@ impl Broker {
         topics: Vec<Result<TopicRef<'_>, TopicError>>,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
-        self.core.delete_topics(caller, topics, quota).await
+        let check = |topic| Ok(self.core.rights(caller).topic(op::DeleteTopic, topic)?);
+        let topics = topics.into_iter().map(|it| it.and_then(check)).collect();
+        self.core.delete_topics(topics, quota).await
     }
 
     /// See [`Transactions::verify_transaction`].

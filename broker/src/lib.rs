@@ -2,8 +2,12 @@
 //!
 //! [`Broker`] is a cheap handle on one node: topics and their configs, produce, fetch, offsets,
 //! consumer groups ([`Groups`]), [`Transactions`] and the MQTT side ([`Mqtt`]). Kafka and MQTT never
-//! know each other; they meet here as records of a partition. Every call carries a [`Caller`],
-//! whose rights [`security`] decides.
+//! know each other; they meet here as records of a partition.
+//!
+//! A method of [`Broker`], [`Groups`] or [`Transactions`] that takes a [`Caller`] checks its
+//! [`Rights`], and denies with Kafka's code. The methods of [`Core`] behind them take a [`Permit`],
+//! which only a check creates. A method that takes neither relies on the protocol's check. So do
+//! [`Operator`], [`MqttAdmin`] and [`Routes`] for the right to the cluster, and parts of [`security`].
 //!
 //! This crate is a facade. It starts and stops the layers, re-exports their names, and holds what
 //! needs several of them: the [`Operator`], [`backup`] and the node's gauges. No layer has wire
@@ -28,7 +32,9 @@ pub use mainstem_broker_core::{
     NewTopicRequest, OffsetQuery, Placement, Principal, ProduceError, ProduceTicket, Produced,
     Producer, Protocol, Quorum, QuorumReplica, RECORD_ERRORS_MAX, Reassignment, RestoreStatus,
     TierDown, TierStatus, TopicError, TopicOutcome, TopicRef, Traffic, TransactionRef, Verified,
-    leader_of, open_store, replicas_of, replication_factor_of, restore_status, tier_status,
+    leader_of, open_store, replicas_of, replication_factor_of, restore_status,
+    rights::{Checked, NamesTopic, Permit, Rights, op},
+    tier_status,
 };
 pub use mainstem_broker_groups::{
     CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ConsumerHeartbeat,
@@ -49,7 +55,7 @@ pub use mainstem_broker_mqtt::{
     Traced, Tracer, Will, mqtt_api,
 };
 pub use mainstem_broker_security as security;
-use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Security, USERS_TOPIC};
+use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Security};
 pub use mainstem_env::charge_work;
 pub use mainstem_log::{AbortedTransaction, Chunk, Progress};
 pub use mainstem_metadata::{FeatureLevel, Image, Topic};
@@ -78,20 +84,21 @@ pub async fn start_controller(
 /// Starts to restore the named topics from the object store, or all if there is no name.
 ///
 /// # Errors
-/// Tiered storage is off, or a restore is running at this node.
+/// The caller may not alter the cluster, tiered storage is off, or a restore is running here.
 pub fn start_restore(
     core: &Arc<Core>,
     security: Option<Security>,
     caller: &Caller,
     names: BTreeSet<String>,
 ) -> Result<RestoreStatus, TopicError> {
+    let permit = core.rights(caller).cluster(op::Alter)?;
     let caller = caller.clone();
     let audit = move |operation, resource: &str| {
         if let Some(security) = &security {
             security.audit().changed(&caller, operation, &resource);
         }
     };
-    mainstem_broker_core::tier::start_restore(core, Box::new(audit), names)
+    mainstem_broker_core::tier::start_restore(core, permit, Box::new(audit), names)
 }
 
 /// One node's broker. Cheap to clone.
@@ -153,6 +160,7 @@ impl Broker {
     }
 
     /// What groups and MQTT stand on: what every node has, whatever its roles.
+    #[inline]
     pub fn core(&self) -> &Arc<Core> {
         &self.core
     }
@@ -175,17 +183,6 @@ impl Broker {
     /// Authentication and authorization; `None` while `mainstem.security.enable` is false.
     pub fn security(&self) -> Option<&Security> {
         self.security.as_ref()
-    }
-
-    /// What is allowed without security: all but reading or changing the stored users. Their topic
-    /// outlives security, and other nodes of the cluster may have it on.
-    pub fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        resource != Resource::Topic(USERS_TOPIC)
-            || !self
-                .image()
-                .topic(USERS_TOPIC)
-                .is_some_and(|it| it.internal)
-            || matches!(operation, Operation::Describe | Operation::DescribeConfigs)
     }
 
     /// Client quotas, which apply with or without security.

@@ -20,7 +20,7 @@ pub enum Protocol {
     Admin,
 }
 
-/// Who asks: every call of the broker's API carries one.
+/// Who asks. [`Core::rights`](crate::Core::rights) says what it may do.
 #[derive(Debug, Clone)]
 pub struct Caller {
     /// Who the connection has proved to be.

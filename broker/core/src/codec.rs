@@ -97,6 +97,7 @@ impl Writer {
     }
 
     /// The number of bytes written.
+    #[expect(clippy::len_without_is_empty, reason = "only sizes are asked for")]
     pub fn len(&self) -> usize {
         self.0.len()
     }

@@ -20,6 +20,7 @@ pub mod gateway;
 pub mod gauges;
 pub mod partition;
 pub mod query;
+pub mod rights;
 pub mod routing;
 pub mod share;
 #[cfg(any(test, debug_assertions))]

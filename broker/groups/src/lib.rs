@@ -12,7 +12,7 @@ pub use crate::{
         ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
         DescribedGroup, DescribedMember, GroupError, Groups, JoinAnswer, JoinMember, JoinRequest,
         LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex, SyncAnswer,
-        SyncRequest, TopicAssignment,
+        SyncRequest, TopicAssignment, unchecked,
     },
     transactions::{
         DescribedTransaction, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES, TransactionFilter,

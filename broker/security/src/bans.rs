@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{Caller, Core, ErrorCode};
+use mainstem_broker_core::{Caller, Core, ErrorCode, rights::op};
 use mainstem_metadata::{Command, security::SecurityState};
 
 use crate::{AdminError, Audit, BanTarget, check_may_change};
@@ -135,6 +135,7 @@ impl Bans {
     }
 
     fn check(&self, caller: &Caller, target: &BanTarget) -> Result<(), AdminError> {
+        self.core.rights(caller).cluster(op::Alter)?;
         let config = &self.core.config.security;
         match target {
             BanTarget::User(name) | BanTarget::Client(name)

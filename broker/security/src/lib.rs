@@ -16,8 +16,12 @@
 //! The decisions are pure functions of stored state and the time. Each part has a thin task that
 //! follows its state, and reaches the outside only through `Env`.
 //!
-//! Methods that change something take the [`Caller`](mainstem_broker_core::Caller) for the audit log. The protocol
-//! has checked its right to the API before.
+//! The methods that change ACLs, users or bans check that their
+//! [`Caller`](mainstem_broker_core::Caller) may Alter the cluster. The Kafka handler or the admin HTTP
+//! route checks the right to the cluster for the rest:
+//! - [`Users::alter_scram`], once for a request, which may remove the caller's own user;
+//! - changes of [`Quotas`], which need AlterConfigs over Kafka and Alter over HTTP;
+//! - every listing.
 
 mod admission;
 mod audit;

@@ -20,8 +20,9 @@ use std::sync::Arc;
 use mainstem_broker_core::{
     Caller, Core, TopicRef,
     query::{common::Error, fanout},
+    rights::Op,
 };
-use mainstem_broker_security::{Operation, Resource, is_protected_topic};
+use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, PartitionIndex};
 
@@ -54,6 +55,13 @@ fn partitions_of(topic: &Topic, only: Option<i32>) -> Result<Vec<PartitionId>, E
     Ok(indexes.map(id).collect())
 }
 
+fn denied(caller: &Caller, operation: Operation, resource: Resource<'_>) -> Error {
+    let (principal, operation) = (&caller.principal, operation.name());
+    Error::Denied(format!(
+        "{principal} is not allowed to {operation} {resource}"
+    ))
+}
+
 // === impl Operator ===
 
 impl Operator {
@@ -70,10 +78,7 @@ impl Operator {
 
     /// Without audit, for lists.
     fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
-        match self.0.broker.security() {
-            Some(security) => security.authorizer().allows(caller, operation, resource),
-            None => self.0.broker.allows_unsecured(operation, resource),
-        }
+        self.core().rights(caller).allows(operation, resource)
     }
 
     fn authorize(
@@ -82,29 +87,13 @@ impl Operator {
         operation: Operation,
         resource: Resource<'_>,
     ) -> Result<(), Error> {
-        let is_allowed = match self.0.broker.security() {
-            Some(security) => security.authorizer().authorize(caller, operation, resource),
-            None => self.0.broker.allows_unsecured(operation, resource),
-        };
-        if is_allowed {
-            return Ok(());
-        }
-        let (principal, operation) = (&caller.principal, operation.name());
-        let text = format!("{principal} is not allowed to {operation} {resource}");
-        Err(Error::Denied(text))
+        let checked = self.core().rights(caller).check(operation, resource);
+        checked.map_err(|_| denied(caller, operation, resource))
     }
 
-    /// As in Kafka, the right to the cluster will do for creating or deleting a topic.
-    fn authorize_on_cluster_or_topic(
-        &self,
-        caller: &Caller,
-        operation: Operation,
-        name: &str,
-    ) -> Result<(), Error> {
-        match !is_protected_topic(name) && self.allows(caller, operation, Resource::Cluster) {
-            true => Ok(()),
-            false => self.authorize(caller, operation, Resource::Topic(name)),
-        }
+    fn authorize_topic<O: Op>(&self, caller: &Caller, op: O, name: &str) -> Result<(), Error> {
+        let checked = self.core().rights(caller).topic(op, name).map(drop);
+        checked.map_err(|_| denied(caller, O::NEEDS, Resource::Topic(name)))
     }
 
     /// The right is checked first, so that a denial does not reveal whether the topic exists.

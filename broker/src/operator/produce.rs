@@ -11,6 +11,7 @@ use mainstem_broker_core::{
         common::{Binary, Error},
         fanout::{self, Failure},
     },
+    rights::{Rights, op},
 };
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Topic;
@@ -154,8 +155,7 @@ impl Operator {
     async fn topic_to_write(&self, caller: &Caller, name: &str) -> Result<Arc<Topic>, Error> {
         let topic = match self.find_topic(caller, Operation::Write, name).await {
             Err(Error::NotFound(missing)) if self.core().config.kafka.auto_create_topics => {
-                let may_create =
-                    self.authorize_on_cluster_or_topic(caller, Operation::Create, name);
+                let may_create = self.authorize_topic(caller, op::CreateTopic, name);
                 may_create.map_err(|denied| Error::NotFound(format!("{missing}, and {denied}")))?;
                 let mut created = self
                     .0
@@ -260,18 +260,15 @@ impl Operator {
 
     pub(super) async fn append_led(
         &self,
-        caller: &Caller,
+        rights: Rights<'_>,
         id: PartitionId,
         batch: Binary,
     ) -> Result<Appended, Error> {
         let batch = Bytes::from(batch.into_bytes().ok_or_else(unexpected)?);
-        let topic = TopicRef::Id(id.topic);
-        let ticket = match self
-            .0
-            .broker
-            .produce(caller, &topic, id.index, batch, Acks::All)
-            .await
-        {
+        let topic = rights.topic(op::Write, TopicRef::Id(id.topic));
+        let topic = topic.map_err(|code| Error::Denied(code.text().to_owned()))?;
+        let enqueued = self.core().produce(None, topic, id.index, batch, Acks::All);
+        let ticket = match enqueued.await {
             Ok(ticket) => ticket,
             Err(error) if error.code.is_retriable() => {
                 return Ok(Appended::NotYet(text_of(&error)));

@@ -9,6 +9,7 @@ use mainstem_broker_core::{
         fanout::Responder,
         page::{Range, Scan},
     },
+    rights::UNCHECKED,
 };
 use mainstem_broker_security::Denial;
 use mainstem_env::BoxFuture;
@@ -64,13 +65,13 @@ impl Responder for Shared {
 
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {
         let here = Operator(self);
-        // The node that asks has checked the operator's rights.
+        // The node that asks has checked the operator's rights. This caller is only for logs.
         let caller = Caller::anonymous(Protocol::Admin, ([0, 0, 0, 0], 0).into(), "");
         Box::pin(async move {
             Ok(match request {
                 Request::Ends(partitions) => Answer::Ends(here.led_ends(partitions)),
                 Request::Produce(id, batch) => {
-                    Answer::Appended(Box::pin(here.append_led(&caller, id, batch)).await?)
+                    Answer::Appended(Box::pin(here.append_led(UNCHECKED, id, batch)).await?)
                 }
                 Request::Groups(search, range) => {
                     Answer::Groups(here.coordinated(&caller, search, range).await?)

@@ -8,6 +8,7 @@ use mainstem_broker_core::{
         common::{Error, Page, Paging},
         page::{self, EXAMINED_MAX},
     },
+    rights::op,
 };
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::{self as metadata, Image, PartitionRecord, SegmentRecord};
@@ -253,7 +254,7 @@ impl Operator {
         caller: &Caller,
         new: NewTopic,
     ) -> Result<TopicDetails, Error> {
-        self.authorize_on_cluster_or_topic(caller, Operation::Create, &new.name)?;
+        self.authorize_topic(caller, op::CreateTopic, &new.name)?;
         let configs = new.configs.into_iter();
         let request = NewTopicRequest {
             name: new.name.clone(),
@@ -279,7 +280,7 @@ impl Operator {
     /// # Errors
     /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Invalid`] for an internal one.
     pub async fn delete_topic(&self, caller: &Caller, name: &str) -> Result<(), Error> {
-        self.authorize_on_cluster_or_topic(caller, Operation::Delete, name)?;
+        self.authorize_topic(caller, op::DeleteTopic, name)?;
         let id = self.find_topic(caller, Operation::Describe, name).await?.id;
         let topics = vec![Ok(TopicRef::Id(id))];
         let mut results = self.0.broker.delete_topics(caller, topics, &()).await;

@@ -1,14 +1,16 @@
-//! Authorization of a request: which operation on which resource, and Kafka's code for a denial.
+//! Authorization of a request: which operation on which resource.
 //!
 //! Each row of the API table states its [`Access`]. Handlers name the resources, in the order in
 //! which Kafka checks them, and always before they reveal whether a resource exists. Without
 //! security every check passes, except that the stored credentials stay closed.
+//!
+//! A broker method that takes the caller checks it. Its handler checks first only where Kafka's order
+//! or response needs that, and does not pass on what it has denied: a denial is audited once.
 
 use mainstem_broker::{
-    ErrorCode,
-    security::{Authorizer, Operation, Resource, ResourceType, USERS_TOPIC, is_protected_topic},
+    ErrorCode, Rights,
+    security::{Authorizer, Operation, Resource, ResourceType},
 };
-use mainstem_record::TopicId;
 
 use crate::context::Call;
 
@@ -41,12 +43,9 @@ impl Call<'_> {
         Some(self.broker().security()?.authorizer())
     }
 
-    /// The topic of the stored users, if the cluster has run with security. Until then clients may
-    /// have a topic of that name.
-    pub(crate) fn users_topic(&self) -> Option<TopicId> {
-        let image = self.broker().image();
-        let topic = image.topic(USERS_TOPIC)?;
-        topic.internal.then_some(topic.id)
+    /// What the caller may do.
+    pub(crate) fn rights(&self) -> Rights<'_> {
+        self.broker().core().rights(self.caller)
     }
 
     /// Checks the operation that the API table states. A denial is audited.
@@ -63,24 +62,7 @@ impl Call<'_> {
         operation: Operation,
         resource: Resource<'_>,
     ) -> Result<(), ErrorCode> {
-        let is_allowed = match self.authorizer() {
-            Some(acls) => acls.authorize(self.caller, operation, resource),
-            None => self.broker().allows_unsecured(operation, resource),
-        };
-        is_allowed.then_some(()).ok_or_else(|| denial(resource))
-    }
-
-    /// Checks an operation that an ACL on the cluster grants for all topics: Create or Delete. It
-    /// does not reach the topics that the authorizer protects.
-    pub(crate) fn authorize_on_cluster_or_topic(
-        &self,
-        operation: Operation,
-        topic: &str,
-    ) -> Result<(), ErrorCode> {
-        match !is_protected_topic(topic) && self.allows(operation, Resource::Cluster) {
-            true => Ok(()),
-            false => self.authorize_as(operation, Resource::Topic(topic)),
-        }
+        self.rights().check(operation, resource)
     }
 
     /// Rejects a Fetch that names a replica. Replicas do not use the Kafka protocol, so no
@@ -119,15 +101,6 @@ impl Call<'_> {
             (None, Resource::Cluster) => CLUSTER_OPERATIONS,
             (None, Resource::TransactionalId(_)) => TRANSACTIONAL_ID_OPERATIONS,
         }
-    }
-}
-
-fn denial(resource: Resource<'_>) -> ErrorCode {
-    match resource {
-        Resource::Topic(_) => ErrorCode::TopicAuthorizationFailed,
-        Resource::Group(_) => ErrorCode::GroupAuthorizationFailed,
-        Resource::Cluster => ErrorCode::ClusterAuthorizationFailed,
-        Resource::TransactionalId(_) => ErrorCode::TransactionalIdAuthorizationFailed,
     }
 }
 

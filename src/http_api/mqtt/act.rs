@@ -8,33 +8,33 @@ use crate::http_api::{
     reply::{Reply, as_json},
 };
 
-pub(in crate::admin) async fn kick(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn kick(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let OfClient { client_id } = call.json(BODY_BYTES_MAX).await?;
     Ok(as_json(&mqtt.admin().kick(&call.caller, &client_id).await?))
 }
 
-pub(in crate::admin) async fn delete_session(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn delete_session(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let OfClient { client_id } = call.json(BODY_BYTES_MAX).await?;
     let ended = mqtt.admin().delete_session(&call.caller, &client_id);
     Ok(as_json(&ended.await?))
 }
 
-pub(in crate::admin) async fn delete_retained(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn delete_retained(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let OfTopic { topic } = call.json(BODY_BYTES_MAX).await?;
     mqtt.admin().delete_retained(&call.caller, &topic).await?;
     Ok(as_json(&OfTopic { topic }))
 }
 
-pub(in crate::admin) async fn publish(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn publish(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let message = call.json(LIST_BODY_BYTES_MAX).await?;
     Ok(as_json(&mqtt.admin().publish(&call.caller, message).await?))
 }
 
-pub(in crate::admin) async fn start_trace(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn start_trace(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let StartTrace { client_id, seconds } = call.json(BODY_BYTES_MAX).await?;
     let seconds = seconds.unwrap_or(TRACE_SECONDS_DEFAULT);
@@ -42,7 +42,7 @@ pub(in crate::admin) async fn start_trace(mut call: Call) -> Reply {
     Ok(as_json(&trace.await?))
 }
 
-pub(in crate::admin) async fn stop_trace(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn stop_trace(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let trace: OfTrace = call.json(BODY_BYTES_MAX).await?;
     mqtt.admin().stop_trace(&trace.id).await?;

@@ -11,24 +11,24 @@ use crate::http_api::{
     reply::{Rejection, Reply, as_json},
 };
 
-pub(in crate::admin) async fn clients(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn clients(mut call: Call) -> Reply {
     let (selection, paging) = selection(call.parameters().await?)?;
     let page = call.mqtt()?.admin().clients(selection, &paging).await?;
     Ok(as_json(&page))
 }
 
-pub(in crate::admin) async fn sessions(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn sessions(mut call: Call) -> Reply {
     let (selection, paging) = selection(call.parameters().await?)?;
     let page = call.mqtt()?.admin().sessions(selection, &paging).await?;
     Ok(as_json(&page))
 }
 
-pub(in crate::admin) async fn session(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn session(mut call: Call) -> Reply {
     let OfClient { client_id } = call.parameters().await?;
     Ok(as_json(&call.mqtt()?.admin().session(&client_id).await?))
 }
 
-pub(in crate::admin) async fn subscriptions(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn subscriptions(mut call: Call) -> Reply {
     let query: SubscriptionsQuery = call.parameters().await?;
     let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
     let page = mqtt
@@ -37,28 +37,28 @@ pub(in crate::admin) async fn subscriptions(mut call: Call) -> Reply {
     Ok(as_json(&page.await?))
 }
 
-pub(in crate::admin) async fn retained(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn retained(mut call: Call) -> Reply {
     let query: RetainedQuery = call.parameters().await?;
     let filter = query.filter.as_deref().unwrap_or("#");
     let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
     Ok(as_json(&mqtt.admin().retained(filter, &paging).await?))
 }
 
-pub(in crate::admin) async fn retained_tree(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn retained_tree(mut call: Call) -> Reply {
     let query: TreeQuery = call.parameters().await?;
     let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
     let page = mqtt.admin().retained_tree(query.parent.as_deref(), &paging);
     Ok(as_json(&page.await?))
 }
 
-pub(in crate::admin) async fn retained_message(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn retained_message(mut call: Call) -> Reply {
     let OfTopic { topic } = call.parameters().await?;
     let mqtt = call.mqtt()?;
     let message = mqtt.admin().retained_message(&call.caller, &topic).await?;
     Ok(as_json(&message))
 }
 
-pub(in crate::admin) async fn events(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn events(mut call: Call) -> Reply {
     let EventsQuery { id, cursor } = call.parameters().await?;
     let mqtt = call.mqtt()?;
     let page = mqtt

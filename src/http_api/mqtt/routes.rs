@@ -72,12 +72,12 @@ impl From<RouteInfo> for MqttRoute {
     }
 }
 
-pub(in crate::admin) fn list(call: &Call) -> Reply {
+pub(in crate::http_api) fn list(call: &Call) -> Reply {
     let routes = call.mqtt()?.routes().list().into_iter();
     Ok(as_json(&routes.map(MqttRoute::from).collect::<Vec<_>>()))
 }
 
-pub(in crate::admin) fn test(call: &Call) -> Reply {
+pub(in crate::http_api) fn test(call: &Call) -> Reply {
     let routes = call.mqtt()?.routes();
     let query: TestQuery = call.query()?;
     let decision = routes.explain(&query.topic)?;
@@ -97,7 +97,7 @@ pub(in crate::admin) fn test(call: &Call) -> Reply {
     }))
 }
 
-pub(in crate::admin) async fn add(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn add(mut call: Call) -> Reply {
     let routes = call.mqtt()?.routes();
     let body: AddRoute = call.json(BODY_BYTES_MAX).await?;
     let new = NewRoute {
@@ -111,7 +111,7 @@ pub(in crate::admin) async fn add(mut call: Call) -> Reply {
     Ok(as_json(&MqttRoute::from(added)))
 }
 
-pub(in crate::admin) async fn remove(mut call: Call) -> Reply {
+pub(in crate::http_api) async fn remove(mut call: Call) -> Reply {
     let routes = call.mqtt()?.routes();
     let body: RemoveRoute = call.json(BODY_BYTES_MAX).await?;
     let removed = routes.remove(&call.caller, &body.filter).await?;

@@ -5,7 +5,11 @@ use std::sync::Arc;
 use mainstem_metadata::{Command, Image, PartitionRecord, ProposeError, SegmentState};
 use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId, PartitionIndex};
 
-use crate::{Caller, Core, TopicError, TopicRef, error_code::ErrorCode};
+use crate::{
+    Core, TopicError, TopicRef,
+    error_code::ErrorCode,
+    rights::{Cluster, Permit, op},
+};
 
 /// The name of the listener for Kafka clients that every broker has.
 pub const KAFKA_LISTENER: &str = "kafka";
@@ -136,7 +140,7 @@ impl Core {
     /// not known to be done.
     pub async fn unregister(
         self: &Arc<Self>,
-        _caller: &Caller,
+        _: Permit<op::Alter, Cluster>,
         id: BrokerId,
     ) -> Result<(), TopicError> {
         let metadata = &self.metadata;

@@ -41,6 +41,7 @@ use crate::{
     error_code::ErrorCode,
     fairness::Lane,
     partition::{offsets::ProducerIds, produce::Rejections},
+    rights::Authorize,
     routing::{Access, Appender},
     tier::Tier,
 };
@@ -118,6 +119,8 @@ pub struct Core {
     /// The way to partitions of other nodes; empty in a cluster that takes no others.
     access: OnceLock<Access>,
     tier: Option<Arc<Tier>>,
+    /// Empty without security. Weak, because the authorizer holds the core.
+    pub(crate) authorizer: OnceLock<Weak<dyn Authorize>>,
     /// Who appends for other nodes.
     appender: OnceLock<Weak<dyn Appender>>,
     /// Moves when partitions have been opened that were not open before.
@@ -190,6 +193,7 @@ impl Core {
             topics_change: Mutex::new(()),
             access: OnceLock::new(),
             tier,
+            authorizer: OnceLock::new(),
             appender: OnceLock::new(),
             opened: watch::channel(0).0,
             is_loading_users: AtomicBool::new(false),

@@ -8,7 +8,7 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use tokio::sync::Notify;
 
 use crate::{
-    Caller, Core, TopicRef,
+    Core, TopicRef,
     core::check_epoch,
     error_code::ErrorCode,
     gateway::fetch::Followed,
@@ -16,6 +16,7 @@ use crate::{
         gap::bridged,
         source::{FetchSubscription, Source},
     },
+    rights::{Permit, op},
     routing::{is_missing_locally, is_only_stored},
 };
 
@@ -138,13 +139,12 @@ impl Core {
     /// A partition for reading.
     pub fn fetch_partition(
         self: &Arc<Self>,
-        _caller: &Caller,
-        topic: &TopicRef<'_>,
+        topic: Permit<op::Read, TopicRef<'_>>,
         index: PartitionIndex,
         current_leader_epoch: LeaderEpoch,
         isolation: Isolation,
     ) -> Result<FetchPartition, ErrorCode> {
-        let epoch = current_leader_epoch;
+        let (topic, epoch) = (topic.get(), current_leader_epoch);
         let (partition, record) = if self.is_gateway() {
             let (followed, record) = self.followed_partition(topic, index, epoch)?;
             (Source::Followed(Arc::new(followed)), record)

@@ -9,8 +9,11 @@ use mainstem_record::{
 };
 
 use crate::{
-    Caller, Core, Isolation, TopicError, TopicRef, error_code::ErrorCode,
-    partition::fetch::read_code, routing::is_only_stored,
+    Core, Isolation, TopicError, TopicRef,
+    error_code::ErrorCode,
+    partition::fetch::read_code,
+    rights::{Permit, op},
+    routing::is_only_stored,
 };
 
 /// How many producer ids are taken from metadata at once (Kafka's block size).
@@ -133,13 +136,12 @@ impl Core {
     /// `ListOffsets` for one partition.
     pub async fn list_offset(
         self: &Arc<Self>,
-        _caller: &Caller,
-        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        (topic, index): (Permit<op::Describe, TopicRef<'_>>, PartitionIndex),
         current_leader_epoch: LeaderEpoch,
         isolation: Isolation,
         query: OffsetQuery,
     ) -> Result<FoundOffset, ErrorCode> {
-        let (partition, record) = self.led_partition(topic, index, current_leader_epoch)?;
+        let (partition, record) = self.led_partition(topic.get(), index, current_leader_epoch)?;
         let (id, ends) = (partition.id(), partition.ends());
         let end = isolation.end_of(&ends);
         let log_start = ends.log_start.max(record.log_start);
@@ -195,12 +197,11 @@ impl Core {
     /// [`PartitionRecord::end_of_epoch`]: mainstem_metadata::PartitionRecord::end_of_epoch
     pub fn epoch_end(
         &self,
-        _caller: &Caller,
-        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        (topic, index): (Permit<op::DescribeEpochs, TopicRef<'_>>, PartitionIndex),
         current_leader_epoch: LeaderEpoch,
         asked: LeaderEpoch,
     ) -> Result<(LeaderEpoch, Offset), ErrorCode> {
-        let (_, record) = self.led_partition(topic, index, current_leader_epoch)?;
+        let (_, record) = self.led_partition(topic.get(), index, current_leader_epoch)?;
         let found = record.end_of_epoch(asked);
         Ok(found.unwrap_or((LeaderEpoch::NONE, Offset(-1))))
     }
@@ -209,12 +210,11 @@ impl Core {
     /// readers. Returns the new first offset.
     pub async fn delete_records(
         self: &Arc<Self>,
-        _caller: &Caller,
-        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        (topic, index): (Permit<op::Delete, TopicRef<'_>>, PartitionIndex),
         before: Offset,
     ) -> Result<Offset, ErrorCode> {
         let image = self.image();
-        let found = self.find_topic(&image, topic)?;
+        let found = self.find_topic(&image, topic.get())?;
         if found.internal {
             return Err(ErrorCode::InvalidTopicException);
         }
@@ -222,7 +222,7 @@ impl Core {
         if config.cleanup.compact && !config.cleanup.delete {
             return Err(ErrorCode::PolicyViolation);
         }
-        let (partition, _) = self.led_partition(topic, index, LeaderEpoch::NONE)?;
+        let (partition, _) = self.led_partition(topic.get(), index, LeaderEpoch::NONE)?;
         let ends = partition.ends();
         let log_start = if before == Offset(-1) {
             ends.committed_end

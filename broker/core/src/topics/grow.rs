@@ -7,7 +7,11 @@ use mainstem_record::BrokerId;
 use super::{
     MutationQuota, Replicas, TopicError, TopicRef, check_assigned, create::Growth, limits,
 };
-use crate::{Caller, Core, error_code::ErrorCode};
+use crate::{
+    Core,
+    error_code::ErrorCode,
+    rights::{Checked, NamesTopic, op},
+};
 
 /// A topic to grow (`CreatePartitions`).
 #[derive(Debug, Clone)]
@@ -20,20 +24,26 @@ pub struct NewPartitionsRequest {
     pub assignments: Option<Vec<Vec<BrokerId>>>,
 }
 
+impl NamesTopic for NewPartitionsRequest {
+    fn topic_ref(&self) -> TopicRef<'_> {
+        TopicRef::Name(&self.name)
+    }
+}
+
 // === impl Core ===
 
 impl Core {
     /// Grows topics, each on its own and for as long as `quota` allows. A topic never shrinks.
     pub async fn create_partitions(
         self: &Arc<Self>,
-        _caller: &Caller,
-        requests: Vec<NewPartitionsRequest>,
+        requests: Vec<Checked<op::Alter, NewPartitionsRequest>>,
         validate_only: bool,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<(), TopicError>> {
         // Partitions that are not in the image yet count for the topics after them.
         let mut pending = 0;
-        let check = |request| -> Result<Growth, TopicError> {
+        let check = |request: Checked<_, _>| -> Result<Growth, TopicError> {
+            let request = request?.into_inner();
             quota.check()?;
             let growth = self.check_growth(request)?;
             let added = usize::try_from(growth.total - growth.present).unwrap_or(0);

@@ -26,10 +26,11 @@ pub use self::{
     restore::{EPOCH_GAP, History},
 };
 use crate::{
-    Caller, Core,
+    Core,
     cluster::brokers::holds_data,
     core::is_legal_topic_name,
     error_code::ErrorCode,
+    rights::{Checked, NamesTopic, Permit, op},
     topics::configs::{ConfigEntry, validate},
     transaction::STATE_TOPIC,
 };
@@ -59,6 +60,12 @@ pub struct NewTopicRequest {
     pub assignments: Vec<(PartitionIndex, Vec<BrokerId>)>,
     /// Configs that differ from the defaults.
     pub configs: Vec<(String, Option<String>)>,
+}
+
+impl NamesTopic for NewTopicRequest {
+    fn topic_ref(&self) -> TopicRef<'_> {
+        TopicRef::Name(&self.name)
+    }
 }
 
 /// A topic that was made, or would be.
@@ -155,32 +162,24 @@ impl Core {
         }
     }
 
-    /// Makes topics, each on its own: one refusal does not touch the others.
+    /// Creates topics, each on its own and for as long as `quota` allows. A denial is passed through.
     pub async fn create_topics(
         self: &Arc<Self>,
-        caller: &Caller,
-        requests: Vec<NewTopicRequest>,
-        validate_only: bool,
-    ) -> Vec<Result<CreatedTopic, TopicError>> {
-        self.create_topics_within(caller, requests, validate_only, &())
-            .await
-    }
-
-    /// As [`Self::create_topics`], for as long as `quota` allows.
-    pub async fn create_topics_within(
-        self: &Arc<Self>,
-        _caller: &Caller,
-        requests: Vec<NewTopicRequest>,
+        requests: Vec<Checked<op::CreateTopic, NewTopicRequest>>,
         validate_only: bool,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<CreatedTopic, TopicError>> {
-        let counts = requests.iter().map(|it| self.requested_partitions(it));
+        let permitted = requests.iter().flatten();
+        let counts = permitted.map(|it| self.requested_partitions(it.get()));
         if let Err(error) = limits::check_request(counts.sum()) {
-            return vec![Err(error); requests.len()];
+            let denials = requests.into_iter().map(Result::err);
+            let errors = denials.map(|code| code.map_or_else(|| error.clone(), Into::into));
+            return errors.map(Err).collect();
         }
         // Partitions that are not in the image yet count for the topics after them.
         let mut pending = 0;
-        let check = |request| -> Result<NewTopic, TopicError> {
+        let check = |request: Checked<_, _>| -> Result<NewTopic, TopicError> {
+            let request = request?.into_inner();
             quota.check()?;
             let count = self.requested_partitions(&request);
             let new = self.check_new_topic(request, pending)?;
@@ -307,8 +306,7 @@ impl Core {
     /// Creates topics because a client asked for their metadata (`auto.create.topics.enable`).
     pub async fn auto_create_topics(
         self: &Arc<Self>,
-        _caller: &Caller,
-        names: &[String],
+        names: Vec<Checked<op::CreateTopic, &str>>,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
         let create = |new: NewTopic| {
             let core = self.clone();
@@ -319,8 +317,8 @@ impl Core {
             }
         };
         let changes = names
-            .iter()
-            .map(|name| self.check_auto_creation(name).map(create))
+            .into_iter()
+            .map(|name| self.check_auto_creation(name?.get()).map(create))
             .collect();
         self.change_topics(changes).await
     }
@@ -347,15 +345,14 @@ impl Core {
     /// An item that the caller has rejected already is passed through.
     pub async fn delete_topics(
         self: &Arc<Self>,
-        _caller: &Caller,
-        topics: Vec<Result<TopicRef<'_>, TopicError>>,
+        topics: Vec<Result<Permit<op::DeleteTopic, TopicRef<'_>>, TopicError>>,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
         let mut changes = Vec::with_capacity(topics.len());
         for topic in topics {
             changes.push(topic.and_then(|topic| {
                 quota.check()?;
-                let topic = self.check_deletion(&topic)?;
+                let topic = self.check_deletion(topic.get())?;
                 quota.charge(topic.partitions.len());
                 let (core, id) = (self.clone(), topic.id);
                 Ok(async move { core.commit_deletion(id).await })

@@ -5,13 +5,17 @@ use std::{
     sync::Arc,
 };
 
-use mainstem_broker_core::{Caller, ErrorCode};
+use mainstem_broker_core::{
+    Caller, ErrorCode,
+    rights::{Resource, op},
+};
+use mainstem_metadata::security::Operation;
 use mainstem_record::{Offset, PartitionId, murmur2};
 use tokio::sync::oneshot;
 
 use super::{
     Groups,
-    coordinator::{Coordinator, check_group_id_length},
+    coordinator::Coordinator,
     group::Group,
     machine::{CONSUMER_PROTOCOL_TYPE, GroupState},
     requests::{DescribedGroup, ListedGroup},
@@ -50,9 +54,10 @@ fn label(group: &str) -> String {
 impl Groups {
     /// All groups in one of these states and of one of these types; none given = all. Upper and
     /// lower case are the same. Fails while groups that this node coordinates are not loaded.
+    /// A caller who may not describe the cluster gets only the groups that it may describe.
     pub fn list(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         states: &[String],
         types: &[String],
     ) -> Result<Vec<ListedGroup>, ErrorCode> {
@@ -66,7 +71,12 @@ impl Groups {
         if terms.iter().any(|term| term.is_over()) {
             return Err(ErrorCode::CoordinatorLoadInProgress);
         }
-        let listed = groups.into_iter().filter_map(|group| {
+        let sees =
+            |resource: Resource<'_>| self.rights(caller).allows(Operation::Describe, resource);
+        let sees_all = sees(Resource::Cluster);
+        let groups = groups.into_iter();
+        let visible = groups.filter(|it| sees_all || sees(Resource::Group(&it.name)));
+        let listed = visible.filter_map(|group| {
             let data = group.data.lock();
             let machine = &data.machine;
             let (group_type, state, protocol_type) = match &data.consumer {
@@ -85,7 +95,7 @@ impl Groups {
     }
 
     /// One classic group with its members. As in Kafka, a consumer group is reported as unknown.
-    pub fn describe(&self, _caller: &Caller, group: &str) -> DescribedGroup {
+    pub fn describe(&self, caller: &Caller, group: &str) -> DescribedGroup {
         let without = |error| DescribedGroup {
             error,
             exists: false,
@@ -94,14 +104,8 @@ impl Groups {
             protocol: String::new(),
             members: Vec::new(),
         };
-        let checked = self
-            .coordinator
-            .check_served(group)
-            .and_then(|()| check_group_id_length(group));
-        if let Err(error) = checked {
-            return without(error);
-        }
-        let group = match self.coordinator.group(group) {
+        let permit = self.rights(caller).group(op::Describe, group);
+        let group = match permit.and_then(|permit| self.coordinator.served_group(permit)) {
             Ok(Some(group)) => group,
             Ok(None) => return without(ErrorCode::None),
             Err(error) => return without(error),
@@ -122,15 +126,10 @@ impl Groups {
     }
 
     /// Deletes a group without members, and its offsets.
-    pub async fn delete(&self, _caller: &Caller, group: &str) -> ErrorCode {
+    pub async fn delete(&self, caller: &Caller, group: &str) -> ErrorCode {
         let coordinator = &self.coordinator;
-        let checked = coordinator
-            .check_served(group)
-            .and_then(|()| check_group_id_length(group));
-        if let Err(error) = checked {
-            return error;
-        }
-        let group = match coordinator.group(group) {
+        let permit = self.rights(caller).group(op::Delete, group);
+        let group = match permit.and_then(|permit| coordinator.served_group(permit)) {
             Ok(Some(group)) => group,
             Ok(None) => return ErrorCode::GroupIdNotFound,
             Err(error) => return error,

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use mainstem_broker_core::{
     Caller, ErrorCode,
     coordinator::{Batch, KeyValue},
+    rights::{GroupId, Permit, Resource, op},
 };
+use mainstem_metadata::security::Operation;
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use tokio::sync::oneshot;
 
 use super::{
     Groups,
-    coordinator::{BATCH_RECORDS_MAX, Coordinator, check_group_id_length, coordinator_error},
+    coordinator::{BATCH_RECORDS_MAX, Coordinator, coordinator_error},
     group::Group,
     machine::GroupState,
     offsets::{Committed, OffsetTable},
@@ -19,6 +21,7 @@ use super::{
         CommitPartition, CommitRequest, CommitTopicAnswer, DeleteOffsetsTopic, OffsetPartition,
         OffsetTopic,
     },
+    rights::{may_read, take_denied},
     store::{self, StoredOffset},
     transactional::Committer,
     world::TopicView,
@@ -38,12 +41,25 @@ struct Accepted<'a> {
 // === impl Groups ===
 
 impl Groups {
-    /// Commits offsets; each partition's answer tells whether its commit is durable.
-    pub async fn commit(&self, caller: &Caller, request: CommitRequest) -> Vec<CommitTopicAnswer> {
+    /// Commits offsets; each partition's answer tells whether its commit is durable. Topics that the
+    /// caller may not read are answered first.
+    pub async fn commit(
+        &self,
+        caller: &Caller,
+        mut request: CommitRequest,
+    ) -> Vec<CommitTopicAnswer> {
+        let permit = match self.rights(caller).group(op::Read, &request.group) {
+            Ok(permit) => permit,
+            Err(error) => return answer_all(&request, error),
+        };
+        let mut answers = take_denied(self.rights(caller), &mut request.topics);
+        if request.topics.is_empty() && !answers.is_empty() {
+            return answers;
+        }
         let coordinator = &self.coordinator;
-        let group = match coordinator.group_for_commit(caller, &request) {
+        let group = match coordinator.group_for_commit(caller, permit, request.generation) {
             Ok(group) => group,
-            Err(error) => return coordinator.reject_all(&request, error),
+            Err(error) => return [answers, coordinator.reject_all(&request, error)].concat(),
         };
         let request = Arc::new(request);
         let (sender, receiver) = oneshot::channel();
@@ -56,9 +72,9 @@ impl Groups {
             let _ = sender.send(answer);
         };
         coordinator.world.spawn("offset commit", Box::pin(run));
-        receiver
-            .await
-            .unwrap_or_else(|_| answer_all(&request, ErrorCode::CoordinatorNotAvailable))
+        let lost = |_| answer_all(&request, ErrorCode::CoordinatorNotAvailable);
+        answers.extend(receiver.await.unwrap_or_else(lost));
+        answers
     }
 
     /// The committed offsets of these partitions, or of all that have any. An unknown group, like a
@@ -66,18 +82,19 @@ impl Groups {
     ///
     /// `member` is an id and an epoch, which only a consumer group checks. With
     /// `require_stable`, a partition with a pending offset is answered UNSTABLE_OFFSET_COMMIT.
+    ///
+    /// A topic that the caller may not describe is left out, or has an error if it is named.
     pub async fn fetch_offsets(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         group: &str,
         member: Option<(&str, i32)>,
         topics: Option<Vec<(String, Vec<PartitionIndex>)>>,
         require_stable: bool,
     ) -> Result<Vec<OffsetTopic>, ErrorCode> {
         let coordinator = &self.coordinator;
-        coordinator.check_served(group)?;
-        check_group_id_length(group)?;
-        let group = coordinator.group(group)?;
+        let rights = self.rights(caller);
+        let group = coordinator.served_group(rights.group(op::Describe, group)?)?;
         let data = group.as_ref().map(|group| group.data.lock());
         let consumer = data.as_ref().and_then(|data| data.consumer.as_ref());
         if let (Some(consumer), Some((id, epoch))) = (consumer, member) {
@@ -85,37 +102,59 @@ impl Groups {
         }
         let none = OffsetTable::default();
         let table = data.as_ref().map_or(&none, |data| &data.offsets);
-        let stable = |mut topics: Vec<OffsetTopic>| {
-            if require_stable {
-                hide_unstable(table, &mut topics);
-            }
-            Ok(topics)
-        };
-        let Some(topics) = topics else {
-            return stable(coordinator.all_offsets(table));
-        };
-        let found = topics.into_iter().map(|(name, partitions)| {
+        let look_up = |(name, partitions): (String, Vec<PartitionIndex>)| {
             let view = coordinator.world.topic(&name);
             let partitions = partitions
                 .into_iter()
                 .map(|index| offset_partition(index, lookup(table, &name, index, view)))
                 .collect();
             OffsetTopic { name, partitions }
-        });
-        stable(found.collect())
+        };
+        let is_all = topics.is_none();
+        let mut found = match topics {
+            Some(topics) => topics.into_iter().map(look_up).collect(),
+            None => coordinator.all_offsets(table),
+        };
+        if require_stable {
+            hide_unstable(table, &mut found);
+        }
+        drop(data);
+        if is_all {
+            found.retain(|topic| rights.allows(Operation::Describe, Resource::Topic(&topic.name)));
+            return Ok(found);
+        }
+        for topic in &mut found {
+            if let Err(error) = rights.topic(op::Describe, &*topic.name) {
+                for partition in &mut topic.partitions {
+                    *partition = offset_partition(partition.index, None);
+                    partition.error = error;
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Forgets commits. An error as a whole: the group is unknown, or not one of consumers and in
-    /// use; a partition's error: a member subscribes to the topic.
+    /// use; a partition's error: a member subscribes to the topic, or the caller may not read it.
     pub async fn delete_offsets(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         group: &str,
-        topics: Vec<DeleteOffsetsTopic>,
+        mut topics: Vec<DeleteOffsetsTopic>,
     ) -> Result<Vec<CommitTopicAnswer>, ErrorCode> {
+        let (rights, mut answers) = (self.rights(caller), Vec::new());
+        let permit = rights.group(op::Delete, group)?;
+        topics.retain(|it| {
+            may_read(
+                rights,
+                &it.name,
+                it.partitions.iter().copied(),
+                &mut answers,
+            )
+        });
         let coordinator = &self.coordinator;
         coordinator.check_request(group)?;
-        let group = coordinator.group(group)?;
+        let group = coordinator.group(permit)?;
         let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
         let (sender, receiver) = oneshot::channel();
         let task = coordinator.clone();
@@ -125,9 +164,9 @@ impl Groups {
             let _ = sender.send(answer);
         };
         coordinator.world.spawn("offset delete", Box::pin(run));
-        receiver
-            .await
-            .unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
+        let lost = Err(ErrorCode::CoordinatorNotAvailable);
+        answers.extend(receiver.await.unwrap_or(lost)?);
+        Ok(answers)
     }
 }
 
@@ -138,13 +177,12 @@ impl Coordinator {
     pub(super) fn group_for_commit(
         &self,
         caller: &Caller,
-        request: &CommitRequest,
+        permit: Permit<op::Read, GroupId<'_>>,
+        generation: i32,
     ) -> Result<Arc<Group>, ErrorCode> {
-        self.check_served(&request.group)?;
-        check_group_id_length(&request.group)?;
-        match self.group(&request.group)? {
+        match self.served_group(permit)? {
             Some(group) => Ok(group),
-            None if request.generation < 0 => self.group_or_new(caller, &request.group),
+            None if generation < 0 => self.group_or_new(caller, permit),
             None => Err(ErrorCode::GroupIdNotFound),
         }
     }

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use mainstem_broker_core::{
     Caller, ErrorCode,
+    rights::op,
     topics::configs::group_keys::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
 };
 use mainstem_config::Assignor;
@@ -33,10 +34,14 @@ impl Groups {
     ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
         let coordinator = &self.coordinator;
         self.check_consumer_protocol()?;
+        let permit = self.rights(caller).group(op::Read, &request.group)?;
+        for topic in request.topics.iter().flatten() {
+            self.rights(caller).topic(op::Describe, topic.as_str())?;
+        }
         request.check(&coordinator.config.consumer_assignors)?;
         let group = match request.is_join() {
-            true => coordinator.group_or_new(caller, &request.group)?,
-            false => coordinator.group(&request.group)?.ok_or_else(not_found)?,
+            true => coordinator.group_or_new(caller, permit)?,
+            false => coordinator.group(permit)?.ok_or_else(not_found)?,
         };
         if request.member_id.is_empty() {
             request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
@@ -65,7 +70,11 @@ impl Groups {
             return None;
         }
         // The group may be loaded by the time of the heartbeat, which must not store an invalid one.
-        let group = self.coordinator.group(&request.group).ok().flatten();
+        let group = self
+            .coordinator
+            .group_unchecked(&request.group)
+            .ok()
+            .flatten();
         let data = group.as_ref().map(|group| group.data.lock());
         match data.as_ref().and_then(|data| data.consumer.as_ref()) {
             Some(group) => {
@@ -77,29 +86,37 @@ impl Groups {
 
     /// Whether this is a member that uses the consumer protocol.
     pub fn is_consumer_protocol_member(&self, group: &str, member_id: &str) -> bool {
-        let group = self.coordinator.group(group).ok().flatten();
+        let group = self.coordinator.group_unchecked(group).ok().flatten();
         group.is_some_and(|group| {
             let data = group.data.lock();
             (data.consumer.as_ref()).is_some_and(|group| group.has_consumer(member_id))
         })
     }
 
-    /// One consumer group with its members, as it is stored.
+    /// One consumer group with its members, as it is stored. The caller must also have the right to
+    /// describe all topics that are assigned in it.
     pub async fn describe_consumer_group(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         group: &str,
     ) -> Result<DescribedConsumerGroup, GroupError> {
         let coordinator = &self.coordinator;
         self.check_consumer_protocol()?;
+        let permit = self.rights(caller).group(op::Describe, group)?;
         coordinator.check_request(group)?;
-        let group = coordinator.group(group)?.ok_or_else(not_found)?;
+        let group = coordinator.group(permit)?.ok_or_else(not_found)?;
         let (described, ticket) = coordinator.act_durably(&group, |data, now| {
             let consumer = data.live_consumer();
             consumer.map(|consumer| consumer.describe(&coordinator.context(&group.name, now)))
         });
         durable(&group, ticket).await?;
-        described.ok_or_else(classic_group)
+        let described = described.ok_or_else(classic_group)?;
+        for member in &described.members {
+            for topic in member.assignment.iter().chain(&member.target) {
+                self.rights(caller).topic(op::Describe, &*topic.name)?;
+            }
+        }
+        Ok(described)
     }
 
     /// Until all nodes support the protocol, fails as Kafka does when it is disabled.

@@ -6,6 +6,7 @@ use dashmap::{DashMap, Entry};
 use mainstem_broker_core::{
     Caller, ErrorCode,
     coordinator::{Batch, KeyValue, Runtime, Term, Timers, wire::FormatError},
+    rights::{GroupId, Permit, op},
 };
 use mainstem_config::GroupConfig;
 use mainstem_record::{Offset, PartitionIndex};
@@ -130,8 +131,26 @@ impl Coordinator {
         check_group_id_length(group)
     }
 
+    /// A client's way to a group.
+    pub(super) fn group<O>(
+        &self,
+        permit: Permit<O, GroupId<'_>>,
+    ) -> Result<Option<Arc<Group>>, ErrorCode> {
+        self.group_unchecked(permit.get().0)
+    }
+
+    /// As [`Coordinator::group`], after the checks of a request whose group id may be empty.
+    pub(super) fn served_group<O>(
+        &self,
+        permit: Permit<O, GroupId<'_>>,
+    ) -> Result<Option<Arc<Group>>, ErrorCode> {
+        self.check_served(permit.get().0)?;
+        check_group_id_length(permit.get().0)?;
+        self.group(permit)
+    }
+
     /// A group; `None` if there is none of that name. Fails where this node cannot know that.
-    pub(super) fn group(&self, name: &str) -> Result<Option<Arc<Group>>, ErrorCode> {
+    pub(super) fn group_unchecked(&self, name: &str) -> Result<Option<Arc<Group>>, ErrorCode> {
         let term = self.runtime.serving(name)?;
         let found = self.groups.get(name).map(|group| group.clone());
         let found = found.filter(|group| Arc::ptr_eq(&group.term, &term));
@@ -145,9 +164,10 @@ impl Coordinator {
     pub(super) fn group_or_new(
         &self,
         caller: &Caller,
-        name: &str,
+        permit: Permit<op::Read, GroupId<'_>>,
     ) -> Result<Arc<Group>, ErrorCode> {
-        if let Some(group) = self.group(name)? {
+        let name = permit.get().0;
+        if let Some(group) = self.group(permit)? {
             return Ok(group);
         }
         if self.groups.len() >= GROUPS_MAX {

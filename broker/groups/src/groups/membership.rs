@@ -1,7 +1,7 @@
 //! JoinGroup, SyncGroup, Heartbeat and LeaveGroup, for either type of group.
 
 use bytes::Bytes;
-use mainstem_broker_core::{Caller, ErrorCode};
+use mainstem_broker_core::{Caller, ErrorCode, rights::op};
 use uuid::Uuid;
 
 use super::{
@@ -22,6 +22,10 @@ const CLIENT_TEXT_BYTES_MAX: usize = 255;
 impl Groups {
     /// Joins a group, or joins again. Waits until the rebalance is over.
     pub async fn join(&self, caller: &Caller, request: JoinRequest) -> JoinAnswer {
+        let permit = match self.rights(caller).group(op::Read, &request.group) {
+            Ok(permit) => permit,
+            Err(error) => return JoinAnswer::rejected(error, ""),
+        };
         let coordinator = &self.coordinator;
         let rejected = |error| JoinAnswer::rejected(error, request.member_id.clone());
         let checked = coordinator
@@ -37,10 +41,10 @@ impl Groups {
         }
         // Only a first join makes a group: a member id is worth nothing where nobody gave it.
         let found = if request.member_id.is_empty() {
-            coordinator.group_or_new(caller, &request.group)
+            coordinator.group_or_new(caller, permit)
         } else {
             coordinator
-                .group(&request.group)
+                .group(permit)
                 .and_then(|group| group.ok_or(ErrorCode::UnknownMemberId))
         };
         let group = match found {
@@ -91,12 +95,16 @@ impl Groups {
 
     /// Asks for the assignment, or brings it. Waits until the leader has brought it and it is
     /// durable.
-    pub async fn sync(&self, _caller: &Caller, mut request: SyncRequest) -> SyncAnswer {
+    pub async fn sync(&self, caller: &Caller, mut request: SyncRequest) -> SyncAnswer {
+        let permit = match self.rights(caller).group(op::Read, &request.group) {
+            Ok(permit) => permit,
+            Err(error) => return SyncAnswer::rejected(error),
+        };
         let coordinator = &self.coordinator;
         if let Err(error) = coordinator.check_request(&request.group) {
             return SyncAnswer::rejected(error);
         }
-        let group = match coordinator.group(&request.group) {
+        let group = match coordinator.group(permit) {
             Ok(Some(group)) => group,
             Ok(None) => return SyncAnswer::rejected(ErrorCode::UnknownMemberId),
             Err(error) => return SyncAnswer::rejected(error),
@@ -137,17 +145,21 @@ impl Groups {
     /// A sign of life of a member. REBALANCE_IN_PROGRESS asks it to join again.
     pub async fn heartbeat(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         group: &str,
         generation: i32,
         member_id: &str,
         instance_id: Option<&str>,
     ) -> ErrorCode {
+        let permit = match self.rights(caller).group(op::Read, group) {
+            Ok(permit) => permit,
+            Err(error) => return error,
+        };
         let coordinator = &self.coordinator;
         if let Err(error) = coordinator.check_request(group) {
             return error;
         }
-        let group = match coordinator.group(group) {
+        let group = match coordinator.group(permit) {
             Ok(Some(group)) => group,
             Ok(None) => return ErrorCode::UnknownMemberId,
             Err(error) => return error,
@@ -167,13 +179,14 @@ impl Groups {
     /// was done.
     pub async fn leave(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         group: &str,
         members: Vec<LeaveMember>,
     ) -> Result<Vec<(LeaveMember, ErrorCode)>, ErrorCode> {
+        let permit = self.rights(caller).group(op::Read, group)?;
         let coordinator = &self.coordinator;
         coordinator.check_request(group)?;
-        let Some(group) = coordinator.group(group)? else {
+        let Some(group) = coordinator.group(permit)? else {
             let unknown = |member| (member, ErrorCode::UnknownMemberId);
             return Ok(members.into_iter().map(unknown).collect());
         };

@@ -19,6 +19,7 @@
 //! ```
 //!
 //! Rules that hold everywhere here:
+//! - A method that takes a `Caller` checks its rights as Kafka does, and reaches the group by a permit.
 //! - An answer that promises something is given after the record is durable: commits, a leader's
 //!   assignment, a replaced static member, a deletion, and every answer of a consumer group.
 //! - A group's lock is never held while anything is awaited, so that groups do not block each other.
@@ -39,6 +40,7 @@ mod metrics;
 mod offsets;
 mod replay;
 mod requests;
+mod rights;
 mod store;
 mod subscription;
 mod transactional;
@@ -51,8 +53,9 @@ mod tests;
 use std::sync::Arc;
 
 use mainstem_broker_core::{
-    BrokerError, Core, ErrorCode,
+    BrokerError, Caller, Core, ErrorCode,
     coordinator::{InternalTopic, follow_leadership, load_all},
+    rights::{Rights, UNCHECKED},
 };
 use mainstem_record::BrokerId;
 
@@ -76,6 +79,17 @@ pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 #[derive(Clone)]
 pub struct Groups {
     coordinator: Arc<Coordinator>,
+    /// Decides the rights of callers; `None` in a handle from [`unchecked`].
+    authority: Option<Arc<Core>>,
+}
+
+/// A handle that checks no rights: for requests that another node has authorized. The facade must
+/// not export this function.
+pub fn unchecked(groups: &Groups) -> Groups {
+    Groups {
+        coordinator: groups.coordinator.clone(),
+        authority: None,
+    }
 }
 
 // === impl Groups ===
@@ -88,7 +102,10 @@ impl Groups {
         let log = InternalTopic::open(core, OFFSETS_TOPIC, config.offsets_partitions).await?;
         let metrics = Metrics::new();
         metrics.register(&core.registry)?;
-        let groups = Self::with_world(Arc::new(log), config.clone(), metrics);
+        let groups = Self {
+            authority: Some(core.clone()),
+            ..Self::with_world(Arc::new(log), config.clone(), metrics)
+        };
         load_all(&groups.coordinator).await;
         groups.follow();
         Ok(groups)
@@ -100,7 +117,15 @@ impl Groups {
         metrics: Metrics,
     ) -> Self {
         let coordinator = Arc::new(Coordinator::new(world, config, metrics));
-        Self { coordinator }
+        Self {
+            coordinator,
+            authority: None,
+        }
+    }
+
+    fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
+        let core = self.authority.as_ref();
+        core.map_or(UNCHECKED, |core| core.rights(caller))
     }
 
     fn follow(&self) {

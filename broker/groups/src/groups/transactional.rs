@@ -8,10 +8,12 @@ use std::{
 use mainstem_broker_core::{
     Caller, ErrorCode, Producer, TransactionRef,
     coordinator::{Batch, Term},
+    rights::{GroupId, Permit, Resource, op},
     transaction::TransactionMarker,
 };
 use mainstem_env::BoxFuture;
 use mainstem_log::VerificationGuard;
+use mainstem_metadata::security::Operation;
 use mainstem_record::{PartitionIndex, ProducerId};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -22,6 +24,7 @@ use super::{
     coordinator::Coordinator,
     group::Group,
     requests::{CommitRequest, CommitTopicAnswer},
+    rights::take_denied,
 };
 use crate::Transactions;
 
@@ -114,12 +117,23 @@ impl Transactions {
         &self,
         caller: &Caller,
         transaction: TransactionRef<'_>,
-        request: CommitRequest,
+        mut request: CommitRequest,
     ) -> Vec<CommitTopicAnswer> {
-        match self.verify_committer(transaction, &request.group).await {
-            Ok(committer) => self.groups().commit_in(caller, committer, request).await,
-            Err(error) => self.groups().coordinator.reject_all(&request, error),
+        let (groups, group) = (self.groups(), request.group.clone());
+        let rights = groups.rights(caller);
+        let may_write = rights.check(Operation::Write, Resource::TransactionalId(transaction.id));
+        let permit = match may_write.and_then(|()| rights.group(op::Read, &group)) {
+            Ok(permit) => permit,
+            Err(error) => return answer_all(&request, error),
+        };
+        let mut answers = take_denied(rights, &mut request.topics);
+        if !request.topics.is_empty() {
+            answers.extend(match self.verify_committer(transaction, &group).await {
+                Ok(committer) => groups.commit_in(caller, permit, committer, request).await,
+                Err(error) => groups.coordinator.reject_all(&request, error),
+            });
         }
+        answers
     }
 
     async fn verify_committer(
@@ -152,11 +166,12 @@ impl Groups {
     pub(super) async fn commit_in(
         &self,
         caller: &Caller,
+        permit: Permit<op::Read, GroupId<'_>>,
         committer: Committer,
         request: CommitRequest,
     ) -> Vec<CommitTopicAnswer> {
         let coordinator = &self.coordinator;
-        let group = match coordinator.group_for_commit(caller, &request) {
+        let group = match coordinator.group_for_commit(caller, permit, request.generation) {
             Ok(group) => group,
             Err(ErrorCode::GroupIdNotFound) => {
                 return coordinator.reject_all(&request, ErrorCode::IllegalGeneration);
@@ -251,7 +266,7 @@ impl Coordinator {
 
     fn end_in_group(&self, term: &Arc<Term>, name: &str, marker: TransactionMarker) {
         // Otherwise the next term reads the marker from the log.
-        if let Ok(Some(group)) = self.group(name)
+        if let Ok(Some(group)) = self.group_unchecked(name)
             && Arc::ptr_eq(&group.term, term)
         {
             let mut data = group.data.lock();

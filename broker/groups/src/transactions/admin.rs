@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mainstem_broker_core::{Caller, ErrorCode, Producer, TopicRef, transaction::TransactionMarker};
+use mainstem_broker_core::{
+    Caller, ErrorCode, Producer, TopicRef, rights::op, transaction::TransactionMarker,
+};
 use mainstem_log::ProducerSnapshot;
 use mainstem_record::{PartitionId, PartitionIndex, ProducerId};
 
@@ -132,6 +134,11 @@ impl Transactions {
         coordinator_epoch: i32,
         partitions: &[PartitionId],
     ) -> Vec<ErrorCode> {
+        if !partitions.is_empty()
+            && let Err(code) = self.shared.core.rights(caller).cluster(op::WriteMarkers)
+        {
+            return vec![code; partitions.len()];
+        }
         let marker = TransactionMarker {
             producer,
             commit: false,

@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+pub use mainstem_broker_core::rights::CLUSTER_NAME;
 use mainstem_broker_core::{ErrorCode, core::is_legal_topic_name};
 use mainstem_broker_mapping::{filter, topic};
 use mainstem_metadata::security::SecurityState;
@@ -10,8 +11,6 @@ use crate::{Acl, AdminError, Operation, PatternType, Permission, ResourceType};
 
 /// What the name of a filter rule begins with.
 pub const FILTER_PREFIX: &str = "mqtt:";
-/// The name of the one Cluster resource.
-pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// Bytes of the user or role name in an ACL.
 pub const ACL_PRINCIPAL_BYTES_MAX: usize = 1024;
 /// Bytes of an ACL's resource name, with the `mqtt:` of a filter rule.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mainstem_broker_core::{Caller, ErrorCode};
+use mainstem_broker_core::{Caller, ErrorCode, rights::op};
 use mainstem_metadata::{Command, apply::ACLS_MAX};
 use tokio::sync::oneshot;
 
@@ -56,6 +56,7 @@ impl Authorizer {
     /// 42 for an invalid ACL or beyond [`ACLS_MAX`]. 41 without a metadata quorum: some may have been
     /// created, Denies before Allows, and the call can be repeated.
     pub async fn create_acls(&self, caller: &Caller, acls: Vec<Acl>) -> Result<usize, AdminError> {
+        self.0.core.rights(caller).cluster(op::Alter)?;
         acls.iter().try_for_each(acl::validate)?;
         // An ACL that this node still has may have been deleted through another.
         self.0.core.metadata.barrier().await?;
@@ -84,6 +85,7 @@ impl Authorizer {
         caller: &Caller,
         filters: &[AclFilter],
     ) -> Result<Vec<Vec<Arc<Acl>>>, AdminError> {
+        self.0.core.rights(caller).cluster(op::Alter)?;
         // The filters must also match what was just created through another node.
         self.0.core.metadata.barrier().await?;
         let image = self.0.core.image();

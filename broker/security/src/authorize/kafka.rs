@@ -1,7 +1,7 @@
 //! Decisions over Kafka and admin HTTP: those of Kafka's StandardAuthorizer, with the protection of
 //! internal topics and with filter Denies. Pure.
 
-use mainstem_broker_core::Principal;
+use mainstem_broker_core::{Principal, rights::is_protected_topic};
 use mainstem_broker_mapping::{
     filter::{self, Value, Values},
     topic::split_first_level,
@@ -21,14 +21,6 @@ use crate::{
     Permission::{Allow, Deny},
     ResourceType, USERS_TOPIC,
 };
-
-/// What the names of the MQTT engine's internal topics begin with.
-const MQTT_TOPICS_PREFIX: &str = "__mqtt_";
-
-/// Whether no client, not even a super user, may create, write, alter or delete this topic.
-pub fn is_protected_topic(name: &str) -> bool {
-    name.starts_with(MQTT_TOPICS_PREFIX) || name == USERS_TOPIC
-}
 
 impl Rights {
     pub(super) fn over_kafka(

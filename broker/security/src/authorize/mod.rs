@@ -35,7 +35,6 @@ mod tests;
 mod trie;
 
 use std::{
-    fmt,
     net::IpAddr,
     sync::{
         Arc,
@@ -44,7 +43,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use mainstem_broker_core::{Caller, Core, Principal};
+pub use mainstem_broker_core::rights::{Resource, is_protected_topic};
+use mainstem_broker_core::{
+    Caller, Core, Principal,
+    rights::{Authorize, set_authorizer},
+};
 use mainstem_broker_mapping as mapping;
 use mainstem_config::OVERFLOW_TOPIC;
 use parking_lot::Mutex;
@@ -56,24 +59,10 @@ pub use self::{
         FILTER_PREFIX, PatternFilter,
     },
     check::{CheckTarget, Decision},
-    kafka::is_protected_topic,
     mqtt::MqttRights,
 };
 use self::{rights::Rights, state::State};
 use crate::{Acl, Audit, Operation, ResourceType, Users, super_users::is_super_user};
-
-/// What a Kafka or admin request is about. `Display` is for the audit log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resource<'a> {
-    /// The Kafka topic of this name, whether or not it exists.
-    Topic(&'a str),
-    /// A consumer group.
-    Group(&'a str),
-    /// A transactional id.
-    TransactionalId(&'a str),
-    /// The cluster.
-    Cluster,
-}
 
 /// Whose rights are asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,27 +91,6 @@ struct Shared {
     changes: watch::Sender<u64>,
 }
 
-// === impl Resource ===
-
-impl<'a> Resource<'a> {
-    /// Its type and name, as in an ACL.
-    fn parts(self) -> (ResourceType, &'a str) {
-        match self {
-            Self::Topic(name) => (ResourceType::Topic, name),
-            Self::Group(name) => (ResourceType::Group, name),
-            Self::TransactionalId(name) => (ResourceType::TransactionalId, name),
-            Self::Cluster => (ResourceType::Cluster, CLUSTER_NAME),
-        }
-    }
-}
-
-impl fmt::Display for Resource<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, name) = self.parts();
-        write!(f, "{} {name}", kind.name())
-    }
-}
-
 // === impl Subject ===
 
 impl Subject {
@@ -133,6 +101,23 @@ impl Subject {
             host: Some(caller.address.ip().to_canonical()),
             client_id: Some(caller.client_id.clone()),
         }
+    }
+}
+
+// === impl Shared ===
+
+impl Authorize for Shared {
+    fn allows(
+        self: Arc<Self>,
+        caller: &Caller,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> bool {
+        Authorizer(self).allows(caller, operation, resource)
+    }
+
+    fn denied(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) {
+        self.audit.denied(caller, operation.name(), &resource);
     }
 }
 
@@ -151,6 +136,7 @@ impl Authorizer {
             changes: watch::channel(0).0,
         }));
         this.refresh();
+        set_authorizer(core, Arc::<Shared>::downgrade(&this.0));
         core.spawn("authorizer", this.clone().follow());
         this
     }
@@ -158,11 +144,8 @@ impl Authorizer {
     /// Over Kafka or admin HTTP, with Kafka's implied operations, filter Denies that close a topic,
     /// and the protection of `__mqtt_*` and `__mainstem_users`. A denial is audited and counted.
     pub fn authorize(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
-        let is_allowed = self.allows(caller, operation, resource);
-        if !is_allowed {
-            self.0.audit.denied(caller, operation.name(), &resource);
-        }
-        is_allowed
+        let rights = self.0.core.rights(caller);
+        rights.check(operation, resource).is_ok()
     }
 
     /// The same without audit: for filtering lists and for a first try.

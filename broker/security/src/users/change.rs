@@ -5,7 +5,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use mainstem_broker_core::{Caller, ErrorCode};
+use mainstem_broker_core::{Caller, ErrorCode, rights::op};
 use zeroize::Zeroizing;
 
 use super::{
@@ -41,6 +41,7 @@ impl Users {
         password: NewPassword,
         roles: Vec<String>,
     ) -> Result<Option<String>, AdminError> {
+        self.0.core.rights(caller).cluster(op::Alter)?;
         check_name(name).map_err(invalid)?;
         self.check_right(caller, name)?;
         let roles = validate::roles(roles)?;
@@ -74,6 +75,7 @@ impl Users {
         password: NewPassword,
         roles: Option<Vec<String>>,
     ) -> Result<Option<String>, AdminError> {
+        self.0.core.rights(caller).cluster(op::Alter)?;
         check_name(name).map_err(invalid)?;
         self.check_right(caller, name)?;
         let roles = roles.map(validate::roles).transpose()?;
@@ -103,6 +105,7 @@ impl Users {
         name: &str,
         roles: Vec<String>,
     ) -> Result<(), AdminError> {
+        self.0.core.rights(caller).cluster(op::Alter)?;
         check_name(name).map_err(invalid)?;
         self.check_right(caller, name)?;
         let roles = validate::roles(roles)?;
@@ -121,6 +124,7 @@ impl Users {
     /// # Errors
     /// `ResourceNotFound` if there is no such user.
     pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), AdminError> {
+        self.0.core.rights(caller).cluster(op::Alter)?;
         check_name(name).map_err(invalid)?;
         self.check_right(caller, name)?;
         let missing = not_found(name);
@@ -170,6 +174,7 @@ impl Users {
         caller: &Caller,
         users: Vec<ImportedUser>,
     ) -> Result<usize, AdminError> {
+        self.0.core.rights(caller).cluster(op::Alter)?;
         self.store()?;
         let (this, caller) = (self.clone(), caller.clone());
         let importing = async move {

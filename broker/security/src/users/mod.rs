@@ -27,6 +27,7 @@ mod wire;
 
 use std::sync::Arc;
 
+pub use mainstem_broker_core::rights::USERS_TOPIC;
 use mainstem_broker_core::{BrokerError, Core};
 use mainstem_broker_mapping::UserId;
 use mainstem_record::Offset;
@@ -44,9 +45,6 @@ use self::{
 };
 pub(super) use self::{leader::stand_by, table::Stored, validate::check_name};
 use crate::Audit;
-
-/// The internal topic of users.
-pub const USERS_TOPIC: &str = "__mainstem_users";
 
 /// What may be shown of a user.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! A coordinator's part of an operator's requests about groups.
+//! A coordinator's part of an operator's requests about groups. The node that asks has checked the
+//! operator's rights, so the groups are [`unchecked`] here.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use mainstem_broker_core::{
         page::{Collector, Item, Range, Scan},
     },
 };
-use mainstem_broker_groups::{CommitPartition, CommitRequest, CommitTopic};
+use mainstem_broker_groups::{CommitPartition, CommitRequest, CommitTopic, unchecked};
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +74,7 @@ impl Operator {
         search: String,
         range: Range,
     ) -> Result<Scan<Snapshot>, Error> {
-        let (groups, asker) = (self.0.broker.groups().clone(), caller.clone());
+        let (groups, asker) = (unchecked(self.0.broker.groups()), caller.clone());
         let list = move || {
             let mut listed = groups.list(&asker, &[], &[])?;
             listed.retain(|it| {
@@ -107,11 +108,8 @@ impl Operator {
         id: &str,
     ) -> Result<Snapshot, Error> {
         let (group, members) = self.membership(caller, id).await.map_err(error_of)?;
-        let topics = self
-            .0
-            .broker
-            .groups()
-            .fetch_offsets(caller, id, None, None, false);
+        let groups = unchecked(self.0.broker.groups());
+        let topics = groups.fetch_offsets(caller, id, None, None, false);
         let mut commits = Vec::new();
         for topic in topics.await.map_err(error_of)? {
             let committed = topic.partitions.iter().filter(|it| it.offset.0 >= 0);
@@ -133,7 +131,7 @@ impl Operator {
         caller: &Caller,
         id: &str,
     ) -> Result<(Group, Vec<Member>), ErrorCode> {
-        let groups = self.0.broker.groups();
+        let groups = unchecked(self.0.broker.groups());
         let group = |state: &str, group_type: &str, protocol_type: &str, members| Group {
             id: id.to_owned(),
             node: self.core().node_id().0,
@@ -209,7 +207,8 @@ impl Operator {
             instance_id: None,
             topics: topics.collect(),
         };
-        let answers = self.0.broker.groups().commit(caller, request).await;
+        let groups = unchecked(self.0.broker.groups());
+        let answers = groups.commit(caller, request).await;
         let mut codes = answers.iter().flat_map(|topic| &topic.partitions);
         let failed = codes.find(|(_, code)| *code != ErrorCode::None);
         failed.map_or(Ok(()), |(_, code)| Err(error_of(*code)))

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::{ErrorCode, Principal, TopicRef};
+use mainstem_broker::{ErrorCode, NamesTopic, Principal, TopicRef};
 use mainstem_env::Env;
 use mainstem_record::TopicId;
 use parking_lot::Mutex;
@@ -42,9 +42,8 @@ pub(crate) enum TopicKey {
     Id(Uuid),
 }
 
-impl TopicKey {
-    /// As the broker takes it.
-    pub(crate) fn topic_ref(&self) -> TopicRef<'_> {
+impl NamesTopic for TopicKey {
+    fn topic_ref(&self) -> TopicRef<'_> {
         match self {
             Self::Name(name) => TopicRef::Name(name),
             Self::Id(id) => TopicRef::Id(TopicId(*id)),

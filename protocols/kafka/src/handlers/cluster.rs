@@ -154,11 +154,7 @@ pub(crate) async fn unregister(
 ) -> UnregisterBrokerResponse {
     let id = record::BrokerId(request.broker_id.0);
     let response = UnregisterBrokerResponse::default();
-    let result = match call.authorize(Resource::Cluster) {
-        Ok(()) => call.broker().unregister(call.caller, id).await,
-        Err(code) => Err(code.into()),
-    };
-    match result {
+    match call.broker().unregister(call.caller, id).await {
         Ok(()) => response,
         Err(error) => response
             .with_error_code(call.code_of(&error))

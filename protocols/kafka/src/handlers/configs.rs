@@ -246,18 +246,16 @@ fn resource_names(call: &Call<'_>, kind: i8) -> Vec<String> {
 
 /// The resource, if the caller may describe or alter its configs.
 fn resource(call: &Call<'_>, kind: i8, name: &str) -> Result<ConfigResource, TopicError> {
-    let authorized = |resource, governing| {
-        call.authorize(governing)?;
+    let authorized = |resource: ConfigResource| {
+        call.authorize(resource.governing())?;
         Ok(resource)
     };
     let owned = name.to_owned();
     match kind {
-        RESOURCE_TOPIC => authorized(ConfigResource::Topic(owned), Resource::Topic(name)),
-        RESOURCE_BROKER => authorized(ConfigResource::Broker(owned), Resource::Cluster),
-        RESOURCE_BROKER_LOGGER => {
-            authorized(ConfigResource::BrokerLogger(owned), Resource::Cluster)
-        }
-        RESOURCE_GROUP => authorized(ConfigResource::Group(owned), Resource::Group(name)),
+        RESOURCE_TOPIC => authorized(ConfigResource::Topic(owned)),
+        RESOURCE_BROKER => authorized(ConfigResource::Broker(owned)),
+        RESOURCE_BROKER_LOGGER => authorized(ConfigResource::BrokerLogger(owned)),
+        RESOURCE_GROUP => authorized(ConfigResource::Group(owned)),
         other => Err(invalid(format!(
             "unsupported config resource type {other}: expected topic ({RESOURCE_TOPIC}), \
              broker ({RESOURCE_BROKER}), broker logger ({RESOURCE_BROKER_LOGGER}) or group \

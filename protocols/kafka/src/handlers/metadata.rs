@@ -8,7 +8,7 @@ use kafka_protocol::messages::{
     metadata_response::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
 };
 use mainstem_broker::{
-    ErrorCode, Image, Topic, leader_of, replicas_of,
+    ErrorCode, Image, Topic, leader_of, op, replicas_of,
     security::{Operation, Resource},
 };
 use mainstem_record::{self as record, LeaderEpoch, PartitionId, PartitionIndex, TopicId};
@@ -319,7 +319,7 @@ fn creatable<'a>(
     };
     let creates = may_create && call.context.config.kafka.auto_create_topics;
     if creates {
-        call.authorize_on_cluster_or_topic(Operation::Create, name)?;
+        call.rights().topic(op::CreateTopic, name.as_str())?;
     }
     if !is_legal_topic_name(name) {
         return Err(ErrorCode::InvalidTopicException);

@@ -11,10 +11,7 @@ use kafka_protocol::messages::{
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
     offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult},
 };
-use mainstem_broker::{
-    ErrorCode, FoundOffset, Isolation, OffsetQuery, TopicRef,
-    security::{Operation, Resource},
-};
+use mainstem_broker::{ErrorCode, FoundOffset, Isolation, OffsetQuery, Permit, TopicRef, op};
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, TimestampMs};
 
 use crate::context::Call;
@@ -41,13 +38,15 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
     }
     let (mut topics, mut lookups) = (Vec::with_capacity(request.topics.len()), Vec::new());
     for (at, topic) in request.topics.iter().enumerate() {
-        let authorized = call.authorize(Resource::Topic(&topic.name));
+        let authorized = call
+            .rights()
+            .topic(op::Describe, TopicRef::Name(&topic.name));
         for asked in &topic.partitions {
             // A partition that is named twice gets one answer.
             let times = times_asked.remove(&(topic.name.as_str(), asked.partition_index));
             let accepted = match (times, authorized) {
                 (None, _) => continue,
-                (Some(2..), Ok(())) => Err(ErrorCode::InvalidRequest),
+                (Some(2..), Ok(_)) => Err(ErrorCode::InvalidRequest),
                 (Some(_), authorized) => authorized,
             };
             lookups.push((at, topic.name.as_str(), asked, accepted));
@@ -59,7 +58,7 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
         for &(at, topic, asked, accepted) in group {
             pending.push(async move {
                 let result = match accepted {
-                    Ok(()) => list_one(call, topic, asked, isolation).await,
+                    Ok(permit) => list_one(call, permit, asked, isolation).await,
                     Err(code) => Err(code),
                 };
                 (at, listed(call, (topic, asked.partition_index), result))
@@ -76,19 +75,15 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
 
 async fn list_one(
     call: &Call<'_>,
-    topic: &str,
+    topic: Permit<op::Describe, TopicRef<'_>>,
     asked: &ListOffsetsPartition,
     isolation: Isolation,
 ) -> Result<FoundOffset, ErrorCode> {
-    let place = (
-        &TopicRef::Name(topic),
-        PartitionIndex(asked.partition_index),
-    );
+    let place = (topic, PartitionIndex(asked.partition_index));
     let epoch = LeaderEpoch(asked.current_leader_epoch);
     let query = query(call.version, asked.timestamp).ok_or(ErrorCode::UnsupportedVersion)?;
-    call.broker()
-        .list_offset(call.caller, place, epoch, isolation, query)
-        .await
+    let core = call.broker().core();
+    core.list_offset(place, epoch, isolation, query).await
 }
 
 fn listed(
@@ -132,19 +127,14 @@ pub(crate) async fn for_leader_epoch(
     call: &Call<'_>,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let sees_all = call.allows(Operation::ClusterAction, Resource::Cluster);
+    let (core, rights) = (call.broker().core(), call.rights());
     let topics = request.topics.into_iter().map(|topic| {
-        let authorized = match sees_all {
-            true => Ok(()),
-            false => call.authorize(Resource::Topic(&topic.topic)),
-        };
-        let name = TopicRef::Name(&topic.topic);
+        let permit = rights.topic(op::DescribeEpochs, TopicRef::Name(&topic.topic));
         let partitions = topic.partitions.iter().map(|asked| {
-            let place = (&name, PartitionIndex(asked.partition));
+            let index = PartitionIndex(asked.partition);
             let current = LeaderEpoch(asked.current_leader_epoch);
             let epoch = LeaderEpoch(asked.leader_epoch);
-            let result = authorized
-                .and_then(|()| call.broker().epoch_end(call.caller, place, current, epoch));
+            let result = permit.and_then(|permit| core.epoch_end((permit, index), current, epoch));
             let response = EpochEndOffset::default().with_partition(asked.partition);
             match result {
                 Ok((epoch, end)) => response.with_leader_epoch(epoch.0).with_end_offset(end.0),
@@ -167,20 +157,16 @@ pub(crate) async fn delete_records(
     call: &Call<'_>,
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
+    let core = call.broker().core();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
-        let authorized = call.authorize(Resource::Topic(&topic.name));
+        let authorized = call.rights().topic(op::Delete, TopicRef::Name(&topic.name));
         let mut partitions = Vec::with_capacity(topic.partitions.len());
         for asked in &topic.partitions {
-            let name = TopicRef::Name(&topic.name);
-            let place = (&name, PartitionIndex(asked.partition_index));
+            let index = PartitionIndex(asked.partition_index);
             let before = Offset(asked.offset);
             let result = match authorized {
-                Ok(()) => {
-                    call.broker()
-                        .delete_records(call.caller, place, before)
-                        .await
-                }
+                Ok(permit) => core.delete_records((permit, index), before).await,
                 Err(code) => Err(code),
             };
             let response =

@@ -11,8 +11,8 @@ use kafka_protocol::messages::{
     },
 };
 use mainstem_broker::{
-    Acks, Caller, ErrorCode, ProduceError, ProduceTicket, Produced, Producer, RECORD_ERRORS_MAX,
-    TopicRef, TransactionRef, Verified, charge_work,
+    Acks, Caller, Checked, ErrorCode, Permit, ProduceError, ProduceTicket, Produced, Producer,
+    RECORD_ERRORS_MAX, TopicRef, TransactionRef, Verified, charge_work, op,
     security::{Operation, Rate, Resource},
 };
 use mainstem_record::{BatchError, BatchHeader, Codec, PartitionIndex, TopicId};
@@ -108,10 +108,11 @@ pub(crate) async fn begin(
     let mut record_errors_left = RECORD_ERRORS_MAX;
     for mut topic in request.topics {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
-        let admitted = authorized.and_then(|()| authorize(call, &topic)).and(acks);
-        for data in std::mem::take(&mut topic.partitions) {
+        let batches = std::mem::take(&mut topic.partitions);
+        let admitted = authorized.and_then(|()| Ok((authorize(call, &topic)?, acks?)));
+        for data in batches {
             let data = (data, frame_bytes);
-            let mut begun = append(call, &topic, data, admitted, verified.as_ref()).await;
+            let mut begun = append(call, data, admitted, verified.as_ref()).await;
             if let Err(error) = &mut begun.ticket {
                 error.code = for_version(call, error.code);
                 error.record_errors.truncate(record_errors_left);
@@ -167,10 +168,10 @@ fn is_unknown_id(topic: &TopicData) -> bool {
     topic.id.is_some() && topic.name.is_empty()
 }
 
-fn authorize(call: &Call<'_>, topic: &TopicData) -> Result<(), ErrorCode> {
+fn authorize<'a>(call: &Call<'_>, topic: &'a TopicData) -> Checked<op::Write, TopicRef<'a>> {
     match is_unknown_id(topic) {
         true => Err(ErrorCode::UnknownTopicId),
-        false => call.authorize(Resource::Topic(&topic.name)),
+        false => call.rights().topic(op::Write, topic_ref(topic)),
     }
 }
 
@@ -229,12 +230,11 @@ async fn verify(
     Ok(Some(verified.await))
 }
 
-/// `acks` is an error if the whole topic is rejected.
+/// `admitted` is an error if the whole topic is rejected.
 async fn append(
     call: &Call<'_>,
-    topic: &TopicData,
     (mut data, frame_bytes): (PartitionData, usize),
-    acks: Result<Acks, ErrorCode>,
+    admitted: Result<(Permit<op::Write, TopicRef<'_>>, Acks), ErrorCode>,
     verified: Option<&Verified>,
 ) -> Begun {
     let index = data.index;
@@ -243,15 +243,12 @@ async fn append(
     charge_work(bytes).await;
     let header = check_framing(call.version, &batch);
     let records = header.as_ref().map_or(0, |header| header.record_count);
-    let ticket = match (acks, header) {
+    let ticket = match (admitted, header) {
         (Err(code), _) => Err(code.into()),
         (_, Err(error)) => Err(error),
-        (Ok(acks), Ok(_)) => {
-            let topic = topic_ref(topic);
-            let index = PartitionIndex(index);
-            call.broker()
-                .produce_in(call.caller, verified, &topic, index, batch, acks)
-                .await
+        (Ok((topic, acks)), Ok(_)) => {
+            let (core, index) = (call.broker().core(), PartitionIndex(index));
+            core.produce(verified, topic, index, batch, acks).await
         }
     };
     Begun {

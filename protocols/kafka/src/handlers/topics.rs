@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
 };
 use mainstem_broker::{
     CreatedTopic, ErrorCode, MutationQuota, NewPartitionsRequest, NewTopicRequest, TopicError,
-    TopicRef,
+    TopicRef, op,
     security::{Operation, Rate, Resource},
 };
 use mainstem_record::{BrokerId, PartitionIndex, TopicId};
@@ -48,8 +48,8 @@ pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> Cre
         .collect();
     let (mut names, mut requests) = (Vec::new(), Vec::new());
     for topic in unique {
-        match call.authorize_on_cluster_or_topic(Operation::Create, &topic.name) {
-            Ok(()) => {
+        match call.rights().topic(op::CreateTopic, topic.name.as_str()) {
+            Ok(_) => {
                 names.push(topic.name.clone());
                 requests.push(new_topic(topic));
             }
@@ -144,8 +144,8 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
     twice.extend(take_named_both_ways(call, &mut unique));
     let mut checked = vec![Err(duplicate()); twice.len()];
     checked.extend(unique.iter().map(|(name, id)| match (name, id.is_nil()) {
-        (Some(name), true) => authorize_deletion(call, TopicRef::Name(name)),
-        (None, false) => authorize_deletion(call, TopicRef::Id(TopicId(*id))),
+        (Some(name), true) => deletion_by_name(call, name),
+        (None, false) => Ok(TopicRef::Id(TopicId(*id))),
         _ => Err(invalid("specify exactly one of topic name and topic id")),
     }));
     let quota = Mutations::new(call, DELETE_STRICT_FROM);
@@ -172,28 +172,13 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
 }
 
 /// Only a caller who may describe a topic learns that it does not exist.
-fn authorize_deletion<'a>(
-    call: &Call<'_>,
-    topic: TopicRef<'a>,
-) -> Result<TopicRef<'a>, TopicError> {
-    let image = call.broker().image();
-    let (name, is_absent) = match topic {
-        TopicRef::Name(name) => (Some(name), image.topic(name).is_none()),
-        TopicRef::Id(id) => (image.topic_by_id(id).map(|it| it.name.as_str()), false),
-    };
-    let may_only_describe = |name| {
-        let allows = |operation| call.allows(operation, Resource::Topic(name));
-        allows(Operation::Describe) && !allows(Operation::Delete)
-    };
-    match name {
-        None if call.authorizer().is_some() => return Err(ErrorCode::UnknownTopicId.into()),
-        None => {}
-        Some(name) if is_absent && may_only_describe(name) => {
-            return Err(ErrorCode::UnknownTopicOrPartition.into());
-        }
-        Some(name) => call.authorize_on_cluster_or_topic(Operation::Delete, name)?,
+fn deletion_by_name<'a>(call: &Call<'_>, name: &'a str) -> Result<TopicRef<'a>, TopicError> {
+    let allows = |operation| call.allows(operation, Resource::Topic(name));
+    let is_absent = call.broker().image().topic(name).is_none();
+    if is_absent && allows(Operation::Describe) && !allows(Operation::Delete) {
+        return Err(ErrorCode::UnknownTopicOrPartition.into());
     }
-    Ok(topic)
+    Ok(TopicRef::Name(name))
 }
 
 /// Removes the topics that are there by name and also by id, and returns each once, with both.

@@ -10,6 +10,7 @@ mod publishes;
 mod read_committed;
 mod remote_read;
 mod retained;
+mod rights;
 mod sessions;
 
 use std::time::Duration;

@@ -7,7 +7,7 @@ use mainstem_broker::{
     Acks, Broker, Caller, CommitPartition, CommitRequest, CommitTopic, Produced, TopicRef,
 };
 use mainstem_config::{Config, Sources, load};
-use mainstem_env::Env;
+use mainstem_env::{Env, Fs as _};
 use mainstem_metadata::{Metadata, StoreKind};
 use mainstem_record::{
     BatchBuilder, BatchOptions, LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId,
@@ -17,6 +17,7 @@ use mainstem_simulation::{HostId, Process, SimFs, World};
 use tokio::sync::oneshot;
 
 const SECRET: &str = "a secret of sixteen bytes or more";
+pub(crate) const PASSWORD_FILE: &str = "/admin.password";
 const PORT: u16 = 9301;
 const NODES: i32 = 3;
 /// Nothing takes longer.
@@ -85,6 +86,10 @@ fn config(id: i32, nodes: i32, more: Flags) -> Config {
 /// Starts a node on an empty disk. `number` tells its process from the world's others.
 fn start(world: &World, id: i32, number: u64, config: Config) -> oneshot::Receiver<Node> {
     let fs = world.disk();
+    if config.security.enable {
+        let written = fs.write_atomic(PASSWORD_FILE.as_ref(), b"the bootstrap password\n");
+        written.expect("an empty disk");
+    }
     let process = world.process_on(host(id), &fs, number);
     let env = process.env.clone();
     env.start("node", run_node(process, fs, Arc::new(config)))
@@ -130,7 +135,7 @@ impl Cluster {
         Self::start_nodes(world, 1, &[]).await
     }
 
-    async fn start_nodes(world: World, count: i32, flags: Flags) -> Self {
+    pub(crate) async fn start_nodes(world: World, count: i32, flags: Flags) -> Self {
         let env = world.process_on(HostId(99), &world.disk(), 999).env;
         let starting: Vec<_> = (1..=count)
             .map(|id| {

@@ -23,12 +23,13 @@ use mainstem_record::{
 };
 
 use crate::{
-    Caller, Core, TopicRef,
+    Core, TopicRef,
     cluster::brokers::live_brokers,
     coordinator::code_of,
     core::leads_since,
     error_code::ErrorCode,
     fairness::{TURN_BYTES, charge_work},
+    rights::{Permit, op},
 };
 pub use record_errors::RECORD_ERRORS_MAX;
 use record_errors::RecordRules;
@@ -226,30 +227,17 @@ impl Core {
     ///
     /// `batch` must not share its memory with a much larger frame for long: the log's tail cache
     /// keeps what it appends.
+    ///
+    /// A transactional batch needs `verified`.
     pub async fn produce(
         self: &Arc<Self>,
-        caller: &Caller,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-        batch: Bytes,
-        acks: Acks,
-    ) -> Result<ProduceTicket, ProduceError> {
-        self.produce_in(caller, None, topic, index, batch, acks)
-            .await
-    }
-
-    /// As [`Core::produce`]. A transactional batch needs the result of
-    /// [`Core::verify_transaction`].
-    pub async fn produce_in(
-        self: &Arc<Self>,
-        _caller: &Caller,
         verified: Option<&Verified>,
-        topic: &TopicRef<'_>,
+        topic: Permit<op::Write, TopicRef<'_>>,
         index: PartitionIndex,
         batch: Bytes,
         acks: Acks,
     ) -> Result<ProduceTicket, ProduceError> {
-        let topic = self.topic_to_produce(topic, index).await?;
+        let topic = self.topic_to_produce(topic.get(), index).await?;
         if topic.internal {
             let message = format!("cannot produce to internal topic '{}'", topic.name);
             return Err(ProduceError::with_message(

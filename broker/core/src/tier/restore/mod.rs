@@ -20,7 +20,12 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Tier;
-use crate::{core::Core, error_code::ErrorCode, topics::TopicError};
+use crate::{
+    core::Core,
+    error_code::ErrorCode,
+    rights::{Cluster, Permit, op},
+    topics::TopicError,
+};
 
 /// Partitions that are read or written at once.
 const PARTITIONS_AT_ONCE: usize = 16;
@@ -76,12 +81,13 @@ struct Restore {
     audit: AuditChange,
 }
 
-/// Starts a restore of the named topics, or of all if there is no name. The caller is authorized.
+/// Starts a restore of the named topics, or of all if there is no name.
 ///
 /// # Errors
 /// Tiered storage is off, or a restore is running at this node.
 pub fn start_restore(
     core: &Arc<Core>,
+    _: Permit<op::Alter, Cluster>,
     audit: AuditChange,
     names: BTreeSet<String>,
 ) -> Result<RestoreStatus, TopicError> {

@@ -16,8 +16,9 @@ use super::{
     validate::{check_feature_level, check_values},
 };
 use crate::{
-    Caller, Core, TopicRef,
+    Core, TopicRef,
     error_code::ErrorCode,
+    rights::{Permit, op},
     topics::{TopicError, check_name},
 };
 
@@ -39,14 +40,13 @@ impl Core {
     /// Changes some configs of a resource and leaves the others.
     pub async fn alter_configs(
         self: &Arc<Self>,
-        _caller: &Caller,
-        resource: &ConfigResource,
+        permit: Permit<op::AlterConfigs, &ConfigResource>,
         ops: Vec<Op>,
         validate_only: bool,
     ) -> Result<(), TopicError> {
         check_ops(&ops)?;
         let image = self.image();
-        let command = match resource {
+        let command = match permit.get() {
             ConfigResource::Topic(name) => Some(self.topic_command(&image, name, ops)?),
             ConfigResource::Broker(name) => self.broker_command(&image, self.scope(name)?, ops)?,
             ConfigResource::Group(name) => Some(self.group_command(&image, name, ops)?),
@@ -66,12 +66,12 @@ impl Core {
     /// layers stay as they are.
     pub async fn replace_configs(
         self: &Arc<Self>,
-        caller: &Caller,
-        resource: &ConfigResource,
+        permit: Permit<op::AlterConfigs, &ConfigResource>,
         configs: Vec<(String, Option<String>)>,
         validate_only: bool,
     ) -> Result<(), TopicError> {
         let image = self.image();
+        let resource = permit.get();
         let layer = match resource {
             ConfigResource::Topic(name) => image.topic(name).map(|topic| &topic.configs),
             ConfigResource::Broker(name) => match self.scope(name)? {
@@ -98,8 +98,7 @@ impl Core {
         let set = configs.into_iter();
         let set = set.map(|(name, value)| (name, AlterOp::Set, value));
         let ops = set.chain(deleted).collect();
-        self.alter_configs(caller, resource, ops, validate_only)
-            .await
+        self.alter_configs(permit, ops, validate_only).await
     }
 
     fn topic_command(

@@ -10,8 +10,9 @@ use mainstem_metadata::Image;
 
 use super::{ConfigEntry, ConfigResource, ConfigSource, INTERNAL_SEGMENT_BYTES, Scope};
 use crate::{
-    Caller, Core, TopicRef,
+    Core, TopicRef,
     error_code::ErrorCode,
+    rights::{Permit, op},
     topics::{TopicError, check_name},
 };
 
@@ -35,12 +36,11 @@ impl Core {
     /// that were set.
     pub fn describe_configs(
         &self,
-        _caller: &Caller,
-        resource: &ConfigResource,
+        permit: Permit<op::DescribeConfigs, &ConfigResource>,
         keys: Option<&[String]>,
     ) -> Result<Vec<ConfigEntry>, TopicError> {
         let image = self.image();
-        let mut entries = match resource {
+        let mut entries = match permit.get() {
             ConfigResource::Topic(name) => {
                 check_name(name)?;
                 let topic = self.find_topic(&image, &TopicRef::Name(name))?;

@@ -13,7 +13,7 @@ pub(crate) mod validate;
 
 use mainstem_record::BrokerId;
 
-use crate::{core::Core, error_code::ErrorCode, topics::TopicError};
+use crate::{core::Core, error_code::ErrorCode, rights::Resource, topics::TopicError};
 
 /// A topic config that Kafka accepts, and describes only where it is set.
 const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
@@ -29,6 +29,17 @@ pub enum ConfigResource {
     BrokerLogger(String),
     /// A consumer group, by id.
     Group(String),
+}
+
+impl ConfigResource {
+    /// The resource whose ACLs apply to these configs.
+    pub fn governing(&self) -> Resource<'_> {
+        match self {
+            Self::Topic(name) => Resource::Topic(name),
+            Self::Group(id) => Resource::Group(id),
+            Self::Broker(_) | Self::BrokerLogger(_) => Resource::Cluster,
+        }
+    }
 }
 
 /// Which layer of broker configs a request names.

@@ -326,7 +326,7 @@ async fn a_deletion_that_overtakes_the_last_leave_leaves_nothing() {
     let world = TestWorld::new();
     let groups = world.start(config());
     beat(&groups, joining("a")).await.unwrap();
-    let group = groups.coordinator.group("g").unwrap().unwrap();
+    let group = groups.coordinator.group_unchecked("g").unwrap().unwrap();
     let held = group.order.write().await;
     let (deleting, leaving) = (groups.clone(), groups.clone());
     world.env_spawn(async move {

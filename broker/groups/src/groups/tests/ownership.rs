@@ -197,7 +197,7 @@ impl Run {
 
     /// Whether replay yields the consumer group that is in memory; `None` if there is none.
     fn stored_state_matches(&self) -> Option<bool> {
-        let group = self.groups.coordinator.group(GROUP).ok()??;
+        let group = self.groups.coordinator.group_unchecked(GROUP).ok()??;
         let state = group.data.lock().consumer.as_ref()?.state().clone();
         let replayed = self.world.replayed(self.world.partition_of(GROUP));
         Some(replayed.groups.get(GROUP).map(|it| &it.consumer) == Some(&*state))

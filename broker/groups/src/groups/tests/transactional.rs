@@ -1,7 +1,10 @@
 //! Offsets in transactions.
 
 use mainstem_broker_core::{
-    ErrorCode, Producer, coordinator::StateLog, transaction::TransactionMarker,
+    ErrorCode, Producer,
+    coordinator::StateLog,
+    rights::{UNCHECKED, op},
+    transaction::TransactionMarker,
 };
 use mainstem_record::{Offset, PartitionIndex, ProducerEpoch, ProducerId};
 
@@ -23,7 +26,9 @@ async fn commit_in(groups: &Groups, request: CommitRequest) -> ErrorCode {
         producer: PRODUCER,
         guard: None,
     };
-    groups.commit_in(&caller(), committer, request).await[0].partitions[0].1
+    let (caller, group) = (caller(), request.group.clone());
+    let permit = UNCHECKED.group(op::Read, &group).expect("allowed");
+    groups.commit_in(&caller, permit, committer, request).await[0].partitions[0].1
 }
 
 async fn end(world: &TestWorld, groups: &Groups, commit: bool) {

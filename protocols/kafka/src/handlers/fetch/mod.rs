@@ -7,12 +7,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{FetchRequest, TopicName};
-use mainstem_broker::{
-    ErrorCode, Isolation,
-    security::{Rate, Resource},
-};
+use mainstem_broker::{Checked, ErrorCode, Isolation, NamesTopic, op, security::Rate};
 use mainstem_net::ByteLease;
-use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader, TopicId};
+use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader};
 use uuid::Uuid;
 
 use self::poll::{Limits, Poll};
@@ -38,9 +35,7 @@ struct ReadCheck<'a> {
     call: &'a Call<'a>,
     /// The verdict on the request as a whole.
     request: Result<(), ErrorCode>,
-    /// See [`Call::users_topic`].
-    users_topic: Option<TopicId>,
-    last: Option<(TopicKey, Result<(), ErrorCode>)>,
+    last: Option<(TopicKey, Checked<op::Read, TopicKey>)>,
 }
 
 /// Answers a fetch. The lease holds the memory of the records until they are written.
@@ -65,7 +60,6 @@ pub(crate) async fn handle(
     let mut check = ReadCheck {
         call,
         request: call.reject_replica(replica_id.0),
-        users_topic: call.users_topic(),
         last: None,
     };
     let (wanted, forgotten) = named(request, by_id);
@@ -206,25 +200,13 @@ fn count_records(runs: &[Bytes]) -> u64 {
 // === impl ReadCheck ===
 
 impl ReadCheck<'_> {
-    fn topic(&mut self, topic: &TopicKey) -> Result<(), ErrorCode> {
-        // Without security only the topic of users can be denied, so other ids need no look-up.
-        if let (None, TopicKey::Id(id)) = (self.call.authorizer(), topic)
-            && self.users_topic != Some(TopicId(*id))
-        {
-            return Ok(());
-        }
+    fn topic(&mut self, topic: &TopicKey) -> Checked<op::Read, TopicKey> {
         self.request?;
         if let Some((_, verdict)) = self.last.as_ref().filter(|(last, _)| last == topic) {
-            return *verdict;
+            return verdict.clone();
         }
-        let verdict = match topic {
-            TopicKey::Name(name) => self.call.authorize(Resource::Topic(name)),
-            TopicKey::Id(id) => match self.call.broker().image().topic_by_id(TopicId(*id)) {
-                Some(topic) => self.call.authorize(Resource::Topic(&topic.name)),
-                None => Err(ErrorCode::UnknownTopicId),
-            },
-        };
-        self.last = Some((topic.clone(), verdict));
+        let verdict = self.call.rights().topic(op::Read, topic.clone());
+        self.last = Some((topic.clone(), verdict.clone()));
         verdict
     }
 

@@ -63,11 +63,9 @@ impl<'a> Poll<'a> {
         check: &mut ReadCheck<'_>,
     ) -> Self {
         let readings = checkout.wanted().map(|(place, wanted)| {
-            let mut reading = Reading::new(place, wanted, limits.rack.clone());
-            match check.topic(&wanted.topic) {
-                Ok(()) => reading.resolve(call, limits.isolation),
-                Err(code) => reading.source = Err(code),
-            }
+            let permit = check.topic(&wanted.topic);
+            let mut reading = Reading::new(place, wanted, permit, limits.rack.clone());
+            reading.resolve(call, limits.isolation);
             reading
         });
         let readings = readings.collect();

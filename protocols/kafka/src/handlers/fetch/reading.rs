@@ -1,11 +1,14 @@
 //! One partition of a fetch.
 
-use mainstem_broker::{Chunk, ErrorCode, FetchError, FetchPartition, Isolation};
+use mainstem_broker::{Checked, Chunk, ErrorCode, FetchError, FetchPartition, Isolation, op};
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 
 use crate::{
     context::Call,
-    fetch::{encode::PartitionResponse, session::Wanted},
+    fetch::{
+        encode::PartitionResponse,
+        session::{TopicKey, Wanted},
+    },
 };
 
 /// A smaller backlog is usually in the tail cache, whose reads do not wait.
@@ -35,6 +38,7 @@ pub(super) enum RemoteRead {
 pub(super) struct Reading {
     pub(super) place: u64,
     pub(super) wanted: Wanted,
+    permit: Checked<op::Read, TopicKey>,
     /// The consumer's `client.rack`.
     rack: Option<std::sync::Arc<str>>,
     pub(super) source: Result<FetchPartition, ErrorCode>,
@@ -51,11 +55,17 @@ pub(super) struct Reading {
 // === impl Reading ===
 
 impl Reading {
-    pub(super) fn new(place: u64, wanted: &Wanted, rack: Option<std::sync::Arc<str>>) -> Self {
+    pub(super) fn new(
+        place: u64,
+        wanted: &Wanted,
+        permit: Checked<op::Read, TopicKey>,
+        rack: Option<std::sync::Arc<str>>,
+    ) -> Self {
         Self {
             rack,
             place,
             wanted: wanted.clone(),
+            permit,
             source: Err(ErrorCode::UnknownServerError),
             seen: Offset(-1),
             readable_end: Offset(-1),
@@ -75,16 +85,16 @@ impl Reading {
         call: &Call<'_>,
         isolation: Isolation,
     ) -> Result<FetchPartition, ErrorCode> {
-        let topic = self.wanted.topic.topic_ref();
+        let topic = self.permit.as_ref().map_err(|code| *code)?.by_ref();
         let index = PartitionIndex(self.wanted.index);
         let epoch = LeaderEpoch(self.wanted.current_epoch);
-        let broker = call.broker();
-        let led = broker.fetch_partition(call.caller, &topic, index, epoch, isolation);
+        let core = call.broker().core();
+        let led = core.fetch_partition(topic, index, epoch, isolation);
         let (Err(ErrorCode::NotLeaderOrFollower), Some(rack)) = (&led, &self.rack) else {
             return led;
         };
         let place = (&**rack, Offset(self.wanted.offset));
-        let followed = broker.fetch_follower((&topic, index), (epoch, isolation), place);
+        let followed = core.fetch_follower((topic.get(), index), (epoch, isolation), place);
         followed.ok_or(ErrorCode::NotLeaderOrFollower)
     }
 

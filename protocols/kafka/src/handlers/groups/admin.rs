@@ -9,10 +9,7 @@ use kafka_protocol::messages::{
     describe_groups_response::{DescribedGroup, DescribedGroupMember},
     list_groups_response::ListedGroup,
 };
-use mainstem_broker::{
-    ErrorCode,
-    security::{Operation, Resource},
-};
+use mainstem_broker::{ErrorCode, security::Resource};
 
 use super::{owned, text};
 use crate::context::Call;
@@ -32,12 +29,7 @@ pub(crate) async fn list(call: &Call<'_>, request: ListGroupsRequest) -> ListGro
         Ok(groups) => groups,
         Err(code) => return ListGroupsResponse::default().with_error_code(call.code(code)),
     };
-    let sees = |resource| call.allows(Operation::Describe, resource);
-    let sees_all = sees(Resource::Cluster);
-    let visible = groups
-        .iter()
-        .filter(|it| sees_all || sees(Resource::Group(&it.group)));
-    let groups = visible.map(|group| {
+    let groups = groups.iter().map(|group| {
         ListedGroup::default()
             .with_group_id(GroupId(text(&group.group)))
             .with_protocol_type(text(&group.protocol_type))
@@ -100,10 +92,7 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteGroupsRequest) -> Del
         if !seen.insert(group) {
             continue;
         }
-        let code = match call.authorize(Resource::Group(group)) {
-            Ok(()) => call.broker().groups().delete(call.caller, group).await,
-            Err(code) => code,
-        };
+        let code = call.broker().groups().delete(call.caller, group).await;
         let result = DeletableGroupResult::default()
             .with_group_id(group.clone())
             .with_error_code(call.code_for(group, code));

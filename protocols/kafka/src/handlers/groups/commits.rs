@@ -13,8 +13,7 @@ use kafka_protocol::messages::{
 };
 use mainstem_broker::{
     CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, DeleteOffsetsTopic, ErrorCode,
-    OffsetPartition, OffsetTopic,
-    security::{Operation, Resource},
+    OffsetTopic, security::Resource,
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 
@@ -51,30 +50,17 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
             })
             .collect(),
     });
-    let group = check_committer(call, &request);
-    let mut topics: Vec<CommitTopic> = topics.collect();
-    let mut answers = Vec::new();
-    topics.retain(|topic| {
-        let authorized = group.and_then(|()| call.authorize(Resource::Topic(&topic.name)));
-        let indexes = topic.partitions.iter().map(|partition| partition.index);
-        answers.extend(
-            authorized
-                .err()
-                .map(|code| denied(&topic.name, indexes, code)),
-        );
-        authorized.is_ok()
-    });
-    let is_denied = group.is_err() || (topics.is_empty() && !answers.is_empty());
     let commit = CommitRequest {
         group: owned(&request.group_id),
         generation: request.generation_id_or_member_epoch,
         member_id: owned(&request.member_id),
         instance_id: request.group_instance_id.as_ref().map(owned),
-        topics,
+        topics: topics.collect(),
     };
-    if !is_denied {
-        answers.extend(call.broker().groups().commit(call.caller, commit).await);
-    }
+    let answers = match check_version(call, &request) {
+        Ok(()) => call.broker().groups().commit(call.caller, commit).await,
+        Err(code) => commit.topics.iter().map(|it| rejected(it, code)).collect(),
+    };
     let topics = answers.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(index, code)| {
             let code = match code {
@@ -94,62 +80,23 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
     OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-fn check_committer(call: &Call<'_>, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
-    call.authorize(Resource::Group(&request.group_id))?;
+fn check_version(call: &Call<'_>, request: &OffsetCommitRequest) -> Result<(), ErrorCode> {
     let groups = call.broker().groups();
     if call.version < COMMIT_EPOCH_FROM
         && groups.is_consumer_protocol_member(&request.group_id, &request.member_id)
     {
+        // A denial comes first, and does not reveal the member.
+        call.authorize(Resource::Group(&request.group_id))?;
         return Err(ErrorCode::UnsupportedVersion);
     }
     Ok(())
 }
 
-/// The answer for a topic whose offsets the caller may not change.
-fn denied(
-    topic: &str,
-    partitions: impl Iterator<Item = PartitionIndex>,
-    code: ErrorCode,
-) -> CommitTopicAnswer {
+fn rejected(topic: &CommitTopic, code: ErrorCode) -> CommitTopicAnswer {
     CommitTopicAnswer {
-        name: topic.to_owned(),
-        partitions: partitions.map(|index| (index, code)).collect(),
+        name: topic.name.clone(),
+        partitions: topic.partitions.iter().map(|it| (it.index, code)).collect(),
     }
-}
-
-/// The offsets of a group, as far as the caller may describe their topics. Other topics are left
-/// out of all offsets, and have an error if they are named.
-async fn committed(
-    call: &Call<'_>,
-    group: &str,
-    member: Option<(&str, i32)>,
-    asked: Asked,
-    require_stable: bool,
-) -> Result<Vec<OffsetTopic>, ErrorCode> {
-    call.authorize(Resource::Group(group))?;
-    let is_all = asked.is_none();
-    let groups = call.broker().groups();
-    let found = groups.fetch_offsets(call.caller, group, member, asked, require_stable);
-    let mut topics = found.await?;
-    if is_all {
-        topics.retain(|topic| call.allows(Operation::Describe, Resource::Topic(&topic.name)));
-        return Ok(topics);
-    }
-    for topic in &mut topics {
-        let Err(error) = call.authorize(Resource::Topic(&topic.name)) else {
-            continue;
-        };
-        for partition in &mut topic.partitions {
-            *partition = OffsetPartition {
-                index: partition.index,
-                offset: Offset(-1),
-                leader_epoch: LeaderEpoch(-1),
-                metadata: String::new(),
-                error,
-            };
-        }
-    }
-    Ok(topics)
 }
 
 /// Tells what is committed. A group that is not there has committed nothing, which is no error.
@@ -166,7 +113,10 @@ pub(crate) async fn fetch_offsets(
     }
     let asked = asked(request.topics);
     let (group, require_stable) = (&request.group_id, request.require_stable);
-    let result = committed(call, group, None, asked.clone(), require_stable).await;
+    let groups = call.broker().groups();
+    let result = groups
+        .fetch_offsets(call.caller, group, None, asked.clone(), require_stable)
+        .await;
     match result {
         Ok(topics) => {
             let topics = topics.into_iter().map(|topic| old_topic(call, topic));
@@ -243,7 +193,10 @@ async fn fetch_group(
         Some(id) => Some((id.as_str(), group.member_epoch)),
         None => (group.member_epoch >= 0).then_some(("", group.member_epoch)),
     };
-    let result = committed(call, &group.group_id, member, asked, require_stable).await;
+    let groups = call.broker().groups();
+    let result = groups
+        .fetch_offsets(call.caller, &group.group_id, member, asked, require_stable)
+        .await;
     let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
     match result {
         Ok(topics) => {
@@ -281,7 +234,9 @@ pub(crate) async fn delete_offsets(
             .map(|partition| PartitionIndex(partition.partition_index))
             .collect(),
     });
-    match delete_readable(call, &request.group_id, topics.collect()).await {
+    let groups = call.broker().groups();
+    let deleted = groups.delete_offsets(call.caller, &request.group_id, topics.collect());
+    match deleted.await {
         Ok(answers) => {
             let topics = answers.into_iter().map(|topic| {
                 let partitions = topic.partitions.into_iter().map(|(index, code)| {
@@ -299,27 +254,4 @@ pub(crate) async fn delete_offsets(
             OffsetDeleteResponse::default().with_error_code(call.code_for(&request.group_id, code))
         }
     }
-}
-
-/// Deletes the offsets of those topics that the caller may read.
-async fn delete_readable(
-    call: &Call<'_>,
-    group: &str,
-    mut topics: Vec<DeleteOffsetsTopic>,
-) -> Result<Vec<CommitTopicAnswer>, ErrorCode> {
-    call.authorize(Resource::Group(group))?;
-    let mut answers = Vec::new();
-    topics.retain(|topic| {
-        let authorized = call.authorize_as(Operation::Read, Resource::Topic(&topic.name));
-        let indexes = topic.partitions.iter().copied();
-        answers.extend(
-            authorized
-                .err()
-                .map(|code| denied(&topic.name, indexes, code)),
-        );
-        authorized.is_ok()
-    });
-    let groups = call.broker().groups();
-    answers.extend(groups.delete_offsets(call.caller, group, topics).await?);
-    Ok(answers)
 }

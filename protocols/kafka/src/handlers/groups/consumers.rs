@@ -4,12 +4,12 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use kafka_protocol::messages::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
-    ConsumerGroupHeartbeatResponse, GroupId, TopicName,
-    consumer_group_describe_response as described, consumer_group_heartbeat_response as answered,
+    ConsumerGroupHeartbeatResponse, TopicName, consumer_group_describe_response as described,
+    consumer_group_heartbeat_response as answered,
 };
 use mainstem_broker::{
-    ConsumerHeartbeat, ConsumerHeartbeatAnswer, DescribedConsumer, DescribedConsumerGroup,
-    ErrorCode, GroupError, ResolvedRegex, TopicAssignment,
+    ConsumerHeartbeat, ConsumerHeartbeatAnswer, DescribedConsumer, ErrorCode, GroupError,
+    ResolvedRegex, TopicAssignment,
     security::{Operation, Resource, is_protected_topic},
 };
 use mainstem_net::Pattern;
@@ -186,7 +186,8 @@ pub(crate) async fn describe(
             continue;
         }
         let mut group = described::DescribedGroup::default();
-        match visible(call, &id).await {
+        let coordinator = call.broker().groups();
+        match coordinator.describe_consumer_group(call.caller, &id).await {
             Ok(found) => {
                 group.group_state = text(found.state);
                 group.group_epoch = found.epoch;
@@ -205,20 +206,6 @@ pub(crate) async fn describe(
         groups.push(group.with_group_id(id));
     }
     ConsumerGroupDescribeResponse::default().with_groups(groups)
-}
-
-/// A group, if the caller may describe it and all topics that are assigned in it.
-async fn visible(call: &Call<'_>, id: &GroupId) -> Result<DescribedConsumerGroup, GroupError> {
-    let groups = call.broker().groups();
-    groups.check_consumer_protocol()?;
-    call.authorize(Resource::Group(id))?;
-    let group = groups.describe_consumer_group(call.caller, id).await?;
-    for member in &group.members {
-        for topic in member.assignment.iter().chain(&member.target) {
-            call.authorize(Resource::Topic(&topic.name))?;
-        }
-    }
-    Ok(group)
 }
 
 fn member(member: DescribedConsumer) -> described::Member {

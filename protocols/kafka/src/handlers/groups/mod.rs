@@ -14,9 +14,7 @@ use kafka_protocol::{
     },
     protocol::StrBytes,
 };
-use mainstem_broker::{
-    ErrorCode, JoinAnswer, JoinRequest, LeaveMember, SyncAnswer, SyncRequest, security::Resource,
-};
+use mainstem_broker::{ErrorCode, JoinAnswer, JoinRequest, LeaveMember, SyncAnswer, SyncRequest};
 
 pub(crate) use self::{
     admin::{delete, describe, list},
@@ -39,9 +37,6 @@ const LEAVE_MANY_FROM: i16 = 3;
 /// Joins a group. Waits for the rebalance.
 pub(crate) async fn join(call: &Call<'_>, request: JoinGroupRequest) -> JoinGroupResponse {
     let group = request.group_id.clone();
-    if let Err(code) = call.authorize(Resource::Group(&group)) {
-        return joined(call, &group, not_joined(code, String::new()));
-    }
     let member_id = owned(&request.member_id);
     let request = JoinRequest {
         group: owned(&request.group_id),
@@ -115,9 +110,6 @@ pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGrou
         let code = call.code_for(&group, ErrorCode::InconsistentGroupProtocol);
         return SyncGroupResponse::default().with_error_code(code);
     }
-    if let Err(code) = call.authorize(Resource::Group(&group)) {
-        return SyncGroupResponse::default().with_error_code(call.code_for(&group, code));
-    }
     let request = SyncRequest {
         group: owned(&request.group_id),
         generation: request.generation_id,
@@ -150,10 +142,6 @@ pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGrou
 
 /// Keeps a member alive, and tells it of a rebalance.
 pub(crate) async fn heartbeat(call: &Call<'_>, request: HeartbeatRequest) -> HeartbeatResponse {
-    if let Err(code) = call.authorize(Resource::Group(&request.group_id)) {
-        return HeartbeatResponse::default()
-            .with_error_code(call.code_for(&request.group_id, code));
-    }
     let instance_id = request.group_instance_id.as_ref().map(StrBytes::as_str);
     let code = call
         .broker()
@@ -171,10 +159,6 @@ pub(crate) async fn heartbeat(call: &Call<'_>, request: HeartbeatRequest) -> Hea
 
 /// Takes members out of a group.
 pub(crate) async fn leave(call: &Call<'_>, request: LeaveGroupRequest) -> LeaveGroupResponse {
-    if let Err(code) = call.authorize(Resource::Group(&request.group_id)) {
-        return LeaveGroupResponse::default()
-            .with_error_code(call.code_for(&request.group_id, code));
-    }
     let members = if call.version >= LEAVE_MANY_FROM {
         let members = request.members.iter().map(|member| LeaveMember {
             member_id: owned(&member.member_id),

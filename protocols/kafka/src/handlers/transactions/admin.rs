@@ -15,7 +15,7 @@ use kafka_protocol::messages::{
     },
 };
 use mainstem_broker::{
-    DescribedTransaction, ErrorCode, TRANSACTION_STATES, TransactionFilter,
+    DescribedTransaction, ErrorCode, TRANSACTION_STATES, TransactionFilter, op,
     security::{Operation, Resource},
 };
 use mainstem_net::Pattern;
@@ -171,10 +171,7 @@ pub(crate) async fn write_markers(
     call: &Call<'_>,
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
-    let authorized = match call.allows(Operation::ClusterAction, Resource::Cluster) {
-        true => Ok(()),
-        false => call.authorize(Resource::Cluster),
-    };
+    let authorized = call.rights().cluster(op::WriteMarkers).map(drop);
     let mut results = Vec::with_capacity(request.markers.len());
     for marker in request.markers {
         let admitted = match marker.transaction_result {

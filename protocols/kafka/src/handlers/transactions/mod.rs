@@ -14,8 +14,7 @@ use kafka_protocol::messages::{
     txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
 };
 use mainstem_broker::{
-    CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ErrorCode, Producer,
-    TransactionRef, Transactions,
+    CommitPartition, CommitRequest, CommitTopic, ErrorCode, Producer, TransactionRef, Transactions,
     security::{Operation, Resource},
 };
 use mainstem_record::{
@@ -264,36 +263,20 @@ pub(crate) async fn commit_offsets(
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let (id, group) = (request.transactional_id.as_str(), request.group_id.as_str());
-    let authorized = call
-        .authorize_as(Operation::Write, Resource::TransactionalId(id))
-        .and_then(|()| call.authorize(Resource::Group(group)));
-    let (mut topics, mut answers) = (Vec::new(), Vec::new());
-    for topic in request.topics.iter().map(commit_topic) {
-        match authorized.and_then(|()| call.authorize(Resource::Topic(&topic.name))) {
-            Ok(()) => topics.push(topic),
-            Err(code) => answers.push(CommitTopicAnswer {
-                partitions: topic.partitions.iter().map(|it| (it.index, code)).collect(),
-                name: topic.name,
-            }),
-        }
-    }
-    if !topics.is_empty() {
-        let transaction = TransactionRef {
-            id,
-            producer: producer(request.producer_id, request.producer_epoch),
-            adds: call.version >= COMMIT_ADDS_FROM,
-        };
-        let commit = CommitRequest {
-            group: group.to_owned(),
-            generation: request.generation_id,
-            member_id: owned(&request.member_id),
-            instance_id: request.group_instance_id.as_ref().map(owned),
-            topics,
-        };
-        let committed = (call.broker()).commit_offsets_in(call.caller, transaction, commit);
-        answers.extend(committed.await);
-    }
-    let topics = answers.into_iter().map(|topic| {
+    let transaction = TransactionRef {
+        id,
+        producer: producer(request.producer_id, request.producer_epoch),
+        adds: call.version >= COMMIT_ADDS_FROM,
+    };
+    let commit = CommitRequest {
+        group: group.to_owned(),
+        generation: request.generation_id,
+        member_id: owned(&request.member_id),
+        instance_id: request.group_instance_id.as_ref().map(owned),
+        topics: request.topics.iter().map(commit_topic).collect(),
+    };
+    let committed = (call.broker()).commit_offsets_in(call.caller, transaction, commit);
+    let topics = committed.await.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(index, code)| {
             TxnOffsetCommitResponsePartition::default()
                 .with_partition_index(index.0)

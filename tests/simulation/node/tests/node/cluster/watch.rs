@@ -6,7 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use mainstem_broker::{Caller, Isolation, TopicRef};
+use mainstem_broker::{Isolation, TopicRef, op};
+use mainstem_broker_core::rights::UNCHECKED;
 use mainstem_metadata::{
     Image, PartitionRecord, SegmentRecord, SegmentState, Topic,
     invariants::{check_chain, check_change},
@@ -161,15 +162,11 @@ impl Watch {
     }
 
     fn look_at(&mut self, host: (HostId, u64), node: &Node, id: PartitionId) {
-        let caller = Caller::anonymous(
-            mainstem_broker::Protocol::Kafka,
-            ([127, 0, 0, 1], 1).into(),
-            "watch",
-        );
-        let topic = TopicRef::Id(id.topic);
+        // The invariants also hold for the topics that no client may read.
+        let topic = UNCHECKED.topic(op::Read, TopicRef::Id(id.topic));
         let (any, isolation) = (LeaderEpoch::NONE, Isolation::ReadUncommitted);
-        let broker = &node.broker;
-        let Ok(partition) = broker.fetch_partition(&caller, &topic, id.index, any, isolation)
+        let core = node.broker.core();
+        let Ok(partition) = topic.and_then(|it| core.fetch_partition(it, id.index, any, isolation))
         else {
             return;
         };

@@ -1,0 +1,293 @@
+//! Authorization of Kafka and admin requests, and its proof.
+//!
+//! Only [`Rights`] creates a [`Permit`]. A method that acts for a client takes its resource from a
+//! permit, so it cannot be called without the check, or with the check of something else.
+
+use std::{
+    fmt,
+    marker::PhantomData,
+    sync::{Arc, Weak},
+};
+
+use mainstem_metadata::security::{Operation, ResourceType};
+
+use crate::{Caller, ConfigResource, Core, ErrorCode, TopicRef};
+
+/// The name of the one Cluster resource.
+pub const CLUSTER_NAME: &str = "kafka-cluster";
+/// The internal topic of users.
+pub const USERS_TOPIC: &str = "__mainstem_users";
+/// What the names of the MQTT engine's internal topics begin with.
+const MQTT_TOPICS_PREFIX: &str = "__mqtt_";
+
+/// What a Kafka or admin request is about. `Display` is for the audit log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resource<'a> {
+    /// The Kafka topic of this name, whether or not it exists.
+    Topic(&'a str),
+    /// A consumer group.
+    Group(&'a str),
+    /// A transactional id.
+    TransactionalId(&'a str),
+    /// The cluster.
+    Cluster,
+}
+
+/// Decides by the ACLs while security is on.
+pub trait Authorize: Send + Sync {
+    /// The decision, without audit.
+    fn allows(
+        self: Arc<Self>,
+        caller: &Caller,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> bool;
+    /// Audits and counts a denial.
+    fn denied(&self, caller: &Caller, operation: Operation, resource: Resource<'_>);
+}
+
+/// An operation as a type: see [`op`].
+pub trait Op {
+    /// The right to the resource.
+    const NEEDS: Operation;
+    /// A right to the cluster that also suffices.
+    const OR_ON_CLUSTER: Option<Operation>;
+}
+
+/// The operations that a [`Permit`] can name.
+pub mod op {
+    use super::{Op, Operation};
+
+    macro_rules! operations {
+        ($($name:ident: $needs:ident, $on_cluster:expr;)*) => {$(
+            #[doc = concat!("Needs the right to ", stringify!($needs), ".")]
+            #[derive(Debug, Clone, Copy)]
+            pub struct $name;
+
+            impl Op for $name {
+                const NEEDS: Operation = Operation::$needs;
+                const OR_ON_CLUSTER: Option<Operation> = $on_cluster;
+            }
+        )*};
+    }
+
+    operations! {
+        Read: Read, None;
+        Write: Write, None;
+        Describe: Describe, None;
+        Alter: Alter, None;
+        Delete: Delete, None;
+        DescribeConfigs: DescribeConfigs, None;
+        AlterConfigs: AlterConfigs, None;
+        CreateTopic: Create, Some(Operation::Create);
+        DeleteTopic: Delete, Some(Operation::Delete);
+        DescribeEpochs: Describe, Some(Operation::ClusterAction);
+        WriteMarkers: Alter, Some(Operation::ClusterAction);
+    }
+}
+
+/// The proof that a caller may do `O` to the resource that `R` names.
+#[derive(Debug, Clone, Copy)]
+pub struct Permit<O, R>(R, PhantomData<O>);
+
+/// A permit, or Kafka's code for the denial.
+pub type Checked<O, R> = Result<Permit<O, R>, ErrorCode>;
+
+/// The cluster, in a permit.
+#[derive(Debug, Clone, Copy)]
+pub struct Cluster;
+
+/// A consumer group, in a permit.
+#[derive(Debug, Clone, Copy)]
+pub struct GroupId<'a>(pub &'a str);
+
+/// A name, id or request that is about one topic.
+pub trait NamesTopic {
+    /// That topic; the same at each call.
+    fn topic_ref(&self) -> TopicRef<'_>;
+}
+
+/// The rights of one caller. Every method but [`Rights::allows`] audits a denial.
+#[derive(Clone, Copy)]
+pub struct Rights<'a>(Option<(&'a Core, &'a Caller)>);
+
+/// Allows everything: for a request that another node has authorized. The facade must not export it.
+pub const UNCHECKED: Rights<'static> = Rights(None);
+
+/// Turns security on. Once `authorizer` is dropped, everything is denied.
+pub fn set_authorizer(core: &Core, authorizer: Weak<dyn Authorize>) {
+    core.authorizer.get_or_init(|| authorizer);
+}
+
+/// Whether no client, not even a super user, may create, write, alter or delete this topic.
+#[inline]
+pub fn is_protected_topic(name: &str) -> bool {
+    name.starts_with(MQTT_TOPICS_PREFIX) || name == USERS_TOPIC
+}
+
+// === impl Core ===
+
+impl Core {
+    /// What `caller` may do.
+    #[inline]
+    pub fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
+        Rights(Some((self, caller)))
+    }
+
+    /// What is allowed without security: all but reading or changing the stored users. Their topic
+    /// outlives security, and other nodes of the cluster may have it on.
+    pub fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        resource != Resource::Topic(USERS_TOPIC)
+            || (self.image().topic(USERS_TOPIC)).is_none_or(|it| !it.internal)
+            || matches!(operation, Operation::Describe | Operation::DescribeConfigs)
+    }
+}
+
+// === impl Rights ===
+
+impl Rights<'_> {
+    /// A permit for a topic. With security, an unknown id is UNKNOWN_TOPIC_ID: ACLs need a name.
+    pub fn topic<O: Op, T: NamesTopic>(self, _: O, topic: T) -> Checked<O, T> {
+        self.check_topic(O::NEEDS, O::OR_ON_CLUSTER, topic.topic_ref())?;
+        Ok(Permit(topic, PhantomData))
+    }
+
+    /// A permit for a group.
+    pub fn group<O: Op>(self, _: O, id: &str) -> Checked<O, GroupId<'_>> {
+        self.permit(Resource::Group(id), GroupId(id))
+    }
+
+    /// A permit for the cluster.
+    pub fn cluster<O: Op>(self, _: O) -> Checked<O, Cluster> {
+        self.permit(Resource::Cluster, Cluster)
+    }
+
+    /// A permit for the configs of a resource.
+    pub fn configs<O: Op>(self, _: O, of: &ConfigResource) -> Checked<O, &ConfigResource> {
+        self.permit(of.governing(), of)
+    }
+
+    /// Whether an operation is allowed: to filter a list, or for a first try.
+    pub fn allows(self, operation: Operation, resource: Resource<'_>) -> bool {
+        let Some((core, caller)) = self.0 else {
+            return true;
+        };
+        match core.authorizer.get().map(Weak::upgrade) {
+            Some(acls) => acls.is_some_and(|acls| acls.allows(caller, operation, resource)),
+            None => core.allows_unsecured(operation, resource),
+        }
+    }
+
+    /// A check that yields no permit.
+    pub fn check(self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
+        if self.allows(operation, resource) {
+            return Ok(());
+        }
+        if let Some((core, caller)) = self.0
+            && let Some(acls) = core.authorizer.get().and_then(Weak::upgrade)
+        {
+            acls.denied(caller, operation, resource);
+        }
+        Err(match resource {
+            Resource::Topic(_) => ErrorCode::TopicAuthorizationFailed,
+            Resource::Group(_) => ErrorCode::GroupAuthorizationFailed,
+            Resource::Cluster => ErrorCode::ClusterAuthorizationFailed,
+            Resource::TransactionalId(_) => ErrorCode::TransactionalIdAuthorizationFailed,
+        })
+    }
+
+    fn permit<O: Op, R>(self, resource: Resource<'_>, named: R) -> Checked<O, R> {
+        self.check_either(O::NEEDS, O::OR_ON_CLUSTER, resource)?;
+        Ok(Permit(named, PhantomData))
+    }
+
+    fn check_topic(
+        self,
+        needs: Operation,
+        on_cluster: Option<Operation>,
+        topic: TopicRef<'_>,
+    ) -> Result<(), ErrorCode> {
+        let check = |name: &str| self.check_either(needs, on_cluster, Resource::Topic(name));
+        match (topic, self.0) {
+            (_, None) => Ok(()),
+            (TopicRef::Name(name), _) => check(name),
+            (TopicRef::Id(id), Some((core, _))) => match core.image().topic_by_id(id) {
+                Some(topic) => check(&topic.name),
+                None if core.authorizer.get().is_some() => Err(ErrorCode::UnknownTopicId),
+                None => Ok(()),
+            },
+        }
+    }
+
+    fn check_either(
+        self,
+        needs: Operation,
+        on_cluster: Option<Operation>,
+        resource: Resource<'_>,
+    ) -> Result<(), ErrorCode> {
+        // No right to the cluster changes a protected topic.
+        let reaches = || match resource {
+            Resource::Topic(name) => needs == Operation::Describe || !is_protected_topic(name),
+            _ => true,
+        };
+        match on_cluster {
+            Some(operation) if reaches() && self.allows(operation, Resource::Cluster) => Ok(()),
+            _ => self.check(needs, resource),
+        }
+    }
+}
+
+// === impl Permit ===
+
+impl<O, R> Permit<O, R> {
+    /// What was authorized.
+    pub fn get(&self) -> &R {
+        &self.0
+    }
+
+    pub(crate) fn into_inner(self) -> R {
+        self.0
+    }
+}
+
+impl<O, T: NamesTopic> Permit<O, T> {
+    /// The same permit, borrowed.
+    pub fn by_ref(&self) -> Permit<O, TopicRef<'_>> {
+        Permit(self.0.topic_ref(), PhantomData)
+    }
+}
+
+impl NamesTopic for TopicRef<'_> {
+    #[inline]
+    fn topic_ref(&self) -> TopicRef<'_> {
+        *self
+    }
+}
+
+impl NamesTopic for &str {
+    fn topic_ref(&self) -> TopicRef<'_> {
+        TopicRef::Name(self)
+    }
+}
+
+// === impl Resource ===
+
+impl<'a> Resource<'a> {
+    /// Its type and name, as in an ACL.
+    #[inline]
+    pub fn parts(self) -> (ResourceType, &'a str) {
+        match self {
+            Self::Topic(name) => (ResourceType::Topic, name),
+            Self::Group(name) => (ResourceType::Group, name),
+            Self::TransactionalId(name) => (ResourceType::TransactionalId, name),
+            Self::Cluster => (ResourceType::Cluster, CLUSTER_NAME),
+        }
+    }
+}
+
+impl fmt::Display for Resource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name) = self.parts();
+        write!(f, "{} {name}", kind.name())
+    }
+}
