@@ -10,8 +10,10 @@ use mainstem_broker_security::Security;
 use parking_lot::RwLock;
 
 use crate::{
-    MqttStats,
+    MqttStats, PublishError, Publisher,
     delivery::{Broadcasts, Deliverer, Target},
+    drops::Dropped,
+    leader::LeaderAppends,
     metrics::MqttMetrics,
     retained::Retained,
     retention,
@@ -27,9 +29,11 @@ pub(crate) struct Hub {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
     /// `None` without security.
-    pub(crate) rules: Option<Rules>,
+    pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) broadcasts: Broadcasts,
-    pub(crate) sessions: Sessions,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) publisher: Publisher,
+    pub(crate) leader: Arc<LeaderAppends>,
     /// Subscriptions of sessions with a connection, and shared ones with such a member.
     pub(crate) trie: RwLock<Trie<Target>>,
     pub(crate) delivery: Deliverer,
@@ -47,15 +51,29 @@ impl Hub {
         core: &Arc<Core>,
         security: Option<Security>,
     ) -> Result<Arc<Self>, BrokerError> {
-        let sessions = Sessions::open(core).await?;
+        let sessions = Arc::new(Sessions::open(core).await?);
         let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
         let retained = Retained::open(core, metrics.clone()).await?;
+        let router = Router::start(core, security.clone());
+        let rules = security.map(Rules::new).map(Arc::new);
         let hub = Arc::new(Self {
             core: core.clone(),
             delivery: Deliverer::new(core, &metrics),
             metrics,
-            router: Router::start(core, security.clone()),
-            rules: security.map(Rules::new),
+            publisher: Publisher {
+                core: core.clone(),
+                router: router.clone(),
+                rules: rules.clone(),
+                retained: retained.clone(),
+            },
+            leader: Arc::new(LeaderAppends {
+                core: core.clone(),
+                sessions: sessions.clone(),
+                rules: rules.clone(),
+                retained: retained.clone(),
+            }),
+            router,
+            rules,
             broadcasts: Broadcasts::default(),
             trie: RwLock::default(),
             shares: Shares::new(&sessions.store)?,
@@ -63,7 +81,7 @@ impl Hub {
             sessions,
             numbers: AtomicU64::new(1),
         });
-        let appender = Arc::downgrade(&hub);
+        let appender = Arc::downgrade(&hub.leader);
         hub.core.serve_appends(appender);
         hub.retained.start().await;
         Sessions::start(&hub).await;
@@ -81,6 +99,12 @@ impl Hub {
 
     pub(crate) fn is_closing(&self) -> bool {
         self.sessions.is_closing()
+    }
+
+    /// `count` QoS 0 publishes could not be stored.
+    pub(crate) fn report_shed(&self, client_id: &str, count: usize, error: &PublishError) {
+        self.metrics
+            .record_drop(Dropped::Shed, client_id, count as u64, error);
     }
 
     pub(crate) fn stats(&self) -> MqttStats {

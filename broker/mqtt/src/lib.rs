@@ -7,7 +7,7 @@
 //! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
 //!   partition, so nothing is copied for those who are away.
 //! - [`routes`]: which Kafka topic a publish goes to; [`publish`]: its checks and its append.
-//! - [`append`]: what the leader of a partition does around an append, local or forwarded.
+//! - [`leader`]: what the leader of a partition does around an append, local or forwarded.
 //! - [`overflow`]: says in the log what a Kafka consumer will not find under its own name.
 //! - [`drops`]: counts and logs what is dropped or skipped.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
@@ -27,12 +27,12 @@
 //!   that client id are appended in this order (`session/order.rs`).
 //! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
 
-mod append;
 pub mod backup;
 mod delivery;
 mod drops;
 mod hub;
 mod labels;
+mod leader;
 mod limits;
 mod metrics;
 mod operator;
@@ -66,6 +66,7 @@ use mainstem_broker_security::Security;
 use self::hub::Hub;
 pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
 pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX};
+pub use publish::{MessageTicket, Publisher, Sender};
 pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
 pub use session::{PublishTicket, Session, describe::ConnectionInfo};
 pub use totals::MqttTotals;
@@ -139,6 +140,11 @@ impl Mqtt {
     /// QoS 0, and keeps it for new subscriptions. It is dropped for clients that have stopped reading.
     pub fn broadcast(&self, topic: &str, payload: Bytes) {
         self.hub.broadcasts.publish(&self.hub, topic, payload);
+    }
+
+    /// Appends messages without a session.
+    pub fn publisher(&self) -> &Publisher {
+        &self.hub.publisher
     }
 
     /// The routes, for operators.

@@ -1,4 +1,7 @@
-//! The checks of a publish, and its append.
+//! From a message to its append: checks, rights, route, record, and the way to the leader.
+//!
+//! [`Publisher::append`] takes all these steps. A [`Session`] takes the same ones singly, because it
+//! remembers its route, and puts its order, its bursts and the intents of QoS 2 between them.
 
 use std::{
     fmt::Display,
@@ -6,26 +9,53 @@ use std::{
 };
 
 use mainstem_broker_core::{
-    Caller,
+    Caller, Core,
     routing::{AccessTicket, Leader, PartitionAccess},
 };
-use mainstem_broker_mapping::{QoS, RecordKey, topic};
-use mainstem_broker_security::MqttRights;
+use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode, topic};
+use mainstem_broker_security::{Meter, MqttRights, Rate};
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
+use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
 use mainstem_metadata::Topic;
-use mainstem_record::{
-    BATCH_HEADER_BYTES, EncodedRecord, PartitionId, PartitionIndex, TimestampMs,
-};
+use mainstem_record::{BATCH_HEADER_BYTES, PartitionId, PartitionIndex, TimestampMs};
 use tokio::sync::oneshot;
 
 use crate::{
-    Publish, PublishError, Rejection, Session, drops::Dropped, hub::Hub, retained::Candidate,
-    routes::Via, session::append_error,
+    Publish, PublishError, Rejection, Session,
+    retained::{Candidate, Retained},
+    routes::{Router, Via},
+    rules::{Rules, check_write},
+    session::append_error,
 };
 
 /// The most bytes that a record takes besides its encoded part: length, attributes, deltas.
 const RECORD_FRAME_BYTES_MAX: usize = 21;
+
+/// Appends MQTT messages, wherever their partitions are led.
+pub struct Publisher {
+    pub(crate) core: Arc<Core>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) retained: Arc<Retained>,
+}
+
+/// In whose name a message is appended.
+#[derive(Clone, Copy)]
+pub struct Sender<'a> {
+    /// Whose rights and client id count.
+    pub caller: &'a Caller,
+    /// The caller's stored user, whose removal withholds its retained messages.
+    pub user_id: Option<UserId>,
+    /// The quotas to charge. Wills and an operator's publishes have none.
+    pub meter: Option<&'a Meter>,
+    /// Whether a message beyond the limit on retained ones is rejected. Otherwise it loses RETAIN.
+    pub may_be_rejected: bool,
+}
+
+/// A message that has its place in its partition's order.
+#[must_use = "only the ticket reports a failed append"]
+pub struct MessageTicket(Enqueued);
 
 /// The Kafka topic that an MQTT topic goes to.
 #[derive(Debug, Clone)]
@@ -138,7 +168,7 @@ impl Session {
         });
         let known = known.ok_or(Unresolved { version })?;
         let stored_in = &known.destination.topic.name;
-        let allowed = Hub::check_write(known.rights.as_deref(), mqtt_topic, stored_in);
+        let allowed = check_write(known.rights.as_deref(), mqtt_topic, stored_in);
         Ok(allowed.map(|()| known.destination.clone()))
     }
 
@@ -147,7 +177,10 @@ impl Session {
         let (level, _) = topic::split_first_level(mqtt_topic);
         self.hub.until_granted().await;
         let (caller, rights) = self.caller_and_rights()?;
-        let destination = self.hub.destination(&caller, mqtt_topic, rights.as_deref());
+        let destination = self
+            .hub
+            .publisher
+            .destination(&caller, mqtt_topic, rights.as_deref());
         let destination = destination.await?;
         let memo = RouteMemo {
             version,
@@ -160,9 +193,50 @@ impl Session {
     }
 }
 
-// === impl Hub ===
+// === impl Publisher ===
 
-impl Hub {
+impl Publisher {
+    /// Maps a message to a record, checks the sender's rights, waits for its quotas, and enqueues the
+    /// record. The ticket completes when it is durable, at any QoS. QoS 2 is stored as such, without an
+    /// identity, so a repeat is stored again.
+    ///
+    /// # Errors
+    /// Nothing is stored.
+    pub fn append<'a>(
+        &'a self,
+        sender: Sender<'a>,
+        mut publish: Publish,
+    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
+        Box::pin(async move {
+            let (caller, client_id) = (sender.caller, &*sender.caller.client_id);
+            self.check_publish(&publish)?;
+            if let Some(meter) = sender.meter {
+                let bytes = publish.topic.len() + publish.payload.len();
+                let pause = meter.charge(Rate::ProducedBytes, bytes as u64);
+                let pause = pause.max(meter.charge(Rate::MqttMessages, 1));
+                if !pause.is_zero() {
+                    self.core.env.sleep(pause).await;
+                }
+            }
+            let rights = self.rules.as_ref().map(|rules| rules.compile(caller));
+            let destination = self.destination(caller, &publish.topic, rights.as_ref());
+            let destination = destination.await?;
+            let partition = self.partition(&destination, &publish.topic)?;
+            let admitted = self
+                .retained
+                .admit(&mut publish, client_id, sender.may_be_rejected);
+            let candidate = admitted.await?;
+            let user = User {
+                principal: caller.principal.clone(),
+                id: sender.user_id,
+            };
+            let author = (client_id, Some(&user));
+            let append = self.append_of(&publish, &destination, author, None, Ack::Durable)?;
+            let enqueued = self.enqueue(&partition, append, candidate).await?;
+            Ok(MessageTicket(enqueued))
+        })
+    }
+
     /// What is refused whatever the destination is.
     pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
         self.check_topic(&publish.topic)?;
@@ -189,7 +263,7 @@ impl Hub {
 
     /// Where an MQTT topic goes; decides it if it is open. With security `rights` must allow it.
     pub(crate) async fn destination(
-        self: &Arc<Self>,
+        &self,
         caller: &Caller,
         mqtt_topic: &str,
         rights: Option<&MqttRights>,
@@ -202,12 +276,6 @@ impl Hub {
             via,
             record_bytes_max: batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES),
         })
-    }
-
-    /// `count` QoS 0 publishes could not be stored.
-    pub(crate) fn report_shed(&self, client_id: &str, count: usize, error: &PublishError) {
-        self.metrics
-            .record_drop(Dropped::Shed, client_id, count as u64, error);
     }
 
     /// Where the appends of an MQTT topic go.
@@ -231,21 +299,28 @@ impl Hub {
         PublishError::Transient(format!("partition {name}: {reason}"))
     }
 
-    /// The append of a record, if the topic takes one of its size.
+    /// The append of a publish, if the topic takes a record of its size.
     pub(crate) fn append_of(
         &self,
+        publish: &Publish,
         destination: &Destination,
-        (record, attributes): (EncodedRecord, u8),
-        qos: QoS,
+        (client_id, user): (&str, Option<&User>),
         qos2: Option<Qos2Id>,
+        ack: Ack,
     ) -> Result<Append, PublishError> {
+        let (record, attributes) = encode(&Encode {
+            key: destination.key(&publish.topic),
+            payload: &publish.payload,
+            qos: publish.qos,
+            retain: publish.retain,
+            properties: &publish.properties,
+            client_id,
+            user: self.rules.as_ref().map(|rules| rules.author_of(user)),
+            qos2,
+        });
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());
         }
-        let ack = match qos {
-            QoS::AtMostOnce => Ack::None,
-            _ => Ack::Durable,
-        };
         let timestamp = TimestampMs(self.core.env.wall_ms());
         Ok(Append::Record {
             record,
@@ -258,7 +333,7 @@ impl Hub {
 
     /// Appends a publish, which is retained if there is a `candidate`.
     pub(crate) async fn enqueue(
-        self: &Arc<Self>,
+        &self,
         access: &PartitionAccess,
         append: Append,
         candidate: Option<Candidate>,
@@ -275,7 +350,7 @@ impl Hub {
     /// A task waits for the entry of a retained publish, so that it keeps its place within the limits
     /// even if the connection ends meanwhile.
     async fn enqueue_retained(
-        self: &Arc<Self>,
+        &self,
         access: &PartitionAccess,
         append: Append,
         candidate: Candidate,
@@ -305,5 +380,24 @@ impl Hub {
             let _ = reply.send(result);
         });
         Ok(Enqueued::Task(receiver))
+    }
+}
+
+// === impl MessageTicket ===
+
+impl MessageTicket {
+    /// Waits until it is durable. After a transient error it may still be stored.
+    pub async fn stored(self) -> Result<(), PublishError> {
+        match self.0 {
+            Enqueued::Append(ticket) => ticket
+                .await
+                .map(|_| ())
+                .map_err(|error| append_error(&error)),
+            Enqueued::Task(done) => done.await.unwrap_or_else(|_| {
+                Err(PublishError::Transient(
+                    "the node is shutting down".to_owned(),
+                ))
+            }),
+        }
     }
 }

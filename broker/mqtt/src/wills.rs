@@ -3,14 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::Caller;
-use mainstem_broker_mapping::{Encode, QoS, User, encode};
+use mainstem_broker_mapping::User;
 
 use crate::{
-    Publish, PublishError, Rejection, Will,
+    Publish, PublishError, Rejection, Sender, Will,
     drops::Dropped,
     hub::Hub,
     limits::{RETRY_PAUSE, WILL_RETRY_FOR},
-    publish::Enqueued,
     session::SessionEntry,
 };
 
@@ -43,6 +42,12 @@ impl Hub {
                 return false;
             }
         }
+        let sender = Sender {
+            caller,
+            user_id: user.and_then(|user| user.id),
+            meter: None,
+            may_be_rejected: false,
+        };
         let error = loop {
             // Closed never: the semaphore lives as long as the hub.
             let turn = self.sessions.will_turns.acquire().await;
@@ -55,7 +60,7 @@ impl Hub {
             let attempt = async {
                 // The client may be back at another node, which has published the will before its "online".
                 self.confirm_claim(entry).await?;
-                let enqueued = self.enqueue_for(caller, user, publish.clone(), false);
+                let enqueued = self.publisher.append(sender, publish.clone());
                 enqueued.await?.stored().await
             };
             let attempted = self
@@ -87,58 +92,5 @@ impl Hub {
         self.metrics
             .record_drop(Dropped::Will, &caller.client_id, 1, &error);
         true
-    }
-
-    /// Publishes in a client's name without a session. QoS 2 is stored as such, without an identity:
-    /// nobody sends it again. Beyond the retained limit it loses RETAIN, unless it `may_be_rejected`.
-    pub(crate) async fn enqueue_for(
-        self: &Arc<Self>,
-        caller: &Caller,
-        user: Option<&User>,
-        mut publish: Publish,
-        may_be_rejected: bool,
-    ) -> Result<Enqueued, PublishError> {
-        self.check_publish(&publish)?;
-        let rights = self.rules.as_ref().map(|rules| rules.compile(caller));
-        let destination = self
-            .destination(caller, &publish.topic, rights.as_ref())
-            .await?;
-        let user = self.author_of(user);
-        let partition = self.partition(&destination, &publish.topic)?;
-        let candidate = self
-            .retained
-            .admit(&mut publish, &caller.client_id, may_be_rejected)
-            .await?;
-        let record = encode(&Encode {
-            key: destination.key(&publish.topic),
-            payload: &publish.payload,
-            qos: publish.qos,
-            retain: publish.retain,
-            properties: &publish.properties,
-            client_id: &caller.client_id,
-            user,
-            qos2: None,
-        });
-        let append = self.append_of(&destination, record, QoS::AtLeastOnce, None)?;
-        self.enqueue(&partition, append, candidate).await
-    }
-}
-
-// === impl Enqueued ===
-
-impl Enqueued {
-    /// Waits until it is durable.
-    pub(crate) async fn stored(self) -> Result<(), PublishError> {
-        match self {
-            Self::Append(ticket) => ticket
-                .await
-                .map(|_| ())
-                .map_err(|error| crate::session::append_error(&error)),
-            Self::Task(done) => done.await.unwrap_or_else(|_| {
-                Err(PublishError::Transient(
-                    "the node is shutting down".to_owned(),
-                ))
-            }),
-        }
     }
 }

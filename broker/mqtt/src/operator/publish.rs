@@ -10,7 +10,9 @@ use super::{
     api::{Message, Properties, Published},
     check_topic,
 };
-use crate::{Publish, PublishError, Rejection, STORED_PACKET_BYTES_MAX, limits::RETRY_PAUSE};
+use crate::{
+    Publish, PublishError, Rejection, STORED_PACKET_BYTES_MAX, Sender, limits::RETRY_PAUSE,
+};
 
 /// How long a publish may take, with its retries.
 const PUBLISH_WAIT: Duration = Duration::from_secs(30);
@@ -121,13 +123,17 @@ impl MqttAdmin {
         let user = hub.rules.as_ref().map(|rules| rules.user_of(caller, None));
         let user = user.transpose();
         let user = user.map_err(|error| Error::Denied(error.to_string()))?;
-        let user = user.flatten();
+        let sender = Sender {
+            caller,
+            user_id: user.flatten().and_then(|user| user.id),
+            meter: None,
+            may_be_rejected: true,
+        };
         // Subscribers that a change of the ACLs has just admitted get the message.
         hub.until_granted().await;
         let retry_until = env.now() + PUBLISH_WAIT / 2;
         let enqueued = loop {
-            let attempt = hub.enqueue_for(caller, user.as_deref(), publish.clone(), true);
-            match attempt.await {
+            match hub.publisher.append(sender, publish.clone()).await {
                 Ok(enqueued) => break enqueued,
                 Err(PublishError::Rejected(why)) => return Err(self.rejected(caller, publish, why)),
                 Err(_) if env.now() < retry_until => env.sleep(RETRY_PAUSE).await,

@@ -41,9 +41,9 @@ pub use self::{
 };
 use crate::{
     PublishError, Rejection,
-    hub::Hub,
     limits::{APPLY_WAIT, RETRY_PAUSE},
     overflow::{OverflowCause, OverflowNotices},
+    rules::{check_store, check_write},
 };
 
 /// Sends publishes to their Kafka topics.
@@ -127,7 +127,7 @@ impl Router {
         };
         match settled {
             Settled::To(topic, via) => {
-                Hub::check_write(rights, mqtt_topic, &topic.name)?;
+                check_write(rights, mqtt_topic, &topic.name)?;
                 if matches!(via, Via::Overflow) {
                     self.note_overflow(client_id, mqtt_topic);
                 }
@@ -228,7 +228,7 @@ impl Router {
         let check = |image: &Image| match rights {
             Some(_) => {
                 let planned = self.planned_route(image, mqtt_topic);
-                Hub::check_store(rights, image, mqtt_topic, planned)
+                check_store(rights, image, mqtt_topic, planned)
             }
             None => Ok(()),
         };
@@ -252,7 +252,7 @@ impl Router {
         }
         let settled = self.settled(&self.core.image(), mqtt_topic);
         if matches!(settled, Settled::Open) {
-            Hub::check_store(rights, &self.core.image(), mqtt_topic, OVERFLOW_TOPIC)?;
+            check_store(rights, &self.core.image(), mqtt_topic, OVERFLOW_TOPIC)?;
             self.create(OVERFLOW_TOPIC).await?;
         }
         Ok(self.settled(&self.core.image(), mqtt_topic))

@@ -29,6 +29,7 @@ use self::author::AuthorRights;
 pub(crate) use self::{
     read::{Offer, SessionRights},
     user::Standing,
+    write::{check_store, check_write},
 };
 
 /// What the engine needs to enforce the ACLs.

@@ -33,6 +33,22 @@ fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool)
     }
 }
 
+// === impl Standing ===
+
+impl Standing {
+    /// What a session of `user` is to `claimant`. Without security every session is anybody's.
+    pub(crate) fn of(
+        rules: Option<&Rules>,
+        user: Option<&User>,
+        claimant: Option<&User>,
+    ) -> Standing {
+        match (rules, user) {
+            (Some(rules), Some(user)) => standing(user, claimant, || rules.is_removed(user)),
+            _ => Standing::Own,
+        }
+    }
+}
+
 // === impl Rules ===
 
 impl Rules {
@@ -60,6 +76,11 @@ impl Rules {
             .is_some_and(|id| users.is_removed(user.principal.name(), id))
     }
 
+    /// The user that the retained publishes of `user` name.
+    pub(crate) fn author_of<'a>(&'a self, user: Option<&'a User>) -> &'a User {
+        user.unwrap_or(&self.anonymous)
+    }
+
     /// Until the users are loaded, roles and removals are not known.
     pub(crate) fn knows_users(&self) -> bool {
         self.security.users().is_loaded()
@@ -79,17 +100,9 @@ impl Hub {
         known.is_some_and(|(rules, user)| rules.is_removed(user))
     }
 
-    /// What a session of `user` is to `claimant`. Without security every session is anybody's.
-    pub(crate) fn standing_of(&self, user: Option<&User>, claimant: Option<&User>) -> Standing {
-        match (&self.rules, user) {
-            (Some(rules), Some(user)) => standing(user, claimant, || rules.is_removed(user)),
-            _ => Standing::Own,
-        }
-    }
-
-    /// As [`Hub::standing_of`], for a session of this node: one that has ended is nobody's.
+    /// As [`Standing::of`], for a session of this node: one that has ended is nobody's.
     pub(crate) fn standing(&self, state: &State, claimant: Option<&User>) -> Standing {
-        match self.standing_of(state.user.as_deref(), claimant) {
+        match Standing::of(self.rules.as_deref(), state.user.as_deref(), claimant) {
             Standing::Foreign if !state.online && !state.is_persistent() => Standing::Over,
             standing => standing,
         }
@@ -102,12 +115,6 @@ impl Hub {
             rules.security.audit().denied(caller, "connect", &session);
         }
         ConnectError::NotAuthorized
-    }
-
-    /// The user that retained publishes of a session of `user` name; `None` without security.
-    pub(crate) fn author_of<'a>(&'a self, user: Option<&'a User>) -> Option<&'a User> {
-        let rules = self.rules.as_ref()?;
-        Some(user.unwrap_or(&rules.anonymous))
     }
 }
 

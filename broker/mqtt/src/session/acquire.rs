@@ -49,7 +49,7 @@ impl Hub {
             PartitionAccess::Local(..) => {
                 let item = Item::new(append, Some(guard))?;
                 let id = self.sessions.store.partition_id(index);
-                let append = self.enqueue_items(id, &[&item], None).await.pop();
+                let append = self.leader.enqueue_items(id, &[&item], None).await.pop();
                 append.ok_or(AppendError::NotLeader)?.ticket
             }
             PartitionAccess::Remote(forwarder, _) => forwarder.append_guarded(append, guard).await,
@@ -120,7 +120,7 @@ impl Hub {
     ) -> Result<bool, ConnectError> {
         let seems_foreign = || {
             let user = self.sessions.owners.user(client);
-            self.standing_of(user.as_deref(), claimant) == Standing::Foreign
+            Standing::of(self.rules.as_deref(), user.as_deref(), claimant) == Standing::Foreign
         };
         if self.rules.is_none() || !seems_foreign() {
             return Ok(false);

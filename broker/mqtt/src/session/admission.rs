@@ -17,13 +17,12 @@ use mainstem_record::{EncodedRecord, LeaderEpoch, PartitionIndex, varint::read_v
 
 use super::{
     Sessions,
-    owners::{Owners, Part, SessionIndex},
+    owners::{Part, SessionIndex},
     records::{Key, decode_claim, packed::reference, vector::VectorId},
 };
 use crate::{
-    hub::Hub,
     limits::{APPLY_WAIT, SWEEP_INTERVAL},
-    rules::Standing,
+    rules::{Rules, Standing},
 };
 
 /// Claims and vectors that a leader remembers beside what is applied.
@@ -45,6 +44,7 @@ pub(super) struct Admitted {
 pub(crate) struct Admission<'a> {
     turn: tokio::sync::MutexGuard<'a, Option<LeaderEpoch>>,
     part: &'a Part,
+    sessions: &'a Sessions,
 }
 
 // === impl Admitted ===
@@ -60,9 +60,9 @@ impl Admitted {
     }
 }
 
-// === impl Owners ===
+// === impl Sessions ===
 
-impl Owners {
+impl Sessions {
     /// The turn to admit records to a partition that this node leads, once what other leaders have
     /// admitted is applied.
     pub(crate) async fn admission(
@@ -70,7 +70,10 @@ impl Owners {
         index: PartitionIndex,
         partition: &Partition,
     ) -> Result<Admission<'_>, ErrorCode> {
-        let part = self.part(index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        let part = self
+            .owners
+            .part(index)
+            .ok_or(ErrorCode::UnknownTopicOrPartition)?;
         let mut turn = part.admitting.lock().await;
         let is_full = {
             let admitted = &part.known.lock().admitted;
@@ -79,17 +82,19 @@ impl Owners {
         let epoch = partition.epoch();
         if is_full || *turn != Some(epoch) {
             // What is written and not committed yet will be, and counts.
-            self.applied_to(part, partition.ends().log_end).await?;
+            self.owners
+                .applied_to(part, partition.ends().log_end)
+                .await?;
             *turn = Some(epoch);
             part.known.lock().admitted = Admitted::default();
         }
-        Ok(Admission { turn, part })
+        Ok(Admission {
+            turn,
+            part,
+            sessions: self,
+        })
     }
-}
 
-// === impl Sessions ===
-
-impl Sessions {
     /// Deletes the offset vectors that were unused at two looks in a row: a node that has not seen the
     /// last reference go yet may still write another one.
     pub(super) async fn collect_vectors(&self) {
@@ -119,8 +124,8 @@ impl Sessions {
             .core
             .partition(self.store.partition_id(part.index))
             .ok()?;
-        let admission = self.owners.admission(part.index, &partition).await.ok()?;
-        admission.catch_up(self, &partition).await?;
+        let admission = self.admission(part.index, &partition).await.ok()?;
+        admission.catch_up(&partition).await?;
         let mut tombstones = Vec::new();
         {
             let SessionIndex {
@@ -152,17 +157,17 @@ impl Admission<'_> {
     /// Succeeds if `records` may be appended under `guard`; if so they are, next.
     pub(crate) async fn admit(
         &mut self,
-        hub: &Hub,
+        rules: Option<&Rules>,
         partition: &Partition,
         guard: &Guard,
         records: &Payload,
     ) -> Result<(), AppendError> {
-        while !self.try_admit(hub, guard, records) {
+        while !self.try_admit(rules, guard, records) {
             if !self.has_unapplied_claim(&guard.client) {
                 return Err(AppendError::InvalidProducerEpoch);
             }
             // The write of that claim or tombstone may have failed, so only the log can reject.
-            let caught_up = Box::pin(self.catch_up(&hub.sessions, partition)).await;
+            let caught_up = Box::pin(self.catch_up(partition)).await;
             caught_up.ok_or(AppendError::NotLeader)?;
         }
         Ok(())
@@ -176,7 +181,8 @@ impl Admission<'_> {
 
     /// Waits until every admitted append is applied or has failed, and forgets them. `None` after a
     /// time-out or a change of the leader epoch.
-    async fn catch_up(&self, sessions: &Sessions, partition: &Partition) -> Option<()> {
+    async fn catch_up(&self, partition: &Partition) -> Option<()> {
+        let sessions = self.sessions;
         let flushed = sessions.core.env.timeout(APPLY_WAIT, partition.flush());
         flushed.await.ok()?.ok()?;
         let end = partition.ends().log_end;
@@ -185,7 +191,7 @@ impl Admission<'_> {
         (*self.turn == Some(partition.epoch())).then_some(())
     }
 
-    fn try_admit(&mut self, hub: &Hub, guard: &Guard, records: &Payload) -> bool {
+    fn try_admit(&mut self, rules: Option<&Rules>, guard: &Guard, records: &Payload) -> bool {
         let known = &mut *self.part.known.lock();
         let client = guard.client.as_str();
         let recent = known.admitted.claims.get(client).cloned();
@@ -199,13 +205,13 @@ impl Admission<'_> {
         let next = match (guard.kind, guard.claim) {
             (GuardKind::New, None) => return false,
             (GuardKind::New, Some(new)) => {
-                let is_remote = new.owner != hub.core.me();
-                if present.is_none() && is_remote && is_contested(hub, client) {
+                let is_remote = new.owner != self.sessions.core.me();
+                if present.is_none() && is_remote && is_contested(self.sessions, client) {
                     return false;
                 }
                 let claimant = claimant(records);
                 let is_foreign =
-                    || hub.standing_of(user.as_deref(), claimant.as_ref()) == Standing::Foreign;
+                    || Standing::of(rules, user.as_deref(), claimant.as_ref()) == Standing::Foreign;
                 // The owner itself knows best whose session it is.
                 let is_admitted = present == Some(new)
                     || (present.is_none_or(|old| new.term > old.term) && !is_foreign());
@@ -225,11 +231,11 @@ impl Admission<'_> {
 
 /// Whether this node has a session without a claim. It then writes one, so that the node which wants
 /// the session learns whom to ask for it.
-fn is_contested(hub: &Hub, client: &str) -> bool {
-    let entry = hub.sessions.entries.get(client);
+fn is_contested(sessions: &Sessions, client: &str) -> bool {
+    let entry = sessions.entries.get(client);
     let entry = entry.filter(|entry| entry.state.lock().claim.is_none());
     entry
-        .map(|entry| hub.sessions.owners.contest(entry.client_id.clone()))
+        .map(|entry| sessions.owners.contest(entry.client_id.clone()))
         .is_some()
 }
 

@@ -114,7 +114,7 @@ impl Session {
         first: &Destination,
         partition: PartitionIndex,
     ) -> Option<Destination> {
-        self.hub.check_topic(topic).ok()?;
+        self.hub.publisher.check_topic(topic).ok()?;
         let own = self.known_destination(topic).ok()?.ok()?;
         (own.is_like(first) && own.partition_index(topic) == partition).then_some(own)
     }

@@ -12,8 +12,8 @@ use mainstem_broker_core::{
     coordinator::KeyValue,
     routing::{AccessTicket, PartitionAccess},
 };
-use mainstem_broker_mapping::{Encode, QoS, encode};
-use mainstem_log::{Append, AppendError, Qos2Id};
+use mainstem_broker_mapping::QoS;
+use mainstem_log::{Ack, Append, AppendError, Qos2Id};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -93,7 +93,7 @@ impl Session {
         // Taken before the first wait, during which an earlier publish may fail.
         let chain = self.appends.chain(qos);
         let routed = async {
-            self.hub.check_publish(&publish)?;
+            self.hub.publisher.check_publish(&publish)?;
             self.destination(&publish.topic).await
         };
         let destination = match routed.await {
@@ -109,7 +109,7 @@ impl Session {
         let order = self.appends.turn(qos).await;
         // A takeover from here on waits for this publish.
         self.check_owner()?;
-        let partition = self.hub.partition(&destination, &publish.topic)?;
+        let partition = self.hub.publisher.partition(&destination, &publish.topic)?;
         let partition = partition.in_chain(chain.clone());
         let forwarded = match &partition {
             PartitionAccess::Remote(forwarder, _) => Some(forwarder.id()),
@@ -146,7 +146,12 @@ impl Session {
                 let what = (partition, append, candidate);
                 Box::pin(self.append_once(stored, turn.needs_intent, what, order)).await?
             }
-            None => match self.hub.enqueue(&partition, append, candidate).await {
+            None => match self
+                .hub
+                .publisher
+                .enqueue(&partition, append, candidate)
+                .await
+            {
                 Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
                 Ok(enqueued) => enqueued.into_ticket(None),
                 // A full queue is waited for, so the partition is down.
@@ -197,7 +202,17 @@ impl Session {
             false => None,
         };
         let identity = begun.map(|turn| self.identity(turn.sequence));
-        Ok((self.encode(publish, destination, identity)?, candidate))
+        // What is retained must be committed before its entry is derived.
+        let ack = match publish.qos {
+            QoS::AtMostOnce if !publish.retain => Ack::None,
+            _ => Ack::Durable,
+        };
+        let (publisher, author) = (
+            &self.hub.publisher,
+            (self.client_id(), self.user.as_deref()),
+        );
+        let append = publisher.append_of(publish, destination, author, identity, ack)?;
+        Ok((append, candidate))
     }
 
     /// The place of a retained publish within the limits, if it gets one.
@@ -219,34 +234,6 @@ impl Session {
             candidate.turn = Some(retaining.clone().read_owned().await);
         }
         Ok(candidate)
-    }
-
-    /// The record of a publish, if its topic takes it.
-    fn encode(
-        &self,
-        publish: &Publish,
-        destination: &Destination,
-        qos2: Option<Qos2Id>,
-    ) -> Result<Append, PublishError> {
-        let message = Encode {
-            key: destination.key(&publish.topic),
-            payload: &publish.payload,
-            qos: publish.qos,
-            retain: publish.retain,
-            properties: &publish.properties,
-            client_id: &self.entry.client_id,
-            user: self.hub.author_of(self.user.as_deref()),
-            qos2,
-        };
-        let (record, attributes) = encode(&message);
-        // What is retained must be committed before its entry is derived.
-        let qos = if publish.retain {
-            publish.qos.max(QoS::AtLeastOnce)
-        } else {
-            publish.qos
-        };
-        self.hub
-            .append_of(destination, (record, attributes), qos, qos2)
     }
 
     fn identity(&self, sequence: u64) -> Qos2Id {
@@ -315,7 +302,11 @@ impl Session {
         order: order::Turn,
     ) -> Result<Ticket, PublishError> {
         if !self.entry.state.lock().is_persistent() {
-            let enqueued = self.hub.enqueue(&partition, append, retained).await?;
+            let enqueued = self
+                .hub
+                .publisher
+                .enqueue(&partition, append, retained)
+                .await?;
             return Ok(enqueued.into_ticket(Some(stored)));
         }
         let intent = match needs_intent {
@@ -397,7 +388,8 @@ async fn run_lane(hub: Arc<Hub>, mut items: mpsc::Receiver<LaneItem>) {
                 Err(PublishError::Transient(reason))
             }
             Ok(()) => {
-                hub.enqueue(&item.partition, item.append, item.retained)
+                hub.publisher
+                    .enqueue(&item.partition, item.append, item.retained)
                     .await
             }
             Err(error) => Err(error),

@@ -62,7 +62,7 @@ impl Hub {
                 // A partition whose end is not known would be taken for one that is made later,
                 // and be given from its beginning.
                 Err(code @ ErrorCode::LeaderNotAvailable) => {
-                    return Err(self.unavailable(id, &code));
+                    return Err(self.publisher.unavailable(id, &code));
                 }
                 Err(_) => {}
             }

@@ -102,3 +102,44 @@ async fn takeover_waits_for_the_old_connection_but_not_for_ever() {
     put(&new, "t/a", "new", QoS::AtLeastOnce).await;
     assert_eq!(texts(&take(&watcher, 3).await), ["first", "old", "new"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn append_without_a_session_is_checked_and_waits_for_its_quota() {
+    use mainstem_broker_security::{EntityName, QuotaChange, QuotaEntity, QuotaKey, Quotas};
+    let node = Node::start().await;
+    let core = &node.mqtt().hub.core;
+    let session = node.connect("s", 0).await.session;
+    subscribe(&session, "t/a", QoS::AtLeastOnce).await;
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, address, "link");
+    let quotas = Quotas::start(core, None);
+    let change = QuotaChange {
+        entity: QuotaEntity {
+            client_id: Some(EntityName::Named("link".into())),
+            ..QuotaEntity::default()
+        },
+        key: QuotaKey::ProducerByteRate,
+        value: Some(10.0),
+    };
+    quotas.alter(&caller, vec![change]).await.expect("set");
+    let meter = quotas.connect(&caller).expect("admitted");
+    let sender = Sender {
+        caller: &caller,
+        user_id: None,
+        meter: Some(&meter),
+        may_be_rejected: true,
+    };
+    let publisher = node.mqtt().publisher();
+    let append = |topic, text| publisher.append(sender, publish(topic, text, QoS::AtMostOnce, 0));
+
+    let reserved = append("$SYS/a", "x").await.err();
+    assert_eq!(reserved, Some(Rejection::NotAuthorized.into()));
+    let ticket = append("t/a", "within").await.expect("enqueued");
+    ticket.stored().await.expect("stored");
+    assert_eq!(texts(&take(&session, 1).await), ["within"]);
+    let large = "x".repeat(100_000);
+    let held = core
+        .env
+        .timeout(Duration::from_millis(200), append("t/a", &large));
+    assert!(held.await.is_err());
+}

@@ -1,20 +1,37 @@
 //! The MQTT side of an append to a partition that this node leads, whichever node it came from:
 //! session ownership is checked before it, and a retained message is recorded after it.
 
-use mainstem_broker_core::routing::{
-    AccessTicket, Appender, Enqueued, FollowUp, Leader,
-    wire::{Item, Payload},
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    Core,
+    routing::{
+        AccessTicket, Appender, Enqueued, FollowUp, Leader,
+        wire::{Item, Payload},
+    },
 };
 use mainstem_broker_mapping::is_retained;
 use mainstem_env::BoxFuture;
 use mainstem_log::{AppendChain, AppendError, Partition};
 use mainstem_record::PartitionId;
 
-use crate::{hub::Hub, retained::Pending, session::Admission};
+use crate::{
+    retained::{Pending, Retained},
+    rules::Rules,
+    session::{Admission, Sessions},
+};
 
-// === impl Hub ===
+/// Takes the appends of the forwarding queues, and this node's own records of sessions.
+pub(crate) struct LeaderAppends {
+    pub(crate) core: Arc<Core>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) retained: Arc<Retained>,
+}
 
-impl Hub {
+// === impl LeaderAppends ===
+
+impl LeaderAppends {
     /// Enqueues `items`, in order. After the first transient failure none is enqueued, so that none
     /// overtakes its retry.
     pub(super) async fn enqueue_items(
@@ -46,7 +63,7 @@ impl Hub {
         if id != self.sessions.store.partition_id(id.index) {
             return Some((partition, None));
         }
-        let admission = self.sessions.owners.admission(id.index, &partition).await;
+        let admission = self.sessions.admission(id.index, &partition).await;
         // The wait may have outlasted a failover.
         let Leader::Here(partition) = self.core.leader(id) else {
             return None;
@@ -62,7 +79,9 @@ impl Hub {
         admission: Option<&mut Admission<'_>>,
     ) -> Enqueued {
         if let (Some(admission), Some(guard)) = (admission, &item.guard)
-            && let Err(error) = admission.admit(self, partition, guard, &item.payload).await
+            && let Err(error) = admission
+                .admit(self.rules.as_deref(), partition, guard, &item.payload)
+                .await
         {
             return failed(error);
         }
@@ -83,9 +102,9 @@ impl Hub {
     }
 }
 
-impl Appender for Hub {
+impl Appender for LeaderAppends {
     fn is_closing(&self) -> bool {
-        Hub::is_closing(self)
+        self.sessions.is_closing()
     }
 
     fn enqueue<'a>(
