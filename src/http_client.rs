@@ -11,7 +11,7 @@ use hyper::{
     header::{self, HeaderValue},
 };
 use hyper_util::rt::TokioIo;
-use mainstem_env::{Env, Stream};
+use mainstem_env::{BoxFuture, Env, Stream};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -186,15 +186,18 @@ impl Server {
     ///
     /// # Errors
     /// No complete response has arrived within the limits.
-    pub async fn send(
-        &self,
-        env: &Env,
+    pub fn send<'a>(
+        &'a self,
+        env: &'a Env,
         request: Request<Bytes>,
         limits: Limits,
-    ) -> Result<Response<Bytes>, HttpError> {
-        let sent = Box::pin(self.send_without_deadline(env, request, limits.response_bytes_max));
-        let response = env.timeout(limits.wait_max, sent).await;
-        response.unwrap_or(Err(HttpError::Timeout(limits.wait_max)))
+    ) -> BoxFuture<'a, Result<Response<Bytes>, HttpError>> {
+        Box::pin(async move {
+            let sent =
+                Box::pin(self.send_without_deadline(env, request, limits.response_bytes_max));
+            let response = env.timeout(limits.wait_max, sent).await;
+            response.unwrap_or(Err(HttpError::Timeout(limits.wait_max)))
+        })
     }
 
     async fn send_without_deadline(

@@ -36,6 +36,7 @@ const WORKERS_MAX: usize = 1024;
 const BLOCKED_THREADS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
+    exit_on_panic();
     let arguments = remote_command::hoist_command(std::env::args_os().collect());
     let arguments = remote_command::topic::rename_topic_configs(arguments);
     match cli::Cli::parse_from(arguments).command {
@@ -113,6 +114,15 @@ fn workers() -> Option<NonZeroUsize> {
     };
     let count: NonZeroUsize = text.to_str()?.parse().ok()?;
     (count.get() <= WORKERS_MAX).then_some(count)
+}
+
+/// A command that panics, as on a closed pipe, exits with Rust's usual code and dumps no core.
+fn exit_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::exit(101);
+    }));
 }
 
 /// A broken invariant ends the whole process, never one task: what a half-dead broker would

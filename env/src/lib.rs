@@ -32,6 +32,9 @@ pub use tasks::{RealTasks, Tasks};
 pub use timer::Timer;
 
 /// A boxed future, as object-safe traits return it.
+///
+/// So do large public functions that do not run for each record. Each crate that awaits an `async fn`
+/// compiles it again, with all that it awaits or spawns, and at that crate's optimisation level.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The outside world of one node. Cheap to clone.
@@ -75,16 +78,19 @@ impl Env {
     }
 
     /// Time since an arbitrary origin; never goes back.
+    #[inline]
     pub fn now(&self) -> Duration {
         self.clock.now()
     }
 
     /// Milliseconds since the Unix epoch; may jump.
+    #[inline]
     pub fn wall_ms(&self) -> i64 {
         self.clock.wall_ms()
     }
 
     /// Completes after `duration`.
+    #[inline]
     pub fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         self.clock.sleep(duration)
     }

@@ -17,7 +17,7 @@ use mainstem_broker::{
     security::{HttpsGet, LoginSecrets, Security, SecurityError, reconcile_setting},
 };
 use mainstem_config::Config;
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_kafka::KafkaError;
 use mainstem_log::{Log, LogError};
 use mainstem_metadata::{Identity, Metadata, MetadataError, StoreKind};
@@ -137,28 +137,34 @@ impl NodeDeps {
     ///
     /// # Errors
     /// The identity is unreadable, or belongs to another node; or a gateway finds one.
-    pub async fn load(env: Env, config: Arc<Config>, store: StoreKind) -> Result<Self, StartError> {
-        // Validated to be at least 0.
-        let node_id = u64::try_from(config.node_id).unwrap_or(0);
-        let dir = &config.data_dir;
-        let (identity, store) = match config.cluster.roles.is_gateway() {
-            true => (
-                Identity::of_gateway(&env, dir, node_id).await?,
-                StoreKind::Memory,
-            ),
-            false => (Identity::load_or_create(&env, dir, node_id).await?, store),
-        };
-        Ok(Self {
-            env,
-            identity,
-            store,
-            registry: Registry::new(),
-            advertised: BTreeMap::new(),
-            mqtt_addresses: BTreeMap::new(),
-            open_files_max: config.storage.open_files_max,
-            tier_store: None,
-            on_step: Box::new(|_| {}),
-            config,
+    pub fn load(
+        env: Env,
+        config: Arc<Config>,
+        store: StoreKind,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            // Validated to be at least 0.
+            let node_id = u64::try_from(config.node_id).unwrap_or(0);
+            let dir = &config.data_dir;
+            let (identity, store) = match config.cluster.roles.is_gateway() {
+                true => (
+                    Identity::of_gateway(&env, dir, node_id).await?,
+                    StoreKind::Memory,
+                ),
+                false => (Identity::load_or_create(&env, dir, node_id).await?, store),
+            };
+            Ok(Self {
+                env,
+                identity,
+                store,
+                registry: Registry::new(),
+                advertised: BTreeMap::new(),
+                mqtt_addresses: BTreeMap::new(),
+                open_files_max: config.storage.open_files_max,
+                tier_store: None,
+                on_step: Box::new(|_| {}),
+                config,
+            })
         })
     }
 }
@@ -170,53 +176,56 @@ impl Node {
     ///
     /// # Errors
     /// The first part that does not start.
-    pub async fn start(deps: NodeDeps) -> Result<Self, StartError> {
-        let secrets = LoginSecrets::load(&deps.env, &deps.config, https_get(&deps.env)).await?;
-        (deps.on_step)(
-            "waiting for metadata: needs a majority of voters, or all seeds on the first start (the log names them)",
-        );
-        let cluster = Cluster::start(&deps).await?;
-        let metadata = start_metadata(&deps, cluster.as_ref()).await?;
-        (deps.on_step)("enabling security: needs a metadata leader, and every node upgraded");
-        reconcile_setting(&deps.env, &deps.config, &metadata).await?;
-        (deps.on_step)("recovering the log");
-        let (log, log_events) = start_log(&deps, &metadata).await?;
-        let broker_deps = BrokerDeps {
-            env: deps.env.clone(),
-            config: deps.config.clone(),
-            metadata: metadata.clone(),
-            log: log.clone(),
-            log_events,
-            peers: cluster.as_ref().map(|cluster| cluster.peers.clone()),
-            peer_address: cluster.as_ref().map(|cluster| cluster.advertise.clone()),
-            registry: deps.registry.clone(),
-            listeners: deps.advertised,
-            mqtt_addresses: deps.mqtt_addresses,
-            directory_id: deps.identity.directory_id,
-            tier_store: deps.tier_store,
-        };
-        (deps.on_step)("registering the broker and opening its partitions");
-        let (core, broker, security) = if deps.config.cluster.roles.serves_clients() {
-            let broker = Broker::start(broker_deps, secrets).await?;
-            let security = broker.security().cloned();
-            (broker.core().clone(), Some(broker), security)
-        } else {
-            let (core, security) = mainstem_broker::start_controller(broker_deps, secrets).await?;
-            (core, None, security)
-        };
-        Ok(Self {
-            env: deps.env,
-            config: deps.config,
-            registry: deps.registry,
-            metadata,
-            log,
-            core,
-            operator: broker.clone().map(mainstem_broker::Operator::start),
-            broker,
-            security,
-            cluster,
-            serving: Default::default(),
-            stop: Default::default(),
+    pub fn start(deps: NodeDeps) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let secrets = LoginSecrets::load(&deps.env, &deps.config, https_get(&deps.env)).await?;
+            (deps.on_step)(
+                "waiting for metadata: needs a majority of voters, or all seeds on the first start (the log names them)",
+            );
+            let cluster = Cluster::start(&deps).await?;
+            let metadata = start_metadata(&deps, cluster.as_ref()).await?;
+            (deps.on_step)("enabling security: needs a metadata leader, and every node upgraded");
+            reconcile_setting(&deps.env, &deps.config, &metadata).await?;
+            (deps.on_step)("recovering the log");
+            let (log, log_events) = start_log(&deps, &metadata).await?;
+            let broker_deps = BrokerDeps {
+                env: deps.env.clone(),
+                config: deps.config.clone(),
+                metadata: metadata.clone(),
+                log: log.clone(),
+                log_events,
+                peers: cluster.as_ref().map(|cluster| cluster.peers.clone()),
+                peer_address: cluster.as_ref().map(|cluster| cluster.advertise.clone()),
+                registry: deps.registry.clone(),
+                listeners: deps.advertised,
+                mqtt_addresses: deps.mqtt_addresses,
+                directory_id: deps.identity.directory_id,
+                tier_store: deps.tier_store,
+            };
+            (deps.on_step)("registering the broker and opening its partitions");
+            let (core, broker, security) = if deps.config.cluster.roles.serves_clients() {
+                let broker = Broker::start(broker_deps, secrets).await?;
+                let security = broker.security().cloned();
+                (broker.core().clone(), Some(broker), security)
+            } else {
+                let (core, security) =
+                    mainstem_broker::start_controller(broker_deps, secrets).await?;
+                (core, None, security)
+            };
+            Ok(Self {
+                env: deps.env,
+                config: deps.config,
+                registry: deps.registry,
+                metadata,
+                log,
+                core,
+                operator: broker.clone().map(mainstem_broker::Operator::start),
+                broker,
+                security,
+                cluster,
+                serving: Default::default(),
+                stop: Default::default(),
+            })
         })
     }
 

@@ -1,6 +1,6 @@
 //! Authorization of Kafka and admin requests, and its proof.
 //!
-//! Only [`Rights`] creates a [`Permit`]. A method that acts for a client takes its resource from a
+//! Only [`Rights`] creates a [`Permit`]. A method that takes one reads its resource from the
 //! permit, so it cannot be called without the check, or with the check of something else.
 
 use std::{
@@ -60,7 +60,7 @@ pub mod op {
 
     macro_rules! operations {
         ($($name:ident: $needs:ident, $on_cluster:expr;)*) => {$(
-            #[doc = concat!("Needs the right to ", stringify!($needs), ".")]
+            #[doc = concat!("Needs the right to ", stringify!($needs), ", or [`Op::OR_ON_CLUSTER`].")]
             #[derive(Debug, Clone, Copy)]
             pub struct $name;
 

@@ -120,11 +120,13 @@ impl MessageProperties {
     }
 
     /// Whether `payload` has the format that they indicate.
+    #[inline]
     pub fn describe(&self, payload: &[u8]) -> bool {
         self.payload_format != Some(1) || std::str::from_utf8(payload).is_ok()
     }
 
     /// The memory that they take outside the struct, in bytes.
+    #[inline]
     fn heap_bytes(&self) -> usize {
         let pair = |(name, value): &(String, String)| {
             size_of::<(String, String)>() + name.len() + value.len()
@@ -169,17 +171,20 @@ impl Message {
 
     /// The Message Expiry Interval to send, rounded up; 0: expired, do not send. `None`: it does
     /// not expire.
+    #[inline]
     pub fn expiry_remaining_s(&self, now_ms: i64) -> Option<u32> {
         let remaining_ms = self.deadline_ms?.saturating_sub(now_ms).max(0);
         Some(u32::try_from(remaining_ms.saturating_add(999) / 1000).unwrap_or(u32::MAX))
     }
 
     /// Whether its deadline has passed.
+    #[inline]
     pub fn is_expired(&self, now_ms: i64) -> bool {
         self.deadline_ms.is_some_and(|deadline| deadline <= now_ms)
     }
 
     /// What it costs in a queue, in bytes.
+    #[inline]
     pub fn queued_bytes(&self) -> usize {
         self.payload.len() + self.topic.len() + self.properties.heap_bytes() + QUEUED_OVERHEAD_BYTES
     }

@@ -137,6 +137,7 @@ pub struct View<'a> {
 
 impl<'a> RecordKey<'a> {
     /// The key of a publish that no route matches.
+    #[inline]
     pub fn plain(text: Option<&'a str>) -> Self {
         Self {
             text: text.map(Cow::Borrowed),
@@ -162,6 +163,7 @@ impl<'a> RecordKey<'a> {
     }
 
     /// Which of `count` partitions Kafka's partitioner chooses; no key counts as the empty one.
+    #[inline]
     pub fn partition(&self, count: usize) -> PartitionIndex {
         let count = i32::try_from(count).unwrap_or(i32::MAX).max(1);
         partition_for_key(self.text().unwrap_or("").as_bytes(), count)
@@ -177,6 +179,7 @@ impl<'a> View<'a> {
     }
 
     /// A Kafka producer's record counts as QoS 1.
+    #[inline]
     pub fn qos(&self) -> QoS {
         if !self.is_mqtt {
             return QoS::AtLeastOnce;
@@ -190,6 +193,7 @@ impl<'a> View<'a> {
     }
 
     /// The RETAIN flag, which only an MQTT publish has.
+    #[inline]
     pub fn retain(&self) -> bool {
         self.is_mqtt && self.record.attributes & RETAIN_BIT != 0
     }

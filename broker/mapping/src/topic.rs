@@ -11,6 +11,7 @@ const RESERVED_LEVELS: [&str; 4] = ["$SYS", "$share", "$replay", "$CONTROL"];
 
 /// Whether `text` has a control character or a Unicode noncharacter, or is not UTF-8. A receiver may
 /// treat them as a malformed packet (MQTT 5.0 section 1.5.4), and libmosquitto does.
+#[inline]
 pub fn has_control_character(text: &[u8]) -> bool {
     if text.iter().all(|byte| matches!(byte, b' '..=b'~')) {
         return false;
@@ -24,6 +25,7 @@ pub fn has_control_character(text: &[u8]) -> bool {
 
 /// Whether only the broker may publish to `topic`. Other `$` topics are applications', and so is the
 /// one on which a bridge reports its state.
+#[inline]
 pub fn is_reserved(topic: &str) -> bool {
     // The client id in between may have slashes.
     let is_bridge_state = || {
@@ -36,6 +38,7 @@ pub fn is_reserved(topic: &str) -> bool {
 }
 
 /// Whether `topic` is legal, and may be sent to any client.
+#[inline]
 pub fn is_safe_name(topic: &str) -> bool {
     is_legal_name(topic) && !has_control_character(topic.as_bytes())
 }
@@ -68,11 +71,13 @@ pub fn is_legal_filter(filter: &str) -> bool {
 }
 
 /// The number of levels: one more than the number of `/`.
+#[inline]
 pub fn level_count(topic: &str) -> usize {
     topic.bytes().filter(|byte| *byte == b'/').count() + 1
 }
 
 /// What comes before the first `/`, and what comes after it if there is one.
+#[inline]
 pub fn split_first_level(topic: &str) -> (&str, Option<&str>) {
     match topic.split_once('/') {
         Some((first, rest)) => (first, Some(rest)),

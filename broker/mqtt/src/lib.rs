@@ -62,6 +62,7 @@ pub use mainstem_broker_mapping::{
     Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
 };
 use mainstem_broker_security::Security;
+use mainstem_env::BoxFuture;
 
 use self::hub::Hub;
 pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
@@ -88,12 +89,17 @@ pub struct Mqtt {
 impl Mqtt {
     /// Opens `__mqtt_sessions` and `__mqtt_retained`, rebuilds sessions and retained messages by
     /// replay, and starts the background work.
-    pub async fn start(core: &Arc<Core>, security: Option<Security>) -> Result<Self, BrokerError> {
-        core.log
-            .set_labels(Arc::new(labels::TopicLabels::new(core)));
-        let hub = Hub::start(core, security.clone()).await?;
-        let admin = MqttAdmin::start(hub.clone(), security);
-        Ok(Self { hub, admin })
+    pub fn start(
+        core: &Arc<Core>,
+        security: Option<Security>,
+    ) -> BoxFuture<'_, Result<Self, BrokerError>> {
+        Box::pin(async move {
+            core.log
+                .set_labels(Arc::new(labels::TopicLabels::new(core)));
+            let hub = Hub::start(core, security.clone()).await?;
+            let admin = MqttAdmin::start(hub.clone(), security);
+            Ok(Self { hub, admin })
+        })
     }
 
     /// What operators see and do.
@@ -104,9 +110,11 @@ impl Mqtt {
 
     /// Tells every connection [`SessionEvent::Shutdown`] and makes the positions of persistent
     /// sessions durable. New connections are refused.
-    pub async fn close(&self) {
-        self.hub.close().await;
-        self.hub.router.flush().await;
+    pub fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.hub.close().await;
+            self.hub.router.flush().await;
+        })
     }
 
     /// A CONNECT that the codec has accepted. A connection that has the session now gets
@@ -127,13 +135,13 @@ impl Mqtt {
     ///
     /// # Errors
     /// See [`ConnectError`].
-    pub async fn connect_as(
-        &self,
-        caller: &Caller,
+    pub fn connect_as<'a>(
+        &'a self,
+        caller: &'a Caller,
         user_id: Option<UserId>,
         request: ConnectRequest,
-    ) -> Result<Connected, ConnectError> {
-        self.hub.connect(caller, user_id, request).await
+    ) -> BoxFuture<'a, Result<Connected, ConnectError>> {
+        Box::pin(self.hub.connect(caller, user_id, request))
     }
 
     /// Gives a message that is not in the log (`$SYS` topics) to the present subscribers, with

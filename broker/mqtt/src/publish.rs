@@ -50,7 +50,7 @@ pub struct Sender<'a> {
     /// The quotas to charge. Wills and an operator's publishes have none.
     pub meter: Option<&'a Meter>,
     /// Whether a message beyond the limit on retained ones is rejected. Otherwise it loses RETAIN.
-    pub may_be_rejected: bool,
+    pub must_keep_retain: bool,
 }
 
 /// A message that has its place in its partition's order.
@@ -196,12 +196,12 @@ impl Session {
 // === impl Publisher ===
 
 impl Publisher {
-    /// Maps a message to a record, checks the sender's rights, waits for its quotas, and enqueues the
+    /// Waits for the sender's quotas, checks its rights, maps the message to a record, and enqueues the
     /// record. The ticket completes when it is durable, at any QoS. QoS 2 is stored as such, without an
     /// identity, so a repeat is stored again.
     ///
     /// # Errors
-    /// Nothing is stored.
+    /// Nothing is stored. A denied message counts against the quotas too.
     pub fn append<'a>(
         &'a self,
         sender: Sender<'a>,
@@ -224,7 +224,7 @@ impl Publisher {
             let partition = self.partition(&destination, &publish.topic)?;
             let admitted = self
                 .retained
-                .admit(&mut publish, client_id, sender.may_be_rejected);
+                .admit(&mut publish, client_id, sender.must_keep_retain);
             let candidate = admitted.await?;
             let user = User {
                 principal: caller.principal.clone(),

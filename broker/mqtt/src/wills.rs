@@ -46,7 +46,7 @@ impl Hub {
             caller,
             user_id: user.and_then(|user| user.id),
             meter: None,
-            may_be_rejected: false,
+            must_keep_retain: false,
         };
         let error = loop {
             // Closed never: the semaphore lives as long as the hub.

@@ -38,6 +38,7 @@ use std::sync::Arc;
 pub use mainstem_broker_core::SecurityError;
 use mainstem_broker_core::{BrokerError, Core};
 pub use mainstem_broker_mapping::UserId;
+use mainstem_env::BoxFuture;
 pub use mainstem_metadata::security::{
     Acl, BanTarget, EntityName, Operation, PatternType, Permission, QuotaChange, QuotaEntity,
     QuotaKey, ResourceType,
@@ -84,25 +85,27 @@ struct Parts {
 
 impl Security {
     /// Returns once the users are loaded; `None` without `secrets`, which means without security.
-    pub async fn start(
+    pub fn start(
         core: &Arc<Core>,
         secrets: Option<LoginSecrets>,
-    ) -> Result<Option<Self>, BrokerError> {
-        let Some(secrets) = secrets else {
-            users::stand_by(core);
-            return Ok(None);
-        };
-        let audit = Audit::start(core)?;
-        let users = Users::start(core, &audit).await?;
-        let bans = Bans::new(core, &audit);
-        Ok(Some(Self(Arc::new(Parts {
-            authenticator: Authenticator::start(core, secrets, &users, &audit)?,
-            authorizer: Authorizer::start(core, &users, &audit),
-            admission: Admission::start(core, &users, &bans, &audit),
-            audit,
-            users,
-            bans,
-        }))))
+    ) -> BoxFuture<'_, Result<Option<Self>, BrokerError>> {
+        Box::pin(async move {
+            let Some(secrets) = secrets else {
+                users::stand_by(core);
+                return Ok(None);
+            };
+            let audit = Audit::start(core)?;
+            let users = Users::start(core, &audit).await?;
+            let bans = Bans::new(core, &audit);
+            Ok(Some(Self(Arc::new(Parts {
+                authenticator: Authenticator::start(core, secrets, &users, &audit)?,
+                authorizer: Authorizer::start(core, &users, &audit),
+                admission: Admission::start(core, &users, &bans, &audit),
+                audit,
+                users,
+                bans,
+            }))))
+        })
     }
 
     /// Checks credentials.

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_record::{BrokerId, Member, Offset, PartitionId};
 
 use crate::{
@@ -60,11 +60,13 @@ impl Recovery {
     ///
     /// # Errors
     /// It is no data directory, or its metadata is damaged.
-    pub async fn open(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
-        let identity = Identity::read(env, dir).await?;
-        let path = dir.join(STORE_DIR);
-        let store = open_store(env, &path, false).await?;
-        Self::on(env, path, identity.node_id, store).await
+    pub fn open<'a>(env: &'a Env, dir: &'a Path) -> BoxFuture<'a, Result<Self, MetadataError>> {
+        Box::pin(async move {
+            let identity = Identity::read(env, dir).await?;
+            let path = dir.join(STORE_DIR);
+            let store = open_store(env, &path, false).await?;
+            Self::on(env, path, identity.node_id, store).await
+        })
     }
 
     pub(crate) async fn on(

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_record::{BrokerId, Member};
 use tokio::sync::watch;
 
@@ -80,8 +80,11 @@ impl Metadata {
     /// # Errors
     /// The data directory is not this node's, damaged or incomplete: the error names the path, and
     /// nothing is deleted. Or the disk fails, or the runtime stops.
-    pub async fn start(env: Env, options: MetadataOptions) -> Result<Self, MetadataError> {
-        Self::start_with(env, options, None).await
+    pub fn start(
+        env: Env,
+        options: MetadataOptions,
+    ) -> BoxFuture<'static, Result<Self, MetadataError>> {
+        Box::pin(Self::start_with(env, options, None))
     }
 
     /// The same for a node with connections to others: on its first start it makes a cluster
@@ -91,12 +94,12 @@ impl Metadata {
     /// # Errors
     /// As [`Self::start`]; or the seeds or the cluster cannot take this node as it is, which waiting
     /// does not change ([`MetadataError::Rejected`]).
-    pub async fn start_in_cluster(
+    pub fn start_in_cluster(
         env: Env,
         options: MetadataOptions,
         cluster: ClusterOptions,
-    ) -> Result<Self, MetadataError> {
-        Self::start_with(env, options, Some(cluster)).await
+    ) -> BoxFuture<'static, Result<Self, MetadataError>> {
+        Box::pin(Self::start_with(env, options, Some(cluster)))
     }
 
     async fn start_with(
@@ -316,6 +319,7 @@ impl Metadata {
     }
 
     /// The newest image. Load it once per request.
+    #[inline]
     pub fn image(&self) -> Arc<Image> {
         self.published.image()
     }
@@ -330,8 +334,8 @@ impl Metadata {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
-        self.log.propose(command).await
+    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        Box::pin(self.log.propose(command))
     }
 
     /// Waits until [`Self::image`] holds everything that was committed before the call, on any node:
@@ -340,8 +344,8 @@ impl Metadata {
     /// # Errors
     /// [`ProposeError::Unavailable`] without a leader that a majority answers, and
     /// [`ProposeError::Fatal`].
-    pub async fn barrier(&self) -> Result<(), ProposeError> {
-        self.log.barrier().await
+    pub fn barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(self.log.barrier())
     }
 
     /// Takes a node that is gone for good out of the metadata quorum, so that another can vote in its
@@ -349,20 +353,22 @@ impl Metadata {
     ///
     /// # Errors
     /// [`ProposeError::Unavailable`]: perhaps not done; to be tried again.
-    pub async fn remove_node(&self, node: BrokerId) -> Result<(), ProposeError> {
-        self.log.remove_node(node).await
+    pub fn remove_node(&self, node: BrokerId) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(self.log.remove_node(node))
     }
 
     /// Takes this node, `me`, out of the quorum. Its image does not change afterwards.
     ///
     /// # Errors
     /// As [`Self::remove_node`].
-    pub async fn leave(&self, me: BrokerId) -> Result<(), ProposeError> {
-        if let Some(hub) = &self.hub {
-            // Already set if the caller tries again.
-            let _ = hub.leaving.set(());
-        }
-        self.remove_node(me).await
+    pub fn leave(&self, me: BrokerId) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            if let Some(hub) = &self.hub {
+                // Already set if the caller tries again.
+                let _ = hub.leaving.set(());
+            }
+            self.remove_node(me).await
+        })
     }
 
     /// The node that leads the metadata quorum, as far as this one knows.
@@ -394,12 +400,14 @@ impl Metadata {
     ///
     /// # Errors
     /// The store could not be written out; what was committed is safe in its write-ahead log.
-    pub async fn close(&self) -> Result<(), MetadataError> {
-        let closed = self.log.close().await;
-        if let Some(hub) = &self.hub {
-            hub.forget_log();
-        }
-        closed
+    pub fn close(&self) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(async move {
+            let closed = self.log.close().await;
+            if let Some(hub) = &self.hub {
+                hub.forget_log();
+            }
+            closed
+        })
     }
 }
 

@@ -27,6 +27,7 @@ pub mod machine;
 mod repair;
 mod replication;
 mod stream;
+mod task;
 mod throttle;
 pub mod wire;
 

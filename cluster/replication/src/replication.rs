@@ -146,92 +146,94 @@ impl Replication {
     ///
     /// # Errors
     /// [`ReplicationError`]. One damaged partition is none.
-    pub async fn start(deps: ReplicationDeps) -> Result<Self, ReplicationError> {
-        let registration = Registration {
-            env: &deps.env,
-            config: &deps.config,
-            metadata: &deps.metadata,
-            directory_id: deps.directory_id,
-            listeners: deps.listeners,
-            peer: deps.peer_address,
-        };
-        let (me, incarnation_file, gateway) = register(registration).await?;
-        let placer = Placer::new(deps.env.clone(), deps.metadata.clone());
-        let parts = HostParts {
-            env: deps.env.clone(),
-            metadata: deps.metadata.clone(),
-            log: deps.log.clone(),
-            policies: deps.policies.clone(),
-            me,
-            incarnation_file,
-            placer: placer.clone(),
-        };
-        let host = Host::new(parts, &deps.config);
-        let registered_at = deps.env.now();
-        let options = RepairOptions {
-            copy_rate: deps.config.cluster.copy_bytes_per_second,
-            serve_rate: deps.config.cluster.catch_up_bytes_per_second,
-            offline_max: Duration::from_millis(deps.config.cluster.replica_away_ms_max),
-        };
-        let repair = Repair::start(
-            &deps.env,
-            deps.peers.as_ref(),
-            (&host, &deps.log),
-            options,
-            &deps.registry,
-        )?;
-        let local = LocalParty {
-            host: host.clone(),
-            repair: repair.clone(),
-        };
-        // Before anything is opened: that may take longer than a session.
-        let (policies, compaction) = (deps.policies.clone(), deps.policies);
-        let controller = Controller::start(ControllerDeps {
-            env: deps.env.clone(),
-            metadata: deps.metadata,
-            peers: deps.peers.clone(),
-            me,
-            local: Arc::new(local),
-            flush: Arc::new(move |topic: &Topic| policies.flush(topic)),
-            is_compacted: Arc::new(move |topic: &Topic| compaction.is_compacted(topic)),
-            unclean: deps.config.topic.unclean_leader_election,
-            timers: host.timers(),
-            interval: Duration::from_millis(deps.config.cluster.heartbeat_interval_ms),
-            registry: deps.registry.clone(),
-        })?;
-        if !host.report(&deps.attributes).await {
-            host.spawn("attributes", host.clone().keep_reporting(deps.attributes));
-        }
-        if let Err(error) = host.run(deps.log_events).await {
-            controller.close().await;
-            repair.close().await;
-            return Err(error);
-        }
-        let streams = match &deps.peers {
-            Some(peers) => {
-                let options = StreamOptions {
-                    catch_up_rate: deps.config.cluster.catch_up_bytes_per_second,
-                };
-                let streams = Streams::start(&deps.env, peers, &host, options, &deps.registry);
-                Some(streams?)
-            }
-            None => None,
-        };
-        host.lead_what_is_ours().await;
-        Ok(Self {
-            contact: Contact {
-                env: deps.env,
+    pub fn start(deps: ReplicationDeps) -> BoxFuture<'static, Result<Self, ReplicationError>> {
+        Box::pin(async move {
+            let registration = Registration {
+                env: &deps.env,
+                config: &deps.config,
+                metadata: &deps.metadata,
+                directory_id: deps.directory_id,
+                listeners: deps.listeners,
+                peer: deps.peer_address,
+            };
+            let (me, incarnation_file, gateway) = register(registration).await?;
+            let placer = Placer::new(deps.env.clone(), deps.metadata.clone());
+            let parts = HostParts {
+                env: deps.env.clone(),
+                metadata: deps.metadata.clone(),
+                log: deps.log.clone(),
+                policies: deps.policies.clone(),
+                me,
+                incarnation_file,
+                placer: placer.clone(),
+            };
+            let host = Host::new(parts, &deps.config);
+            let registered_at = deps.env.now();
+            let options = RepairOptions {
+                copy_rate: deps.config.cluster.copy_bytes_per_second,
+                serve_rate: deps.config.cluster.catch_up_bytes_per_second,
+                offline_max: Duration::from_millis(deps.config.cluster.replica_away_ms_max),
+            };
+            let repair = Repair::start(
+                &deps.env,
+                deps.peers.as_ref(),
+                (&host, &deps.log),
+                options,
+                &deps.registry,
+            )?;
+            let local = LocalParty {
                 host: host.clone(),
-                controller: controller.clone(),
-                peers: deps.peers,
-                registered_at,
-            },
-            host,
-            placer,
-            controller,
-            streams,
-            repair,
-            gateway,
+                repair: repair.clone(),
+            };
+            // Before anything is opened: that may take longer than a session.
+            let (policies, compaction) = (deps.policies.clone(), deps.policies);
+            let controller = Controller::start(ControllerDeps {
+                env: deps.env.clone(),
+                metadata: deps.metadata,
+                peers: deps.peers.clone(),
+                me,
+                local: Arc::new(local),
+                flush: Arc::new(move |topic: &Topic| policies.flush(topic)),
+                is_compacted: Arc::new(move |topic: &Topic| compaction.is_compacted(topic)),
+                unclean: deps.config.topic.unclean_leader_election,
+                timers: host.timers(),
+                interval: Duration::from_millis(deps.config.cluster.heartbeat_interval_ms),
+                registry: deps.registry.clone(),
+            })?;
+            if !host.report(&deps.attributes).await {
+                host.spawn("attributes", host.clone().keep_reporting(deps.attributes));
+            }
+            if let Err(error) = host.run(deps.log_events).await {
+                controller.close().await;
+                repair.close().await;
+                return Err(error);
+            }
+            let streams = match &deps.peers {
+                Some(peers) => {
+                    let options = StreamOptions {
+                        catch_up_rate: deps.config.cluster.catch_up_bytes_per_second,
+                    };
+                    let streams = Streams::start(&deps.env, peers, &host, options, &deps.registry);
+                    Some(streams?)
+                }
+                None => None,
+            };
+            host.lead_what_is_ours().await;
+            Ok(Self {
+                contact: Contact {
+                    env: deps.env,
+                    host: host.clone(),
+                    controller: controller.clone(),
+                    peers: deps.peers,
+                    registered_at,
+                },
+                host,
+                placer,
+                controller,
+                streams,
+                repair,
+                gateway,
+            })
         })
     }
 
@@ -296,13 +298,13 @@ impl Replication {
     /// # Errors
     /// [`ReadError::NotHeld`] if nobody else has it; [`ReadError::OutOfRange`] if it is not sealed, or
     /// deleted; [`ReadError::Io`] if nobody who has it answers.
-    pub async fn read_remote(
+    pub fn read_remote(
         &self,
         id: PartitionId,
         from: Offset,
         bytes_max: usize,
-    ) -> Result<Chunk, ReadError> {
-        self.repair.read_remote(id, from, bytes_max).await
+    ) -> BoxFuture<'_, Result<Chunk, ReadError>> {
+        Box::pin(self.repair.read_remote(id, from, bytes_max))
     }
 
     /// Looks in sealed segment `segment`, which is not held here, for a record by its timestamp, at
@@ -310,14 +312,16 @@ impl Replication {
     ///
     /// # Errors
     /// As [`Replication::read_remote`].
-    pub async fn find_remote(
+    pub fn find_remote(
         &self,
         id: PartitionId,
         (segment, from): (SegmentId, Offset),
         sought: Sought,
-    ) -> Result<TimeFound, ReadError> {
-        let within = (segment, from);
-        self.repair.find_remote(id, within, sought).await
+    ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
+        Box::pin(async move {
+            let within = (segment, from);
+            self.repair.find_remote(id, within, sought).await
+        })
     }
 
     /// How many segments of a partition can be compacted here now, from the oldest on: sealed, whole
@@ -334,13 +338,15 @@ impl Replication {
     ///
     /// # Errors
     /// [`TooFewCopies`]: it is to be taken back.
-    pub async fn spread(
-        &self,
+    pub fn spread<'a>(
+        &'a self,
         id: PartitionId,
-        new: &Replacement,
-    ) -> Result<Vec<Member>, TooFewCopies> {
-        let spread: BoxFuture<'_, _> = Box::pin(self.repair.spread(id, new));
-        spread.await
+        new: &'a Replacement,
+    ) -> BoxFuture<'a, Result<Vec<Member>, TooFewCopies>> {
+        Box::pin(async move {
+            let spread: BoxFuture<'_, _> = Box::pin(self.repair.spread(id, new));
+            spread.await
+        })
     }
 
     /// Tells the other replicas that a compacted segment is of no use any more: metadata has refused it
@@ -388,10 +394,12 @@ impl Replication {
     /// Brings partitions in line with the present metadata, and waits, at most `limit`, until those
     /// that this node is to lead take appends, with the present configs, and those that were deleted
     /// are gone.
-    pub async fn settled(&self, ids: &[PartitionId], limit: Duration) {
-        // What waits for a topic is not to carry all of this in its own future.
-        let settle: BoxFuture<'_, ()> = Box::pin(self.host.settle(ids, limit));
-        settle.await;
+    pub fn settled<'a>(&'a self, ids: &'a [PartitionId], limit: Duration) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            // What waits for a topic is not to carry all of this in its own future.
+            let settle: BoxFuture<'_, ()> = Box::pin(self.host.settle(ids, limit));
+            settle.await;
+        })
     }
 
     /// Seals `segment`, the active one of a partition that is led here, and opens the next one. Does
@@ -399,16 +407,24 @@ impl Replication {
     ///
     /// # Errors
     /// [`RollError`]: nothing has changed, or it is not known yet.
-    pub async fn roll(&self, id: PartitionId, segment: SegmentId) -> Result<(), RollError> {
-        let roll: BoxFuture<'_, Result<(), RollError>> = Box::pin(self.host.roll(id, segment));
-        roll.await
+    pub fn roll(
+        &self,
+        id: PartitionId,
+        segment: SegmentId,
+    ) -> BoxFuture<'_, Result<(), RollError>> {
+        Box::pin(async move {
+            let roll: BoxFuture<'_, Result<(), RollError>> = Box::pin(self.host.roll(id, segment));
+            roll.await
+        })
     }
 
     /// Hands each partition that is led here to the in-sync replica named with it, by a roll (R28), which
     /// loses nothing. The image shows which were moved; the others may be tried again.
-    pub async fn transfer_leadership(&self, moves: Vec<(PartitionId, BrokerId)>) {
-        let transfer: BoxFuture<'_, ()> = Box::pin(self.host.transfer_leadership(moves));
-        transfer.await;
+    pub fn transfer_leadership(&self, moves: Vec<(PartitionId, BrokerId)>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let transfer: BoxFuture<'_, ()> = Box::pin(self.host.transfer_leadership(moves));
+            transfer.await;
+        })
     }
 
     /// Partitions that do not work here, by id, with the reason.
@@ -476,25 +492,29 @@ impl Replication {
 
     /// Before a clean stop: nothing new is placed here, and what others can lead is led by others.
     /// Takes at most `limit`.
-    pub async fn drain(&self, limit: Duration) {
-        match &self.gateway {
-            Some(gateway) => gateway.drain().await,
-            None => self.host.drain(limit).await,
-        }
+    pub fn drain(&self, limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            match &self.gateway {
+                Some(gateway) => gateway.drain().await,
+                None => self.host.drain(limit).await,
+            }
+        })
     }
 
     /// Ends the background work. The log is closed after this, metadata and connections after that.
-    pub async fn close(&self, limit: Duration) {
-        if let Some(gateway) = &self.gateway {
-            gateway.leave().await;
-        }
-        self.host.leave_isrs(LEAVE_LIMIT).await;
-        self.controller.close().await;
-        self.repair.close().await;
-        if let Some(streams) = &self.streams {
-            streams.close().await;
-        }
-        self.host.close(limit).await;
+    pub fn close(&self, limit: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(gateway) = &self.gateway {
+                gateway.leave().await;
+            }
+            self.host.leave_isrs(LEAVE_LIMIT).await;
+            self.controller.close().await;
+            self.repair.close().await;
+            if let Some(streams) = &self.streams {
+                streams.close().await;
+            }
+            self.host.close(limit).await;
+        })
     }
 
     /// Notes that this life ends with everything synced: after the log was closed cleanly.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_record::BrokerId;
 use prometheus::Registry;
 use tokio::sync::watch;
@@ -64,31 +64,33 @@ impl Peers {
     ///
     /// # Errors
     /// The address cannot be bound, or needs a secret; TLS cannot be set up; the metrics are registered already.
-    pub async fn start(
-        env: &Env,
+    pub fn start<'a>(
+        env: &'a Env,
         options: PeersOptions,
-        registry: &Registry,
-    ) -> Result<Self, PeersError> {
-        let listener = match options.listen {
-            Some(address) if options.secret.is_none() && !address.ip().is_loopback() => {
-                return Err(PeersError::SecretNeeded { address });
-            }
-            Some(address) => {
-                let failed = |source| PeersError::Listen { address, source };
-                let listener = env.net.listen(address).await.map_err(failed)?;
-                let local_addr = listener.local_addr().map_err(failed)?;
-                Some((listener, local_addr))
-            }
-            None => None,
-        };
-        let tls = (options.tls != TlsMode::Off).then(Tls::new).transpose()?;
-        let shared = Shared::new(env, options, tls, Metrics::register(registry)?);
-        let local_addr = listener.map(|(listener, local_addr)| {
-            shared.spawn("peers", listener::run(Arc::clone(&shared), listener));
-            tracing::info!(address = %local_addr, "listening for peers");
-            local_addr
-        });
-        Ok(Self { shared, local_addr })
+        registry: &'a Registry,
+    ) -> BoxFuture<'a, Result<Self, PeersError>> {
+        Box::pin(async move {
+            let listener = match options.listen {
+                Some(address) if options.secret.is_none() && !address.ip().is_loopback() => {
+                    return Err(PeersError::SecretNeeded { address });
+                }
+                Some(address) => {
+                    let failed = |source| PeersError::Listen { address, source };
+                    let listener = env.net.listen(address).await.map_err(failed)?;
+                    let local_addr = listener.local_addr().map_err(failed)?;
+                    Some((listener, local_addr))
+                }
+                None => None,
+            };
+            let tls = (options.tls != TlsMode::Off).then(Tls::new).transpose()?;
+            let shared = Shared::new(env, options, tls, Metrics::register(registry)?);
+            let local_addr = listener.map(|(listener, local_addr)| {
+                shared.spawn("peers", listener::run(Arc::clone(&shared), listener));
+                tracing::info!(address = %local_addr, "listening for peers");
+                local_addr
+            });
+            Ok(Self { shared, local_addr })
+        })
     }
 
     /// This node.
@@ -123,22 +125,24 @@ impl Peers {
     ///
     /// # Errors
     /// See [`CallError`]; [`CallError::is_outcome_unknown`] tells whether it may be executed.
-    pub async fn call(
+    pub fn call(
         &self,
         to: BrokerId,
         service: Service,
         body: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, CallError> {
-        let is_sent = AtomicBool::new(false);
-        let calling = async {
-            bounded(&body, BODY_BYTES_MAX)?;
-            let connection = self.connection(to, service).await?;
-            connection.call(service, body, &is_sent).await
-        };
-        let result = self.within(timeout, calling, &is_sent).await;
-        self.shared.metrics.called(service.lane(), &result);
-        result
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let is_sent = AtomicBool::new(false);
+            let calling = async {
+                bounded(&body, BODY_BYTES_MAX)?;
+                let connection = self.connection(to, service).await?;
+                connection.call(service, body, &is_sent).await
+            };
+            let result = self.within(timeout, calling, &is_sent).await;
+            self.shared.metrics.called(service.lane(), &result);
+            result
+        })
     }
 
     /// As [`Peers::call`], but while `to` is busy the call waits and is sent again, within `timeout`.
@@ -146,57 +150,61 @@ impl Peers {
     ///
     /// # Errors
     /// As [`Peers::call`].
-    pub async fn call_when_free(
+    pub fn call_when_free(
         &self,
         to: BrokerId,
         service: Service,
         body: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, CallError> {
-        const PAUSE: Duration = Duration::from_millis(10);
-        let env = &self.shared.env;
-        let deadline = env.now().saturating_add(timeout);
-        loop {
-            let left = deadline.saturating_sub(env.now());
-            match self.call(to, service, body.clone(), left).await {
-                Err(CallError::Busy) if left > PAUSE => env.sleep(PAUSE).await,
-                result => return result,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            const PAUSE: Duration = Duration::from_millis(10);
+            let env = &self.shared.env;
+            let deadline = env.now().saturating_add(timeout);
+            loop {
+                let left = deadline.saturating_sub(env.now());
+                match self.call(to, service, body.clone(), left).await {
+                    Err(CallError::Busy) if left > PAUSE => env.sleep(PAUSE).await,
+                    result => return result,
+                }
             }
-        }
+        })
     }
 
     /// Asks whoever listens at `address` over a connection of its own, and tells who it was.
     ///
     /// # Errors
     /// See [`CallError`]. [`crate::HandshakeError::Itself`] when it is this very node.
-    pub async fn ask_address(
-        &self,
-        address: &PeerAddress,
+    pub fn ask_address<'a>(
+        &'a self,
+        address: &'a PeerAddress,
         service: Service,
         body: Bytes,
         timeout: Duration,
-    ) -> Result<(PeerIdentity, Bytes), CallError> {
-        let is_sent = AtomicBool::new(false);
-        let shared = &self.shared;
-        let asking = async {
-            bounded(&body, BODY_BYTES_MAX)?;
-            if shared.stop.is_cancelled() {
-                return Err(CallError::Closed);
-            }
-            let dialled = link::dial(shared, address, service.lane(), None).await;
-            let (made, stream) = dialled.map_err(CallError::Unreachable)?;
-            let connection = Arc::clone(&made.0);
-            let _closed = CloseOnDrop(&connection);
-            let running = Arc::clone(shared);
-            shared.spawn("peer-asked", async move {
-                running.run_connection(made, stream).await;
-            });
-            let answer = connection.call(service, body, &is_sent).await?;
-            Ok((connection.identity.clone(), answer))
-        };
-        let result = self.within(timeout, asking, &is_sent).await;
-        shared.metrics.called(service.lane(), &result);
-        result
+    ) -> BoxFuture<'a, Result<(PeerIdentity, Bytes), CallError>> {
+        Box::pin(async move {
+            let is_sent = AtomicBool::new(false);
+            let shared = &self.shared;
+            let asking = async {
+                bounded(&body, BODY_BYTES_MAX)?;
+                if shared.stop.is_cancelled() {
+                    return Err(CallError::Closed);
+                }
+                let dialled = link::dial(shared, address, service.lane(), None).await;
+                let (made, stream) = dialled.map_err(CallError::Unreachable)?;
+                let connection = Arc::clone(&made.0);
+                let _closed = CloseOnDrop(&connection);
+                let running = Arc::clone(shared);
+                shared.spawn("peer-asked", async move {
+                    running.run_connection(made, stream).await;
+                });
+                let answer = connection.call(service, body, &is_sent).await?;
+                Ok((connection.identity.clone(), answer))
+            };
+            let result = self.within(timeout, asking, &is_sent).await;
+            shared.metrics.called(service.lane(), &result);
+            result
+        })
     }
 
     /// Opens a stream to a service of `to`; waits until it was accepted, at most
@@ -204,21 +212,23 @@ impl Peers {
     ///
     /// # Errors
     /// See [`CallError`]; `hello` has at most [`HELLO_BYTES_MAX`] bytes.
-    pub async fn open(
+    pub fn open(
         &self,
         to: BrokerId,
         service: Service,
         hello: Bytes,
-    ) -> Result<PeerStream, CallError> {
-        let is_sent = AtomicBool::new(false);
-        let opening = async {
-            bounded(&hello, HELLO_BYTES_MAX)?;
-            let connection = self.connection(to, service).await?;
-            connection.open(service, hello, &is_sent).await
-        };
-        let result = self.within(OPEN_TIMEOUT, opening, &is_sent).await;
-        self.shared.metrics.called(service.lane(), &result);
-        result
+    ) -> BoxFuture<'_, Result<PeerStream, CallError>> {
+        Box::pin(async move {
+            let is_sent = AtomicBool::new(false);
+            let opening = async {
+                bounded(&hello, HELLO_BYTES_MAX)?;
+                let connection = self.connection(to, service).await?;
+                connection.open(service, hello, &is_sent).await
+            };
+            let result = self.within(OPEN_TIMEOUT, opening, &is_sent).await;
+            self.shared.metrics.called(service.lane(), &result);
+            result
+        })
     }
 
     /// Whether `node` refuses connections since the last one with it ended: its process is likely

@@ -149,20 +149,22 @@ impl Bound {
     ///
     /// # Errors
     /// The address cannot be bound.
-    pub async fn bind(env: &Env, options: ListenerOptions) -> Result<Self, NetError> {
-        let (name, address) = (options.name, options.address);
-        let refused = |source: io::Error| NetError::Listen {
-            name,
-            address,
-            source,
-        };
-        let listener = env.net.listen(address).await.map_err(refused)?;
-        let local_addr = listener.local_addr().map_err(refused)?;
-        Ok(Self {
-            local_addr,
-            listener,
-            options,
-            on_rejected_certificate: Box::new(|_, _| {}),
+    pub fn bind(env: &Env, options: ListenerOptions) -> BoxFuture<'_, Result<Self, NetError>> {
+        Box::pin(async move {
+            let (name, address) = (options.name, options.address);
+            let refused = |source: io::Error| NetError::Listen {
+                name,
+                address,
+                source,
+            };
+            let listener = env.net.listen(address).await.map_err(refused)?;
+            let local_addr = listener.local_addr().map_err(refused)?;
+            Ok(Self {
+                local_addr,
+                listener,
+                options,
+                on_rejected_certificate: Box::new(|_, _| {}),
+            })
         })
     }
 

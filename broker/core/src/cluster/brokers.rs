@@ -1,7 +1,5 @@
 //! The cluster as clients see it: its brokers, and who leads and coordinates what.
 
-use std::sync::Arc;
-
 use mainstem_metadata::{Command, Image, PartitionRecord, ProposeError, SegmentState};
 use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId, PartitionIndex};
 
@@ -139,7 +137,7 @@ impl Core {
     /// BROKER_ID_NOT_REGISTERED; INVALID_REQUEST while the broker is alive; a retriable code if that is
     /// not known to be done.
     pub async fn unregister(
-        self: &Arc<Self>,
+        &self,
         _: Permit<op::Alter, Cluster>,
         id: BrokerId,
     ) -> Result<(), TopicError> {

@@ -5,6 +5,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{Broker, Command, Image, QuorumStatus};
 use mainstem_record::{BrokerId, Member};
 use serde::{Deserialize, Serialize};
@@ -116,59 +117,67 @@ impl Core {
     ///
     /// # Errors
     /// The message says what to do instead.
-    pub async fn set_draining(&self, broker: BrokerId, on: bool) -> Result<(), TopicError> {
-        self.metadata.barrier().await?;
-        let image = self.image();
-        check_upgraded(&image, "draining a node")?;
-        if find(&image, broker)?.removed {
-            return Err(invalid(format!("node {broker} is removed already")));
-        }
-        let command = Command::SetDecommissioning { broker, on };
-        self.metadata.propose(command).await?;
-        match on {
-            true => tracing::info!(%broker, "draining broker on request"),
-            false => tracing::info!(%broker, "drain of broker cancelled"),
-        }
-        Ok(())
+    pub fn set_draining(
+        &self,
+        broker: BrokerId,
+        on: bool,
+    ) -> BoxFuture<'_, Result<(), TopicError>> {
+        Box::pin(async move {
+            self.metadata.barrier().await?;
+            let image = self.image();
+            check_upgraded(&image, "draining a node")?;
+            if find(&image, broker)?.removed {
+                return Err(invalid(format!("node {broker} is removed already")));
+            }
+            let command = Command::SetDecommissioning { broker, on };
+            self.metadata.propose(command).await?;
+            match on {
+                true => tracing::info!(%broker, "draining broker on request"),
+                false => tracing::info!(%broker, "drain of broker cancelled"),
+            }
+            Ok(())
+        })
     }
 
     /// How far the drain of a node is.
     ///
     /// # Errors
     /// There is no such broker or controller.
-    pub async fn drain_status(&self, node: BrokerId) -> Result<DrainStatus, TopicError> {
-        let image = self.image();
-        let found = find(&image, node)?;
-        let mqtt_clients = match found.fenced {
-            true => Some(0),
-            false if node == self.node_id() => Some(self.mqtt_clients.load(Ordering::Relaxed)),
-            false if !found.decommissioning => None,
-            false => rpc::mqtt_clients(self, node).await,
-        };
-        let holdings = image.holdings(node);
-        let others = image.brokers.values();
-        let others: Vec<&Broker> = others.filter(|it| it.stays() && it.id != node).collect();
-        let short = image
-            .partitions()
-            .filter(|(_, topic, record)| record.replication_factor(topic) > others.len());
-        let offline = others.iter().filter(|it| it.fenced);
-        Ok(DrainStatus {
-            node: node.0,
-            state: match found.decommissioning {
-                _ if found.removed => DrainState::Removed,
-                true if holdings.is_empty() && mqtt_clients == Some(0) => DrainState::Drained,
-                true => DrainState::Draining,
-                false => DrainState::Active,
-            },
-            broker: found.roles.broker,
-            fenced: found.fenced,
-            leaders: holdings.leaders,
-            open_segments: holdings.open_segments,
-            sealed_segments: holdings.sealed_segments,
-            sealed_bytes: holdings.sealed_bytes,
-            mqtt_clients,
-            offline: offline.map(|it| it.id.0).collect(),
-            under_replicated: short.count() as u64,
+    pub fn drain_status(&self, node: BrokerId) -> BoxFuture<'_, Result<DrainStatus, TopicError>> {
+        Box::pin(async move {
+            let image = self.image();
+            let found = find(&image, node)?;
+            let mqtt_clients = match found.fenced {
+                true => Some(0),
+                false if node == self.node_id() => Some(self.mqtt_clients.load(Ordering::Relaxed)),
+                false if !found.decommissioning => None,
+                false => rpc::mqtt_clients(self, node).await,
+            };
+            let holdings = image.holdings(node);
+            let others = image.brokers.values();
+            let others: Vec<&Broker> = others.filter(|it| it.stays() && it.id != node).collect();
+            let short = image
+                .partitions()
+                .filter(|(_, topic, record)| record.replication_factor(topic) > others.len());
+            let offline = others.iter().filter(|it| it.fenced);
+            Ok(DrainStatus {
+                node: node.0,
+                state: match found.decommissioning {
+                    _ if found.removed => DrainState::Removed,
+                    true if holdings.is_empty() && mqtt_clients == Some(0) => DrainState::Drained,
+                    true => DrainState::Draining,
+                    false => DrainState::Active,
+                },
+                broker: found.roles.broker,
+                fenced: found.fenced,
+                leaders: holdings.leaders,
+                open_segments: holdings.open_segments,
+                sealed_segments: holdings.sealed_segments,
+                sealed_bytes: holdings.sealed_bytes,
+                mqtt_clients,
+                offline: offline.map(|it| it.id.0).collect(),
+                under_replicated: short.count() as u64,
+            })
         })
     }
 
@@ -176,13 +185,15 @@ impl Core {
     ///
     /// # Errors
     /// The message says what to do instead.
-    pub async fn check_removal(&self, node: BrokerId) -> Result<Member, TopicError> {
-        self.metadata.barrier().await?;
-        let image = self.image();
-        check_upgraded(&image, "removing a node")?;
-        let member = Member::new(node, find(&image, node)?.incarnation);
-        check_voters(&image, &self.metadata.status(), node)?;
-        Ok(member)
+    pub fn check_removal(&self, node: BrokerId) -> BoxFuture<'_, Result<Member, TopicError>> {
+        Box::pin(async move {
+            self.metadata.barrier().await?;
+            let image = self.image();
+            check_upgraded(&image, "removing a node")?;
+            let member = Member::new(node, find(&image, node)?.incarnation);
+            check_voters(&image, &self.metadata.status(), node)?;
+            Ok(member)
+        })
     }
 
     /// Removes a node that is drained or offline from the metadata and from its quorum. Called again,
@@ -190,34 +201,40 @@ impl Core {
     ///
     /// # Errors
     /// The message says what to do instead.
-    pub async fn remove_node(&self, node: BrokerId, force: bool) -> Result<(), TopicError> {
-        let member = self.check_removal(node).await?;
-        let is_live = !find(&self.image(), node)?.fenced;
-        let command = Command::RemoveBroker { member, force };
-        self.metadata.propose(command).await?;
-        tracing::info!(%node, force, "node removed on request");
-        if node == self.node_id() {
-            // It leaves the quorum before it stops, and hears nothing of that afterwards.
-            return Ok(());
-        }
-        let is_member = || {
-            self.metadata
-                .status()
-                .members
-                .iter()
-                .any(|it| it.node == node)
-        };
-        let deadline = self.env.now() + LEAVE_WAIT;
-        while is_live && is_member() && self.env.now() < deadline {
-            self.env.sleep(PAUSE).await;
-        }
-        for _ in 1..REMOVE_ATTEMPTS {
-            if !is_member() || self.metadata.remove_node(node).await.is_ok() {
+    pub fn remove_node(
+        &self,
+        node: BrokerId,
+        force: bool,
+    ) -> BoxFuture<'_, Result<(), TopicError>> {
+        Box::pin(async move {
+            let member = self.check_removal(node).await?;
+            let is_live = !find(&self.image(), node)?.fenced;
+            let command = Command::RemoveBroker { member, force };
+            self.metadata.propose(command).await?;
+            tracing::info!(%node, force, "node removed on request");
+            if node == self.node_id() {
+                // It leaves the quorum before it stops, and hears nothing of that afterwards.
                 return Ok(());
             }
-            self.env.sleep(PAUSE).await;
-        }
-        Ok(self.metadata.remove_node(node).await?)
+            let is_member = || {
+                self.metadata
+                    .status()
+                    .members
+                    .iter()
+                    .any(|it| it.node == node)
+            };
+            let deadline = self.env.now() + LEAVE_WAIT;
+            while is_live && is_member() && self.env.now() < deadline {
+                self.env.sleep(PAUSE).await;
+            }
+            for _ in 1..REMOVE_ATTEMPTS {
+                if !is_member() || self.metadata.remove_node(node).await.is_ok() {
+                    return Ok(());
+                }
+                self.env.sleep(PAUSE).await;
+            }
+            Ok(self.metadata.remove_node(node).await?)
+        })
     }
 
     /// Where the MQTT clients of a listener should go instead of this node; `turn` chooses among the

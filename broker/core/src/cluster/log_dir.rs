@@ -1,6 +1,6 @@
 //! What this broker stores, and how much room it has left.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use mainstem_env::Space;
 use mainstem_record::PartitionId;
@@ -22,7 +22,7 @@ pub struct LogDir {
 
 impl Core {
     /// Describes the data directory (`DescribeLogDirs`).
-    pub async fn log_dir(self: &Arc<Self>) -> LogDir {
+    pub async fn log_dir(&self) -> LogDir {
         let (fs, dir) = (self.env.fs.clone(), self.config.data_dir.clone());
         let path = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
         let space = self.env.blocking("disk space", move || fs.space(&dir));

@@ -1,7 +1,8 @@
 //! The metadata quorum as its leader sees it. Only the leader knows how far the others are.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
+use mainstem_env::BoxFuture;
 use mainstem_record::BrokerId;
 
 use super::{check_upgraded, rpc};
@@ -77,26 +78,28 @@ impl Core {
     ///
     /// # Errors
     /// NOT_LEADER_OR_FOLLOWER if no leader answers; INVALID_REQUEST from a follower during an upgrade.
-    pub async fn quorum(self: &Arc<Self>) -> Result<Quorum, TopicError> {
-        let ask = async {
-            loop {
-                let quorum = match self.metadata.leader() {
-                    Some(leader) if leader != self.node_id() => {
-                        check_upgraded(&self.image(), "describing the quorum")?;
-                        rpc::describe_quorum(self, leader).await
+    pub fn quorum(&self) -> BoxFuture<'_, Result<Quorum, TopicError>> {
+        Box::pin(async move {
+            let ask = async {
+                loop {
+                    let quorum = match self.metadata.leader() {
+                        Some(leader) if leader != self.node_id() => {
+                            check_upgraded(&self.image(), "describing the quorum")?;
+                            rpc::describe_quorum(self, leader).await
+                        }
+                        _ => describe_here(self),
+                    };
+                    match quorum {
+                        Some(quorum) => return Ok(quorum),
+                        None => self.env.sleep(RETRY_PAUSE).await,
                     }
-                    _ => describe_here(self),
-                };
-                match quorum {
-                    Some(quorum) => return Ok(quorum),
-                    None => self.env.sleep(RETRY_PAUSE).await,
                 }
-            }
-        };
-        let asked = self.env.timeout(LEADER_WAIT_MAX, ask).await;
-        asked.unwrap_or_else(|_| {
-            let message = "the metadata quorum has no leader that answers";
-            Err(TopicError::new(ErrorCode::NotLeaderOrFollower, message))
+            };
+            let asked = self.env.timeout(LEADER_WAIT_MAX, ask).await;
+            asked.unwrap_or_else(|_| {
+                let message = "the metadata quorum has no leader that answers";
+                Err(TopicError::new(ErrorCode::NotLeaderOrFollower, message))
+            })
         })
     }
 }

@@ -3,8 +3,7 @@
 //! A reassignment is an assignment in the metadata. The controller has the leader roll onto the assigned
 //! brokers, these copy the sealed segments, and the controller then releases the other copies.
 
-use std::sync::Arc;
-
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     Applied, ApplyError, AssignmentAction, AssignmentChange, Command, FeatureLevel, Image,
     PartitionRecord,
@@ -105,20 +104,22 @@ impl Core {
     ///
     /// # Errors
     /// The metadata is unavailable, or the cluster has nodes of the first release.
-    pub async fn reassign(
-        self: &Arc<Self>,
+    pub fn reassign(
+        &self,
         targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>,
-    ) -> Result<Vec<Result<(), TopicError>>, TopicError> {
-        check_upgraded(&self.image(), "partition reassignment")?;
-        let changes = targets.into_iter().map(|(partition, replicas)| {
-            let action = replicas.map_or(AssignmentAction::Cancel, AssignmentAction::Assign);
-            AssignmentChange { partition, action }
-        });
-        let changes: Vec<AssignmentChange> = changes.collect();
-        let outcomes = self.alter_assignments(&changes).await?;
-        let count = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
-        tracing::info!(count, "partition assignments changed on request");
-        Ok(outcomes)
+    ) -> BoxFuture<'_, Result<Vec<Result<(), TopicError>>, TopicError>> {
+        Box::pin(async move {
+            check_upgraded(&self.image(), "partition reassignment")?;
+            let changes = targets.into_iter().map(|(partition, replicas)| {
+                let action = replicas.map_or(AssignmentAction::Cancel, AssignmentAction::Assign);
+                AssignmentChange { partition, action }
+            });
+            let changes: Vec<AssignmentChange> = changes.collect();
+            let outcomes = self.alter_assignments(&changes).await?;
+            let count = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+            tracing::info!(count, "partition assignments changed on request");
+            Ok(outcomes)
+        })
     }
 }
 

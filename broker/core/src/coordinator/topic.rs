@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendError, AppendTicket, Partition};
 use mainstem_metadata::{Topic, TopicOrigin};
 use mainstem_record::{
@@ -68,27 +69,29 @@ impl InternalTopic {
     }
 
     /// As [`InternalTopic::open`]; a new topic also gets the configs `own`.
-    pub async fn open_with(
-        core: &Arc<Core>,
+    pub fn open_with<'a>(
+        core: &'a Arc<Core>,
         name: &'static str,
         partitions: i32,
-        own: &[(&str, &str)],
-    ) -> Result<Self, BrokerError> {
-        let topic = ensure(core, || new_topic(name, partitions, own));
-        let topic = topic.await.map_err(|error| BrokerError::Internal {
-            topic: name.to_owned(),
-            code: error.code,
-        })?;
-        Ok(Self::of(core, name, &topic))
+        own: &'a [(&'a str, &'a str)],
+    ) -> BoxFuture<'a, Result<Self, BrokerError>> {
+        Box::pin(async move {
+            let topic = ensure(core, || new_topic(name, partitions, own));
+            let topic = topic.await.map_err(|error| BrokerError::Internal {
+                topic: name.to_owned(),
+                code: error.code,
+            })?;
+            Ok(Self::of(core, name, &topic))
+        })
     }
 
     /// Creates the topic in a running cluster, unless one of that name exists.
-    pub async fn create(
-        core: &Arc<Core>,
+    pub fn create<'a>(
+        core: &'a Arc<Core>,
         name: &'static str,
         partitions: i32,
-    ) -> Result<Arc<Topic>, TopicError> {
-        core.ensure_topic(new_topic(name, partitions, &[])).await
+    ) -> BoxFuture<'a, Result<Arc<Topic>, TopicError>> {
+        Box::pin(async move { core.ensure_topic(new_topic(name, partitions, &[])).await })
     }
 
     /// The topic, if it exists.
@@ -180,14 +183,16 @@ impl InternalTopic {
     }
 
     /// As [`InternalTopic::append`], whichever node leads the partition.
-    pub async fn append_anywhere(
+    pub fn append_anywhere(
         &self,
         index: PartitionIndex,
         records: Vec<KeyValue>,
-    ) -> Result<AccessTicket, ErrorCode> {
-        let access = self.writer(index)?;
-        let append = self.append_of(&records, Ack::Durable);
-        access.append(append).await.map_err(|error| code_of(&error))
+    ) -> BoxFuture<'_, Result<AccessTicket, ErrorCode>> {
+        Box::pin(async move {
+            let access = self.writer(index)?;
+            let append = self.append_of(&records, Ack::Durable);
+            access.append(append).await.map_err(|error| code_of(&error))
+        })
     }
 
     /// Where appends to a partition go.

@@ -19,7 +19,7 @@ use std::{
 };
 
 use mainstem_config::{Config, TopicConfig};
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_log::{Log, LogEvent};
 use mainstem_metadata::{Endpoint, Image, Metadata, SegmentFlush, Topic};
 use mainstem_peers::Peers;
@@ -85,6 +85,9 @@ pub struct BrokerDeps {
 }
 
 /// What the parts of the broker share.
+///
+/// Its fields, and the methods with types that `mainstem_broker` does not export, are for the broker's
+/// own crates. They check no rights, and may change in any release.
 pub struct Core {
     /// Files, network, time, randomness and tasks.
     pub env: Env,
@@ -151,64 +154,66 @@ async fn follow_opened(core: Arc<Core>) {
 impl Core {
     /// Begins this incarnation of the node: registers it, opens what it holds, has sealed what its last incarnation
     /// led.
-    pub async fn start(deps: BrokerDeps) -> Result<Arc<Self>, BrokerError> {
-        let tier = Tier::open(&deps).await?;
-        let topic_configs = TopicConfigs::new(deps.config.clone(), deps.metadata.clone());
-        let topic_configs = Arc::new(topic_configs);
-        let listeners = deps.listeners.into_iter();
-        let listeners = listeners.map(|(name, (host, port))| (name, Endpoint { host, port }));
-        let replication = Replication::start(ReplicationDeps {
-            env: deps.env.clone(),
-            config: deps.config.clone(),
-            metadata: deps.metadata.clone(),
-            log: deps.log.clone(),
-            log_events: deps.log_events,
-            peers: deps.peers.clone(),
-            peer_address: deps.peer_address,
-            registry: deps.registry.clone(),
-            policies: topic_configs.clone(),
-            directory_id: deps.directory_id,
-            listeners: listeners.collect(),
-            attributes: mainstem_metadata::BrokerAttributes {
-                rack: deps.config.cluster.rack.clone(),
-                mqtt: deps.mqtt_addresses,
-            },
+    pub fn start(deps: BrokerDeps) -> BoxFuture<'static, Result<Arc<Self>, BrokerError>> {
+        Box::pin(async move {
+            let tier = Tier::open(&deps).await?;
+            let topic_configs = TopicConfigs::new(deps.config.clone(), deps.metadata.clone());
+            let topic_configs = Arc::new(topic_configs);
+            let listeners = deps.listeners.into_iter();
+            let listeners = listeners.map(|(name, (host, port))| (name, Endpoint { host, port }));
+            let replication = Replication::start(ReplicationDeps {
+                env: deps.env.clone(),
+                config: deps.config.clone(),
+                metadata: deps.metadata.clone(),
+                log: deps.log.clone(),
+                log_events: deps.log_events,
+                peers: deps.peers.clone(),
+                peer_address: deps.peer_address,
+                registry: deps.registry.clone(),
+                policies: topic_configs.clone(),
+                directory_id: deps.directory_id,
+                listeners: listeners.collect(),
+                attributes: mainstem_metadata::BrokerAttributes {
+                    rack: deps.config.cluster.rack.clone(),
+                    mqtt: deps.mqtt_addresses,
+                },
+            })
+            .await?;
+            let core = Arc::new(Self {
+                env: deps.env,
+                config: deps.config,
+                metadata: deps.metadata,
+                log: deps.log,
+                registry: deps.registry,
+                tasks: TaskTracker::new(),
+                stop: CancellationToken::new(),
+                replication,
+                failed: RwLock::default(),
+                topic_configs,
+                producer_ids: Mutex::default(),
+                validation: Lane::new("validate"),
+                recompression: Lane::new("recompress"),
+                rejections: Rejections::default(),
+                topics_change: Mutex::new(()),
+                access: OnceLock::new(),
+                tier,
+                authorizer: OnceLock::new(),
+                appender: OnceLock::new(),
+                opened: watch::channel(0).0,
+                is_loading_users: AtomicBool::new(false),
+                is_stopping: AtomicBool::new(false),
+                mqtt_clients: 0.into(),
+            });
+            if let Some(peers) = deps.peers {
+                crate::cluster::rpc::serve(&core, &peers);
+                core.access.get_or_init(|| Access::start(&core, peers));
+                core.spawn("opened partitions", follow_opened(core.clone()));
+            }
+            if let Some(tier) = core.tier() {
+                crate::tier::start(&core, tier);
+            }
+            Ok(core)
         })
-        .await?;
-        let core = Arc::new(Self {
-            env: deps.env,
-            config: deps.config,
-            metadata: deps.metadata,
-            log: deps.log,
-            registry: deps.registry,
-            tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
-            replication,
-            failed: RwLock::default(),
-            topic_configs,
-            producer_ids: Mutex::default(),
-            validation: Lane::new("validate"),
-            recompression: Lane::new("recompress"),
-            rejections: Rejections::default(),
-            topics_change: Mutex::new(()),
-            access: OnceLock::new(),
-            tier,
-            authorizer: OnceLock::new(),
-            appender: OnceLock::new(),
-            opened: watch::channel(0).0,
-            is_loading_users: AtomicBool::new(false),
-            is_stopping: AtomicBool::new(false),
-            mqtt_clients: 0.into(),
-        });
-        if let Some(peers) = deps.peers {
-            crate::cluster::rpc::serve(&core, &peers);
-            core.access.get_or_init(|| Access::start(&core, peers));
-            core.spawn("opened partitions", follow_opened(core.clone()));
-        }
-        if let Some(tier) = core.tier() {
-            crate::tier::start(&core, tier);
-        }
-        Ok(core)
     }
 
     /// The object store; `None` while tiered storage is off.
@@ -217,6 +222,7 @@ impl Core {
     }
 
     /// The way to partitions of other nodes; `None` in a cluster that takes no others.
+    #[inline]
     pub fn access(&self) -> Option<&Access> {
         self.access.get()
     }
@@ -242,6 +248,7 @@ impl Core {
     }
 
     /// The present metadata.
+    #[inline]
     pub fn image(&self) -> Arc<Image> {
         self.metadata.image()
     }
@@ -291,6 +298,7 @@ impl Core {
     }
 
     /// A topic's configs over the broker's defaults.
+    #[inline]
     pub fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
         self.topic_configs.of(topic)
     }
@@ -329,6 +337,8 @@ impl Core {
 
     /// Starts a task that [`Core::close`] waits for.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        // Boxed first, so that all tasks share one compiled wrapper.
+        let future: mainstem_env::BoxFuture<'static, ()> = Box::pin(future);
         self.env.spawn(name, self.tasks.track_future(future));
     }
 

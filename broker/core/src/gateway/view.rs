@@ -3,8 +3,6 @@
 //! Gateways stand in for leaders and coordinators by rendezvous hashing. So all gateways give the
 //! same answer for the same image, and one that joins or leaves moves only its own share.
 
-use std::sync::Arc;
-
 use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, murmur2};
 
@@ -99,7 +97,7 @@ impl Core {
 
     /// As [`Core::placement`], but an unknown partition is looked up in the newest metadata.
     pub async fn placement_to_produce(
-        self: &Arc<Self>,
+        &self,
         topic: &TopicRef<'_>,
         index: PartitionIndex,
     ) -> Option<Placement> {

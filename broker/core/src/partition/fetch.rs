@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use mainstem_env::BoxFuture;
 use mainstem_log::{Chunk, Ends, Partition, Read, ReadError};
 use mainstem_metadata::{PartitionRecord, SegmentRecord};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
@@ -318,31 +319,37 @@ impl FetchPartition {
     ///
     /// # Errors
     /// [`ErrorCode::NotLeaderOrFollower`] if none of those answers.
-    pub async fn read_remote(&self, from: Offset, bytes_max: usize) -> Result<Chunk, FetchError> {
-        let read = Read {
-            from,
-            bytes_max,
-            at_least_one_batch: true,
-            end: self.readable_end(),
-        };
-        let env = &self.core.env;
-        if self.core.is_left_to_store(self.id(), from) {
-            // It goes on when the wait is over, so that the next Fetch finds the records cached.
-            let source = self.clone();
-            let reading = env.start(
-                "tiered read",
-                async move { source.read_anywhere(read).await },
-            );
-            let found = env.timeout(self.core.store_wait(), reading).await;
-            return found
-                .ok()
-                .and_then(Result::ok)
-                .unwrap_or(Ok(Chunk::empty(from)));
-        }
-        let found = env
-            .timeout(REMOTE_READ_LIMIT, self.read_anywhere(read))
-            .await;
-        found.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)))
+    pub fn read_remote(
+        &self,
+        from: Offset,
+        bytes_max: usize,
+    ) -> BoxFuture<'_, Result<Chunk, FetchError>> {
+        Box::pin(async move {
+            let read = Read {
+                from,
+                bytes_max,
+                at_least_one_batch: true,
+                end: self.readable_end(),
+            };
+            let env = &self.core.env;
+            if self.core.is_left_to_store(self.id(), from) {
+                // It goes on when the wait is over, so that the next Fetch finds the records cached.
+                let source = self.clone();
+                let reading = env.start(
+                    "tiered read",
+                    async move { source.read_anywhere(read).await },
+                );
+                let found = env.timeout(self.core.store_wait(), reading).await;
+                return found
+                    .ok()
+                    .and_then(Result::ok)
+                    .unwrap_or(Ok(Chunk::empty(from)));
+            }
+            let found = env
+                .timeout(REMOTE_READ_LIMIT, self.read_anywhere(read))
+                .await;
+            found.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)))
+        })
     }
 
     async fn read_anywhere(&self, read: Read) -> Result<Chunk, FetchError> {

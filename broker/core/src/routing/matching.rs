@@ -1,6 +1,7 @@
 //! Reading only the batches that have certain labels, by the dictionary of a sealed segment: a local
 //! one, or one in the store.
 
+use mainstem_env::BoxFuture;
 use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_record::{BatchHeader, Offset};
 
@@ -78,37 +79,39 @@ impl Reader {
     }
 
     /// As [`Reader::read_isolated`], but only the batches of `hits`, which [`Reader::matching`] has found.
-    pub async fn read_hits_isolated(
-        &self,
-        hits: &Hits,
+    pub fn read_hits_isolated<'a>(
+        &'a self,
+        hits: &'a Hits,
         (from, bytes_max): (Offset, usize),
         isolation: Isolation,
-    ) -> Result<Chunk, ReadError> {
-        let hits = match hits {
-            Hits::Local(hits) => {
-                return self
-                    .read_local_hits(hits, (from, bytes_max), isolation)
-                    .await;
+    ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
+        Box::pin(async move {
+            let hits = match hits {
+                Hits::Local(hits) => {
+                    return self
+                        .read_local_hits(hits, (from, bytes_max), isolation)
+                        .await;
+                }
+                Hits::Stored(hits) => hits,
+            };
+            let stored = Box::pin(self.core.read_stored_hits(self.id, hits, (from, bytes_max)));
+            match stored.await {
+                Ok(Some(chunk)) => Ok(isolation.restrict(chunk)),
+                Err(error) if self.core.needs_store(self.id, from) => {
+                    Err(not_held_if_unanswered(error))
+                }
+                // A broker has the segment again, or its pack is replaced or damaged.
+                Ok(None) | Err(_) => {
+                    let read = Read {
+                        from,
+                        bytes_max,
+                        at_least_one_batch: true,
+                        end: isolation.end_of(&self.ends()),
+                    };
+                    self.read_isolated(read, isolation).await
+                }
             }
-            Hits::Stored(hits) => hits,
-        };
-        let stored = Box::pin(self.core.read_stored_hits(self.id, hits, (from, bytes_max)));
-        match stored.await {
-            Ok(Some(chunk)) => Ok(isolation.restrict(chunk)),
-            Err(error) if self.core.needs_store(self.id, from) => {
-                Err(not_held_if_unanswered(error))
-            }
-            // A broker has the segment again, or its pack is replaced or damaged.
-            Ok(None) | Err(_) => {
-                let read = Read {
-                    from,
-                    bytes_max,
-                    at_least_one_batch: true,
-                    end: isolation.end_of(&self.ends()),
-                };
-                self.read_isolated(read, isolation).await
-            }
-        }
+        })
     }
 
     /// As [`Reader::read_hits`], at an isolation level.

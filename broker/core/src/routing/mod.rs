@@ -271,6 +271,7 @@ fn is_reachable(image: &Image, broker: BrokerId) -> bool {
 
 impl PartitionAccess {
     /// The same access, whose appends join `chain`.
+    #[inline]
     pub fn in_chain(self, chain: Option<AppendChain>) -> Self {
         match self {
             Self::Local(partition, _) => Self::Local(partition, chain),
@@ -313,6 +314,7 @@ impl Forwarder {
 impl Future for AccessTicket {
     type Output = Outcome;
 
+    #[inline]
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match self.get_mut() {
             Self::Local(ticket) => Pin::new(ticket).poll(context),

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use mainstem_env::BoxFuture;
 use mainstem_log::{Chunk, Ends, Partition, Read, ReadError, Subscription};
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use tokio::sync::Notify;
@@ -75,25 +76,30 @@ impl Core {
     }
 
     /// As [`Core::reader`], and waits until the leader has answered, for a while.
-    pub async fn reader_when_open(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
-        match self.reader(id) {
-            Err(ErrorCode::LeaderNotAvailable) => {}
-            result => return result,
-        }
-        let mut opened = self.opened_partitions();
-        let waiting = async {
-            loop {
-                match self.reader(id) {
-                    Err(ErrorCode::LeaderNotAvailable) => {}
-                    result => return result,
-                }
-                if opened.changed().await.is_err() {
-                    return Err(ErrorCode::LeaderNotAvailable);
-                }
+    pub fn reader_when_open(
+        self: &Arc<Self>,
+        id: PartitionId,
+    ) -> BoxFuture<'_, Result<Reader, ErrorCode>> {
+        Box::pin(async move {
+            match self.reader(id) {
+                Err(ErrorCode::LeaderNotAvailable) => {}
+                result => return result,
             }
-        };
-        let waited = self.env.timeout(CALL_TIMEOUT, waiting).await;
-        waited.unwrap_or(Err(ErrorCode::LeaderNotAvailable))
+            let mut opened = self.opened_partitions();
+            let waiting = async {
+                loop {
+                    match self.reader(id) {
+                        Err(ErrorCode::LeaderNotAvailable) => {}
+                        result => return result,
+                    }
+                    if opened.changed().await.is_err() {
+                        return Err(ErrorCode::LeaderNotAvailable);
+                    }
+                }
+            };
+            let waited = self.env.timeout(CALL_TIMEOUT, waiting).await;
+            waited.unwrap_or(Err(ErrorCode::LeaderNotAvailable))
+        })
     }
 
     /// Whether reading the replica that is here is reading the partition: it is one of the open segment,
@@ -117,27 +123,35 @@ impl Core {
 
     /// An offset below which no record has a timestamp of `at_least` or later: that of the first such
     /// record, or the committed end. `None` if it cannot be told now. Needs feature level 2.
-    pub async fn offset_at(
+    pub fn offset_at(
         self: &Arc<Self>,
         id: PartitionId,
         at_least: TimestampMs,
-    ) -> Option<Offset> {
-        if let Some(here) = self.reader(id).ok()?.local() {
-            return self.offset_in(here, at_least).await;
-        }
-        self.leader_offset_at(id, at_least).await
+    ) -> BoxFuture<'_, Option<Offset>> {
+        Box::pin(async move {
+            if let Some(here) = self.reader(id).ok()?.local() {
+                return self.offset_in(here, at_least).await;
+            }
+            self.leader_offset_at(id, at_least).await
+        })
     }
 
     /// [`Core::offset_at`] by the leader.
-    pub async fn leader_offset_at(&self, id: PartitionId, at_least: TimestampMs) -> Option<Offset> {
-        match self.leader(id) {
-            Leader::Here(partition) => self.offset_in(&partition, at_least).await,
-            Leader::At(leader) => {
-                let answer = self.ask(leader, ReadRequest::OffsetAt(id, at_least)).await;
-                answer.map(|answer| answer.next)
+    pub fn leader_offset_at(
+        &self,
+        id: PartitionId,
+        at_least: TimestampMs,
+    ) -> BoxFuture<'_, Option<Offset>> {
+        Box::pin(async move {
+            match self.leader(id) {
+                Leader::Here(partition) => self.offset_in(&partition, at_least).await,
+                Leader::At(leader) => {
+                    let answer = self.ask(leader, ReadRequest::OffsetAt(id, at_least)).await;
+                    answer.map(|answer| answer.next)
+                }
+                Leader::Nobody | Leader::Unknown => None,
             }
-            Leader::Nobody | Leader::Unknown => None,
-        }
+        })
     }
 
     /// [`Core::offset_at`] by the replica here.
@@ -152,18 +166,20 @@ impl Core {
     }
 
     /// All ends as the leader knows them now.
-    pub async fn leader_ends(&self, id: PartitionId) -> Result<Ends, ErrorCode> {
-        match self.leader(id) {
-            Leader::Here(partition) => Ok(partition.ends()),
-            Leader::At(leader) => {
-                let answer = self.ask(leader, ReadRequest::Ends(id)).await;
-                answer
-                    .map(|answer| answer.ends)
-                    .ok_or(ErrorCode::LeaderNotAvailable)
+    pub fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
+        Box::pin(async move {
+            match self.leader(id) {
+                Leader::Here(partition) => Ok(partition.ends()),
+                Leader::At(leader) => {
+                    let answer = self.ask(leader, ReadRequest::Ends(id)).await;
+                    answer
+                        .map(|answer| answer.ends)
+                        .ok_or(ErrorCode::LeaderNotAvailable)
+                }
+                Leader::Nobody => Err(ErrorCode::LeaderNotAvailable),
+                Leader::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
             }
-            Leader::Nobody => Err(ErrorCode::LeaderNotAvailable),
-            Leader::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
-        }
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     ApplyError, Command, Image, MIN_INSYNC_CONFIG, NewSegment, ProposeError, SegmentFlush, Topic,
     TopicOrigin,
@@ -308,16 +309,21 @@ impl Core {
     }
 
     /// A topic by name, made as `new` says if it is not there.
-    pub async fn ensure_topic(self: &Arc<Self>, new: NewTopic) -> Result<Arc<Topic>, TopicError> {
-        let found = self.image().topic(&new.name).cloned();
-        if let Some(Committed { topic, partitions }) = found.map(Committed::whole)
-            && !partitions.iter().any(|id| self.is_opening(*id))
-        {
-            return Ok(topic);
-        }
-        let core = self.clone();
-        let create = async move { core.commit_topic_if_absent(new).await };
-        let result = self.change_topics(vec![Ok(create)]).await.pop();
-        result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
+    pub fn ensure_topic(
+        self: &Arc<Self>,
+        new: NewTopic,
+    ) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {
+        Box::pin(async move {
+            let found = self.image().topic(&new.name).cloned();
+            if let Some(Committed { topic, partitions }) = found.map(Committed::whole)
+                && !partitions.iter().any(|id| self.is_opening(*id))
+            {
+                return Ok(topic);
+            }
+            let core = self.clone();
+            let create = async move { core.commit_topic_if_absent(new).await };
+            let result = self.change_topics(vec![Ok(create)]).await.pop();
+            result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
+        })
     }
 }

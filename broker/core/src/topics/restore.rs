@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     ApplyError, Command, ProposeError, RestoredPartition, RestoredTopic, TierRecord,
 };
@@ -36,15 +37,17 @@ pub struct History {
 
 impl Core {
     /// Creates `topic` with a partition for each of `histories`. One that exists with its id is as good.
-    pub async fn restore_topic(
+    pub fn restore_topic(
         self: &Arc<Self>,
         topic: RestoredTopic,
         histories: Vec<History>,
-    ) -> Changed {
-        let core = self.clone();
-        let restore = async move { core.commit_restored(topic, histories).await };
-        let result = self.change_topics(vec![Ok(restore)]).await.pop();
-        result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
+    ) -> BoxFuture<'_, Changed> {
+        Box::pin(async move {
+            let core = self.clone();
+            let restore = async move { core.commit_restored(topic, histories).await };
+            let result = self.change_topics(vec![Ok(restore)]).await.pop();
+            result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
+        })
     }
 
     async fn commit_restored(

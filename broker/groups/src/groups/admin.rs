@@ -9,6 +9,7 @@ use mainstem_broker_core::{
     Caller, ErrorCode,
     rights::{Resource, op},
 };
+use mainstem_env::BoxFuture;
 use mainstem_metadata::security::Operation;
 use mainstem_record::{Offset, PartitionId, murmur2};
 use tokio::sync::oneshot;
@@ -126,22 +127,24 @@ impl Groups {
     }
 
     /// Deletes a group without members, and its offsets.
-    pub async fn delete(&self, caller: &Caller, group: &str) -> ErrorCode {
-        let coordinator = &self.coordinator;
-        let permit = self.rights(caller).group(op::Delete, group);
-        let group = match permit.and_then(|permit| coordinator.served_group(permit)) {
-            Ok(Some(group)) => group,
-            Ok(None) => return ErrorCode::GroupIdNotFound,
-            Err(error) => return error,
-        };
-        let (sender, receiver) = oneshot::channel();
-        let task = coordinator.clone();
-        let run = async move {
-            let result = task.delete(&group).await;
-            let _ = sender.send(result.err().unwrap_or(ErrorCode::None));
-        };
-        coordinator.world.spawn("group delete", Box::pin(run));
-        receiver.await.unwrap_or(ErrorCode::CoordinatorNotAvailable)
+    pub fn delete<'a>(&'a self, caller: &'a Caller, group: &'a str) -> BoxFuture<'a, ErrorCode> {
+        Box::pin(async move {
+            let coordinator = &self.coordinator;
+            let permit = self.rights(caller).group(op::Delete, group);
+            let group = match permit.and_then(|permit| coordinator.served_group(permit)) {
+                Ok(Some(group)) => group,
+                Ok(None) => return ErrorCode::GroupIdNotFound,
+                Err(error) => return error,
+            };
+            let (sender, receiver) = oneshot::channel();
+            let task = coordinator.clone();
+            let run = async move {
+                let result = task.delete(&group).await;
+                let _ = sender.send(result.err().unwrap_or(ErrorCode::None));
+            };
+            coordinator.world.spawn("group delete", Box::pin(run));
+            receiver.await.unwrap_or(ErrorCode::CoordinatorNotAvailable)
+        })
     }
 
     /// How many records each group has not committed yet, summed over its partitions, by metric

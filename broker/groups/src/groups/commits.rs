@@ -7,6 +7,7 @@ use mainstem_broker_core::{
     coordinator::{Batch, KeyValue},
     rights::{GroupId, Permit, Resource, op},
 };
+use mainstem_env::BoxFuture;
 use mainstem_metadata::security::Operation;
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use tokio::sync::oneshot;
@@ -43,38 +44,40 @@ struct Accepted<'a> {
 impl Groups {
     /// Commits offsets; each partition's answer tells whether its commit is durable. Topics that the
     /// caller may not read are answered first.
-    pub async fn commit(
-        &self,
-        caller: &Caller,
+    pub fn commit<'a>(
+        &'a self,
+        caller: &'a Caller,
         mut request: CommitRequest,
-    ) -> Vec<CommitTopicAnswer> {
-        let permit = match self.rights(caller).group(op::Read, &request.group) {
-            Ok(permit) => permit,
-            Err(error) => return answer_all(&request, error),
-        };
-        let mut answers = take_denied(self.rights(caller), &mut request.topics);
-        if request.topics.is_empty() && !answers.is_empty() {
-            return answers;
-        }
-        let coordinator = &self.coordinator;
-        let group = match coordinator.group_for_commit(caller, permit, request.generation) {
-            Ok(group) => group,
-            Err(error) => return [answers, coordinator.reject_all(&request, error)].concat(),
-        };
-        let request = Arc::new(request);
-        let (sender, receiver) = oneshot::channel();
-        let (task, work) = (coordinator.clone(), request.clone());
-        // On a task of its own: a client that disconnects must not leave us with a commit that is
-        // in the log but not in memory.
-        let run = async move {
-            let answer = task.commit(&group, &work).await;
-            task.drop_if_vacant(&group);
-            let _ = sender.send(answer);
-        };
-        coordinator.world.spawn("offset commit", Box::pin(run));
-        let lost = |_| answer_all(&request, ErrorCode::CoordinatorNotAvailable);
-        answers.extend(receiver.await.unwrap_or_else(lost));
-        answers
+    ) -> BoxFuture<'a, Vec<CommitTopicAnswer>> {
+        Box::pin(async move {
+            let permit = match self.rights(caller).group(op::Read, &request.group) {
+                Ok(permit) => permit,
+                Err(error) => return answer_all(&request, error),
+            };
+            let mut answers = take_denied(self.rights(caller), &mut request.topics);
+            if request.topics.is_empty() && !answers.is_empty() {
+                return answers;
+            }
+            let coordinator = &self.coordinator;
+            let group = match coordinator.group_for_commit(caller, permit, request.generation) {
+                Ok(group) => group,
+                Err(error) => return [answers, coordinator.reject_all(&request, error)].concat(),
+            };
+            let request = Arc::new(request);
+            let (sender, receiver) = oneshot::channel();
+            let (task, work) = (coordinator.clone(), request.clone());
+            // On a task of its own: a client that disconnects must not leave us with a commit that is
+            // in the log but not in memory.
+            let run = async move {
+                let answer = task.commit(&group, &work).await;
+                task.drop_if_vacant(&group);
+                let _ = sender.send(answer);
+            };
+            coordinator.world.spawn("offset commit", Box::pin(run));
+            let lost = |_| answer_all(&request, ErrorCode::CoordinatorNotAvailable);
+            answers.extend(receiver.await.unwrap_or_else(lost));
+            answers
+        })
     }
 
     /// The committed offsets of these partitions, or of all that have any. An unknown group, like a
@@ -136,37 +139,39 @@ impl Groups {
 
     /// Forgets commits. An error as a whole: the group is unknown, or not one of consumers and in
     /// use; a partition's error: a member subscribes to the topic, or the caller may not read it.
-    pub async fn delete_offsets(
-        &self,
-        caller: &Caller,
-        group: &str,
+    pub fn delete_offsets<'a>(
+        &'a self,
+        caller: &'a Caller,
+        group: &'a str,
         mut topics: Vec<DeleteOffsetsTopic>,
-    ) -> Result<Vec<CommitTopicAnswer>, ErrorCode> {
-        let (rights, mut answers) = (self.rights(caller), Vec::new());
-        let permit = rights.group(op::Delete, group)?;
-        topics.retain(|it| {
-            may_read(
-                rights,
-                &it.name,
-                it.partitions.iter().copied(),
-                &mut answers,
-            )
-        });
-        let coordinator = &self.coordinator;
-        coordinator.check_request(group)?;
-        let group = coordinator.group(permit)?;
-        let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
-        let (sender, receiver) = oneshot::channel();
-        let task = coordinator.clone();
-        let run = async move {
-            let answer = task.delete_offsets(&group, &topics).await;
-            task.drop_if_vacant(&group);
-            let _ = sender.send(answer);
-        };
-        coordinator.world.spawn("offset delete", Box::pin(run));
-        let lost = Err(ErrorCode::CoordinatorNotAvailable);
-        answers.extend(receiver.await.unwrap_or(lost)?);
-        Ok(answers)
+    ) -> BoxFuture<'a, Result<Vec<CommitTopicAnswer>, ErrorCode>> {
+        Box::pin(async move {
+            let (rights, mut answers) = (self.rights(caller), Vec::new());
+            let permit = rights.group(op::Delete, group)?;
+            topics.retain(|it| {
+                may_read(
+                    rights,
+                    &it.name,
+                    it.partitions.iter().copied(),
+                    &mut answers,
+                )
+            });
+            let coordinator = &self.coordinator;
+            coordinator.check_request(group)?;
+            let group = coordinator.group(permit)?;
+            let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
+            let (sender, receiver) = oneshot::channel();
+            let task = coordinator.clone();
+            let run = async move {
+                let answer = task.delete_offsets(&group, &topics).await;
+                task.drop_if_vacant(&group);
+                let _ = sender.send(answer);
+            };
+            coordinator.world.spawn("offset delete", Box::pin(run));
+            let lost = Err(ErrorCode::CoordinatorNotAvailable);
+            answers.extend(receiver.await.unwrap_or(lost)?);
+            Ok(answers)
+        })
     }
 }
 

@@ -9,6 +9,7 @@ use mainstem_broker_core::{
     topics::configs::group_keys::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
 };
 use mainstem_config::Assignor;
+use mainstem_env::BoxFuture;
 
 use super::{
     Groups,
@@ -27,36 +28,38 @@ use super::{
 
 impl Groups {
     /// Joins or leaves a consumer group, or keeps a member in it. The answer is durable.
-    pub async fn consumer_heartbeat(
-        &self,
-        caller: &Caller,
+    pub fn consumer_heartbeat<'a>(
+        &'a self,
+        caller: &'a Caller,
         mut request: ConsumerHeartbeat,
-    ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
-        let coordinator = &self.coordinator;
-        self.check_consumer_protocol()?;
-        let permit = self.rights(caller).group(op::Read, &request.group)?;
-        for topic in request.topics.iter().flatten() {
-            self.rights(caller).topic(op::Describe, topic.as_str())?;
-        }
-        request.check(&coordinator.config.consumer_assignors)?;
-        let group = match request.is_join() {
-            true => coordinator.group_or_new(caller, permit)?,
-            false => coordinator.group(permit)?.ok_or_else(not_found)?,
-        };
-        if request.member_id.is_empty() {
-            request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
-        }
-        request.sort();
-        truncate(&mut request.client_id);
-        truncate(&mut request.client_host);
-        let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
-            coordinator.consumer_heartbeat(&group, data, now, &request)
-        });
-        if answer.is_err() {
-            coordinator.drop_if_vacant(&group);
-        }
-        durable(&group, ticket).await?;
-        answer
+    ) -> BoxFuture<'a, Result<ConsumerHeartbeatAnswer, GroupError>> {
+        Box::pin(async move {
+            let coordinator = &self.coordinator;
+            self.check_consumer_protocol()?;
+            let permit = self.rights(caller).group(op::Read, &request.group)?;
+            for topic in request.topics.iter().flatten() {
+                self.rights(caller).topic(op::Describe, topic.as_str())?;
+            }
+            request.check(&coordinator.config.consumer_assignors)?;
+            let group = match request.is_join() {
+                true => coordinator.group_or_new(caller, permit)?,
+                false => coordinator.group(permit)?.ok_or_else(not_found)?,
+            };
+            if request.member_id.is_empty() {
+                request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
+            }
+            request.sort();
+            truncate(&mut request.client_id);
+            truncate(&mut request.client_host);
+            let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
+                coordinator.consumer_heartbeat(&group, data, now, &request)
+            });
+            if answer.is_err() {
+                coordinator.drop_if_vacant(&group);
+            }
+            durable(&group, ticket).await?;
+            answer
+        })
     }
 
     /// The regular expression that the caller must resolve for this heartbeat: the member's, unless

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use mainstem_broker_core::{Caller, ErrorCode, rights::op};
+use mainstem_env::BoxFuture;
 use uuid::Uuid;
 
 use super::{
@@ -21,115 +22,128 @@ const CLIENT_TEXT_BYTES_MAX: usize = 255;
 
 impl Groups {
     /// Joins a group, or joins again. Waits until the rebalance is over.
-    pub async fn join(&self, caller: &Caller, request: JoinRequest) -> JoinAnswer {
-        let permit = match self.rights(caller).group(op::Read, &request.group) {
-            Ok(permit) => permit,
-            Err(error) => return JoinAnswer::rejected(error, ""),
-        };
-        let coordinator = &self.coordinator;
-        let rejected = |error| JoinAnswer::rejected(error, request.member_id.clone());
-        let checked = coordinator
-            .check_request(&request.group)
-            .and_then(|()| {
-                coordinator
-                    .settings
-                    .check_session_timeout(request.session_timeout_ms)
-            })
-            .and_then(|()| check_texts(&request));
-        if let Err(error) = checked {
-            return rejected(error);
-        }
-        // Only a first join makes a group: a member id is worth nothing where nobody gave it.
-        let found = if request.member_id.is_empty() {
-            coordinator.group_or_new(caller, permit)
-        } else {
-            coordinator
-                .group(permit)
-                .and_then(|group| group.ok_or(ErrorCode::UnknownMemberId))
-        };
-        let group = match found {
-            Ok(group) => group,
-            Err(error) => return rejected(error),
-        };
-        tracing::debug!(
-            group = %request.group,
-            member = %request.member_id,
-            client = %caller.client_id,
-            reason = request.reason.as_deref().unwrap_or(""),
-            "join"
-        );
-        let request = sanitised(request);
-        let prefix = request.instance_id.as_ref().unwrap_or(&request.client_id);
-        let random = Uuid::from_bytes(coordinator.world.env().random_uuid());
-        let new_member_id = format!("{prefix}-{random}");
-        let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
-            let (token, answer) = data.await_join();
-            match data.live_consumer().map(|group| (group.is_empty(), group)) {
-                Some((false, consumer)) => {
-                    let context = coordinator.context(&group.name, now);
-                    let joined = consumer.classic_join(&context, &request, new_member_id);
-                    let rejected = |error| JoinAnswer::rejected(error, request.member_id.clone());
-                    data.answer_join(token, joined.unwrap_or_else(rejected));
-                    return answer;
-                }
-                // A new member converts an empty consumer group.
-                Some((true, _)) if request.member_id.is_empty() => {
-                    data.consumer = None;
-                    (data.machine).replace(now, None, ErrorCode::RebalanceInProgress);
-                }
-                _ => {}
+    pub fn join<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: JoinRequest,
+    ) -> BoxFuture<'a, JoinAnswer> {
+        Box::pin(async move {
+            let permit = match self.rights(caller).group(op::Read, &request.group) {
+                Ok(permit) => permit,
+                Err(error) => return JoinAnswer::rejected(error, ""),
+            };
+            let coordinator = &self.coordinator;
+            let rejected = |error| JoinAnswer::rejected(error, request.member_id.clone());
+            let checked = coordinator
+                .check_request(&request.group)
+                .and_then(|()| {
+                    coordinator
+                        .settings
+                        .check_session_timeout(request.session_timeout_ms)
+                })
+                .and_then(|()| check_texts(&request));
+            if let Err(error) = checked {
+                return rejected(error);
             }
-            data.machine.join(now, token, &request, new_member_id);
-            answer
-        });
-        coordinator.drop_if_vacant(&group);
-        self.abandon_if_closed(&group);
-        if let Err(error) = durable(&group, ticket).await {
-            return JoinAnswer::rejected(error, request.member_id);
-        }
-        // Only a coordinator that ends drops a waiting request.
-        answer
-            .await
-            .unwrap_or_else(|_| JoinAnswer::rejected(ErrorCode::NotCoordinator, request.member_id))
+            // Only a first join makes a group: a member id is worth nothing where nobody gave it.
+            let found = if request.member_id.is_empty() {
+                coordinator.group_or_new(caller, permit)
+            } else {
+                coordinator
+                    .group(permit)
+                    .and_then(|group| group.ok_or(ErrorCode::UnknownMemberId))
+            };
+            let group = match found {
+                Ok(group) => group,
+                Err(error) => return rejected(error),
+            };
+            tracing::debug!(
+                group = %request.group,
+                member = %request.member_id,
+                client = %caller.client_id,
+                reason = request.reason.as_deref().unwrap_or(""),
+                "join"
+            );
+            let request = sanitised(request);
+            let prefix = request.instance_id.as_ref().unwrap_or(&request.client_id);
+            let random = Uuid::from_bytes(coordinator.world.env().random_uuid());
+            let new_member_id = format!("{prefix}-{random}");
+            let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
+                let (token, answer) = data.await_join();
+                match data.live_consumer().map(|group| (group.is_empty(), group)) {
+                    Some((false, consumer)) => {
+                        let context = coordinator.context(&group.name, now);
+                        let joined = consumer.classic_join(&context, &request, new_member_id);
+                        let rejected =
+                            |error| JoinAnswer::rejected(error, request.member_id.clone());
+                        data.answer_join(token, joined.unwrap_or_else(rejected));
+                        return answer;
+                    }
+                    // A new member converts an empty consumer group.
+                    Some((true, _)) if request.member_id.is_empty() => {
+                        data.consumer = None;
+                        (data.machine).replace(now, None, ErrorCode::RebalanceInProgress);
+                    }
+                    _ => {}
+                }
+                data.machine.join(now, token, &request, new_member_id);
+                answer
+            });
+            coordinator.drop_if_vacant(&group);
+            self.abandon_if_closed(&group);
+            if let Err(error) = durable(&group, ticket).await {
+                return JoinAnswer::rejected(error, request.member_id);
+            }
+            // Only a coordinator that ends drops a waiting request.
+            answer.await.unwrap_or_else(|_| {
+                JoinAnswer::rejected(ErrorCode::NotCoordinator, request.member_id)
+            })
+        })
     }
 
     /// Asks for the assignment, or brings it. Waits until the leader has brought it and it is
     /// durable.
-    pub async fn sync(&self, caller: &Caller, mut request: SyncRequest) -> SyncAnswer {
-        let permit = match self.rights(caller).group(op::Read, &request.group) {
-            Ok(permit) => permit,
-            Err(error) => return SyncAnswer::rejected(error),
-        };
-        let coordinator = &self.coordinator;
-        if let Err(error) = coordinator.check_request(&request.group) {
-            return SyncAnswer::rejected(error);
-        }
-        let group = match coordinator.group(permit) {
-            Ok(Some(group)) => group,
-            Ok(None) => return SyncAnswer::rejected(ErrorCode::UnknownMemberId),
-            Err(error) => return SyncAnswer::rejected(error),
-        };
-        for (_, assignment) in &mut request.assignments {
-            *assignment = Bytes::copy_from_slice(assignment);
-        }
-        let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
-            let (token, answer) = data.await_sync();
-            if let Some(consumer) = data.live_consumer() {
-                let synced =
-                    consumer.classic_sync(&coordinator.context(&group.name, now), &request);
-                data.answer_sync(token, synced.unwrap_or_else(SyncAnswer::rejected));
-            } else {
-                data.machine.sync(now, token, &request);
+    pub fn sync<'a>(
+        &'a self,
+        caller: &'a Caller,
+        mut request: SyncRequest,
+    ) -> BoxFuture<'a, SyncAnswer> {
+        Box::pin(async move {
+            let permit = match self.rights(caller).group(op::Read, &request.group) {
+                Ok(permit) => permit,
+                Err(error) => return SyncAnswer::rejected(error),
+            };
+            let coordinator = &self.coordinator;
+            if let Err(error) = coordinator.check_request(&request.group) {
+                return SyncAnswer::rejected(error);
+            }
+            let group = match coordinator.group(permit) {
+                Ok(Some(group)) => group,
+                Ok(None) => return SyncAnswer::rejected(ErrorCode::UnknownMemberId),
+                Err(error) => return SyncAnswer::rejected(error),
+            };
+            for (_, assignment) in &mut request.assignments {
+                *assignment = Bytes::copy_from_slice(assignment);
+            }
+            let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
+                let (token, answer) = data.await_sync();
+                if let Some(consumer) = data.live_consumer() {
+                    let synced =
+                        consumer.classic_sync(&coordinator.context(&group.name, now), &request);
+                    data.answer_sync(token, synced.unwrap_or_else(SyncAnswer::rejected));
+                } else {
+                    data.machine.sync(now, token, &request);
+                }
+                answer
+            });
+            self.abandon_if_closed(&group);
+            if let Err(error) = durable(&group, ticket).await {
+                return SyncAnswer::rejected(error);
             }
             answer
-        });
-        self.abandon_if_closed(&group);
-        if let Err(error) = durable(&group, ticket).await {
-            return SyncAnswer::rejected(error);
-        }
-        answer
-            .await
-            .unwrap_or_else(|_| SyncAnswer::rejected(ErrorCode::NotCoordinator))
+                .await
+                .unwrap_or_else(|_| SyncAnswer::rejected(ErrorCode::NotCoordinator))
+        })
     }
 
     /// A request that came in while the coordinator closed, or stopped to be the group's, must not
@@ -177,36 +191,38 @@ impl Groups {
 
     /// Members leave, or are made to; one result for each. An error as a whole means that nothing
     /// was done.
-    pub async fn leave(
-        &self,
-        caller: &Caller,
-        group: &str,
+    pub fn leave<'a>(
+        &'a self,
+        caller: &'a Caller,
+        group: &'a str,
         members: Vec<LeaveMember>,
-    ) -> Result<Vec<(LeaveMember, ErrorCode)>, ErrorCode> {
-        let permit = self.rights(caller).group(op::Read, group)?;
-        let coordinator = &self.coordinator;
-        coordinator.check_request(group)?;
-        let Some(group) = coordinator.group(permit)? else {
-            let unknown = |member| (member, ErrorCode::UnknownMemberId);
-            return Ok(members.into_iter().map(unknown).collect());
-        };
-        for member in &members {
-            tracing::debug!(
-                group = %group.name,
-                member = %member.member_id,
-                reason = member.reason.as_deref().unwrap_or(""),
-                "leave"
-            );
-        }
-        let (results, ticket) = coordinator.act_durably(&group, |data, now| {
-            let Some(consumer) = data.live_consumer() else {
-                return data.machine.leave(now, &members);
+    ) -> BoxFuture<'a, Result<Vec<(LeaveMember, ErrorCode)>, ErrorCode>> {
+        Box::pin(async move {
+            let permit = self.rights(caller).group(op::Read, group)?;
+            let coordinator = &self.coordinator;
+            coordinator.check_request(group)?;
+            let Some(group) = coordinator.group(permit)? else {
+                let unknown = |member| (member, ErrorCode::UnknownMemberId);
+                return Ok(members.into_iter().map(unknown).collect());
             };
-            Ok(consumer.classic_leave(&coordinator.context(&group.name, now), &members))
-        });
-        coordinator.drop_if_vacant(&group);
-        durable(&group, ticket).await?;
-        Ok(members.into_iter().zip(results?).collect())
+            for member in &members {
+                tracing::debug!(
+                    group = %group.name,
+                    member = %member.member_id,
+                    reason = member.reason.as_deref().unwrap_or(""),
+                    "leave"
+                );
+            }
+            let (results, ticket) = coordinator.act_durably(&group, |data, now| {
+                let Some(consumer) = data.live_consumer() else {
+                    return data.machine.leave(now, &members);
+                };
+                Ok(consumer.classic_leave(&coordinator.context(&group.name, now), &members))
+            });
+            coordinator.drop_if_vacant(&group);
+            durable(&group, ticket).await?;
+            Ok(members.into_iter().zip(results?).collect())
+        })
     }
 }
 

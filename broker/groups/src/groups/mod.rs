@@ -57,6 +57,7 @@ use mainstem_broker_core::{
     coordinator::{InternalTopic, follow_leadership, load_all},
     rights::{Rights, UNCHECKED},
 };
+use mainstem_env::BoxFuture;
 use mainstem_record::BrokerId;
 
 pub use self::{
@@ -97,18 +98,20 @@ pub fn unchecked(groups: &Groups) -> Groups {
 impl Groups {
     /// Opens `__consumer_offsets`, brings back the groups that are coordinated here, and starts timers,
     /// upkeep and whatever follows the leadership.
-    pub async fn start(core: &Arc<Core>) -> Result<Self, BrokerError> {
-        let config = &core.config.group;
-        let log = InternalTopic::open(core, OFFSETS_TOPIC, config.offsets_partitions).await?;
-        let metrics = Metrics::new();
-        metrics.register(&core.registry)?;
-        let groups = Self {
-            authority: Some(core.clone()),
-            ..Self::with_world(Arc::new(log), config.clone(), metrics)
-        };
-        load_all(&groups.coordinator).await;
-        groups.follow();
-        Ok(groups)
+    pub fn start(core: &Arc<Core>) -> BoxFuture<'_, Result<Self, BrokerError>> {
+        Box::pin(async move {
+            let config = &core.config.group;
+            let log = InternalTopic::open(core, OFFSETS_TOPIC, config.offsets_partitions).await?;
+            let metrics = Metrics::new();
+            metrics.register(&core.registry)?;
+            let groups = Self {
+                authority: Some(core.clone()),
+                ..Self::with_world(Arc::new(log), config.clone(), metrics)
+            };
+            load_all(&groups.coordinator).await;
+            groups.follow();
+            Ok(groups)
+        })
     }
 
     fn with_world(

@@ -37,6 +37,7 @@ use mainstem_broker_core::{
     BrokerError, Core, ErrorCode, Producer, TopicRef, TransactionRef, Verified,
     coordinator::InternalTopic, transaction::STATE_TOPIC,
 };
+use mainstem_env::BoxFuture;
 use mainstem_log::VerificationGuard;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, partition_for_key};
@@ -150,13 +151,15 @@ impl Transactions {
 
     /// The broker that coordinates `id`: what FindCoordinator asks, on any node. The first call in a
     /// cluster creates `__transaction_state`.
-    pub async fn coordinator_of(&self, id: &str) -> Result<BrokerId, ErrorCode> {
-        let coordinator = match self.shared.coordinator() {
-            Err(ErrorCode::NotCoordinator) => self.shared.create_topic().await?,
-            found => found?,
-        };
-        coordinator.runtime.check_open()?;
-        coordinator.runtime.coordinator_of(id)
+    pub fn coordinator_of<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<BrokerId, ErrorCode>> {
+        Box::pin(async move {
+            let coordinator = match self.shared.coordinator() {
+                Err(ErrorCode::NotCoordinator) => self.shared.create_topic().await?,
+                found => found?,
+            };
+            coordinator.runtime.check_open()?;
+            coordinator.runtime.coordinator_of(id)
+        })
     }
 
     /// As [`Transactions::coordinator_of`], but it creates nothing.
@@ -167,69 +170,77 @@ impl Transactions {
 
     /// InitProducerId: fences earlier producers of `id` and aborts their transaction. `current` is
     /// what a running producer has, if it asks for a new epoch (KIP-360).
-    pub async fn init_producer(
-        &self,
-        id: &str,
+    pub fn init_producer<'a>(
+        &'a self,
+        id: &'a str,
         timeout_ms: i32,
         current: Option<Producer>,
-    ) -> Result<Producer, ErrorCode> {
-        check_id(id)?;
-        if !(1..=self.shared.core.config.transaction.timeout_ms_max).contains(&timeout_ms) {
-            return Err(ErrorCode::InvalidTransactionTimeout);
-        }
-        let request = Request::Init {
-            timeout_ms,
-            current,
-        };
-        self.shared.serve(id, request).await
+    ) -> BoxFuture<'a, Result<Producer, ErrorCode>> {
+        Box::pin(async move {
+            check_id(id)?;
+            if !(1..=self.shared.core.config.transaction.timeout_ms_max).contains(&timeout_ms) {
+                return Err(ErrorCode::InvalidTransactionTimeout);
+            }
+            let request = Request::Init {
+                timeout_ms,
+                current,
+            };
+            self.shared.serve(id, request).await
+        })
     }
 
     /// Adds partitions to the producer's transaction, and begins one if none is open.
-    pub async fn add_partitions(
-        &self,
-        id: &str,
+    pub fn add_partitions<'a>(
+        &'a self,
+        id: &'a str,
         producer: Producer,
         partitions: Vec<PartitionId>,
-    ) -> Result<(), ErrorCode> {
-        let request = Request::Add(producer, self.shared.named(&partitions)?);
-        self.shared.serve(id, request).await.map(drop)
+    ) -> BoxFuture<'a, Result<(), ErrorCode>> {
+        Box::pin(async move {
+            let request = Request::Add(producer, self.shared.named(&partitions)?);
+            self.shared.serve(id, request).await.map(drop)
+        })
     }
 
     /// Checks for each partition that it is in the producer's transaction, and changes nothing.
-    pub async fn verify_partitions(
-        &self,
-        id: &str,
+    pub fn verify_partitions<'a>(
+        &'a self,
+        id: &'a str,
         producer: Producer,
         partitions: Vec<PartitionId>,
-    ) -> Vec<ErrorCode> {
-        let adds = false;
-        let verification = Verification {
-            transaction: TransactionRef { id, producer, adds },
-            partitions,
-            coordinator_epoch: -1,
-        };
-        self.shared.verify_here(&verification).await
+    ) -> BoxFuture<'a, Vec<ErrorCode>> {
+        Box::pin(async move {
+            let adds = false;
+            let verification = Verification {
+                transaction: TransactionRef { id, producer, adds },
+                partitions,
+                coordinator_epoch: -1,
+            };
+            self.shared.verify_here(&verification).await
+        })
     }
 
     /// Commits or aborts the producer's transaction. Returns when the outcome is durable, with what
     /// the producer continues as: with `bump` (transaction version 2), a new epoch.
-    pub async fn end(
-        &self,
-        id: &str,
+    pub fn end<'a>(
+        &'a self,
+        id: &'a str,
         producer: Producer,
         commit: bool,
         bump: bool,
-    ) -> Result<Producer, ErrorCode> {
-        let request = Request::End {
-            producer,
-            outcome: if commit {
-                Outcome::Commit
-            } else {
-                Outcome::Abort
-            },
-            bumps: bump,
-        };
-        self.shared.serve(id, request).await
+    ) -> BoxFuture<'a, Result<Producer, ErrorCode>> {
+        Box::pin(async move {
+            let request = Request::End {
+                producer,
+                outcome: if commit {
+                    Outcome::Commit
+                } else {
+                    Outcome::Abort
+                },
+                bumps: bump,
+            };
+            self.shared.serve(id, request).await
+        })
     }
 
     /// The partition of `__consumer_offsets` that holds the offsets of `group`.

@@ -27,6 +27,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::topic;
 use mainstem_broker_security::Security;
+use mainstem_env::BoxFuture;
 
 use self::{
     api::{Client, Ended, Selection, Session, Subscription},
@@ -106,22 +107,34 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
-    pub async fn clients(&self, of: Selection, paging: &Paging) -> Result<Page<Client>, Error> {
-        let range = paging.range()?;
-        let limit = range.limit;
-        let answers = self.ask_all(Request::Clients(of, range)).await;
-        Ok(page::merge(answers.of(Answer::into_clients), limit))
+    pub fn clients<'a>(
+        &'a self,
+        of: Selection,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<Client>, Error>> {
+        Box::pin(async move {
+            let range = paging.range()?;
+            let limit = range.limit;
+            let answers = self.ask_all(Request::Clients(of, range)).await;
+            Ok(page::merge(answers.of(Answer::into_clients), limit))
+        })
     }
 
     /// The sessions, online and offline, by client id.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
-    pub async fn sessions(&self, of: Selection, paging: &Paging) -> Result<Page<Session>, Error> {
-        let range = paging.range()?;
-        let limit = range.limit;
-        let answers = self.ask_all(Request::Sessions(of, range)).await;
-        Ok(page::merge(answers.of(Answer::into_sessions), limit))
+    pub fn sessions<'a>(
+        &'a self,
+        of: Selection,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<Session>, Error>> {
+        Box::pin(async move {
+            let range = paging.range()?;
+            let limit = range.limit;
+            let answers = self.ask_all(Request::Sessions(of, range)).await;
+            Ok(page::merge(answers.of(Answer::into_sessions), limit))
+        })
     }
 
     /// The subscriptions by client id and filter: those of one client, those that match a topic, or
@@ -129,36 +142,40 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad client id, topic, limit or cursor.
-    pub async fn subscriptions(
-        &self,
+    pub fn subscriptions<'a>(
+        &'a self,
         client_id: Option<String>,
         topic: Option<String>,
-        paging: &Paging,
-    ) -> Result<Page<Subscription>, Error> {
-        client_id.as_deref().map_or(Ok(()), check_client_id)?;
-        topic.as_deref().map_or(Ok(()), check_topic)?;
-        let range = paging.range()?;
-        let limit = range.limit;
-        let request = Request::Subscriptions {
-            client_id,
-            topic,
-            range,
-        };
-        let answers = self.ask_all(request).await;
-        Ok(page::merge(answers.of(Answer::into_subscriptions), limit))
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<Subscription>, Error>> {
+        Box::pin(async move {
+            client_id.as_deref().map_or(Ok(()), check_client_id)?;
+            topic.as_deref().map_or(Ok(()), check_topic)?;
+            let range = paging.range()?;
+            let limit = range.limit;
+            let request = Request::Subscriptions {
+                client_id,
+                topic,
+                range,
+            };
+            let answers = self.ask_all(request).await;
+            Ok(page::merge(answers.of(Answer::into_subscriptions), limit))
+        })
     }
 
     /// One session.
     ///
     /// # Errors
     /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have it does not answer.
-    pub async fn session(&self, client_id: &str) -> Result<Session, Error> {
-        check_client_id(client_id)?;
-        let answers = self.ask_all(Request::Session(client_id.to_owned())).await;
-        let mut found = answers.of(Answer::into_session);
-        // While it moves, two nodes have it.
-        found.answered.sort_by_key(|(_, session)| !session.online);
-        Ok(found.first("no session has this client id")?.1)
+    pub fn session<'a>(&'a self, client_id: &'a str) -> BoxFuture<'a, Result<Session, Error>> {
+        Box::pin(async move {
+            check_client_id(client_id)?;
+            let answers = self.ask_all(Request::Session(client_id.to_owned())).await;
+            let mut found = answers.of(Answer::into_session);
+            // While it moves, two nodes have it.
+            found.answered.sort_by_key(|(_, session)| !session.online);
+            Ok(found.first("no session has this client id")?.1)
+        })
     }
 
     /// Closes a client's connection with DISCONNECT 0x98. Its will is published as after any close by
@@ -166,24 +183,36 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// As [`MqttAdmin::session`].
-    pub async fn kick(&self, caller: &Caller, client_id: &str) -> Result<Ended, Error> {
-        let request = Request::Kick(client_id.to_owned());
-        let missing = "no client with this id is connected";
-        let ended = self.end(client_id, request, missing).await?;
-        self.audit(caller, "kick-client", "mqtt-session", client_id);
-        Ok(ended)
+    pub fn kick<'a>(
+        &'a self,
+        caller: &'a Caller,
+        client_id: &'a str,
+    ) -> BoxFuture<'a, Result<Ended, Error>> {
+        Box::pin(async move {
+            let request = Request::Kick(client_id.to_owned());
+            let missing = "no client with this id is connected";
+            let ended = self.end(client_id, request, missing).await?;
+            self.audit(caller, "kick-client", "mqtt-session", client_id);
+            Ok(ended)
+        })
     }
 
     /// Ends a session as its expiry would, and kicks its client first.
     ///
     /// # Errors
     /// As [`MqttAdmin::session`].
-    pub async fn delete_session(&self, caller: &Caller, client_id: &str) -> Result<Ended, Error> {
-        let request = Request::Delete(client_id.to_owned());
-        let missing = "no session has this client id";
-        let ended = self.end(client_id, request, missing).await?;
-        self.audit(caller, "delete-session", "mqtt-session", client_id);
-        Ok(ended)
+    pub fn delete_session<'a>(
+        &'a self,
+        caller: &'a Caller,
+        client_id: &'a str,
+    ) -> BoxFuture<'a, Result<Ended, Error>> {
+        Box::pin(async move {
+            let request = Request::Delete(client_id.to_owned());
+            let missing = "no session has this client id";
+            let ended = self.end(client_id, request, missing).await?;
+            self.audit(caller, "delete-session", "mqtt-session", client_id);
+            Ok(ended)
+        })
     }
 
     async fn end(&self, client_id: &str, request: Request, missing: &str) -> Result<Ended, Error> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::{MessageProperties, QoS, USER_PROPERTIES_MAX, topic};
+use mainstem_env::BoxFuture;
 
 use super::{
     MqttAdmin, STRING_BYTES_MAX,
@@ -89,11 +90,17 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::Unavailable`] says whether the message may be stored. After any other, it is not.
-    pub async fn publish(&self, caller: &Caller, message: Message) -> Result<Published, Error> {
-        let publish = publish_of(message)?;
-        let published = self.store(caller, publish).await?;
-        self.audit(caller, "publish", "mqtt", &published.topic);
-        Ok(published)
+    pub fn publish<'a>(
+        &'a self,
+        caller: &'a Caller,
+        message: Message,
+    ) -> BoxFuture<'a, Result<Published, Error>> {
+        Box::pin(async move {
+            let publish = publish_of(message)?;
+            let published = self.store(caller, publish).await?;
+            self.audit(caller, "publish", "mqtt", &published.topic);
+            Ok(published)
+        })
     }
 
     pub(super) async fn store(
@@ -127,7 +134,7 @@ impl MqttAdmin {
             caller,
             user_id: user.flatten().and_then(|user| user.id),
             meter: None,
-            may_be_rejected: true,
+            must_keep_retain: true,
         };
         // Subscribers that a change of the ACLs has just admitted get the message.
         hub.until_granted().await;

@@ -12,6 +12,7 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::{MessageProperties, QoS};
+use mainstem_env::BoxFuture;
 
 use super::{
     MqttAdmin,
@@ -49,58 +50,70 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad filter, limit or cursor.
-    pub async fn retained(&self, filter: &str, paging: &Paging) -> Result<Page<Retained>, Error> {
-        check_filter(filter)?;
-        let (hub, range) = (&self.0.hub, paging.range()?);
-        let is_complete = self.load_retained(filter).await;
-        let mut collector = Collector::new(range.limit);
-        let mut after: Option<Arc<str>> = range.after.map(Arc::from);
-        for step in 1.. {
-            // One more than fits tells the collector that another page follows.
-            let found = hub.retained.page(filter, after.as_deref(), range.limit + 1);
-            let found = found.await.map_err(unreadable)?;
-            let mut entries = found.entries.iter();
-            let has_room = entries.all(|it| collector.examine(&it.topic, || Some(it.into())));
-            let Some(next) = found.next.filter(|_| has_room) else {
-                break;
-            };
-            if step * RETAINED_SCAN_STEP >= EXAMINED_MAX {
-                collector.stop_at(&next);
-                break;
+    pub fn retained<'a>(
+        &'a self,
+        filter: &'a str,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<Retained>, Error>> {
+        Box::pin(async move {
+            check_filter(filter)?;
+            let (hub, range) = (&self.0.hub, paging.range()?);
+            let is_complete = self.load_retained(filter).await;
+            let mut collector = Collector::new(range.limit);
+            let mut after: Option<Arc<str>> = range.after.map(Arc::from);
+            for step in 1.. {
+                // One more than fits tells the collector that another page follows.
+                let found = hub.retained.page(filter, after.as_deref(), range.limit + 1);
+                let found = found.await.map_err(unreadable)?;
+                let mut entries = found.entries.iter();
+                let has_room = entries.all(|it| collector.examine(&it.topic, || Some(it.into())));
+                let Some(next) = found.next.filter(|_| has_room) else {
+                    break;
+                };
+                if step * RETAINED_SCAN_STEP >= EXAMINED_MAX {
+                    collector.stop_at(&next);
+                    break;
+                }
+                after = Some(next);
+                tokio::task::yield_now().await;
             }
-            after = Some(next);
-            tokio::task::yield_now().await;
-        }
-        let answers = Answers {
-            answered: vec![(hub.core.node_id().0, collector.finish())],
-            unreachable: incomplete(hub, is_complete),
-        };
-        Ok(page::merge(answers, range.limit))
+            let answers = Answers {
+                answered: vec![(hub.core.node_id().0, collector.finish())],
+                unreachable: incomplete(hub, is_complete),
+            };
+            Ok(page::merge(answers, range.limit))
+        })
     }
 
     /// The retained message of a topic, if `caller` may read it as a subscriber.
     ///
     /// # Errors
     /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Unavailable`] while it may not be loaded.
-    pub async fn retained_message(&self, caller: &Caller, name: &str) -> Result<Message, Error> {
-        let (hub, entry) = (&self.0.hub, self.retained_entry(name).await?);
-        let message = &entry.message;
-        if let Some(rules) = &hub.rules
-            && !rules.may_read_stored(hub, caller, message, entry.partition.topic)
-        {
-            rules.audit_denial(caller, "read", name);
-            let text = format!("{} is not allowed to read this topic", caller.principal);
-            return Err(Error::Denied(text));
-        }
-        Ok(Message {
-            topic: message.topic.clone(),
-            payload: Binary::of(&message.payload),
-            qos: message.qos as u8,
-            retain: true,
-            properties: Properties {
-                expiry_seconds: message.expiry_remaining_s(hub.core.env.wall_ms()),
-                ..message.properties.clone().into()
-            },
+    pub fn retained_message<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Message, Error>> {
+        Box::pin(async move {
+            let (hub, entry) = (&self.0.hub, self.retained_entry(name).await?);
+            let message = &entry.message;
+            if let Some(rules) = &hub.rules
+                && !rules.may_read_stored(hub, caller, message, entry.partition.topic)
+            {
+                rules.audit_denial(caller, "read", name);
+                let text = format!("{} is not allowed to read this topic", caller.principal);
+                return Err(Error::Denied(text));
+            }
+            Ok(Message {
+                topic: message.topic.clone(),
+                payload: Binary::of(&message.payload),
+                qos: message.qos as u8,
+                retain: true,
+                properties: Properties {
+                    expiry_seconds: message.expiry_remaining_s(hub.core.env.wall_ms()),
+                    ..message.properties.clone().into()
+                },
+            })
         })
     }
 
@@ -109,19 +122,25 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::NotFound`], or those of [`MqttAdmin::publish`].
-    pub async fn delete_retained(&self, caller: &Caller, name: &str) -> Result<Published, Error> {
-        self.retained_entry(name).await?;
-        let clear = Publish {
-            topic: name.to_owned(),
-            payload: Bytes::new(),
-            qos: QoS::AtLeastOnce,
-            retain: true,
-            packet_id: 0,
-            properties: MessageProperties::default(),
-        };
-        let published = self.store(caller, clear).await?;
-        self.audit(caller, "delete-retained", "mqtt", name);
-        Ok(published)
+    pub fn delete_retained<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Published, Error>> {
+        Box::pin(async move {
+            self.retained_entry(name).await?;
+            let clear = Publish {
+                topic: name.to_owned(),
+                payload: Bytes::new(),
+                qos: QoS::AtLeastOnce,
+                retain: true,
+                packet_id: 0,
+                properties: MessageProperties::default(),
+            };
+            let published = self.store(caller, clear).await?;
+            self.audit(caller, "delete-retained", "mqtt", name);
+            Ok(published)
+        })
     }
 
     async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {

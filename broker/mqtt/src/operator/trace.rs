@@ -12,6 +12,7 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::topic;
+use mainstem_env::BoxFuture;
 
 use super::{
     MqttAdmin,
@@ -28,32 +29,34 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::Invalid`], or [`Error::Exhausted`] at the limit of traces.
-    pub async fn start_trace(
-        &self,
-        caller: &Caller,
-        client_id: &str,
+    pub fn start_trace<'a>(
+        &'a self,
+        caller: &'a Caller,
+        client_id: &'a str,
         seconds: u32,
-    ) -> Result<Trace, Error> {
-        check_client_id(client_id)?;
-        if !(1..=TRACE_SECONDS_MAX).contains(&seconds) {
-            let text = format!("a trace lasts from 1 to {TRACE_SECONDS_MAX} seconds");
-            return Err(Error::Invalid(text));
-        }
-        let core = &self.0.hub.core;
-        let trace = Definition {
-            id: format!("{:032x}", u128::from_be_bytes(core.env.random_uuid())),
-            client_id: client_id.to_owned(),
-            remaining: Duration::from_secs(seconds.into()),
-        };
-        self.0.tracer.start(core, &trace)?;
-        self.audit(caller, "trace-client", "mqtt-session", client_id);
-        let id = trace.id.clone();
-        let answers = self.ask_all(Request::Trace(trace, Cursor::new())).await;
-        Ok(Trace {
-            id,
-            client_id: client_id.to_owned(),
-            seconds,
-            unreachable: answers.unreachable,
+    ) -> BoxFuture<'a, Result<Trace, Error>> {
+        Box::pin(async move {
+            check_client_id(client_id)?;
+            if !(1..=TRACE_SECONDS_MAX).contains(&seconds) {
+                let text = format!("a trace lasts from 1 to {TRACE_SECONDS_MAX} seconds");
+                return Err(Error::Invalid(text));
+            }
+            let core = &self.0.hub.core;
+            let trace = Definition {
+                id: format!("{:032x}", u128::from_be_bytes(core.env.random_uuid())),
+                client_id: client_id.to_owned(),
+                remaining: Duration::from_secs(seconds.into()),
+            };
+            self.0.tracer.start(core, &trace)?;
+            self.audit(caller, "trace-client", "mqtt-session", client_id);
+            let id = trace.id.clone();
+            let answers = self.ask_all(Request::Trace(trace, Cursor::new())).await;
+            Ok(Trace {
+                id,
+                client_id: client_id.to_owned(),
+                seconds,
+                unreachable: answers.unreachable,
+            })
         })
     }
 
@@ -62,41 +65,45 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::NotFound`], or [`Error::Invalid`] for a bad cursor.
-    pub async fn read_trace(
-        &self,
-        caller: &Caller,
-        id: &str,
-        cursor: Option<&str>,
-    ) -> Result<TracePage, Error> {
-        let mut cursor: Cursor = cursor.map(decode_cursor).transpose()?.unwrap_or_default();
-        let trace = self.0.tracer.definition(id);
-        let trace = trace.ok_or_else(|| Error::NotFound(UNKNOWN.to_owned()))?;
-        let is_over = trace.remaining.is_zero();
-        let answers = self.ask_all(Request::Trace(trace, cursor.clone())).await;
-        let answers = answers.of(Answer::into_events);
-        let (mut events, mut dropped) = (Vec::new(), 0);
-        for (node, recorded) in answers.answered {
-            cursor.insert(node, recorded.next);
-            dropped += recorded.dropped;
-            events.extend(recorded.events);
-        }
-        events.sort_by_key(|event| event.time_ms);
-        self.withhold_content(caller, &mut events);
-        let page = Page {
-            items: events,
-            next: (!is_over).then(|| encode_cursor(&cursor)),
-            unreachable: answers.unreachable,
-        };
-        Ok(TracePage { page, dropped })
+    pub fn read_trace<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: &'a str,
+        cursor: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<TracePage, Error>> {
+        Box::pin(async move {
+            let mut cursor: Cursor = cursor.map(decode_cursor).transpose()?.unwrap_or_default();
+            let trace = self.0.tracer.definition(id);
+            let trace = trace.ok_or_else(|| Error::NotFound(UNKNOWN.to_owned()))?;
+            let is_over = trace.remaining.is_zero();
+            let answers = self.ask_all(Request::Trace(trace, cursor.clone())).await;
+            let answers = answers.of(Answer::into_events);
+            let (mut events, mut dropped) = (Vec::new(), 0);
+            for (node, recorded) in answers.answered {
+                cursor.insert(node, recorded.next);
+                dropped += recorded.dropped;
+                events.extend(recorded.events);
+            }
+            events.sort_by_key(|event| event.time_ms);
+            self.withhold_content(caller, &mut events);
+            let page = Page {
+                items: events,
+                next: (!is_over).then(|| encode_cursor(&cursor)),
+                unreachable: answers.unreachable,
+            };
+            Ok(TracePage { page, dropped })
+        })
     }
 
     /// Ends a trace and discards its events.
     ///
     /// # Errors
     /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have it does not answer.
-    pub async fn stop_trace(&self, id: &str) -> Result<(), Error> {
-        let answers = self.ask_all(Request::StopTrace(id.to_owned())).await;
-        answers.of(Answer::into_done).first(UNKNOWN).map(drop)
+    pub fn stop_trace<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let answers = self.ask_all(Request::StopTrace(id.to_owned())).await;
+            answers.of(Answer::into_done).first(UNKNOWN).map(drop)
+        })
     }
 
     fn withhold_content(&self, caller: &Caller, events: &mut [Event]) {

@@ -7,6 +7,7 @@ use mainstem_broker_core::query::{
     common::{Error, Page, Paging},
     page::{PAGE_BYTES_MAX, encode_cursor},
 };
+use mainstem_env::BoxFuture;
 
 use super::{
     MqttAdmin,
@@ -23,41 +24,43 @@ impl MqttAdmin {
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad parent, limit or cursor.
-    pub async fn retained_tree(
-        &self,
-        parent: Option<&str>,
-        paging: &Paging,
-    ) -> Result<Page<Branch>, Error> {
-        let prefix = parent.map_or_else(String::new, |parent| format!("{parent}/"));
-        parent
-            .filter(|it| !it.is_empty())
-            .map_or(Ok(()), check_topic)?;
-        let (hub, range) = (&self.0.hub, paging.range()?);
-        let is_complete = self.load_retained(&format!("{prefix}#")).await;
-        let (mut page, mut bytes) = (Page::of(Vec::new(), None), 0);
-        page.unreachable = incomplete(hub, is_complete);
-        let mut after = range.after;
-        for seeks in 0.. {
-            let (topic, stopped_at) = hub.retained.first_under(&prefix, after.as_deref());
-            if topic.is_none() && stopped_at.is_none() {
-                break;
+    pub fn retained_tree<'a>(
+        &'a self,
+        parent: Option<&'a str>,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<Branch>, Error>> {
+        Box::pin(async move {
+            let prefix = parent.map_or_else(String::new, |parent| format!("{parent}/"));
+            parent
+                .filter(|it| !it.is_empty())
+                .map_or(Ok(()), check_topic)?;
+            let (hub, range) = (&self.0.hub, paging.range()?);
+            let is_complete = self.load_retained(&format!("{prefix}#")).await;
+            let (mut page, mut bytes) = (Page::of(Vec::new(), None), 0);
+            page.unreachable = incomplete(hub, is_complete);
+            let mut after = range.after;
+            for seeks in 0.. {
+                let (topic, stopped_at) = hub.retained.first_under(&prefix, after.as_deref());
+                if topic.is_none() && stopped_at.is_none() {
+                    break;
+                }
+                let is_full = page.items.len() >= range.limit || bytes >= PAGE_BYTES_MAX;
+                if is_full || seeks >= SEEKS_MIN.max(2 * range.limit) {
+                    page.next = after.as_ref().map(encode_cursor);
+                    break;
+                }
+                let Some(topic) = topic else {
+                    after = stopped_at.map(|topic| topic.to_string());
+                    continue;
+                };
+                let (branch, next) = self.branch(&topic, prefix.len(), after.as_deref()).await?;
+                bytes += branch.as_ref().map_or(0, |branch| 2 * branch.topic.len());
+                page.items.extend(branch);
+                after = Some(next);
+                tokio::task::consume_budget().await;
             }
-            let is_full = page.items.len() >= range.limit || bytes >= PAGE_BYTES_MAX;
-            if is_full || seeks >= SEEKS_MIN.max(2 * range.limit) {
-                page.next = after.as_ref().map(encode_cursor);
-                break;
-            }
-            let Some(topic) = topic else {
-                after = stopped_at.map(|topic| topic.to_string());
-                continue;
-            };
-            let (branch, next) = self.branch(&topic, prefix.len(), after.as_deref()).await?;
-            bytes += branch.as_ref().map_or(0, |branch| 2 * branch.topic.len());
-            page.items.extend(branch);
-            after = Some(next);
-            tokio::task::consume_budget().await;
-        }
-        Ok(page)
+            Ok(page)
+        })
     }
 
     /// The child that `topic` is or lies below, unless it is listed elsewhere, and where to go on.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mainstem_broker_core::{Caller, ErrorCode};
 use mainstem_broker_security::AdminError;
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     Applied, ApplyError, Command, FeatureLevel, Image, ProposeError,
     mqtt_routes::{MqttRoute, RouteChange, RoutePattern, TopicOffsets},
@@ -107,33 +108,40 @@ impl Routes {
     /// # Errors
     /// 42 with the reason for a rejection, and a retriable code if the quorum or a partition is
     /// unavailable.
-    pub async fn add(&self, caller: &Caller, new: &NewRoute) -> Result<RouteInfo, AdminError> {
-        let (core, router) = (&self.hub.core, &self.hub.router);
-        let pattern = validate::pattern(&new.filter, new.key.as_deref())?;
-        let _turn = router.changing.lock().await;
-        for attempt in 0..ATTEMPTS_MAX {
-            let image = self.present_image().await?;
-            let mut active = image.mqtt_routes.active();
-            let same = active.find(|route| route.pattern == pattern && route.topic == new.topic);
-            // A proposal that is repeated after a failover conflicts with itself.
-            let version = match same.filter(|_| attempt > 0) {
-                Some(route) => Some(route.added.version),
-                None => {
-                    let change = self.prepare_addition(&image, &pattern, new).await?;
-                    self.propose(change).await?
-                }
-            };
-            let Some(version) = version else { continue };
-            router.audit(caller, "add-route", &new.filter, &new.topic);
-            router.complete(version).await;
-            let image = core.image();
-            let mut all = image.mqtt_routes.all().iter();
-            let added = all.find(|route| route.added.version == version);
-            return added
-                .map(|route| RouteInfo::of(&image, route))
-                .ok_or_else(contended);
-        }
-        Err(contended())
+    pub fn add<'a>(
+        &'a self,
+        caller: &'a Caller,
+        new: &'a NewRoute,
+    ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
+        Box::pin(async move {
+            let (core, router) = (&self.hub.core, &self.hub.router);
+            let pattern = validate::pattern(&new.filter, new.key.as_deref())?;
+            let _turn = router.changing.lock().await;
+            for attempt in 0..ATTEMPTS_MAX {
+                let image = self.present_image().await?;
+                let mut active = image.mqtt_routes.active();
+                let same =
+                    active.find(|route| route.pattern == pattern && route.topic == new.topic);
+                // A proposal that is repeated after a failover conflicts with itself.
+                let version = match same.filter(|_| attempt > 0) {
+                    Some(route) => Some(route.added.version),
+                    None => {
+                        let change = self.prepare_addition(&image, &pattern, new).await?;
+                        self.propose(change).await?
+                    }
+                };
+                let Some(version) = version else { continue };
+                router.audit(caller, "add-route", &new.filter, &new.topic);
+                router.complete(version).await;
+                let image = core.image();
+                let mut all = image.mqtt_routes.all().iter();
+                let added = all.find(|route| route.added.version == version);
+                return added
+                    .map(|route| RouteInfo::of(&image, route))
+                    .ok_or_else(contended);
+            }
+            Err(contended())
+        })
     }
 
     /// Removes the route with this filter, whatever its wildcards are called; audited. Its records
@@ -141,21 +149,27 @@ impl Routes {
     ///
     /// # Errors
     /// 91 if there is no such route, and a retriable code as for [`Self::add`].
-    pub async fn remove(&self, caller: &Caller, filter: &str) -> Result<RouteInfo, AdminError> {
-        let router = &self.hub.router;
-        let pattern = validate::pattern(filter, None)?;
-        let _turn = router.changing.lock().await;
-        let image = self.present_image().await?;
-        let mut active = image.mqtt_routes.active();
-        let route = active.find(|route| route.pattern.plain() == pattern.plain());
-        let route = route.ok_or_else(|| {
-            let message = format!("no route has the filter {filter}");
-            AdminError::new(ErrorCode::ResourceNotFound, message)
-        })?;
-        let version = self.end(route).await?;
-        router.audit(caller, "remove-route", filter, &route.topic);
-        router.complete(version).await;
-        Ok(RouteInfo::of(&image, route))
+    pub fn remove<'a>(
+        &'a self,
+        caller: &'a Caller,
+        filter: &'a str,
+    ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
+        Box::pin(async move {
+            let router = &self.hub.router;
+            let pattern = validate::pattern(filter, None)?;
+            let _turn = router.changing.lock().await;
+            let image = self.present_image().await?;
+            let mut active = image.mqtt_routes.active();
+            let route = active.find(|route| route.pattern.plain() == pattern.plain());
+            let route = route.ok_or_else(|| {
+                let message = format!("no route has the filter {filter}");
+                AdminError::new(ErrorCode::ResourceNotFound, message)
+            })?;
+            let version = self.end(route).await?;
+            router.audit(caller, "remove-route", filter, &route.topic);
+            router.complete(version).await;
+            Ok(RouteInfo::of(&image, route))
+        })
     }
 
     /// Returns the version of the removal.

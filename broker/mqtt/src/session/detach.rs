@@ -3,26 +3,29 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::routing::AccessTicket;
+use mainstem_env::BoxFuture;
 
 use super::{SessionEntry, records::Key, store};
 use crate::{Disconnect, hub::Hub, timers::TimerKind};
 
 impl Hub {
     /// A connection has ended. Does nothing if another one has taken over.
-    pub(crate) async fn end_connection(
-        self: &Arc<Self>,
-        entry: &Arc<SessionEntry>,
+    pub(crate) fn end_connection<'a>(
+        self: &'a Arc<Self>,
+        entry: &'a Arc<SessionEntry>,
         epoch: u32,
         end: Disconnect,
-    ) {
-        let _control = entry.control.lock().await;
-        {
-            let state = entry.state.lock();
-            if state.epoch != epoch || !state.online {
-                return;
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let _control = entry.control.lock().await;
+            {
+                let state = entry.state.lock();
+                if state.epoch != epoch || !state.online {
+                    return;
+                }
             }
-        }
-        self.go_offline(entry, &end).await;
+            self.go_offline(entry, &end).await;
+        })
     }
 
     /// Takes the session out of the live path: trie, groups, feeds. What it has to go on from is

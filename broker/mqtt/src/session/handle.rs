@@ -8,6 +8,7 @@ use std::sync::{
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{QoS, User};
 use mainstem_broker_security::MqttRights;
+use mainstem_env::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc};
 
@@ -160,29 +161,34 @@ impl Session {
     ///
     /// # Errors
     /// [`PublishError::Transient`]: send no SUBACK. [`PublishError::Fenced`].
-    pub async fn subscribe(
+    pub fn subscribe(
         &self,
         filters: Vec<SubscribeFilter>,
-    ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
-        if let Some(retaining) = self.retaining.get() {
-            // What this connection has published before is among the retained messages.
-            drop(
-                self.hub
-                    .core
-                    .env
-                    .timeout(APPLY_WAIT, retaining.write())
-                    .await,
-            );
-        }
-        self.hub.subscribe(&self.entry, self.epoch, filters).await
+    ) -> BoxFuture<'_, Result<Vec<Result<QoS, u8>>, PublishError>> {
+        Box::pin(async move {
+            if let Some(retaining) = self.retaining.get() {
+                // What this connection has published before is among the retained messages.
+                drop(
+                    self.hub
+                        .core
+                        .env
+                        .timeout(APPLY_WAIT, retaining.write())
+                        .await,
+                );
+            }
+            self.hub.subscribe(&self.entry, self.epoch, filters).await
+        })
     }
 
     /// UNSUBSCRIBE: whether each filter was there. What is queued may still come.
     ///
     /// # Errors
     /// [`PublishError::Transient`]: send no UNSUBACK. [`PublishError::Fenced`].
-    pub async fn unsubscribe(&self, filters: Vec<String>) -> Result<Vec<bool>, PublishError> {
-        self.hub.unsubscribe(&self.entry, self.epoch, filters).await
+    pub fn unsubscribe(
+        &self,
+        filters: Vec<String>,
+    ) -> BoxFuture<'_, Result<Vec<bool>, PublishError>> {
+        Box::pin(async move { self.hub.unsubscribe(&self.entry, self.epoch, filters).await })
     }
 
     /// What to do next: at most `window` messages of QoS 1 and 2, and QoS 0; waits until there is

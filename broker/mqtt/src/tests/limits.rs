@@ -127,7 +127,7 @@ async fn append_without_a_session_is_checked_and_waits_for_its_quota() {
         caller: &caller,
         user_id: None,
         meter: Some(&meter),
-        may_be_rejected: true,
+        must_keep_retain: true,
     };
     let publisher = node.mqtt().publisher();
     let append = |topic, text| publisher.append(sender, publish(topic, text, QoS::AtMostOnce, 0));

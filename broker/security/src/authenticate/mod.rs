@@ -149,46 +149,60 @@ impl Authenticator {
 
     /// MQTT's CONNECT and HTTP Basic. With a JWKS, a password that looks like a JWT is one, and
     /// `name` is absent, empty or its user.
-    pub async fn password(
-        &self,
-        caller: &Caller,
-        name: Option<&str>,
-        password: &[u8],
-    ) -> Result<Login, LoginError> {
-        let (began, mut caller) = (self.now(), caller.clone());
-        let name = name.filter(|name| !name.is_empty());
-        if let Some(name) = name {
-            claim(&mut caller, name);
-        }
-        let is_token = self.0.tokens.is_some()
-            && looks_like_token(password)
-            && !name.is_some_and(|name| self.is_bootstrap(name));
-        let (method, login) = match name {
-            _ if is_token => ("token", self.check_token(&mut caller, name, password).await),
-            Some(name) => {
-                let login = self.check_password(&caller, "password", name, password);
-                ("password", login.await)
+    pub fn password<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: Option<&'a str>,
+        password: &'a [u8],
+    ) -> BoxFuture<'a, Result<Login, LoginError>> {
+        Box::pin(async move {
+            let (began, mut caller) = (self.now(), caller.clone());
+            let name = name.filter(|name| !name.is_empty());
+            if let Some(name) = name {
+                claim(&mut caller, name);
             }
-            None => ("password", Err(Failure::BadName)),
-        };
-        self.finish(&caller, method, login, began).await
+            let is_token = self.0.tokens.is_some()
+                && looks_like_token(password)
+                && !name.is_some_and(|name| self.is_bootstrap(name));
+            let (method, login) = match name {
+                _ if is_token => ("token", self.check_token(&mut caller, name, password).await),
+                Some(name) => {
+                    let login = self.check_password(&caller, "password", name, password);
+                    ("password", login.await)
+                }
+                None => ("password", Err(Failure::BadName)),
+            };
+            self.finish(&caller, method, login, began).await
+        })
     }
 
     /// HTTP Bearer.
-    pub async fn token(&self, caller: &Caller, token: &[u8]) -> Result<Login, LoginError> {
-        let (began, mut caller) = (self.now(), caller.clone());
-        let login = self.check_token(&mut caller, None, token).await;
-        self.finish(&caller, "token", login, began).await
+    pub fn token<'a>(
+        &'a self,
+        caller: &'a Caller,
+        token: &'a [u8],
+    ) -> BoxFuture<'a, Result<Login, LoginError>> {
+        Box::pin(async move {
+            let (began, mut caller) = (self.now(), caller.clone());
+            let login = self.check_token(&mut caller, None, token).await;
+            self.finish(&caller, "token", login, began).await
+        })
     }
 
     /// `name` is a verified certificate's mapped subject; empty if no mapping rule matched.
-    pub async fn certificate(&self, caller: &Caller, name: &str) -> Result<Login, LoginError> {
-        let (began, mut caller) = (self.now(), caller.clone());
-        if !name.is_empty() {
-            claim(&mut caller, name);
-        }
-        self.finish(&caller, "certificate", self.vouched_for(name), began)
-            .await
+    pub fn certificate<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Login, LoginError>> {
+        Box::pin(async move {
+            let (began, mut caller) = (self.now(), caller.clone());
+            if !name.is_empty() {
+                claim(&mut caller, name);
+            }
+            self.finish(&caller, "certificate", self.vouched_for(name), began)
+                .await
+        })
     }
 
     /// Begins an exchange. The protocol has checked that it offers the mechanism.

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::UserId;
 use mainstem_config::SaslMechanism;
+use mainstem_env::BoxFuture;
 
 use super::{
     Authenticator, Failure, Login, LoginError,
@@ -81,38 +82,43 @@ impl SaslExchange {
     ///
     /// # Errors
     /// The exchange has failed, and every further step fails too.
-    pub async fn step(&mut self, message: &[u8]) -> Result<SaslStep, LoginError> {
-        let began = self.authenticator.now();
-        let state = std::mem::replace(&mut self.state, State::Ended);
-        let step = match (state, self.mechanism) {
-            (State::New, SaslMechanism::Plain) => self.plain(message).await,
-            (State::New, SaslMechanism::ScramSha256) => {
-                self.challenge(ScramMechanism::Sha256, message)
+    pub fn step<'a>(
+        &'a mut self,
+        message: &'a [u8],
+    ) -> BoxFuture<'a, Result<SaslStep, LoginError>> {
+        Box::pin(async move {
+            let began = self.authenticator.now();
+            let state = std::mem::replace(&mut self.state, State::Ended);
+            let step = match (state, self.mechanism) {
+                (State::New, SaslMechanism::Plain) => self.plain(message).await,
+                (State::New, SaslMechanism::ScramSha256) => {
+                    self.challenge(ScramMechanism::Sha256, message)
+                }
+                (State::New, SaslMechanism::ScramSha512) => {
+                    self.challenge(ScramMechanism::Sha512, message)
+                }
+                (State::New, SaslMechanism::OauthBearer) => self.bearer(message).await,
+                (State::Challenged(scram), _) => self.verify(&scram, message),
+                (State::TokenRejected, _) => {
+                    self.authenticator.delay_failure(began).await;
+                    return Err(LoginError::BadCredentials);
+                }
+                (State::Ended, _) => Err(Failure::Malformed),
+            };
+            let failure = match step {
+                Ok(step) => return Ok(step),
+                Err(failure) => failure,
+            };
+            let method = self.mechanism.name();
+            let error = self
+                .authenticator
+                .fail(&self.caller, method, failure, began)
+                .await;
+            match self.state {
+                State::TokenRejected => Ok(SaslStep::Challenge(Bytes::from_static(INVALID_TOKEN))),
+                _ => Err(error),
             }
-            (State::New, SaslMechanism::ScramSha512) => {
-                self.challenge(ScramMechanism::Sha512, message)
-            }
-            (State::New, SaslMechanism::OauthBearer) => self.bearer(message).await,
-            (State::Challenged(scram), _) => self.verify(&scram, message),
-            (State::TokenRejected, _) => {
-                self.authenticator.delay_failure(began).await;
-                return Err(LoginError::BadCredentials);
-            }
-            (State::Ended, _) => Err(Failure::Malformed),
-        };
-        let failure = match step {
-            Ok(step) => return Ok(step),
-            Err(failure) => failure,
-        };
-        let method = self.mechanism.name();
-        let error = self
-            .authenticator
-            .fail(&self.caller, method, failure, began)
-            .await;
-        match self.state {
-            State::TokenRejected => Ok(SaslStep::Challenge(Bytes::from_static(INVALID_TOKEN))),
-            _ => Err(error),
-        }
+        })
     }
 
     async fn plain(&mut self, message: &[u8]) -> Result<SaslStep, Failure> {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use mainstem_broker_core::{Caller, ErrorCode, rights::op};
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{Command, apply::ACLS_MAX};
 use tokio::sync::oneshot;
 
@@ -55,24 +56,30 @@ impl Authorizer {
     /// # Errors
     /// 42 for an invalid ACL or beyond [`ACLS_MAX`]. 41 without a metadata quorum: some may have been
     /// created, Denies before Allows, and the call can be repeated.
-    pub async fn create_acls(&self, caller: &Caller, acls: Vec<Acl>) -> Result<usize, AdminError> {
-        self.0.core.rights(caller).cluster(op::Alter)?;
-        acls.iter().try_for_each(acl::validate)?;
-        // An ACL that this node still has may have been deleted through another.
-        self.0.core.metadata.barrier().await?;
-        let image = self.0.core.image();
-        let stored = &image.security.acls;
-        let new = acls.into_iter().map(Arc::new);
-        let new: BTreeSet<_> = new.filter(|acl| !stored.contains(acl)).collect();
-        let count = new.len();
-        if stored.len() + count > ACLS_MAX {
-            return Err(invalid(format!(
-                "the cluster has {} ACLs, and {count} more would exceed the limit of {ACLS_MAX}",
-                stored.len()
-            )));
-        }
-        self.commit(caller, Change::Add, new).await?;
-        Ok(count)
+    pub fn create_acls<'a>(
+        &'a self,
+        caller: &'a Caller,
+        acls: Vec<Acl>,
+    ) -> BoxFuture<'a, Result<usize, AdminError>> {
+        Box::pin(async move {
+            self.0.core.rights(caller).cluster(op::Alter)?;
+            acls.iter().try_for_each(acl::validate)?;
+            // An ACL that this node still has may have been deleted through another.
+            self.0.core.metadata.barrier().await?;
+            let image = self.0.core.image();
+            let stored = &image.security.acls;
+            let new = acls.into_iter().map(Arc::new);
+            let new: BTreeSet<_> = new.filter(|acl| !stored.contains(acl)).collect();
+            let count = new.len();
+            if stored.len() + count > ACLS_MAX {
+                return Err(invalid(format!(
+                    "the cluster has {} ACLs, and {count} more would exceed the limit of {ACLS_MAX}",
+                    stored.len()
+                )));
+            }
+            self.commit(caller, Change::Add, new).await?;
+            Ok(count)
+        })
     }
 
     /// Audited. Returns what each filter matched.
@@ -80,34 +87,36 @@ impl Authorizer {
     /// # Errors
     /// 42 for too many broad filters. 41 without a metadata quorum: some may have been deleted, Allows
     /// before Denies, and the call can be repeated.
-    pub async fn delete_acls(
-        &self,
-        caller: &Caller,
-        filters: &[AclFilter],
-    ) -> Result<Vec<Vec<Arc<Acl>>>, AdminError> {
-        self.0.core.rights(caller).cluster(op::Alter)?;
-        // The filters must also match what was just created through another node.
-        self.0.core.metadata.barrier().await?;
-        let image = self.0.core.image();
-        let (mut examined, mut count) = (0, 0);
-        let mut matched = Vec::new();
-        for filter in filters {
-            let candidates = filter.candidates(&image.security);
-            let candidates = candidates.inspect(|_| examined += 1);
-            let selected = candidates.filter(|acl| filter.matches(acl));
-            let selected: Vec<_> = selected.cloned().collect();
-            count += selected.len();
-            if examined > EXAMINED_MAX || count > MATCHED_MAX {
-                return Err(invalid(format!(
-                    "the filters of one request may examine {EXAMINED_MAX} ACLs and match \
+    pub fn delete_acls<'a>(
+        &'a self,
+        caller: &'a Caller,
+        filters: &'a [AclFilter],
+    ) -> BoxFuture<'a, Result<Vec<Vec<Arc<Acl>>>, AdminError>> {
+        Box::pin(async move {
+            self.0.core.rights(caller).cluster(op::Alter)?;
+            // The filters must also match what was just created through another node.
+            self.0.core.metadata.barrier().await?;
+            let image = self.0.core.image();
+            let (mut examined, mut count) = (0, 0);
+            let mut matched = Vec::new();
+            for filter in filters {
+                let candidates = filter.candidates(&image.security);
+                let candidates = candidates.inspect(|_| examined += 1);
+                let selected = candidates.filter(|acl| filter.matches(acl));
+                let selected: Vec<_> = selected.cloned().collect();
+                count += selected.len();
+                if examined > EXAMINED_MAX || count > MATCHED_MAX {
+                    return Err(invalid(format!(
+                        "the filters of one request may examine {EXAMINED_MAX} ACLs and match \
                      {MATCHED_MAX}; send fewer, or name a principal in each"
-                )));
+                    )));
+                }
+                matched.push(selected);
             }
-            matched.push(selected);
-        }
-        let doomed = matched.iter().flatten().cloned().collect();
-        self.commit(caller, Change::Remove, doomed).await?;
-        Ok(matched)
+            let doomed = matched.iter().flatten().cloned().collect();
+            self.commit(caller, Change::Remove, doomed).await?;
+            Ok(matched)
+        })
     }
 
     /// In a task of its own, so that a caller who disconnects does not escape the audit log.

@@ -268,6 +268,7 @@ impl Shared {
 impl Meter {
     /// Takes `amount` from the bucket, and returns how long the client is to be paused. An amount of
     /// 0 only asks. Without a quota for this rate it costs three atomic loads.
+    #[inline]
     pub fn charge(&self, rate: Rate, amount: u64) -> Duration {
         let pause = self.with_limit(rate, |limit| {
             let now = self.shared.core.env.now();
@@ -278,6 +279,7 @@ impl Meter {
     }
 
     /// The units per second, if there is a quota.
+    #[inline]
     pub fn limit(&self, rate: Rate) -> Option<f64> {
         self.with_limit(rate, |limit| limit.per_second)
     }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use mainstem_broker_core::{Caller, ErrorCode, rights::op};
+use mainstem_env::BoxFuture;
 use zeroize::Zeroizing;
 
 use super::{
@@ -34,32 +35,35 @@ impl Users {
     ///
     /// # Errors
     /// `DuplicateResource` if the user exists.
-    pub async fn add(
-        &self,
-        caller: &Caller,
-        name: &str,
+    pub fn add<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
         password: NewPassword,
         roles: Vec<String>,
-    ) -> Result<Option<String>, AdminError> {
-        self.0.core.rights(caller).cluster(op::Alter)?;
-        check_name(name).map_err(invalid)?;
-        self.check_right(caller, name)?;
-        let roles = validate::roles(roles)?;
-        let (credentials, generated) = self.credentials_of(password).await?;
-        let resource = describe(name, Some(&roles).filter(|roles| !roles.is_empty()));
-        let record = Record {
-            id: None,
-            credentials,
-            roles,
-        };
-        let exists = AdminError::new(ErrorCode::DuplicateResource, format!("user {name} exists"));
-        let decide = move |present: Option<Record>| match present {
-            Some(_) => Err(exists.clone()),
-            None => Ok(Some(record.clone())),
-        };
-        self.change(caller, ("add-user", resource), name, decide)
-            .await?;
-        Ok(generated)
+    ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
+        Box::pin(async move {
+            self.0.core.rights(caller).cluster(op::Alter)?;
+            check_name(name).map_err(invalid)?;
+            self.check_right(caller, name)?;
+            let roles = validate::roles(roles)?;
+            let (credentials, generated) = self.credentials_of(password).await?;
+            let resource = describe(name, Some(&roles).filter(|roles| !roles.is_empty()));
+            let record = Record {
+                id: None,
+                credentials,
+                roles,
+            };
+            let exists =
+                AdminError::new(ErrorCode::DuplicateResource, format!("user {name} exists"));
+            let decide = move |present: Option<Record>| match present {
+                Some(_) => Err(exists.clone()),
+                None => Ok(Some(record.clone())),
+            };
+            self.change(caller, ("add-user", resource), name, decide)
+                .await?;
+            Ok(generated)
+        })
     }
 
     /// Replaces all credentials of a user, and its roles if they are given. Returns the password if
@@ -68,72 +72,82 @@ impl Users {
     ///
     /// # Errors
     /// `ResourceNotFound` if there is no such user.
-    pub async fn set_password(
-        &self,
-        caller: &Caller,
-        name: &str,
+    pub fn set_password<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
         password: NewPassword,
         roles: Option<Vec<String>>,
-    ) -> Result<Option<String>, AdminError> {
-        self.0.core.rights(caller).cluster(op::Alter)?;
-        check_name(name).map_err(invalid)?;
-        self.check_right(caller, name)?;
-        let roles = roles.map(validate::roles).transpose()?;
-        let (credentials, generated) = self.credentials_of(password).await?;
-        let (resource, missing) = (describe(name, roles.as_ref()), not_found(name));
-        let decide = move |present: Option<Record>| {
-            let present = present.ok_or_else(|| missing.clone())?;
-            let is_revoked = credentials.is_empty() && !present.credentials.is_empty();
-            Ok(Some(Record {
-                id: present.id.filter(|_| !is_revoked),
-                credentials: credentials.clone(),
-                roles: roles.clone().unwrap_or(present.roles),
-            }))
-        };
-        self.change(caller, ("set-password", resource), name, decide)
-            .await?;
-        Ok(generated)
+    ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
+        Box::pin(async move {
+            self.0.core.rights(caller).cluster(op::Alter)?;
+            check_name(name).map_err(invalid)?;
+            self.check_right(caller, name)?;
+            let roles = roles.map(validate::roles).transpose()?;
+            let (credentials, generated) = self.credentials_of(password).await?;
+            let (resource, missing) = (describe(name, roles.as_ref()), not_found(name));
+            let decide = move |present: Option<Record>| {
+                let present = present.ok_or_else(|| missing.clone())?;
+                let is_revoked = credentials.is_empty() && !present.credentials.is_empty();
+                Ok(Some(Record {
+                    id: present.id.filter(|_| !is_revoked),
+                    credentials: credentials.clone(),
+                    roles: roles.clone().unwrap_or(present.roles),
+                }))
+            };
+            self.change(caller, ("set-password", resource), name, decide)
+                .await?;
+            Ok(generated)
+        })
     }
 
     /// Replaces the roles of a user, and keeps its credentials.
     ///
     /// # Errors
     /// `ResourceNotFound` if there is no such user.
-    pub async fn set_roles(
-        &self,
-        caller: &Caller,
-        name: &str,
+    pub fn set_roles<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
         roles: Vec<String>,
-    ) -> Result<(), AdminError> {
-        self.0.core.rights(caller).cluster(op::Alter)?;
-        check_name(name).map_err(invalid)?;
-        self.check_right(caller, name)?;
-        let roles = validate::roles(roles)?;
-        let (resource, missing) = (describe(name, Some(&roles)), not_found(name));
-        let decide = move |present: Option<Record>| {
-            let present = present.ok_or_else(|| missing.clone())?;
-            let roles = roles.clone();
-            Ok(Some(Record { roles, ..present }))
-        };
-        self.change(caller, ("set-roles", resource), name, decide)
-            .await
+    ) -> BoxFuture<'a, Result<(), AdminError>> {
+        Box::pin(async move {
+            self.0.core.rights(caller).cluster(op::Alter)?;
+            check_name(name).map_err(invalid)?;
+            self.check_right(caller, name)?;
+            let roles = validate::roles(roles)?;
+            let (resource, missing) = (describe(name, Some(&roles)), not_found(name));
+            let decide = move |present: Option<Record>| {
+                let present = present.ok_or_else(|| missing.clone())?;
+                let roles = roles.clone();
+                Ok(Some(Record { roles, ..present }))
+            };
+            self.change(caller, ("set-roles", resource), name, decide)
+                .await
+        })
     }
 
     /// Removes a user.
     ///
     /// # Errors
     /// `ResourceNotFound` if there is no such user.
-    pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), AdminError> {
-        self.0.core.rights(caller).cluster(op::Alter)?;
-        check_name(name).map_err(invalid)?;
-        self.check_right(caller, name)?;
-        let missing = not_found(name);
-        let decide = move |present: Option<Record>| match present {
-            Some(_) => Ok(None),
-            None => Err(missing.clone()),
-        };
-        self.change(caller, ("remove-user", describe(name, None)), name, decide)
-            .await
+    pub fn remove<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<(), AdminError>> {
+        Box::pin(async move {
+            self.0.core.rights(caller).cluster(op::Alter)?;
+            check_name(name).map_err(invalid)?;
+            self.check_right(caller, name)?;
+            let missing = not_found(name);
+            let decide = move |present: Option<Record>| match present {
+                Some(_) => Ok(None),
+                None => Err(missing.clone()),
+            };
+            self.change(caller, ("remove-user", describe(name, None)), name, decide)
+                .await
+        })
     }
 
     /// One user's part of AlterUserScramCredentials, all or nothing. It creates the user if needed,
@@ -141,26 +155,28 @@ impl Users {
     ///
     /// # Errors
     /// Kafka's: `UnacceptableCredential`, `DuplicateResource` and `ResourceNotFound`.
-    pub async fn alter_scram(
-        &self,
-        caller: &Caller,
-        name: &str,
+    pub fn alter_scram<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
         changes: Vec<ScramChange>,
-    ) -> Result<(), AdminError> {
-        if name.is_empty() {
-            return Err(unacceptable("Username must not be empty".to_owned()));
-        }
-        check_name(name).map_err(unacceptable)?;
-        self.check_right(caller, name)?;
-        let edits = validate::scram_changes(changes)?;
-        let operation = match edits.first() {
-            Some((_, Some(_))) => "set-scram-credential",
-            Some((_, None)) => "delete-scram-credential",
-            None => return Ok(()),
-        };
-        let decide = move |present| with_scram(present, &edits);
-        self.change(caller, (operation, describe(name, None)), name, decide)
-            .await
+    ) -> BoxFuture<'a, Result<(), AdminError>> {
+        Box::pin(async move {
+            if name.is_empty() {
+                return Err(unacceptable("Username must not be empty".to_owned()));
+            }
+            check_name(name).map_err(unacceptable)?;
+            self.check_right(caller, name)?;
+            let edits = validate::scram_changes(changes)?;
+            let operation = match edits.first() {
+                Some((_, Some(_))) => "set-scram-credential",
+                Some((_, None)) => "delete-scram-credential",
+                None => return Ok(()),
+            };
+            let decide = move |present| with_scram(present, &edits);
+            self.change(caller, (operation, describe(name, None)), name, decide)
+                .await
+        })
     }
 
     /// Gives users the hashes of a Mosquitto password file in place of their credentials. Users that
@@ -169,22 +185,24 @@ impl Users {
     /// # Errors
     /// All users are checked before any is written. If the topic becomes unavailable midway, the
     /// error says how many are stored, and the import can be repeated.
-    pub async fn import(
-        &self,
-        caller: &Caller,
+    pub fn import<'a>(
+        &'a self,
+        caller: &'a Caller,
         users: Vec<ImportedUser>,
-    ) -> Result<usize, AdminError> {
-        self.0.core.rights(caller).cluster(op::Alter)?;
-        self.store()?;
-        let (this, caller) = (self.clone(), caller.clone());
-        let importing = async move {
-            let (checker, importer) = (this.clone(), caller.clone());
-            let check = move || checker.check_import(&importer, users);
-            let checked = this.0.core.env.blocking("check users", check).await;
-            this.store_import(&caller, &checked.ok_or_else(stopping)??)
-                .await
-        };
-        self.0.core.to_the_end("import users", importing).await
+    ) -> BoxFuture<'a, Result<usize, AdminError>> {
+        Box::pin(async move {
+            self.0.core.rights(caller).cluster(op::Alter)?;
+            self.store()?;
+            let (this, caller) = (self.clone(), caller.clone());
+            let importing = async move {
+                let (checker, importer) = (this.clone(), caller.clone());
+                let check = move || checker.check_import(&importer, users);
+                let checked = this.0.core.env.blocking("check users", check).await;
+                this.store_import(&caller, &checked.ok_or_else(stopping)??)
+                    .await
+            };
+            self.0.core.to_the_end("import users", importing).await
+        })
     }
 
     /// Replaces the imported hash in `verified` by `credentials` of the same password, unless the
@@ -342,19 +360,24 @@ impl Users {
     }
 
     /// Creates the users of a backup, from their records. One that exists here stays as it is.
-    pub async fn restore(&self, records: Vec<(Vec<u8>, Vec<u8>)>) -> Result<(), AdminError> {
-        let users = records.iter().filter_map(|(key, value)| {
-            let super::record::Key::User(name) = super::record::Key::decode(key)? else {
-                return None;
-            };
-            // A value that does not decode locks its user, here as there.
-            let record = Record::decode(value).unwrap_or_default();
-            Some((name.to_owned(), Record { id: None, ..record }))
-        });
-        let decide = |new: &Record, present: Option<Record>| Ok(present.or(Some(new.clone())));
-        self.store()?
-            .update(&users.collect::<Vec<_>>(), decide)
-            .await
+    pub fn restore(
+        &self,
+        records: Vec<(Vec<u8>, Vec<u8>)>,
+    ) -> BoxFuture<'_, Result<(), AdminError>> {
+        Box::pin(async move {
+            let users = records.iter().filter_map(|(key, value)| {
+                let super::record::Key::User(name) = super::record::Key::decode(key)? else {
+                    return None;
+                };
+                // A value that does not decode locks its user, here as there.
+                let record = Record::decode(value).unwrap_or_default();
+                Some((name.to_owned(), Record { id: None, ..record }))
+            });
+            let decide = |new: &Record, present: Option<Record>| Ok(present.or(Some(new.clone())));
+            self.store()?
+                .update(&users.collect::<Vec<_>>(), decide)
+                .await
+        })
     }
 
     fn store(&self) -> Result<&Store, AdminError> {

@@ -258,14 +258,7 @@ impl Host {
         name: &'static str,
         future: impl Future<Output = ()> + Send + 'static,
     ) {
-        let stop = self.inner.stop.clone();
-        let until_stop = async move {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => {}
-                () = future => {}
-            }
-        };
+        let until_stop = crate::task::until_stop(self.inner.stop.clone(), Box::pin(future));
         self.inner
             .env
             .spawn(name, self.inner.tasks.track_future(until_stop));

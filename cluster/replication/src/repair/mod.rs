@@ -178,14 +178,7 @@ impl<H: Copies> Repair<H> {
     }
 
     fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.inner.stop.clone();
-        let until_stop = async move {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => {}
-                () = work => {}
-            }
-        };
+        let until_stop = crate::task::until_stop(self.inner.stop.clone(), Box::pin(work));
         let tracked = self.inner.tasks.track_future(until_stop);
         self.inner.env.spawn(name, tracked);
     }

@@ -182,14 +182,7 @@ impl Streams {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        let stop = self.stop.clone();
-        let until_stop = async move {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => {}
-                () = work => {}
-            }
-        };
+        let until_stop = crate::task::until_stop(self.stop.clone(), Box::pin(work));
         env.spawn(name, self.tasks.track_future(until_stop));
     }
 }

@@ -162,7 +162,7 @@ impl<'s> Inbound<'s> {
             .collect();
         self.step = Some(Step::Unsubscribe {
             packet_id: unsubscribe.packet_id,
-            future: Box::pin(session.unsubscribe(filters)),
+            future: session.unsubscribe(filters),
         });
     }
 

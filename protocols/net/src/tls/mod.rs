@@ -27,7 +27,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use mainstem_env::{Env, Stream};
+use mainstem_env::{BoxFuture, Env, Stream};
 use prometheus::{IntGauge, Registry};
 use rustls::{crypto::CryptoProvider, pki_types::CertificateDer};
 use tokio::sync::Notify;
@@ -143,35 +143,37 @@ impl Tls {
     ///
     /// # Errors
     /// The first file that cannot be used.
-    pub async fn start(
+    pub fn start(
         env: &Env,
         files: TlsFiles,
         mapper: PrincipalMapper,
-    ) -> Result<Self, TlsError> {
-        let world = env.clone();
-        let loaded = env.blocking("tls-load", move || Material::load(world, files));
-        let material = loaded.await.ok_or(TlsError::Stopping)??;
-        let expiry = IntGauge::new(
-            "mainstem_certificate_expiry_seconds",
-            "Seconds until the first certificate of the keystore expires; negative once it has.",
-        );
-        let shared = Arc::new(Shared {
-            env: env.clone(),
-            configs: ArcSwap::from_pointee(material.configs()?),
-            mapper,
-            live: Arc::default(),
-            reload: Arc::default(),
-            expiry: expiry.expect("the name of the metric is valid"),
-        });
-        shared.expiry.set(material.expires_in_s());
-        let reloading = reload_while_used(
-            env.clone(),
-            Arc::downgrade(&shared),
-            shared.reload.clone(),
-            material,
-        );
-        env.spawn("tls-reload", reloading);
-        Ok(Self(shared))
+    ) -> BoxFuture<'_, Result<Self, TlsError>> {
+        Box::pin(async move {
+            let world = env.clone();
+            let loaded = env.blocking("tls-load", move || Material::load(world, files));
+            let material = loaded.await.ok_or(TlsError::Stopping)??;
+            let expiry = IntGauge::new(
+                "mainstem_certificate_expiry_seconds",
+                "Seconds until the first certificate of the keystore expires; negative once it has.",
+            );
+            let shared = Arc::new(Shared {
+                env: env.clone(),
+                configs: ArcSwap::from_pointee(material.configs()?),
+                mapper,
+                live: Arc::default(),
+                reload: Arc::default(),
+                expiry: expiry.expect("the name of the metric is valid"),
+            });
+            shared.expiry.set(material.expires_in_s());
+            let reloading = reload_while_used(
+                env.clone(),
+                Arc::downgrade(&shared),
+                shared.reload.clone(),
+                material,
+            );
+            env.spawn("tls-reload", reloading);
+            Ok(Self(shared))
+        })
     }
 
     /// Registers the metric of the certificate's expiry.

@@ -5,11 +5,13 @@ mod removal;
 use std::{
     collections::HashMap,
     hash::Hasher,
-    sync::atomic::{AtomicBool, Ordering},
-    sync::{Arc, OnceLock, Weak},
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_record::PartitionId;
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, mpsc};
@@ -91,12 +93,12 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError`].
-    pub async fn start(
+    pub fn start(
         env: Env,
         options: LogOptions,
         metrics_registry: &prometheus::Registry,
-    ) -> Result<(Self, mpsc::Receiver<LogEvent>), LogError> {
-        Self::start_in(env, options, metrics_registry, false).await
+    ) -> BoxFuture<'_, Result<(Self, mpsc::Receiver<LogEvent>), LogError>> {
+        Box::pin(Self::start_in(env, options, metrics_registry, false))
     }
 
     /// Starts the log as [`Log::start`] does, in a directory that an earlier start has made: one
@@ -104,12 +106,12 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError::Lost`], with everything left as it was; [`LogError`].
-    pub async fn start_existing(
+    pub fn start_existing(
         env: Env,
         options: LogOptions,
         metrics_registry: &prometheus::Registry,
-    ) -> Result<(Self, mpsc::Receiver<LogEvent>), LogError> {
-        Self::start_in(env, options, metrics_registry, true).await
+    ) -> BoxFuture<'_, Result<(Self, mpsc::Receiver<LogEvent>), LogError>> {
+        Box::pin(Self::start_in(env, options, metrics_registry, true))
     }
 
     async fn start_in(
@@ -232,10 +234,15 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError::AlreadyOpen`], [`LogError::Chain`], [`LogError::Io`], [`LogError::Closed`].
-    pub async fn open_partition(&self, spec: PartitionSpec) -> Result<Partition, LogError> {
-        let log = self.clone();
-        self.to_its_end("log-open", async move { log.open(spec).await })
-            .await
+    pub fn open_partition(
+        &self,
+        spec: PartitionSpec,
+    ) -> BoxFuture<'_, Result<Partition, LogError>> {
+        Box::pin(async move {
+            let log = self.clone();
+            self.to_its_end("log-open", async move { log.open(spec).await })
+                .await
+        })
     }
 
     /// Runs `work` even if the caller stops waiting: half done, two of a kind could get at the same
@@ -360,32 +367,34 @@ impl Log {
     /// # Errors
     /// [`LogError::NotClean`] if a shard or partition has failed, [`LogError::Io`]: the next start
     /// will scan. [`LogError::Closed`] if it is closed already.
-    pub async fn close(&self) -> Result<(), LogError> {
-        let inner = &*self.inner;
-        if inner.closed.swap(true, Ordering::AcqRel) {
-            return Err(LogError::Closed);
-        }
-        let mut result = Ok(());
-        for shard in &inner.shards {
-            let closed = shard.close().await;
-            result = result.and(closed);
-        }
-        result?;
-        let (fs, dir) = (inner.tools.env.fs.clone(), inner.tools.options.dir.clone());
-        let (checkpoint, run_id) = (inner.checkpoint.clone(), inner.run_id);
-        let error_path = dir.clone();
-        inner
-            .tools
-            .env
-            .blocking("log-close", move || {
-                // The shards have emptied theirs.
-                checkpoint.take_rings();
-                checkpoint.close(&*fs)?;
-                leave_mark(&*fs, &dir, run_id)
-            })
-            .await
-            .ok_or(LogError::Closed)?
-            .map_err(LogError::io(error_path))
+    pub fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
+        Box::pin(async move {
+            let inner = &*self.inner;
+            if inner.closed.swap(true, Ordering::AcqRel) {
+                return Err(LogError::Closed);
+            }
+            let mut result = Ok(());
+            for shard in &inner.shards {
+                let closed = shard.close().await;
+                result = result.and(closed);
+            }
+            result?;
+            let (fs, dir) = (inner.tools.env.fs.clone(), inner.tools.options.dir.clone());
+            let (checkpoint, run_id) = (inner.checkpoint.clone(), inner.run_id);
+            let error_path = dir.clone();
+            inner
+                .tools
+                .env
+                .blocking("log-close", move || {
+                    // The shards have emptied theirs.
+                    checkpoint.take_rings();
+                    checkpoint.close(&*fs)?;
+                    leave_mark(&*fs, &dir, run_id)
+                })
+                .await
+                .ok_or(LogError::Closed)?
+                .map_err(LogError::io(error_path))
+        })
     }
 }
 

@@ -27,7 +27,7 @@ mod transactions;
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_record::{
     LeaderEpoch, Offset, PartitionId, ProducerId, SegmentId, Sequence, TimestampMs,
 };
@@ -52,7 +52,6 @@ use crate::{
     segment::{active::Frozen, file_pool::Pool, open_files::Files},
     shard::inbox::{Control, Inbox},
 };
-
 pub use copy::SegmentCopy;
 pub use export::Export;
 pub use matching::{Hits, Lookup};
@@ -207,14 +206,16 @@ impl Partition {
     ///
     /// # Errors
     /// As [`Partition::read`]; [`ReadError::NotHeld`] if their segment has been compacted since.
-    pub async fn read_hits(
-        &self,
-        hits: &Hits,
+    pub fn read_hits<'a>(
+        &'a self,
+        hits: &'a Hits,
         from: Offset,
         bytes_max: usize,
-    ) -> Result<Chunk, ReadError> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
-        matching::read_hits(shared, tools, (hits, from), bytes_max).await
+    ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
+        Box::pin(async move {
+            let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+            matching::read_hits(shared, tools, (hits, from), bytes_max).await
+        })
     }
 
     /// Wakes `notify` (`notify_one`) whenever the committed end, the stable end or the log start has
@@ -232,20 +233,22 @@ impl Partition {
     /// # Errors
     /// [`ReadError::NotHeld`] if it may be in a segment that is not here, and not before it;
     /// [`ReadError::Damaged`] if it cannot be told because of damage; [`ReadError`].
-    pub async fn find_timestamp(
+    pub fn find_timestamp(
         &self,
         at_least: TimestampMs,
         from: Offset,
-    ) -> Result<TimeFound, ReadError> {
-        time::find(&self.inner.shared, &self.inner.tools, (at_least, from)).await
+    ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
+        Box::pin(async move {
+            time::find(&self.inner.shared, &self.inner.tools, (at_least, from)).await
+        })
     }
 
     /// The readable record with the highest timestamp, the first of several.
     ///
     /// # Errors
     /// [`ReadError::Damaged`] if it cannot be told because of damage; [`ReadError`].
-    pub async fn max_timestamp(&self) -> Result<Highest, ReadError> {
-        time::max(&self.inner.shared, &self.inner.tools).await
+    pub fn max_timestamp(&self) -> BoxFuture<'_, Result<Highest, ReadError>> {
+        Box::pin(async move { time::max(&self.inner.shared, &self.inner.tools).await })
     }
 
     /// The same of the records from `from` on of one sealed segment, wherever the log begins: for
@@ -253,14 +256,16 @@ impl Partition {
     ///
     /// # Errors
     /// [`ReadError::NotHeld`], [`ReadError::Damaged`], [`ReadError::Io`].
-    pub async fn find_in_segment(
+    pub fn find_in_segment(
         &self,
         id: SegmentId,
         from: Offset,
         sought: Sought,
-    ) -> Result<TimeFound, ReadError> {
-        let segment = copies::held(&self.inner.shared, id)?;
-        time::find_in_sealed(&self.inner.tools, (segment, from), sought).await
+    ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
+        Box::pin(async move {
+            let segment = copies::held(&self.inner.shared, id)?;
+            time::find_in_sealed(&self.inner.tools, (segment, from), sought).await
+        })
     }
 
     /// Its segments, oldest first. Empty sealed ones are not among them.
@@ -336,18 +341,23 @@ impl Partition {
     ///
     /// # Errors
     /// [`CompactError`].
-    pub async fn compact(&self, options: CompactOptions) -> Result<Compaction, CompactError> {
-        let (shared, tools) = (self.inner.shared.clone(), self.inner.tools.clone());
-        let ends = shared.ends();
-        // A marker in the active segment must not be lost after it has decided what is removed.
-        if ends.synced_end < ends.committed_end && shared.dedupe.lock().has_transactions() {
-            self.sync().await.map_err(|error| match error {
-                PartitionError::Removed => CompactError::Removed,
-                PartitionError::Closed => CompactError::Closed,
-                _ => CompactError::Io(std::io::ErrorKind::Other),
-            })?;
-        }
-        Compaction::begin(shared, tools, options, ends.stable_end).await
+    pub fn compact(
+        &self,
+        options: CompactOptions,
+    ) -> BoxFuture<'_, Result<Compaction, CompactError>> {
+        Box::pin(async move {
+            let (shared, tools) = (self.inner.shared.clone(), self.inner.tools.clone());
+            let ends = shared.ends();
+            // A marker in the active segment must not be lost after it has decided what is removed.
+            if ends.synced_end < ends.committed_end && shared.dedupe.lock().has_transactions() {
+                self.sync().await.map_err(|error| match error {
+                    PartitionError::Removed => CompactError::Removed,
+                    PartitionError::Closed => CompactError::Closed,
+                    _ => CompactError::Io(std::io::ErrorKind::Other),
+                })?;
+            }
+            Compaction::begin(shared, tools, options, ends.stable_end).await
+        })
     }
 
     /// How long the files of segments that are dropped or replaced stay, so that whoever reads them

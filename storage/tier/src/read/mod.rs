@@ -12,7 +12,7 @@ mod time;
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use mainstem_env::Env;
+use mainstem_env::{BoxFuture, Env};
 use mainstem_log::{Chunk, Read};
 use mainstem_record::{LeaderEpoch, Offset};
 use parking_lot::Mutex;
@@ -109,50 +109,52 @@ impl Reader {
     /// aborted transactions. Where no tiered record follows, the chunk is empty and leads past the gap.
     ///
     /// Cancelling it cancels no download, so a repeated call gets further.
-    pub async fn read(&self, of: &Tiered, read: Read) -> Result<Chunk, Failure> {
-        let end = read.end.min(of.end);
-        if read.from >= end {
-            return Ok(Chunk::empty(read.from));
-        }
-        let manifest = self.manifest(of, read.from).await?;
-        let entry = manifest.at(read.from, self).await?;
-        let Some(entry) = entry.filter(|entry| entry.base < end) else {
-            return Ok(Chunk::empty(end));
-        };
-        let id = manifest.partition;
-        let (last, readers) = {
-            let mut streams = self.streams.lock();
-            (streams.find(id, read.from, self.env.now()), streams.len())
-        };
-        let run = last.as_ref().map_or(0, |last| last.run_at(read.from));
-        let same = last.as_ref().filter(|last| last.segment == entry.id);
-        let has_changed_segment = last.is_some() && same.is_none();
-        let pace = Pace::of(run, has_changed_segment, self.cache.room() / readers.max(1));
-        let segment = self.segment(&entry).await?;
-        let from = read.from.max(entry.base);
-        let mut cursor = Cursor::new(&self.cache, &segment, pace);
-        let chunk = cursor.read(Read { from, end, ..read }).await?;
-        let mut has_looked_beyond = same.is_some_and(|last| last.has_looked_beyond);
-        if pace.ahead > 0 {
-            let (position, _) = segment.index.by_offset(from);
-            self.cache.passed(&segment.chunked, chunk_of(position));
-            let (next, _) = segment.index.by_offset(chunk.next);
-            if !has_looked_beyond && chunk_of(next) + pace.ahead >= segment.chunked.count() {
-                has_looked_beyond = true;
-                let ahead = self.clone().read_ahead(manifest, entry.end..end, pace);
-                self.env.spawn("tier read-ahead", ahead);
+    pub fn read<'a>(&'a self, of: &'a Tiered, read: Read) -> BoxFuture<'a, Result<Chunk, Failure>> {
+        Box::pin(async move {
+            let end = read.end.min(of.end);
+            if read.from >= end {
+                return Ok(Chunk::empty(read.from));
             }
-        }
-        let stream = Stream {
-            offsets: read.from..chunk.next,
-            bytes: chunk.bytes as u64,
-            run,
-            segment: entry.id,
-            has_looked_beyond,
-            at: self.env.now(),
-        };
-        self.streams.lock().advance(id, last.as_ref(), stream);
-        Ok(chunk)
+            let manifest = self.manifest(of, read.from).await?;
+            let entry = manifest.at(read.from, self).await?;
+            let Some(entry) = entry.filter(|entry| entry.base < end) else {
+                return Ok(Chunk::empty(end));
+            };
+            let id = manifest.partition;
+            let (last, readers) = {
+                let mut streams = self.streams.lock();
+                (streams.find(id, read.from, self.env.now()), streams.len())
+            };
+            let run = last.as_ref().map_or(0, |last| last.run_at(read.from));
+            let same = last.as_ref().filter(|last| last.segment == entry.id);
+            let has_changed_segment = last.is_some() && same.is_none();
+            let pace = Pace::of(run, has_changed_segment, self.cache.room() / readers.max(1));
+            let segment = self.segment(&entry).await?;
+            let from = read.from.max(entry.base);
+            let mut cursor = Cursor::new(&self.cache, &segment, pace);
+            let chunk = cursor.read(Read { from, end, ..read }).await?;
+            let mut has_looked_beyond = same.is_some_and(|last| last.has_looked_beyond);
+            if pace.ahead > 0 {
+                let (position, _) = segment.index.by_offset(from);
+                self.cache.passed(&segment.chunked, chunk_of(position));
+                let (next, _) = segment.index.by_offset(chunk.next);
+                if !has_looked_beyond && chunk_of(next) + pace.ahead >= segment.chunked.count() {
+                    has_looked_beyond = true;
+                    let ahead = self.clone().read_ahead(manifest, entry.end..end, pace);
+                    self.env.spawn("tier read-ahead", ahead);
+                }
+            }
+            let stream = Stream {
+                offsets: read.from..chunk.next,
+                bytes: chunk.bytes as u64,
+                run,
+                segment: entry.id,
+                has_looked_beyond,
+                at: self.env.now(),
+            };
+            self.streams.lock().advance(id, last.as_ref(), stream);
+            Ok(chunk)
+        })
     }
 
     /// Requests the first chunks of the segments in `offsets`. The reader meets any error itself.
@@ -211,29 +213,33 @@ impl Reader {
 
     /// Those of `hits` that have records from `from` on, with their aborted transactions: at least one
     /// batch, unless the chunk leads to [`Hits::end`]. Downloads only the chunks that they are in.
-    pub async fn read_hits(
-        &self,
-        hits: &Hits,
+    pub fn read_hits<'a>(
+        &'a self,
+        hits: &'a Hits,
         from: Offset,
         bytes_max: usize,
-    ) -> Result<Chunk, Failure> {
-        if hits.positions.is_empty() {
-            return Ok(Chunk::empty(hits.end()));
-        }
-        let segment = self.segment(&hits.entry).await?;
-        let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
-        cursor.read_hits(&hits.positions, from, bytes_max).await
+    ) -> BoxFuture<'a, Result<Chunk, Failure>> {
+        Box::pin(async move {
+            if hits.positions.is_empty() {
+                return Ok(Chunk::empty(hits.end()));
+            }
+            let segment = self.segment(&hits.entry).await?;
+            let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
+            cursor.read_hits(&hits.positions, from, bytes_max).await
+        })
     }
 
     /// `offset`, or the base of the next segment if it lies in a gap, and the leader epoch of that
     /// segment. `None` if no tiered segment ends above it. Reads no pack.
-    pub async fn locate(
-        &self,
-        of: &Tiered,
+    pub fn locate<'a>(
+        &'a self,
+        of: &'a Tiered,
         offset: Offset,
-    ) -> Result<Option<(Offset, LeaderEpoch)>, Failure> {
-        let entry = self.manifest(of, offset).await?.at(offset, self).await?;
-        Ok(entry.map(|entry| (offset.max(entry.base), entry.epoch)))
+    ) -> BoxFuture<'a, Result<Option<(Offset, LeaderEpoch)>, Failure>> {
+        Box::pin(async move {
+            let entry = self.manifest(of, offset).await?.at(offset, self).await?;
+            Ok(entry.map(|entry| (offset.max(entry.base), entry.epoch)))
+        })
     }
 
     /// The manifest, for a look-up from `from` on.

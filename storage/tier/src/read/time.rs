@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use mainstem_env::BoxFuture;
 use mainstem_log::{Sought, TimeFound, find_in_batch};
 use mainstem_record::{Offset, TimestampMs};
 
@@ -24,30 +25,36 @@ impl Reader {
     /// record is below the start: the rest of that segment is then read.
     ///
     /// [`Sought::Highest`] considers all tiered segments from the start on, whatever the end.
-    pub async fn find(&self, of: &Tiered, search: &TimeSearch) -> Result<TimeFound, Failure> {
-        let mut from = search.offsets.start;
-        let manifest = self.manifest(of, from).await?;
-        if let Sought::AtLeast(at_least) = search.sought {
-            while let Some(entry) = manifest.at_time(at_least, from, self).await?
-                && entry.base < search.offsets.end
-            {
-                if let Some(found) = self.find_in(&entry, search.sought, search).await? {
-                    return Ok(Some(found));
+    pub fn find<'a>(
+        &'a self,
+        of: &'a Tiered,
+        search: &'a TimeSearch,
+    ) -> BoxFuture<'a, Result<TimeFound, Failure>> {
+        Box::pin(async move {
+            let mut from = search.offsets.start;
+            let manifest = self.manifest(of, from).await?;
+            if let Sought::AtLeast(at_least) = search.sought {
+                while let Some(entry) = manifest.at_time(at_least, from, self).await?
+                    && entry.base < search.offsets.end
+                {
+                    if let Some(found) = self.find_in(&entry, search.sought, search).await? {
+                        return Ok(Some(found));
+                    }
+                    from = entry.end;
                 }
-                from = entry.end;
+                return Ok(None);
             }
-            return Ok(None);
-        }
-        let mut best: TimeFound = None;
-        for entry in manifest.highest(from, self).await? {
-            let top = Sought::AtLeast(entry.max_timestamp);
-            let found = match self.find_in(&entry, top, search).await? {
-                None => self.find_in(&entry, Sought::Highest, search).await?,
-                found => found,
-            };
-            best = higher(best, found);
-        }
-        Ok(best)
+            let mut best: TimeFound = None;
+            for entry in manifest.highest(from, self).await? {
+                let top = Sought::AtLeast(entry.max_timestamp);
+                let found = match self.find_in(&entry, top, search).await? {
+                    None => self.find_in(&entry, Sought::Highest, search).await?,
+                    found => found,
+                };
+                best = higher(best, found);
+            }
+            Ok(best)
+        })
     }
 
     async fn find_in(
