@@ -45,6 +45,8 @@ class Table:
     def producer(self, **settings):
         servers = ",".join(node.bootstrap for node in self.nodes)
         usual = {"partitioner": "murmur2", "linger.ms": 1, "retry.backoff.ms": 10, "log_level": 0}
+        # Otherwise its next metadata request creates a deleted topic again.
+        usual["allow.auto.create.topics"] = False
         producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True, **usual, **settings})
         producer.list_topics(self.name, timeout=LIMIT_S)
         return producer
