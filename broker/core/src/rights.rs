@@ -82,6 +82,7 @@ pub mod op {
         CreateTopic: Create, Some(Operation::Create);
         DeleteTopic: Delete, Some(Operation::Delete);
         DescribeEpochs: Describe, Some(Operation::ClusterAction);
+        AlterQuotas: AlterConfigs, Some(Operation::Alter);
         WriteMarkers: Alter, Some(Operation::ClusterAction);
     }
 }
@@ -96,6 +97,9 @@ pub type Checked<O, R> = Result<Permit<O, R>, ErrorCode>;
 /// The cluster, in a permit.
 #[derive(Debug, Clone, Copy)]
 pub struct Cluster;
+
+/// The proof that a caller may change users, ACLs and bans.
+pub type MayAlterCluster = Permit<op::Alter, Cluster>;
 
 /// A consumer group, in a permit.
 #[derive(Debug, Clone, Copy)]

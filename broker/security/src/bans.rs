@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::{Caller, Core, ErrorCode, rights::op};
+use mainstem_broker_core::{
+    Caller, Core, ErrorCode,
+    rights::{MayAlterCluster, op},
+};
 use mainstem_metadata::{Command, security::SecurityState};
 
 use crate::{AdminError, Audit, BanTarget, check_may_change};
@@ -89,6 +92,7 @@ impl Bans {
         duration: Option<Duration>,
     ) -> Result<Ban, AdminError> {
         let target = canonical(target);
+        let permit = self.core.rights(caller).cluster(op::Alter)?;
         self.check(caller, &target)?;
         if duration.is_some_and(|duration| duration.is_zero()) {
             return Err(invalid("the duration of a ban must be above 0"));
@@ -102,7 +106,7 @@ impl Bans {
             remove: Vec::new(),
             now_ms,
         };
-        self.core.metadata.propose(command).await?;
+        self.commit(permit, command).await?;
         let limit = duration.map(|duration| format!(" for {} s", duration.as_secs()));
         let ban = format!("{target}{}", limit.unwrap_or_default());
         self.audit.changed(caller, "add-ban", &ban);
@@ -115,6 +119,7 @@ impl Bans {
     /// There is no such ban, or the caller may not change that user.
     pub async fn remove(&self, caller: &Caller, target: BanTarget) -> Result<(), AdminError> {
         let target = canonical(target);
+        let permit = self.core.rights(caller).cluster(op::Alter)?;
         self.check(caller, &target)?;
         // The ban may just have been added at another node.
         self.core.metadata.barrier().await?;
@@ -129,13 +134,17 @@ impl Bans {
             remove: vec![target.clone()],
             now_ms,
         };
-        self.core.metadata.propose(command).await?;
+        self.commit(permit, command).await?;
         self.audit.changed(caller, "remove-ban", &target);
         Ok(())
     }
 
+    async fn commit(&self, _: MayAlterCluster, command: Command) -> Result<(), AdminError> {
+        self.core.metadata.propose(command).await?;
+        Ok(())
+    }
+
     fn check(&self, caller: &Caller, target: &BanTarget) -> Result<(), AdminError> {
-        self.core.rights(caller).cluster(op::Alter)?;
         let config = &self.core.config.security;
         match target {
             BanTarget::User(name) | BanTarget::Client(name)

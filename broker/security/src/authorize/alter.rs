@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mainstem_broker_core::{Caller, ErrorCode, rights::op};
+use mainstem_broker_core::{
+    Caller, ErrorCode,
+    rights::{MayAlterCluster, op},
+};
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{Command, apply::ACLS_MAX};
 use tokio::sync::oneshot;
@@ -62,7 +65,7 @@ impl Authorizer {
         acls: Vec<Acl>,
     ) -> BoxFuture<'a, Result<usize, AdminError>> {
         Box::pin(async move {
-            self.0.core.rights(caller).cluster(op::Alter)?;
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             acls.iter().try_for_each(acl::validate)?;
             // An ACL that this node still has may have been deleted through another.
             self.0.core.metadata.barrier().await?;
@@ -77,7 +80,7 @@ impl Authorizer {
                     stored.len()
                 )));
             }
-            self.commit(caller, Change::Add, new).await?;
+            self.commit(permit, caller, Change::Add, new).await?;
             Ok(count)
         })
     }
@@ -93,7 +96,7 @@ impl Authorizer {
         filters: &'a [AclFilter],
     ) -> BoxFuture<'a, Result<Vec<Vec<Arc<Acl>>>, AdminError>> {
         Box::pin(async move {
-            self.0.core.rights(caller).cluster(op::Alter)?;
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             // The filters must also match what was just created through another node.
             self.0.core.metadata.barrier().await?;
             let image = self.0.core.image();
@@ -114,7 +117,7 @@ impl Authorizer {
                 matched.push(selected);
             }
             let doomed = matched.iter().flatten().cloned().collect();
-            self.commit(caller, Change::Remove, doomed).await?;
+            self.commit(permit, caller, Change::Remove, doomed).await?;
             Ok(matched)
         })
     }
@@ -122,6 +125,7 @@ impl Authorizer {
     /// In a task of its own, so that a caller who disconnects does not escape the audit log.
     async fn commit(
         &self,
+        _: MayAlterCluster,
         caller: &Caller,
         change: Change,
         acls: BTreeSet<Arc<Acl>>,

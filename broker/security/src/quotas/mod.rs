@@ -18,7 +18,10 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker_core::{Caller, Core};
+use mainstem_broker_core::{
+    Caller, Core,
+    rights::{Cluster, Permit, op},
+};
 use mainstem_metadata::{Command, security::SecurityState};
 use parking_lot::Mutex;
 
@@ -192,13 +195,15 @@ impl Quotas {
     /// Applies all changes or none. They hold at this node when it returns.
     ///
     /// # Errors
-    /// One is invalid, or concerns a user that the caller may not change.
+    /// The caller may not alter the cluster or its configs. A change is invalid, or concerns a user
+    /// that the caller may not change.
     pub async fn alter(
         &self,
         caller: &Caller,
         mut changes: Vec<QuotaChange>,
     ) -> Result<(), AdminError> {
         let Shared { core, audit, .. } = &*self.0;
+        let permit = core.rights(caller).cluster(op::AlterQuotas)?;
         for change in &mut changes {
             entities::validate(change)?;
             entities::normalize(&mut change.entity);
@@ -206,11 +211,7 @@ impl Quotas {
                 check_may_change(&core.config.security, audit, caller, user)?;
             }
         }
-        let command = Command::AlterQuotas {
-            changes: changes.clone(),
-        };
-        core.metadata.propose(command).await?;
-        self.0.refresh();
+        self.0.commit(permit, changes.clone()).await?;
         let Some(audit) = audit else {
             return Ok(());
         };
@@ -228,6 +229,17 @@ impl Quotas {
 // === impl Shared ===
 
 impl Shared {
+    async fn commit(
+        &self,
+        _: Permit<op::AlterQuotas, Cluster>,
+        changes: Vec<QuotaChange>,
+    ) -> Result<(), AdminError> {
+        let command = Command::AlterQuotas { changes };
+        self.core.metadata.propose(command).await?;
+        self.refresh();
+        Ok(())
+    }
+
     async fn follow(self: Arc<Self>) {
         let core = &self.core;
         let mut changes = core.metadata.changes();

@@ -5,7 +5,10 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use mainstem_broker_core::{Caller, ErrorCode, rights::op};
+use mainstem_broker_core::{
+    Caller, ErrorCode,
+    rights::{MayAlterCluster, op},
+};
 use mainstem_env::BoxFuture;
 use zeroize::Zeroizing;
 
@@ -43,7 +46,7 @@ impl Users {
         roles: Vec<String>,
     ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
         Box::pin(async move {
-            self.0.core.rights(caller).cluster(op::Alter)?;
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             check_name(name).map_err(invalid)?;
             self.check_right(caller, name)?;
             let roles = validate::roles(roles)?;
@@ -60,7 +63,7 @@ impl Users {
                 Some(_) => Err(exists.clone()),
                 None => Ok(Some(record.clone())),
             };
-            self.change(caller, ("add-user", resource), name, decide)
+            self.change(permit, caller, ("add-user", resource), name, decide)
                 .await?;
             Ok(generated)
         })
@@ -80,7 +83,7 @@ impl Users {
         roles: Option<Vec<String>>,
     ) -> BoxFuture<'a, Result<Option<String>, AdminError>> {
         Box::pin(async move {
-            self.0.core.rights(caller).cluster(op::Alter)?;
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             check_name(name).map_err(invalid)?;
             self.check_right(caller, name)?;
             let roles = roles.map(validate::roles).transpose()?;
@@ -95,7 +98,7 @@ impl Users {
                     roles: roles.clone().unwrap_or(present.roles),
                 }))
             };
-            self.change(caller, ("set-password", resource), name, decide)
+            self.change(permit, caller, ("set-password", resource), name, decide)
                 .await?;
             Ok(generated)
         })
@@ -112,7 +115,7 @@ impl Users {
         roles: Vec<String>,
     ) -> BoxFuture<'a, Result<(), AdminError>> {
         Box::pin(async move {
-            self.0.core.rights(caller).cluster(op::Alter)?;
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             check_name(name).map_err(invalid)?;
             self.check_right(caller, name)?;
             let roles = validate::roles(roles)?;
@@ -122,7 +125,7 @@ impl Users {
                 let roles = roles.clone();
                 Ok(Some(Record { roles, ..present }))
             };
-            self.change(caller, ("set-roles", resource), name, decide)
+            self.change(permit, caller, ("set-roles", resource), name, decide)
                 .await
         })
     }
@@ -137,7 +140,7 @@ impl Users {
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), AdminError>> {
         Box::pin(async move {
-            self.0.core.rights(caller).cluster(op::Alter)?;
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             check_name(name).map_err(invalid)?;
             self.check_right(caller, name)?;
             let missing = not_found(name);
@@ -145,8 +148,14 @@ impl Users {
                 Some(_) => Ok(None),
                 None => Err(missing.clone()),
             };
-            self.change(caller, ("remove-user", describe(name, None)), name, decide)
-                .await
+            self.change(
+                permit,
+                caller,
+                ("remove-user", describe(name, None)),
+                name,
+                decide,
+            )
+            .await
         })
     }
 
@@ -162,6 +171,7 @@ impl Users {
         changes: Vec<ScramChange>,
     ) -> BoxFuture<'a, Result<(), AdminError>> {
         Box::pin(async move {
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             if name.is_empty() {
                 return Err(unacceptable("Username must not be empty".to_owned()));
             }
@@ -174,8 +184,14 @@ impl Users {
                 None => return Ok(()),
             };
             let decide = move |present| with_scram(present, &edits);
-            self.change(caller, (operation, describe(name, None)), name, decide)
-                .await
+            self.change(
+                permit,
+                caller,
+                (operation, describe(name, None)),
+                name,
+                decide,
+            )
+            .await
         })
     }
 
@@ -191,14 +207,14 @@ impl Users {
         users: Vec<ImportedUser>,
     ) -> BoxFuture<'a, Result<usize, AdminError>> {
         Box::pin(async move {
-            self.0.core.rights(caller).cluster(op::Alter)?;
+            let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             self.store()?;
             let (this, caller) = (self.clone(), caller.clone());
             let importing = async move {
                 let (checker, importer) = (this.clone(), caller.clone());
                 let check = move || checker.check_import(&importer, users);
                 let checked = this.0.core.env.blocking("check users", check).await;
-                this.store_import(&caller, &checked.ok_or_else(stopping)??)
+                this.store_import(permit, &caller, &checked.ok_or_else(stopping)??)
                     .await
             };
             self.0.core.to_the_end("import users", importing).await
@@ -229,6 +245,7 @@ impl Users {
     /// Stores and audits one change, also if the caller goes away meanwhile.
     async fn change(
         &self,
+        _: MayAlterCluster,
         caller: &Caller,
         (operation, resource): (&'static str, String),
         name: &str,
@@ -269,6 +286,7 @@ impl Users {
 
     async fn store_import(
         &self,
+        _: MayAlterCluster,
         caller: &Caller,
         users: &[(String, ImportEdit)],
     ) -> Result<usize, AdminError> {

@@ -151,6 +151,8 @@ async fn cluster_calls(broker: &Broker, who: &Caller) -> Vec<Option<ErrorCode>> 
         code(&security.authorizer().delete_acls(who, &[]).await),
         code(&security.authorizer().create_acls(who, vec![acl]).await),
         code(&security.users().remove(who, "absent").await),
+        code(&security.users().alter_scram(who, "absent", vec![]).await),
+        code(&broker.quotas().alter(who, vec![]).await),
         code(&security.bans().add(who, banned(), None).await),
         code(&security.bans().remove(who, banned()).await),
     ]
