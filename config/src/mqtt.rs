@@ -141,7 +141,8 @@ section! {
         "mqtt.created.topic.retention.ms" => created_topic_retention_ms: i64 = 604_800_000, Long,
             long_from(-1);
         /// The maximum percentage of the disk that topics auto-created by MQTT publishes may use in
-        /// total. The oldest segments are deleted first.
+        /// total. The oldest segments are deleted first. A topic is exempt once its `retention.bytes` is
+        /// set or its `retention.ms` is raised.
         "mqtt.created.topics.disk.percent" => created_topics_disk_percent: u8 = 20, Int, ints(1, 100);
         /// Milliseconds that a write to a client may make no progress before the client is
         /// disconnected.

@@ -158,6 +158,23 @@ tests:
               description: See "Disk space" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#disk-space
 
+  - name: The disk share deletes once
+    interval: 1m
+    input_series:
+      - series: mainstem_log_disk_share_deleted_bytes_total{job="mainstem", instance="a"}
+        values: 0x9 4096x70
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemEarlyDeletion, exp_alerts: []}
+      - eval_time: 11m
+        alertname: MainstemEarlyDeletion
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a deletes records before their topic's retention.
+              description: See "Early deletion" in Mainstem's docs/monitoring.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#early-deletion
+      - {eval_time: 75m, alertname: MainstemEarlyDeletion, exp_alerts: []}
+
   - name: Only a fills fast with little left; b is steady, and c is mostly empty
     interval: 1m
     input_series:

@@ -112,6 +112,15 @@ groups:
           description: See "Full or slow disk" in Mainstem's docs/operations.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#full-or-slow-disk
 
+      - alert: MainstemEarlyDeletion
+        expr: increase(mainstem_log_disk_share_deleted_bytes_total[1h]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} deletes records before their topic's retention."
+          description: See "Early deletion" in Mainstem's docs/monitoring.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#early-deletion
+
       - alert: MainstemShardFailed
         expr: mainstem_log_shard_failed > 0
         labels:

@@ -966,11 +966,14 @@ components:
       required: [items]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Topic'}}}
     TopicDetails:
-      description: '`configs` is null without DescribeConfigs on the topic.'
+      description: >-
+        `configs` is null without DescribeConfigs on the topic. `disk_share_percent` is null unless the topic shares that
+        much of a disk with other topics that MQTT created, and loses its oldest records when they exceed it.
       type: object
       allOf: [{$ref: '#/components/schemas/Topic'}]
-      required: [configs]
-      properties: {configs: {type: [array, 'null'], items: {$ref: '#/components/schemas/Config'}}}
+      required: [configs, disk_share_percent]
+      properties: {configs: {type: [array, 'null'], items: {$ref: '#/components/schemas/Config'}},
+        disk_share_percent: {type: [integer, 'null']}}
     Config:
       type: object
       required: [name, value, source, doc]

@@ -54,6 +54,9 @@ pub struct TopicDetails {
     pub topic: Topic,
     /// By name; `None` without DescribeConfigs on the topic.
     pub configs: Option<Vec<Config>>,
+    /// The percentage of a disk that it shares with other topics that MQTT created, and for which
+    /// its oldest records are deleted; `None` if only its own retention applies.
+    pub disk_share_percent: Option<u8>,
 }
 
 /// A config in force.

@@ -4,6 +4,7 @@ use std::{ops::Bound, sync::Arc};
 
 use mainstem_broker_core::{
     Caller, ConfigEntry, ConfigResource, ConfigSource, NewTopicRequest, TopicRef, leader_of,
+    partition::maintenance::disk_share,
     query::{
         common::{Error, Page, Paging},
         page::{self, EXAMINED_MAX},
@@ -201,8 +202,11 @@ impl Operator {
             entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
             configs = Some(entries.into_iter().map(config).collect());
         }
-        let topic = summary(&self.core().image(), topic, &ends);
-        Ok(TopicDetails { topic, configs })
+        Ok(TopicDetails {
+            topic: summary(&self.core().image(), topic, &ends),
+            configs,
+            disk_share_percent: disk_share::percent_of(self.core(), topic),
+        })
     }
 
     /// The partitions of a topic, by index.

@@ -103,9 +103,14 @@ fn segment_line(segment: &Segment) -> String {
 }
 
 fn lines(description: &Description) -> Vec<String> {
-    let TopicDetails { topic, configs } = &description.topic;
+    let TopicDetails {
+        topic,
+        configs,
+        disk_share_percent,
+    } = &description.topic;
     let id = escape::value(&topic.id);
-    let mut lines = vec![format!("{} id={id}", super::line(topic))];
+    let (line, share) = (super::line(topic), number(*disk_share_percent));
+    let mut lines = vec![format!("{line} id={id} disk_share_percent={share}")];
     lines.extend(configs.iter().flatten().map(config_line));
     for one in &description.partitions {
         lines.push(partition_line(&one.partition));

@@ -148,6 +148,7 @@ export function TopicPage({ query }: Place) {
               ["Records", count(topic.records)],
               ["Sealed data", size(topic.sealed_bytes)],
               ["In the object store", size(topic.tiered_bytes)],
+              ["MQTT disk share", topic.disk_share_percent === null ? "Exempt" : `${topic.disk_share_percent}%`],
             ]}
           />
           <Tabs current={tab} names={TABS} href={(one) => link("/topics/show", { name, tab: one })} />

@@ -3,8 +3,8 @@
 //! Each change of a chain of segments is a metadata command first; the files follow. The leader of a
 //! partition decides; the other replicas follow what metadata says.
 
-mod budget;
 mod cleaner;
+pub mod disk_share;
 mod growth;
 mod metrics;
 mod retention;
@@ -17,7 +17,7 @@ use std::{sync::Arc, time::Duration};
 use mainstem_config::TopicConfig;
 use mainstem_log::SegmentInfo;
 
-use self::{cleaner::Cleaner, metrics::CleanerMetrics};
+use self::{cleaner::Cleaner, disk_share::DiskShare, metrics::CleanerMetrics};
 use crate::core::Core;
 
 /// How often segments are looked at for their age; retention has its own, configured interval.
@@ -26,7 +26,8 @@ const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Starts retention and compaction, which run until the node stops.
 pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
     let cleaner = Cleaner::new(core, CleanerMetrics::register(&core.registry)?);
-    core.spawn("retention", keep_retention(core.clone()));
+    let share = DiskShare::register(&core.registry)?;
+    core.spawn("retention", keep_retention(core.clone(), share));
     core.spawn("segment age", keep_age(core.clone()));
     core.spawn("cleaner", cleaner.run());
     core.spawn(
@@ -75,10 +76,11 @@ fn age_max_ms(config: &TopicConfig, segment: &SegmentInfo) -> i64 {
     age_max_ms.saturating_sub_unsigned(jitter)
 }
 
-async fn keep_retention(core: Arc<Core>) {
+async fn keep_retention(core: Arc<Core>, share: DiskShare) {
     let interval = Duration::from_millis(core.config.storage.retention_check_ms);
     while wait(&core, interval).await {
         core.apply_retention().await;
+        share.enforce(&core).await;
         if let Err(error) = core.log.empty_trash().await {
             tracing::warn!(%error, "failed to empty the trash directory");
         }

@@ -21,7 +21,7 @@ enum DeleteError {
 // === impl Core ===
 
 impl Core {
-    /// One round: by time and size per topic, then the node-wide budget of topics that MQTT created.
+    /// One round, by time and size.
     pub(crate) async fn apply_retention(&self) {
         for partition in self.led_partitions() {
             let mut last = self.last_expired(&partition);
@@ -35,7 +35,6 @@ impl Core {
                     .await;
             }
         }
-        self.keep_mqtt_budget().await;
     }
 
     /// The newest span that time, size or the log start have passed, with all before it.
@@ -71,12 +70,12 @@ impl Core {
         find()?.end
     }
 
-    /// Deletes the records below `end`, where a segment begins or ends.
-    pub(super) async fn delete_below(&self, partition: &Partition, end: Offset) {
+    /// Deletes the records below `end`, where a segment begins or ends. Returns whether that succeeded.
+    pub(super) async fn delete_below(&self, partition: &Partition, end: Offset) -> bool {
         match self.try_delete_below(partition, end).await {
+            Ok(()) => return true,
             // Local retention or compaction has changed the chain; the next check continues.
-            Ok(())
-            | Err(DeleteError::Metadata(ProposeError::Apply(ApplyError::StaleSegment {
+            Err(DeleteError::Metadata(ProposeError::Apply(ApplyError::StaleSegment {
                 ..
             }))) => {}
             Err(reason) => tracing::warn!(
@@ -85,6 +84,7 @@ impl Core {
                 "failed to delete segments for retention"
             ),
         }
+        false
     }
 
     async fn try_delete_below(

@@ -159,6 +159,7 @@ impl Rig {
         config.tier.pack_wait_ms = 0;
         config.tier.sweep_interval_ms = sweep_interval_ms;
         config.mqtt.created_topics_disk_percent = 0;
+        config.mqtt.created_topic_retention_ms = -1;
         let (core, ..) = start_with(config, Some(store.clone()), 1 << 20).await;
         super::start(&core).expect("metrics");
         let local_bytes = local_bytes.to_string();
@@ -354,7 +355,8 @@ async fn mqtt_budget_drops_only_what_is_tiered_and_not_needed_for_retained_messa
     *rig.store.flips.lock() = Some(Kind::Pack);
     rig.seal().await;
     put(&rig.partition).await;
-    rig.core.apply_retention().await;
+    let share = crate::partition::maintenance::disk_share::DiskShare::register(&rig.core.registry);
+    share.expect("a new metric").enforce(&rig.core).await;
     rig.until("sealed for it", |it| it.segments.len() == 3)
         .await;
     assert_eq!(rig.record().local_start(), Offset(0));

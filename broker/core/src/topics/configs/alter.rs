@@ -18,6 +18,7 @@ use super::{
 use crate::{
     Core, TopicRef,
     error_code::ErrorCode,
+    partition::maintenance::disk_share,
     rights::{Permit, op},
     topics::{TopicError, check_name},
 };
@@ -116,7 +117,10 @@ impl Core {
         let own = topic.iter().flat_map(|topic| topic.configs.clone());
         let mut after: BTreeMap<String, String> = own.collect();
         let defaults = self.topic_defaults();
-        let Changes { set, delete } = Changes::of(ops, topic_key, |key| {
+        let Changes {
+            mut set,
+            mut delete,
+        } = Changes::of(ops, topic_key, |key| {
             let own = after.get(key.name).cloned();
             own.or_else(|| defaults.value_of(key.name))
         })?;
@@ -129,6 +133,10 @@ impl Core {
         check_feature_level(image, &set)?;
         let topic = topic?;
         self.check_tiering(Some(&topic), &after)?;
+        if let Some((name, value)) = disk_share::exemption(self, &topic, &after) {
+            delete.retain(|it| *it != name);
+            set.insert(name, value);
+        }
         let topic = topic.id;
         Ok(Command::AlterTopicConfigs { topic, set, delete })
     }

@@ -1,0 +1,67 @@
+"""The disk share of the topics that publishes create yields to what an operator sets, and reports what it deletes."""
+
+import pytest
+
+from harness import disk
+from harness.api import Api
+from harness.broker import Broker
+from harness.command_line import CommandLine
+from harness.device import Device
+from harness.tier_objects import alter
+from harness.wait import until
+
+DAY_MS = 86_400_000
+DELETED = "mainstem_log_disk_share_deleted_bytes_total"
+# The changes of each topic, in turn.
+EXEMPT = {
+    "forever": [{"retention.ms": "-1"}],
+    "longer": [{"retention.ms": str(8 * DAY_MS)}],
+    "raised": [{"retention.ms": str(DAY_MS)}, {"retention.ms": str(2 * DAY_MS)}],
+    "unlimited": [{"retention.bytes": "-1"}],
+    "sized": [{"retention.bytes": "1000000000"}],
+    "compacted": [{"cleanup.policy": "compact"}],
+}
+SHARING = {"untouched": [], "shorter": [{"retention.ms": str(DAY_MS)}], "other": [{"segment.ms": str(DAY_MS)}]}
+
+
+@pytest.fixture
+def node(tmp_path):
+    """A node whose share is 1% of 256 MiB."""
+    if why := disk.unavailable():
+        pytest.skip(why)
+    volume = disk.Disk(tmp_path, size=256 << 20)
+    settings = {"mqtt.created.topics.disk.percent": 1, "log.retention.check.interval.ms": 100}
+    broker = Broker(tmp_path / "node", {**settings, "mainstem.journal.bytes": 0})
+    broker.data_dir = volume.root / "data"
+    try:
+        yield broker.start()
+    finally:
+        broker.kill()
+        volume.close()
+
+
+def test_only_topics_without_the_operators_retention_lose_records(node):
+    api, device = Api(node), Device(node)
+    device.start()
+    # The oldest records go first, and those are in the topics that must keep them.
+    for topic, changes in {**EXEMPT, **SHARING}.items():
+        device.publish(f"{topic}/1", b"first")
+        for change in changes:
+            alter(node, topic, change)
+    for _ in range(8):
+        device.publish("untouched/1", bytes(500_000))
+    device.drop()
+
+    def emptied():
+        starts = {topic: api.items("/topics/partitions", name=topic)[0]["start_offset"] for topic in EXEMPT | SHARING}
+        return {topic for topic, start in starts.items() if start > 0}
+
+    until(lambda: "untouched" in emptied(), "the share deletes", 60)
+    assert not emptied() & EXEMPT.keys()
+    until(lambda: node.metric(DELETED) > 1_000_000, "the deletion is counted")
+    until(lambda: "deleted records before the topic's retention" in node.log_tail(200), "a warning")
+    for topic in EXEMPT | SHARING:
+        assert api.get("/topics/show", name=topic)["disk_share_percent"] == (1 if topic in SHARING else None), topic
+    for topic, shown in (("untouched", "1"), ("forever", "-")):
+        head = CommandLine(node).text("topic", "describe", topic).splitlines()[0]
+        assert head.endswith(f" disk_share_percent={shown}")
