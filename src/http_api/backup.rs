@@ -9,6 +9,9 @@ use super::{
     reply::{Reply, as_json},
 };
 
+/// The values of a catalog, which cannot be sent in parts. The most topics, ACLs, quotas and bans fit.
+const CATALOG_VALUES_MAX: usize = 4 << 20;
+
 /// The body of `POST /backup/records`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -44,7 +47,9 @@ pub(super) async fn catalog(call: Call) -> Reply {
 }
 
 pub(super) async fn begin(mut call: Call) -> Reply {
-    let begin: Begin = call.json(LIST_BODY_BYTES_MAX).await?;
+    let begin: Begin = call
+        .json_of(LIST_BODY_BYTES_MAX, CATALOG_VALUES_MAX)
+        .await?;
     let (broker, caller) = (call.broker()?, call.caller.clone());
     let restored = broker.begin_restore(&caller, &begin).await?;
     call.audit("restore", &format!("backup {}", begin.catalog.id));

@@ -3,26 +3,21 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::http::{Method, request::Parts};
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 use mainstem_broker::{Caller, Mqtt, Operator, security::Security};
 use mainstem_env::Env;
+use mainstem_net::ByteLease;
 use serde::de::DeserializeOwned;
 
+pub(super) use super::body::{BODY_BYTES_MAX, LIST_BODY_BYTES_MAX};
 use super::{
     Admin,
+    body::{self, VALUE_BYTES},
     connection::Session,
     login::{self, Grant},
     query,
     reply::Rejection,
 };
-
-/// The maximum size of a body about one user, quota, ban or client.
-pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
-/// The maximum size of a body that lists ACLs or imported users, or holds a message. All ACLs of a cluster fit.
-pub(super) const LIST_BODY_BYTES_MAX: usize = 64 << 20;
-/// How long a body may take to arrive.
-const BODY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Call {
     /// Anonymous without security.
@@ -32,6 +27,8 @@ pub(super) struct Call {
     pub(super) head: Parts,
     /// Not read until the handler asks for it.
     body: Incoming,
+    /// The body's part of the budget, held while the handler runs.
+    lease: Option<ByteLease>,
     session: Arc<Session>,
 }
 
@@ -50,6 +47,7 @@ impl Call {
             grant,
             head,
             body,
+            lease: None,
             session,
         }
     }
@@ -155,24 +153,26 @@ impl Call {
     where
         T: DeserializeOwned + Send + 'static,
     {
-        if self.body.size_hint().lower() > bytes_max as u64 {
-            return Err(Rejection::TooLarge(bytes_max));
-        }
-        let env = self.env().clone();
-        let collected = Limited::new(&mut self.body, bytes_max).collect();
-        let bytes = match env.timeout(BODY_WAIT_MAX, collected).await {
-            Ok(Ok(collected)) => collected.to_bytes(),
-            Ok(Err(error)) if error.is::<LengthLimitError>() => {
-                return Err(Rejection::TooLarge(bytes_max));
-            }
-            Ok(Err(error)) => return Err(Rejection::Invalid(format!("invalid body: {error}"))),
-            Err(_) => return Err(Rejection::SlowBody(BODY_WAIT_MAX)),
-        };
-        let parsed = self.blocking(move || serde_json::from_slice::<T>(&bytes));
-        let invalid = |error| Rejection::Invalid(format!("invalid body: {error}"));
-        let parsed = parsed.await?;
+        self.json_of(bytes_max, bytes_max / VALUE_BYTES).await
+    }
+
+    /// The same, with at most `values_max` values.
+    pub(super) async fn json_of<T>(
+        &mut self,
+        bytes_max: usize,
+        values_max: usize,
+    ) -> Result<T, Rejection>
+    where
+        T: DeserializeOwned + Send + 'static,
+    {
+        let Session { env, admin, .. } = &*self.session;
+        let (bytes, lease) = admin.bodies.read(env, &mut self.body, bytes_max).await?;
+        // The work holds the lease, because it goes on if the client disconnects.
+        let parse = move || (body::parse(&bytes, values_max), lease);
+        let (parsed, lease) = self.blocking(parse).await?;
+        self.lease = Some(lease);
         self.check_grant()?;
-        parsed.map_err(invalid)
+        parsed
     }
 
     /// Runs work that grows with the number of users or ACLs off the threads that serve clients.

@@ -14,6 +14,7 @@ mod acls;
 pub(crate) mod api;
 pub(crate) mod backup;
 mod bans;
+mod body;
 mod browser;
 mod call;
 pub(crate) mod cluster;
@@ -58,6 +59,7 @@ pub(crate) struct Admin {
     step: Mutex<&'static str>,
     node: OnceLock<Started>,
     tokens: Tokens,
+    bodies: body::Budgets,
 }
 
 /// A node that has started.
@@ -86,6 +88,7 @@ impl Admin {
             step: Mutex::new("opening listeners"),
             node: OnceLock::new(),
             tokens: Tokens::default(),
+            bodies: body::Budgets::new(),
         }
     }
 

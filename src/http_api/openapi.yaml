@@ -799,7 +799,7 @@ components:
         | 403 | A missing right, a ban, or a browser's request from another site |
         | 404 | No such route or resource |
         | 405, 415 | Another method; a body that is not `application/json` |
-        | 408, 413 | A body that takes over 60 s; one that is too large |
+        | 408, 413 | A body that takes over 60 s; one that is too large, or has too many values |
         | 409 | A conflict with the present state, security is off, or the node is only a controller |
         | 429 | A limit is reached |
         | 500 | An internal error |

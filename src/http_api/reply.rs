@@ -19,6 +19,9 @@ const CHALLENGES: [&str; 2] = [
     r#"Bearer realm="mainstem""#,
 ];
 
+/// An error may quote the request, and its response outlives the request's part of the budget.
+const ERROR_BYTES_MAX: usize = 128 << 10;
+
 pub(super) type Reply = Result<Response, Rejection>;
 
 /// Why a request is not served. The text is for the caller.
@@ -50,6 +53,10 @@ pub(super) enum Rejection {
     NotJson,
     #[error("the body is larger than {0} bytes")]
     TooLarge(usize),
+    #[error("the body has more than {0} list items and fields: send it in several requests")]
+    TooManyValues(usize),
+    #[error("too many request bodies are in flight: try again")]
+    Busy,
     #[error("the body did not arrive within {0:?}")]
     SlowBody(Duration),
     #[error("{0}")]
@@ -103,7 +110,7 @@ impl Rejection {
 
     fn status(&self) -> StatusCode {
         match self {
-            Self::Starting(_) | Self::Stopping | Self::Login(LoginError::Busy) => {
+            Self::Starting(_) | Self::Stopping | Self::Busy | Self::Login(LoginError::Busy) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Login(LoginError::Banned)
@@ -114,7 +121,7 @@ impl Rejection {
             Self::NoRoute | Self::NotFound(_) => StatusCode::NOT_FOUND,
             Self::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
             Self::NotJson => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::TooLarge(_) | Self::TooManyValues(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::SlowBody(_) => StatusCode::REQUEST_TIMEOUT,
             Self::Invalid(_) => StatusCode::BAD_REQUEST,
             Self::SecurityDisabled | Self::NotBroker => StatusCode::CONFLICT,
@@ -134,7 +141,8 @@ impl Rejection {
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
-        let (status, error) = (self.status(), self.to_string());
+        let (status, mut error) = (self.status(), self.to_string());
+        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
         let index = match self {
             // Plain text, as all that `/readyz` says.
             Self::Starting(_) => return (status, error + "\n").into_response(),

@@ -11,9 +11,9 @@ mod restore;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use mainstem_broker_core::{Caller, ErrorCode, TopicError};
+use mainstem_broker_core::{Caller, ErrorCode, TopicError, query::bounded};
 use mainstem_metadata::{
-    Image, Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState,
+    GROUP_CONFIGS_MAX, Image, Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState,
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, TopicId};
 use serde::{Deserialize, Serialize};
@@ -47,6 +47,7 @@ pub struct Catalog {
     stores: BTreeMap<Store, i32>,
     next_producer_id: i64,
     broker_configs: BTreeMap<String, String>,
+    #[serde(deserialize_with = "bounded::map::<GROUP_CONFIGS_MAX, _, _>")]
     group_configs: BTreeMap<String, BTreeMap<String, String>>,
     levels: BTreeMap<String, Route>,
     mqtt_routes: Vec<MqttRoute>,

@@ -4,12 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_broker_core::query::bounded::list;
 use mainstem_broker_core::query::common::{Binary, Unreachable};
 pub use mainstem_broker_mqtt::mqtt_api::MqttView;
 pub use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
-
-use super::bounded::list;
 
 /// The maximum number of records in a page.
 pub const RECORDS_PAGE_MAX: usize = 1_000;

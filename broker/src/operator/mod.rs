@@ -6,7 +6,6 @@
 //! here, as for the Kafka request that does the same.
 
 pub mod api;
-mod bounded;
 mod ends;
 mod groups;
 mod produce;

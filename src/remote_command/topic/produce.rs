@@ -207,7 +207,8 @@ impl Producer<'_> {
 
     fn push(&mut self, key: Option<&[u8]>, value: &[u8]) -> Result<(), CommandError> {
         let headers = self.arguments.header.iter();
-        let header_bytes: usize = headers.clone().map(|it| it.0.len() + it.1.len()).sum();
+        // Empty headers count too: a request is also limited in its number of values.
+        let header_bytes: usize = headers.clone().map(|it| 2 + it.0.len() + it.1.len()).sum();
         let bytes = key.map_or(0, <[u8]>::len) + value.len() + header_bytes;
         let is_full = self.batch.records.len() == PRODUCE_RECORDS_MAX;
         if is_full || self.batch_bytes + bytes > BATCH_BYTES_MAX {

@@ -4,10 +4,11 @@
 
 use std::net::SocketAddr;
 
+use mainstem_broker_core::query::bounded::list;
 pub use mainstem_broker_core::query::common::{
     Binary, Error, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX, Page, Paging, Unreachable,
 };
-use mainstem_broker_mapping::MessageProperties;
+use mainstem_broker_mapping::{MessageProperties, USER_PROPERTIES_MAX};
 use serde::{Deserialize, Serialize};
 
 /// The duration of a trace unless the caller asks for another, in seconds.
@@ -174,6 +175,7 @@ pub struct Properties {
     /// The Correlation Data.
     pub correlation_data: Option<Binary>,
     /// Names and values, in order.
+    #[serde(deserialize_with = "list::<USER_PROPERTIES_MAX, _, _>")]
     pub user_properties: Vec<(String, String)>,
 }
 
