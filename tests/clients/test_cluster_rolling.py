@@ -46,5 +46,5 @@ def test_a_rolling_upgrade_loses_nothing_and_ends_balanced(request, released, en
         node.settings.update(ops.BALANCE_SOON)
 
     roll(cluster, upgrade)
-    until(lambda: {level_of(node) for node in cluster.brokers()} == {"2"}, "feature level 2", ops.LIMIT_S)
+    until(lambda: {level_of(node) for node in cluster.brokers()} == {"3"}, "feature level 3", ops.LIMIT_S)
     end_cluster(cluster)

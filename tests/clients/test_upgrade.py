@@ -145,6 +145,7 @@ def test_features_of_level_2_work_between_old_and_new_nodes(request, released, e
         payer.abort()
         transactional.expect(cluster.bootstrap, "payments", 3, paid)
         work(f"node {node.number} upgraded")
+    until(lambda: {level_of(node) for node in nodes} == {"3"}, "feature level 3", 30)
     reader.close()
     end_cluster(cluster)
 
@@ -223,7 +224,7 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
     assert level_of(first) == "1"
 
     upgrade(cluster, last)
-    until(lambda: {level_of(node) for node in cluster.brokers()} == {"2"}, "feature level 2", 30)
+    until(lambda: {level_of(node) for node in cluster.brokers()} == {"3"}, "feature level 3", 30)
     work("all upgraded")
     assert first_epoch_after_recreation(cluster) > 0
 
@@ -257,7 +258,7 @@ def test_node_with_security_waits_for_the_last_upgrade(request, released, end_cl
     for node in cluster.brokers():
         node.wait_ready()
     cluster.wait_formed()
-    assert level_of(secured) == "2"
+    assert level_of(secured) == "3"
     end_cluster(cluster)
 
 

@@ -18,10 +18,11 @@ impl FeatureLevel {
     /// The first release, whose nodes report no level.
     pub const V1: Self = Self(1);
     /// Release 0.2.0: metadata format 4 and the rest that `docs/internals/feature-levels.md` lists.
-    /// It is closed, so the next new format opens level 3.
     pub const V2: Self = Self(2);
+    /// Not released yet, so new formats belong to it.
+    pub const V3: Self = Self(3);
     /// The highest level that this build supports.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
 
     /// The format number of this level's metadata commands and snapshots.
     pub(crate) const fn metadata_format(self) -> u16 {

@@ -31,16 +31,16 @@ const FEATURES: &[Feature] = &[
     // The consumer protocol (KIP-848).
     Feature {
         name: "group.version",
-        levels: [0, 1],
+        levels: [0, 1, 1],
     },
     Feature {
         name: "mainstem.version",
-        levels: [1, 2],
+        levels: [1, 2, 3],
     },
     // Java clients use KIP-890 from level 2.
     Feature {
         name: "transaction.version",
-        levels: [0, 2],
+        levels: [0, 2, 2],
     },
 ];
 
