@@ -26,6 +26,8 @@
 //! - I-MQTT-5: the publishes of a connection, its will and the publishes of the next connection of
 //!   that client id are appended in this order (`session/order.rs`).
 //! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
+//! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
+//!   their QoS (`session/inbox/lane.rs`).
 
 pub mod backup;
 mod delivery;

@@ -197,6 +197,7 @@ impl Hub {
         };
         let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound.keys().copied().collect();
         inbound_qos2.sort_unstable();
+        entry.state.lock().inbox.set_window(request.receive_maximum);
         self.attach_feeds(entry);
         if !entry.state.lock().deferred.is_empty() {
             Box::pin(self.attach_deferred(entry)).await;

@@ -275,7 +275,7 @@ impl Inbox {
         // The log may end below `from` after a crash.
         counted.end = if next > from { next } else { counted.target };
         for delivery in deliveries {
-            if feed.fate_of(delivery, self.own.limits.lag) == Qos0::Deliver {
+            if self.own.fate_of(feed, delivery) == Qos0::Deliver {
                 counted.entries.push_back(Entry::of(delivery));
                 backlog.size.add(delivery.message.payload.len());
             }

@@ -38,6 +38,10 @@ pub(super) struct Flow {
     pub(super) taken_bytes: usize,
     pub(super) is_stalled: bool,
     has_acknowledged: bool,
+    /// The most messages that it may have in flight.
+    window: usize,
+    /// Messages of an earlier connection wait for the window, and QoS 0 must not pass them.
+    pub(super) is_resending: bool,
     /// The connection waits for messages, and runs as soon as it is woken.
     is_waiting: bool,
     /// A dispatcher has woken the connection, which has not run yet.
@@ -107,6 +111,12 @@ impl Inbox {
         self.flow.budget = Some(budget);
     }
 
+    /// Sets the window of the present connection. What is in flight is about to be sent again.
+    pub(crate) fn set_window(&mut self, window: u16) {
+        self.flow.window = usize::from(window.max(1));
+        self.flow.is_resending = self.inflight.len() > self.flow.window;
+    }
+
     /// The connection asks for messages, `window` of them of QoS 1 and 2. Returns how many of those
     /// it may have.
     pub(crate) fn ask(&mut self, mut window: usize) -> usize {
@@ -140,9 +150,11 @@ impl Inbox {
         self.settle();
     }
 
-    /// The client has acknowledged a message. Whether that is its first on this connection.
+    /// The client has acknowledged a message. Whether that lets it have messages that were held back.
     pub(crate) fn acknowledge(&mut self) -> bool {
-        !std::mem::replace(&mut self.flow.has_acknowledged, true)
+        let is_resent = self.flow.is_resending && self.inflight.len() <= self.flow.window;
+        self.flow.is_resending &= !is_resent;
+        !std::mem::replace(&mut self.flow.has_acknowledged, true) || is_resent
     }
 
     /// Whether a whole batch waits for a client that has not shown that it reads. Nothing more is

@@ -2,7 +2,7 @@
 //! one for each replay.
 
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     sync::Arc,
 };
 
@@ -10,7 +10,7 @@ use mainstem_broker_mapping::{Handovers, Message, QoS};
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Feed, Mode, Pushed, Qos0, QueueLimits};
+use super::{Feed, Mode, Pushed, Qos0, QueueLimits, topics::WaitingTopics};
 use crate::{
     Delivery,
     delivery::{Origin, Token},
@@ -24,9 +24,13 @@ pub(super) struct Lane {
     /// QoS 0 waits in `acked_queue` too: it keeps its place, and counts for the positions.
     is_ordered: bool,
     /// QoS 0 and the rest apart, so that a full window does not hold QoS 0 back; the number orders
-    /// them among each other.
+    /// them among each other. QoS 0 is in `acked_queue` if a message of its topic was waiting there.
     pub(super) unacked_queue: VecDeque<(u64, Delivery)>,
     pub(super) acked_queue: VecDeque<(u64, Delivery)>,
+    /// Of `acked_queue`; present once QoS 0 has met messages there.
+    waiting_topics: Option<Box<WaitingTopics>>,
+    /// QoS 0 that [`Lane::rewind`] has dropped below the `online_from` of its feed, and that is read again.
+    unsent: BTreeSet<(PartitionId, Offset)>,
     /// Whether a retained message may be in `acked_queue`.
     may_hold_retained: bool,
     sequence: u64,
@@ -79,6 +83,8 @@ impl Lane {
             is_ordered,
             unacked_queue: VecDeque::new(),
             acked_queue: VecDeque::new(),
+            waiting_topics: None,
+            unsent: BTreeSet::new(),
             may_hold_retained: false,
             sequence: 0,
             bytes: 0,
@@ -120,14 +126,32 @@ impl Lane {
         self.withdraw_replaced(&delivery);
         self.bytes += delivery.message.queued_bytes();
         self.sequence += 1;
-        let queue = match delivery.qos {
-            QoS::AtMostOnce if !self.is_ordered => &mut self.unacked_queue,
-            _ => &mut self.acked_queue,
+        let queue = match delivery.qos == QoS::AtMostOnce && self.may_pass(&delivery.message) {
+            true => &mut self.unacked_queue,
+            false => &mut self.acked_queue,
         };
         queue.push_back((self.sequence, delivery));
     }
 
-    /// QoS 0 passes what waits for the window, so the retained message that it replaces must not wait there.
+    /// Whether QoS 0 may pass what waits for the window (I-MQTT-7).
+    fn may_pass(&mut self, message: &Message) -> bool {
+        if self.is_ordered || self.acked_queue.is_empty() {
+            return !self.is_ordered;
+        }
+        let topics = self.waiting_topics.get_or_insert_default();
+        !topics.contains(&self.acked_queue, &message.topic)
+    }
+
+    /// What becomes of a delivery that `feed` reads from the log.
+    pub(super) fn fate_of(&self, feed: &Feed, delivery: &Delivery) -> Qos0 {
+        let record = (delivery.token.partition, delivery.token.offset);
+        match feed.fate_of(delivery, self.limits.lag) {
+            Qos0::Offline if self.unsent.contains(&record) => Qos0::Deliver,
+            fate => fate,
+        }
+    }
+
+    /// QoS 0 need not wait for the window behind the retained message that it replaces.
     fn withdraw_replaced(&mut self, new: &Delivery) {
         let is_retained = |it: &Delivery| matches!(it.token.origin, Origin::Retained);
         self.may_hold_retained =
@@ -140,6 +164,9 @@ impl Lane {
                     && old.token.partition == new.token.partition
                     && old.token.offset < new.token.offset;
                 self.bytes -= usize::from(is_replaced) * old.message.queued_bytes();
+                if is_replaced {
+                    self.waiting_topics = None;
+                }
                 !is_replaced
             });
         }
@@ -214,7 +241,7 @@ impl Lane {
         deliveries.truncate(deliveries.partition_point(|delivery| delivery.token.offset < next));
         let mut shed = Vec::new();
         deliveries.retain(|delivery| {
-            let fate = feed.fate_of(delivery, self.limits.lag);
+            let fate = self.fate_of(feed, delivery);
             shed.extend((fate == Qos0::Shed).then_some(delivery.token.offset));
             fate == Qos0::Deliver
         });
@@ -227,6 +254,8 @@ impl Lane {
             pushed.wake = true;
         }
         self.set_mode(partition, Mode::Behind(reached));
+        self.unsent
+            .retain(|(other, offset)| *other != partition || *offset >= reached);
         // What lies behind it is read again, and counted then.
         pushed.dropped = shed.partition_point(|offset| *offset < reached) as u64;
         pushed.reached = Some(reached);
@@ -368,11 +397,13 @@ impl Lane {
         self.unacked_queue.retain(&mut keep);
         self.bytes = self.bytes.saturating_sub(freed);
         self.is_full &= freed == 0;
+        self.waiting_topics.take_if(|_| freed > 0);
         self.give_back_memory();
     }
 
     /// A burst must not cost an idle session its memory for ever.
     fn give_back_memory(&mut self) {
+        self.waiting_topics.take_if(|_| self.acked_queue.is_empty());
         for queue in [&mut self.unacked_queue, &mut self.acked_queue] {
             if queue.is_empty() && queue.capacity() > 64 {
                 queue.shrink_to(0);
@@ -382,17 +413,21 @@ impl Lane {
 
     /// Drops what its feeds have queued. They fall behind, and read it from the log again.
     pub(super) fn rewind(&mut self) {
-        // Per partition the lowest offset that is dropped, and the lowest of QoS 0.
+        let is_fed = |delivery: &&Delivery| delivery.token.is_fed();
+        // Per partition the lowest offset that is dropped, and the lowest of `unacked_queue`.
         let mut lowest: BTreeMap<PartitionId, (Offset, Option<Offset>)> = BTreeMap::new();
+        for Delivery { token, .. } in self.unacked_queue.iter().map(|it| &it.1).filter(is_fed) {
+            let first = (token.offset, Some(token.offset));
+            lowest.entry(token.partition).or_insert(first);
+        }
+        let mut qos0 = Vec::new();
         self.remove(|_, Delivery { token, qos, .. }| {
             if token.is_fed() {
-                let (first, first_qos0) = lowest
+                let (first, _) = lowest
                     .entry(token.partition)
                     .or_insert((token.offset, None));
                 *first = token.offset.min(*first);
-                if *qos == QoS::AtMostOnce {
-                    first_qos0.get_or_insert(token.offset);
-                }
+                qos0.extend((*qos == QoS::AtMostOnce).then_some((token.partition, token.offset)));
             }
             token.is_fed()
         });
@@ -400,12 +435,17 @@ impl Lane {
         self.acked_queue.shrink_to_fit();
         for (partition, (first, first_qos0)) in lowest {
             if let Some(feed) = self.feeds.get_mut(&partition).filter(|_| !self.is_ordered) {
-                // QoS 0 overtakes what waits for the window, and must not be sent twice.
+                // QoS 0 of other topics has passed what waits for the window, and must not be sent twice.
                 let (Mode::Live(passed) | Mode::Behind(passed)) = feed.mode;
                 feed.online_from = feed.online_from.max(first_qos0.unwrap_or(passed));
             }
             self.set_mode(partition, Mode::Behind(first));
         }
+        qos0.retain(|(partition, offset)| {
+            let feed = self.feeds.get(partition);
+            feed.is_some_and(|feed| *offset < feed.online_from)
+        });
+        self.unsent.extend(qos0);
     }
 
     /// Per partition the lowest offset that has not gone out. `handed` is what has left this lane and
@@ -436,6 +476,7 @@ impl Lane {
     /// Drops the queue and all feeds; returns what was queued of QoS 1 and 2.
     pub(super) fn clear(&mut self) -> impl Iterator<Item = Delivery> + use<> {
         let former = std::mem::replace(self, Self::new(self.limits, self.is_ordered));
-        former.acked_queue.into_iter().map(|(_, delivery)| delivery)
+        let queued = former.acked_queue.into_iter().map(|(_, delivery)| delivery);
+        queued.filter(|delivery| delivery.qos > QoS::AtMostOnce)
     }
 }

@@ -17,6 +17,7 @@
 //! handle (`Position::begin`) before it matches them, and pushes under the same lock.
 //!
 //! - [`lane`]: a queue and its feeds. Each of the [`replays`] has its own.
+//! - [`topics`]: which QoS 0 has to wait for the window.
 //! - [`flow`]: the node's budget for clients that do not read.
 //! - [`backlog`]: the optional limits on what waits.
 
@@ -25,6 +26,7 @@ mod flow;
 mod lane;
 mod overtakers;
 mod replays;
+mod topics;
 mod withdraw;
 
 use std::{
@@ -158,7 +160,7 @@ impl Inbox {
     pub(crate) fn will_read(&self, delivery: &Delivery) -> bool {
         let token = &delivery.token;
         self.own.feeds.get(&token.partition).is_some_and(|feed| {
-            feed.fate_of(delivery, self.own.limits.lag) == Qos0::Deliver
+            self.own.fate_of(feed, delivery) == Qos0::Deliver
                 && match feed.mode {
                     Mode::Behind(next) => next <= token.offset,
                     Mode::Live(next) => next.max(feed.position.begun()) <= token.offset,
@@ -294,8 +296,9 @@ impl Inbox {
     /// Whether anything of QoS 0, or of QoS 1 or 2 if `window` allows, waits.
     pub(crate) fn has_deliverable(&self, window: usize) -> bool {
         let mut replays = self.replays.iter();
-        self.own.has_deliverable(window)
-            || replays.any(|replay| replay.lane.has_deliverable(window))
+        !self.flow.is_resending
+            && (self.own.has_deliverable(window)
+                || replays.any(|replay| replay.lane.has_deliverable(window)))
     }
 
     /// What was handed out and never sent counts as done: the connection has let it go (expired,

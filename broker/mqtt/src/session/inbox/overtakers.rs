@@ -1,14 +1,11 @@
 //! The live messages that a session has queued while retained ones are still to come. A retained
 //! message must not follow the message that has replaced it.
 
-use std::{
-    collections::HashMap,
-    hash::{DefaultHasher, Hash, Hasher},
-};
+use std::collections::HashMap;
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::Inbox;
+use super::{Inbox, topics::hash};
 use crate::{Delivery, delivery::Origin, limits::RETAINED_OVERTAKERS_MAX, session::RetainedJob};
 
 #[derive(Debug, Default)]
@@ -24,12 +21,6 @@ pub(super) struct Overtakers {
 struct Latest {
     any: Option<(PartitionId, Offset)>,
     with_retain: Option<(PartitionId, Offset)>,
-}
-
-fn hash(topic: &str) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    topic.hash(&mut hasher);
-    hasher.finish()
 }
 
 // === impl Overtakers ===

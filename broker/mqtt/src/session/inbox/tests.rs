@@ -32,10 +32,16 @@ fn qos_of(offset: i64) -> QoS {
     QoS::from_bits((offset % 3) as u8).expect("three of them")
 }
 
+/// Both topics have every QoS.
+fn topic_of(offset: i64) -> usize {
+    usize::from(offset % 5 < 2)
+}
+
 fn delivery(offset: i64) -> Delivery {
     let flags = (qos_of(offset), false);
     let payload = Bytes::from(offset.to_string());
-    let message = Message::new("t".into(), payload, flags, MessageProperties::default(), 0);
+    let topic = topic_of(offset).to_string();
+    let message = Message::new(topic, payload, flags, MessageProperties::default(), 0);
     let options = Options {
         qos: QoS::ExactlyOnce,
         no_local: false,
@@ -56,6 +62,8 @@ struct World {
     position: Arc<Position>,
     inbox: Inbox,
     handed: VecDeque<Delivery>,
+    /// The offsets of all that was handed out.
+    taken: Vec<i64>,
     next_id: u16,
     /// Packet id to offset, as the client sees what is in flight.
     client: BTreeMap<u16, i64>,
@@ -101,6 +109,7 @@ impl World {
             position: Arc::new(Position::new(Offset::ZERO)),
             inbox: Inbox::new(LIMITS),
             handed: VecDeque::new(),
+            taken: Vec::new(),
             next_id: 1,
             client: BTreeMap::new(),
             received: BTreeMap::new(),
@@ -205,6 +214,8 @@ impl World {
                     .filter(|delivery| delivery.qos > QoS::AtMostOnce)
                     .count();
                 assert!(acked <= window.into());
+                self.taken
+                    .extend(taken.iter().map(|delivery| delivery.token.offset.0));
                 self.handed = taken.into();
             }
             Step::Send => self.send(),
@@ -327,42 +338,46 @@ proptest! {
     }
 
     #[test]
-    fn order_is_kept_and_a_slow_session_drops_only_qos_0(
+    fn each_topic_comes_whole_and_in_order_whatever_its_qos(
         steps in prop::collection::vec(step(), 1..100)
     ) {
         let mut world = World::new();
-        // Of QoS 0, and of the rest.
-        let mut last = [-1, -1];
+        world.inbox.own.limits.lag = i64::MAX;
         for step in steps {
-            if matches!(step, Step::Crash | Step::Reconnect) {
-                continue;
-            }
-            let had = !world.handed.is_empty();
-            world.apply(step);
-            for delivery in &world.handed {
-                if matches!(step, Step::Take(_)) && !had {
-                    let last = &mut last[usize::from(delivery.qos > QoS::AtMostOnce)];
-                    prop_assert!(delivery.token.offset.0 > *last);
-                    *last = delivery.token.offset.0;
-                }
+            if !matches!(step, Step::Crash | Step::Reconnect) {
+                world.apply(step);
             }
         }
+        world.finish();
+        let (mut taken, mut expected) = (world.taken, Vec::from_iter(0..world.log_end));
+        for offsets in [&mut taken, &mut expected] {
+            offsets.sort_by_key(|offset| topic_of(*offset));
+        }
+        prop_assert_eq!(taken, expected);
     }
 }
 
 #[test]
-fn qos_0_is_not_held_back_by_a_full_window() {
+fn qos_0_passes_a_full_window_unless_its_topic_waits_there() {
     let mut world = World::new();
-    world.apply(Step::Read(1));
-    world.apply(Step::Append(4));
-    world.apply(Step::Follow(4));
-    let (taken, _) = world.inbox.take(0, usize::MAX, 0);
-    let offsets: Vec<i64> = taken
-        .iter()
-        .map(|delivery| delivery.token.offset.0)
-        .collect();
-    assert_eq!(offsets, [0, 3]);
-    assert!(!world.inbox.has_deliverable(0) && world.inbox.has_deliverable(1));
+    world.inbox.own.limits.messages = 10;
+    for step in [
+        Step::Read(1),
+        Step::Append(2),
+        Step::Follow(2),
+        Step::Take(1),
+    ] {
+        world.apply(step);
+    }
+    // Offset 3 has the topic of 2, and 6 has the other one.
+    let mut found = [2, 3, 6].map(delivery).into();
+    world.inbox.push_live(partition(), &mut found);
+    let mut take = |window| {
+        let (taken, _) = world.inbox.take(window, usize::MAX, 0);
+        Vec::from_iter(taken.iter().map(|delivery| delivery.token.offset.0))
+    };
+    assert_eq!(take(0), [6]);
+    assert_eq!(take(1), [2, 3]);
 }
 
 #[test]

@@ -22,11 +22,16 @@ impl Inbox {
         }
     }
 
-    /// Drops the QoS 1 and 2 messages that are queued for a membership: its group has released them.
+    /// Drops the QoS 1 and 2 messages that are queued for a membership: its group has released them. QoS 0
+    /// behind them is dropped too, because they would come after it.
     pub(crate) fn discard_shared(&mut self, member: &Member) {
-        self.own.remove(|_, Delivery { qos, token, .. }| {
+        let mut first = u64::MAX;
+        self.own.remove(|sequence, Delivery { qos, token, .. }| {
             let is_its = matches!(&token.origin, Origin::Shared(of) if of.number == member.number);
-            is_its && *qos > QoS::AtMostOnce
+            if is_its && *qos > QoS::AtMostOnce {
+                first = first.min(sequence);
+            }
+            is_its && sequence >= first
         });
         self.settle();
     }
