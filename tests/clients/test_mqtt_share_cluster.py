@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from harness.device import Device
+from harness.history import Client
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
 from harness.paho_loop import stop_loop
 from harness.socket_device import PUBACK, SocketDevice, publish
@@ -147,7 +148,8 @@ def test_members_at_three_nodes_get_each_message_once(cluster, topic, three_clie
 def test_members_at_one_node_get_each_message_once(broker, three_clients):
     members = three_clients([broker] * 3, "one")
     send(broker, "one", range(600))
-    assert [len(share) for share in assert_once_each(members, range(600))] == [200] * 3
+    # A member whose window is full misses its turn, and these clients have different windows.
+    assert all(assert_once_each(members, range(600)))
 
 
 @pytest.mark.long
@@ -171,8 +173,9 @@ def test_every_message_arrives_when_a_node_is_killed(cluster, topic, three_clien
 
 @pytest.mark.long
 def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(make_cluster, end_cluster, join):
-    # The node is not fenced, so it keeps its sessions.
-    cluster, topic = make_cluster("share-pause", 3, {"broker.session.timeout.ms": "120000"}), "t"
+    # The node is not fenced, so it keeps its sessions. A sticky member queues more than its window.
+    settings = {"broker.session.timeout.ms": "120000", "mqtt.shared.subscription.strategy": "sticky"}
+    cluster, topic = make_cluster("share-pause", 3, settings), "t"
     first = join(cluster.nodes[1], topic)
     leader = coordinator(cluster)
     paused = next(node for node in cluster.brokers() if node is not leader)
@@ -192,6 +195,33 @@ def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(make_clus
     send(leader, topic, range(30, 31))
     assert collect([slow], [30])[0][1:] == [30]
     end_cluster(cluster)
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+@pytest.mark.parametrize("where", ["one node", "three nodes"])
+def test_a_new_worker_gets_all_that_is_beyond_the_window_of_a_busy_one(request, join, where, qos):
+    if where == "one node":
+        nodes, topic = [request.getfixturevalue("broker")] * 3, f"jobs{qos}"
+    else:
+        nodes, topic = request.getfixturevalue("cluster").brokers(), request.getfixturevalue("topic")
+    busy = join(nodes[0], topic, qos, manual_ack=True, receive_maximum=3)
+    publisher = Client(nodes[1])
+    for number in range(60):
+        assert publisher.publish(f"{topic}/{number % 16}", b"%d" % number, qos) == 0
+    added = join(nodes[2], topic, qos, receive_maximum=1)
+    assert [len(share) for share in assert_once_each([busy, added], range(60))] == [3, 57]
+
+    # What the busy one releases lies before what the group has read ahead.
+    if qos == 1:
+        added.unsubscribe(f"$share/g/{topic}/#")
+        send(nodes[1], topic, range(60, 90))
+        busy.ack(0)
+        until(lambda: len(busy.received) == 4, "one more for the place in its window")
+        last = join(nodes[2], topic, manual_ack=True, receive_maximum=1)
+        until(lambda: last.received, "its first message")
+        busy.drop()
+        acknowledge_all(last)
+        assert_once_each([last], sorted([*numbers_of(busy)[1:3], *range(60, 90)]))
 
 
 def test_nothing_is_lost_or_repeated_while_members_join_and_leave(cluster, topic, join):
@@ -304,7 +334,9 @@ def test_strategy_keeps_keys_in_order_at_one_member_and_waits_for_it(make_broker
 
 
 def test_groups_that_overfill_one_queue_lose_and_reorder_nothing(make_broker, join):
-    node = make_broker("share-overfull", {"mqtt.max.queued.messages": "5"})
+    # Each sticky group may fill the whole queue, whatever the window.
+    settings = {"mqtt.max.queued.messages": "5", "mqtt.shared.subscription.strategy": "sticky"}
+    node = make_broker("share-overfull", settings)
     member = join(node, "t", receive_maximum=2)
     for identifier in (1, 2, 3):
         assert member.subscribe(f"$share/g{identifier}/t/#", qos=1, identifier=identifier) == [1]

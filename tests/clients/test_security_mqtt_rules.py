@@ -332,7 +332,7 @@ def test_a_member_that_loses_its_right_leaves_its_messages_to_the_others(site, l
     losing = site.subscriber(loser, share, window=1)
     for number in range(4):
         admin.store(f"{t}/{number}")
-    # The others are queued for it, behind this one.
+    # The others wait for its window.
     first = losing.hold()
     keeping = site.subscriber(keeper, share)
     right = (f"User:{loser}", "read", lost, group if lost == "--group" else f"{t}/#")

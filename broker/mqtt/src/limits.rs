@@ -174,6 +174,9 @@ pub(crate) const SHARE_PEER_BYTES_MAX: usize = 16 << 20;
 /// Bytes of share group messages that are encoded and sent to another node at once.
 pub(crate) const SHARE_FRAME_BYTES: usize = 1 << 20;
 
+/// Bytes of messages that a round-robin group keeps of a read until its members have credit.
+pub(crate) const SHARE_PREFETCH_BYTES: usize = 256 << 10;
+
 /// Share groups that read the log at once; more wait.
 pub(crate) const SHARE_READS_AT_ONCE: usize = 64;
 

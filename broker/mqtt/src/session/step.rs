@@ -151,7 +151,7 @@ impl Session {
         }
         state.inbox.settle_retained();
         if state.inbox.room() > 0 {
-            renew_credit(&mut state.inbox);
+            renew_credit(&mut state.inbox, window);
             if let Some(job) = state.inbox.first_retained().filter(|job| job.is_ready()) {
                 return Step::Retained(job.clone());
             }

@@ -14,6 +14,7 @@ use super::{
 use crate::delivery::Scanned;
 
 /// A record for one member.
+#[derive(Clone)]
 pub(crate) struct Candidate {
     pub(super) offset: Offset,
     pub(super) message: Arc<Message>,

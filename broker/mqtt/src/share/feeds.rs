@@ -7,11 +7,12 @@
 use std::{ops::ControlFlow, sync::Arc};
 
 use mainstem_broker_mapping::{self as mapping, Handovers, QoS, topic};
+use mainstem_config::ShareStrategy;
 use mainstem_log::Chunk;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Candidate, Group, assign::Assignment, filter_of, group::State};
+use super::{Candidate, Group, assign::Assignment, filter_of, group::State, prefetch::Prefetched};
 use crate::{
     delivery::{Reading, Scan, Target, partitions_of, scan},
     drops::Dropped,
@@ -30,6 +31,13 @@ struct Fetch {
     from: Offset,
     /// Where it must stop, for the order across a change of the routes.
     limit: Option<Offset>,
+}
+
+/// The records of one read that no member gets.
+#[derive(Default)]
+struct Drops {
+    shed: u64,
+    expired: u64,
 }
 
 // === impl Group ===
@@ -141,7 +149,7 @@ impl Group {
     pub(super) async fn catch_up(&self, hub: &Hub) {
         let mut retry_at = None;
         loop {
-            let next = self.state.lock().next_behind(hub);
+            let next = self.next_read(hub);
             if let Some(fetch) = next {
                 if !Box::pin(self.read(hub, fetch)).await {
                     retry_at.get_or_insert(hub.core.env.now() + RETRY_PAUSE);
@@ -158,6 +166,29 @@ impl Group {
             if retry_at.take_if(|at| *at <= hub.core.env.now()).is_some() {
                 self.resume(&mut self.state.lock());
             }
+        }
+    }
+
+    /// Assigns what is prefetched. Returns the read that is to follow, if a member has credit left.
+    fn next_read(&self, hub: &Hub) -> Option<Fetch> {
+        let state = &mut *self.state.lock();
+        // Another partition's read would replace it.
+        let partition = state.prefetched.as_ref().map(|it| it.partition);
+        if let Some(at) = state.behind.iter().position(|id| Some(*id) == partition) {
+            state.behind.rotate_left(at);
+        }
+        loop {
+            let fetch = state.next_behind(hub)?;
+            let fits = |it: &mut Prefetched| it.starts_at(fetch.partition, fetch.from);
+            let Some(prefetched) = state.prefetched.take_if(fits) else {
+                return Some(fetch);
+            };
+            state.behind.pop_front();
+            match state.assign_prefetched(hub, fetch, prefetched) {
+                true => state.behind.push_back(fetch.partition),
+                false => state.blocked.push(fetch.partition),
+            }
+            self.mark_dirty(state);
         }
     }
 
@@ -217,45 +248,43 @@ impl Group {
             metrics: &hub.metrics,
         };
         let (filter, client_id) = (filter_of(&self.name), state.client_id());
-        let (now_ms, lag_max) = (
-            hub.core.env.wall_ms(),
-            hub.core.config.mqtt.subscriber_lag_max,
-        );
-        let (mut blocked_at, mut shed, mut expired) = (None, 0, 0);
+        let (now_ms, mut drops) = (hub.core.env.wall_ms(), Drops::default());
+        let (mut blocked_at, mut rest) = (None, None::<Prefetched>);
+        let online_from = state
+            .feeds
+            .get(&id)
+            .map_or(Offset::ZERO, |it| it.online_from);
         scan(&how, chunk, from, &mut String::new(), |scanned| {
             let offset = scanned.offset;
             if offset >= end {
                 return ControlFlow::Break(());
             }
-            if state.ledger.available(id, offset).is_none()
-                || !topic::matches(filter, scanned.topic)
-            {
+            let is_skipped = (rest.is_none() && state.ledger.available(id, offset).is_none())
+                || (offset < online_from && scanned.view.qos() == QoS::AtMostOnce)
+                || !topic::matches(filter, scanned.topic);
+            if is_skipped {
                 return ControlFlow::Continue(());
             }
-            if scanned.view.qos() == QoS::AtMostOnce
-                && let Some(feed) = state.feeds.get(&id)
-            {
-                let fate = feed.qos0_at(offset, lag_max);
-                shed += u64::from(fate == Qos0::Shed);
-                if fate != Qos0::Deliver {
-                    return ControlFlow::Continue(());
-                }
-            }
             let message = Arc::new(scanned.message(&client_id));
-            if message.is_expired(now_ms) {
-                expired += 1;
-            } else if !state.assign(hub, id, Candidate::new(scanned, message, self.strategy)) {
+            let candidate = Candidate::new(scanned, message, self.strategy);
+            let goes_on = if let Some(rest) = &mut rest {
+                rest.push(candidate)
+            } else if state.offer(hub, (id, &candidate), now_ms, &mut drops) {
+                true
+            } else {
                 blocked_at = Some(offset);
-                return ControlFlow::Break(());
+                // With the other strategies, the credit of a member is its whole queue.
+                rest = (self.strategy == ShareStrategy::RoundRobin)
+                    .then(|| Prefetched::new(id, candidate, end));
+                rest.is_some()
+            };
+            match goes_on {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
             }
-            ControlFlow::Continue(())
         });
-        state.ledger.skip_to(id, blocked_at.unwrap_or(end));
-        state.members.flush();
-        hub.delivery
-            .record_drops(Dropped::Behind, &client_id, shed, id);
-        hub.delivery
-            .record_drops(Dropped::Expired, &client_id, expired, id);
+        state.prefetched = rest;
+        state.end_read(hub, (id, blocked_at.unwrap_or(end)), &drops);
         blocked_at.is_none()
     }
 }
@@ -286,6 +315,56 @@ impl State {
         assignment != Assignment::Blocked
     }
 
+    /// As [`State::assign`] for a record that was read from the log, and may be too old by now.
+    fn offer(
+        &mut self,
+        hub: &Hub,
+        (id, candidate): (PartitionId, &Candidate),
+        now_ms: i64,
+        drops: &mut Drops,
+    ) -> bool {
+        let (offset, message) = (candidate.offset, &candidate.message);
+        let lag_max = hub.core.config.mqtt.subscriber_lag_max;
+        let is_shed = |feed: &Feed| feed.qos0_at(offset, lag_max) == Qos0::Shed;
+        if self.ledger.available(id, offset).is_none() {
+            return true;
+        }
+        if message.qos == QoS::AtMostOnce && self.feeds.get(&id).is_some_and(is_shed) {
+            drops.shed += 1;
+        } else if message.is_expired(now_ms) {
+            drops.expired += 1;
+        } else {
+            return self.assign(hub, id, candidate.clone());
+        }
+        true
+    }
+
+    /// Assigns prefetched records in place of a read. Returns whether it got to the end.
+    fn assign_prefetched(&mut self, hub: &Hub, fetch: Fetch, mut rest: Prefetched) -> bool {
+        let (id, now_ms, mut drops) = (fetch.partition, hub.core.env.wall_ms(), Drops::default());
+        let end = fetch.limit.map_or(rest.end, |limit| limit.min(rest.end));
+        let mut blocked_at = None;
+        while let Some(first) = rest.candidates.front().filter(|first| first.offset < end) {
+            if !self.offer(hub, (id, first), now_ms, &mut drops) {
+                blocked_at = Some(first.offset);
+                break;
+            }
+            rest.candidates.pop_front();
+        }
+        self.prefetched = blocked_at.map(|_| rest);
+        self.end_read(hub, (id, blocked_at.unwrap_or(end)), &drops);
+        blocked_at.is_none()
+    }
+
+    /// A read is assigned up to `reached`: sends that, and counts what it has dropped.
+    fn end_read(&mut self, hub: &Hub, (id, reached): (PartitionId, Offset), drops: &Drops) {
+        self.ledger.skip_to(id, reached);
+        self.members.flush();
+        let (deliverer, client_id) = (&hub.delivery, self.client_id());
+        deliverer.record_drops(Dropped::Behind, &client_id, drops.shed, id);
+        deliverer.record_drops(Dropped::Expired, &client_id, drops.expired, id);
+    }
+
     /// Skips what the dispatchers have passed without a match for the live feeds.
     pub(super) fn skip_passed(&mut self) {
         for (partition, feed) in self.feeds.iter().filter(|(_, feed)| is_live(feed)) {
@@ -307,6 +386,7 @@ impl State {
         self.feeds.retain(|partition, _| keep(*partition));
         self.behind.retain(|partition| keep(*partition));
         self.blocked.retain(|partition| keep(*partition));
+        self.prefetched.take_if(|it| !keep(it.partition));
     }
 
     /// Where a feed has records to read, if it has any.

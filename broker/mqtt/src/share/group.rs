@@ -17,6 +17,7 @@ use super::{
     assign::{Assignor, Consumer},
     coordinator::Term,
     lifecycle,
+    prefetch::Prefetched,
     protocol::{Event, Request},
 };
 use crate::{
@@ -61,6 +62,8 @@ pub(super) struct State {
     /// The feeds that are behind: those to be read, and those that wait for credit.
     pub(super) behind: VecDeque<PartitionId>,
     pub(super) blocked: Vec<PartitionId>,
+    /// What the last read has left for lack of credit.
+    pub(super) prefetched: Option<Prefetched>,
     /// It has changed since its last checkpoint.
     pub(super) is_dirty: bool,
 }
@@ -87,6 +90,7 @@ impl Group {
                 feeds: BTreeMap::new(),
                 behind: VecDeque::new(),
                 blocked: Vec::new(),
+                prefetched: None,
                 is_dirty: false,
             }),
             changed: Notify::new(),

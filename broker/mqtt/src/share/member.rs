@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use mainstem_broker_core::share::Outcome;
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_security::MqttRights;
+use mainstem_config::ShareStrategy;
 use mainstem_record::{BrokerId, Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -30,8 +31,10 @@ pub(crate) struct Member {
     pub(super) group: Arc<ShareGroup>,
     entry: Weak<SessionEntry>,
     client_id: Arc<str>,
-    /// The largest credit that it gives.
-    window: Amount,
+    /// The largest credit that its session's queue allows.
+    queue: Amount,
+    /// The window of its connection, if the strategy can give a record to another member instead.
+    window: Option<u64>,
     state: Mutex<State>,
     /// Whether a coordinator has confirmed its present route.
     pub(super) is_joined: watch::Sender<bool>,
@@ -50,24 +53,21 @@ struct Route {
     received: Amount,
     /// It is listed in its session's [`Inbox::uncredited`].
     is_uncredited: bool,
+    /// The messages of the credit that it has given since it last received any.
+    credit: u64,
 }
 
-/// Gives new credit to the members of a session that have used some. The inbox has room.
-pub(crate) fn renew_credit(inbox: &mut Inbox) {
-    for member in std::mem::take(&mut inbox.uncredited) {
-        let Some(member) = member.upgrade() else {
-            continue;
-        };
-        if let Some(route) = &mut member.state.lock().route {
-            route.is_uncredited = false;
-            let room = Amount {
-                messages: inbox.room() as u64,
-                ..member.window
-            };
-            let received = route.received;
-            route.send(Request::Credit { received, room });
-        }
+/// Gives new credit to the members of a session that have used some. The inbox has room, and the
+/// connection has `free` places in its window.
+pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
+    if inbox.uncredited.is_empty() {
+        return;
     }
+    let (room, free) = (inbox.room() as u64, inbox.left_for_groups(free) as u64);
+    inbox.uncredited.retain(|member| {
+        let member = member.upgrade();
+        member.is_some_and(|member| member.renew(room, free))
+    });
 }
 
 // === impl Member ===
@@ -78,6 +78,7 @@ impl Member {
         entry: &Arc<SessionEntry>,
         group: Arc<ShareGroup>,
         options: Options,
+        window: usize,
     ) -> Self {
         let config = &hub.core.config.mqtt;
         Self {
@@ -85,7 +86,8 @@ impl Member {
             group,
             entry: Arc::downgrade(entry),
             client_id: entry.client_id.clone(),
-            window: Amount {
+            window: (config.share_strategy == ShareStrategy::RoundRobin).then_some(window as u64),
+            queue: Amount {
                 messages: config.queue_messages_max.max(1) as u64,
                 // An inbox has room when half of it is free.
                 bytes: config.queue_bytes_max as u64 / 2,
@@ -97,6 +99,33 @@ impl Member {
             }),
             is_joined: watch::channel(false).0,
         }
+    }
+
+    /// The window that bounds its credit. A subscription of QoS 0 has none.
+    fn window(&self, options: Options) -> Option<u64> {
+        self.window.filter(|_| options.qos > QoS::AtMostOnce)
+    }
+
+    /// Gives credit for `room` messages, within the `free` part of its window. Returns whether it has to
+    /// give more when the window opens further.
+    fn renew(&self, room: u64, free: u64) -> bool {
+        let mut state = self.state.lock();
+        let window = self.window(state.options);
+        let Some(route) = &mut state.route else {
+            return false;
+        };
+        let messages = window.map_or(room, |_| room.min(free));
+        if messages > route.credit {
+            route.credit = messages;
+            let room = Amount {
+                messages,
+                ..self.queue
+            };
+            let received = route.received;
+            route.send(Request::Credit { received, room });
+        }
+        route.is_uncredited = window.is_some_and(|window| messages < window.min(room));
+        route.is_uncredited
     }
 
     /// Whether a session with these rights may be in its group.
@@ -132,16 +161,22 @@ impl Member {
             return;
         }
         link.members.lock().insert(id, Arc::downgrade(self));
+        let window = self.window(state.options).unwrap_or(u64::MAX);
+        let room = Amount {
+            messages: self.queue.messages.min(window),
+            ..self.queue
+        };
         let route = state.route.insert(Route {
             link,
             id,
             received: Amount::default(),
             is_uncredited: false,
+            credit: room.messages,
         });
         route.send(Request::Join {
             group: self.group.name.clone(),
             client_id: self.client_id.clone(),
-            room: self.window,
+            room,
         });
     }
 
@@ -232,6 +267,7 @@ impl Member {
             }
             route.received += amount;
         }
+        route.credit = 0;
         if is_member && !std::mem::replace(&mut route.is_uncredited, true) {
             session.inbox.uncredited.push(Arc::downgrade(self));
         }

@@ -90,11 +90,18 @@ impl Members {
     pub(crate) fn join(&self, hub: &Arc<Hub>, entry: &Arc<SessionEntry>, asked: &Subscription) {
         let Some(group) = &asked.group else { return };
         let key = (entry.number, group.name.clone());
+        let window = entry.state.lock().inbox.window();
         let mut table = self.table.lock();
         if let Some(member) = table.active.get(&key) {
             return member.set_options(asked.options);
         }
-        let member = Arc::new(Member::new(hub, entry, group.clone(), asked.options));
+        let member = Arc::new(Member::new(
+            hub,
+            entry,
+            group.clone(),
+            asked.options,
+            window,
+        ));
         self.route(hub, &mut table, &member);
         table.active.insert(key, member);
     }

@@ -10,7 +10,8 @@
 //!   members.rs  routing      protocol.rs  messages  coordinator.rs  groups and connected nodes
 //!   member.rs   one member   transport.rs streams   group.rs        members and their reports
 //!                                                   assign.rs       strategies and credit
-//!   every node                                      feeds.rs        reading the log
+//!                                                   feeds.rs        reading the log
+//!   every node                                      prefetch.rs     what a read leaves for later
 //!   records.rs, registry.rs  what is stored         lifecycle.rs    loading, checkpoints, removal
 //! ```
 //!
@@ -26,6 +27,7 @@ mod lifecycle;
 mod member;
 mod members;
 mod metrics;
+mod prefetch;
 mod protocol;
 mod records;
 mod registry;

@@ -13,7 +13,7 @@ use std::sync::{
 
 use super::Inbox;
 use crate::{
-    delivery::Wakeup,
+    delivery::{Origin, Wakeup},
     limits::{FIRST_BATCH_BYTES, FLIGHT_BYTES, UNACKNOWLEDGED_WINDOW_MIN},
 };
 
@@ -115,6 +115,19 @@ impl Inbox {
     pub(crate) fn set_window(&mut self, window: u16) {
         self.flow.window = usize::from(window.max(1));
         self.flow.is_resending = self.inflight.len() > self.flow.window;
+    }
+
+    /// The most messages that the present connection may have in flight.
+    pub(crate) fn window(&self) -> usize {
+        self.flow.window
+    }
+
+    /// What is left of `free` places in the window once the queued messages of share groups have theirs.
+    /// Other messages do not count, or a busy subscription would keep the session's groups from it.
+    pub(crate) fn left_for_groups(&self, free: usize) -> usize {
+        let queued = self.own.acked_queue.iter();
+        let shared = queued.filter(|(_, it)| matches!(it.token.origin, Origin::Shared(_)));
+        free - shared.take(free).count()
     }
 
     /// The connection asks for messages, `window` of them of QoS 1 and 2. Returns how many of those
