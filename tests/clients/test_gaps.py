@@ -6,10 +6,11 @@ import time
 import aiokafka
 import kafka
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, ConsumerGroupTopicPartitions, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
-from harness import kafka_clients
+from harness import kafka_clients, tier
+from harness.api import Api
 from harness.device import Device
 from harness.records import Record
 from harness.wait import until
@@ -174,3 +175,27 @@ def test_earliest_offset_is_not_inside_a_gap(world):
 
     until(is_deleted, "the records before the gap are deleted", LIMIT_S)
     assert deployment.watermarks("compacted", 1) == [[end, end]]
+
+
+def test_no_lag_figure_counts_a_gap(make_broker):
+    node, count = make_broker("gap-lag", restartable=True), 20_000
+    tier.create_topic(node, "jobs", config={"mainstem.flush": "os"})
+    worker = Device(node, "worker", manual_ack=True).start(expiry=3600)
+    assert worker.subscribe("$share/workers/jobs/#", qos=1) == [1]
+    worker.stop()
+    tier.produce(node, "jobs", tier.numbered(count, size=200))
+    reader = Consumer({**node.librdkafka(), "group.id": "readers"})
+    reader.commit(offsets=[TopicPartition("jobs", 0, 5)], asynchronous=False)
+    reader.close()
+    node.kill()
+    (node.data_dir / "life.json").unlink()
+    tier.produce(node.start(), "jobs", [b"behind the gap"])
+
+    api = Api(node)
+    assert api.get("/topics/partitions", name="jobs")["items"][0]["end_offset"] > GAP_MIN
+    assert api.get("/topics", search="jobs")["items"][0]["records"] == count + 1
+    node.wait_metric(count - 4, "mainstem_consumer_group_lag_records", group="readers")
+    assert [group["lag"] for group in api.get("/groups")["items"]] == [count - 4]
+    worker = Device(node, "worker", manual_ack=True).start(clean=False, expiry=3600, receive_maximum=1)
+    assert until(lambda: node.metric("mainstem_mqtt_share_lag_records"), "the share group lags", LIMIT_S) <= count + 1
+    worker.stop()

@@ -32,7 +32,8 @@ impl Mqtt {
             let topic = image.topic_by_id(partition.id().topic);
             if topic.is_some_and(|topic| !topic.internal) {
                 let ends = partition.ends();
-                let records = ends.committed_end.0 - ends.log_start.0;
+                let records =
+                    image.count_offsets(partition.id(), ends.log_start..ends.committed_end);
                 totals.stored_records += u64::try_from(records).unwrap_or(0);
                 totals.stored_bytes += partition.size_bytes();
             }

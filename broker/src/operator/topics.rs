@@ -38,7 +38,10 @@ fn summary(image: &Image, topic: &metadata::Topic, ends: &Ends) -> Topic {
         record.active().is_some_and(|open| open.isr.len() < wanted)
     };
     let ids = partitions_of(topic, None).unwrap_or_default();
-    let size = |id| ends.get(id).map(|bounds| bounds.end.0 - bounds.start.0);
+    let size = |id: &PartitionId| {
+        ends.get(id)
+            .map(|it| image.count_offsets(*id, it.start..it.end))
+    };
     Topic {
         name: topic.name.clone(),
         id: topic.id.0.to_string(),

@@ -3,6 +3,7 @@
 //! A request loads one image and works on it to its end, so it never sees half a change. The maps
 //! share structure (imbl): a new image costs as much as what changed in it, and a clone is cheap.
 
+mod gaps;
 mod partition;
 mod placement;
 pub(crate) mod tier;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::{
+    gaps::Gaps,
     partition::{
         Compaction, Complete, EpochEnd, NO_END, PartitionRecord, SegmentFlush, SegmentRecord,
         SegmentState,

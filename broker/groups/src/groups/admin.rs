@@ -152,10 +152,11 @@ impl Groups {
     /// partition whose end is unknown does not count.
     pub fn lag(&self, remote_ends: &BTreeMap<PartitionId, Offset>) -> Vec<(String, i64)> {
         let world = &self.coordinator.world;
+        let catalog = world.catalog();
         let behind = |(id, committed): (PartitionId, Offset)| {
             let end = remote_ends.get(&id).copied();
             let end = end.or_else(|| world.readable_end(id))?;
-            Some(end.0.saturating_sub(committed.0.max(0)).max(0))
+            Some(catalog.count_offsets(id, committed..end))
         };
         let lags = self.commits().map(|(group, commits)| {
             let lags = commits.into_iter().filter_map(behind);

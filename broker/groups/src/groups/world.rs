@@ -1,7 +1,7 @@
 //! What the group coordinator needs of the rest of the broker besides its log, as a seam: the tests
 //! of the service run without log and metadata.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use mainstem_broker_core::coordinator::{InternalTopic, StateLog};
 use mainstem_metadata::{FeatureLevel, Image};
@@ -25,6 +25,8 @@ pub(crate) trait Catalog: Send + Sync {
     fn group_config(&self, group: &str, name: &str) -> Option<&str>;
     /// Whether every node can read the records of consumer groups.
     fn has_consumer_groups(&self) -> bool;
+    /// How many offsets of `range` lie in no gap of the partition.
+    fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64;
 }
 
 /// What the group coordinator needs of the rest of the broker.
@@ -66,6 +68,10 @@ impl Catalog for Image {
 
     fn has_consumer_groups(&self) -> bool {
         self.feature_level >= FeatureLevel::V2
+    }
+
+    fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64 {
+        Self::count_offsets(self, partition, range)
     }
 }
 

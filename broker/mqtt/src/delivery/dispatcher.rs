@@ -69,7 +69,10 @@ async fn follow(
     let _subscription = reader.subscribe(&dispatcher.notify);
     loop {
         let isolation = hub.delivery.isolation_of(dispatcher.id);
-        let end = horizon.advance(&reader.ends(), isolation, &dispatcher.position);
+        let ends = reader.ends();
+        let ahead = dispatcher.position.done()..ends.committed_end;
+        (dispatcher.position).learn_gaps(&hub.core, dispatcher.id, ahead);
+        let end = horizon.advance(&ends, isolation, &dispatcher.position);
         let from = dispatcher.position.done();
         if from >= end {
             match wait(dispatcher, reader).await {

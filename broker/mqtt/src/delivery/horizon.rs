@@ -69,7 +69,7 @@ impl Horizon {
         if self.held_back > 0 && end > self.end {
             position.release(self.end..end, self.lag_max);
         }
-        let held_back = ends.committed_end.0 - end.0;
+        let held_back = position.count(end..ends.committed_end);
         if held_back != self.held_back {
             self.gauge.add(held_back - self.held_back);
         }

@@ -206,10 +206,12 @@ impl Hub {
             let isolation = self.delivery.isolation(topic);
             let end = isolation.end_of(&reader.ends());
             let horizon = Horizon::new(&self.delivery, isolation, end);
+            let position = Arc::new(Position::new(end));
+            position.learn_gaps(&self.core, id, Offset::ZERO..end);
             let dispatcher = Arc::new(Dispatcher {
                 id,
                 topic_name: Arc::from(topic.name.as_str()),
-                position: Arc::new(Position::new(end)),
+                position,
                 reader: Mutex::new(reader),
                 notify: Arc::default(),
                 stop: self.core.stop.child_token(),

@@ -5,7 +5,14 @@ use std::{
     sync::atomic::{AtomicI64, Ordering},
 };
 
-use mainstem_record::Offset;
+use mainstem_broker_core::Core;
+use mainstem_metadata::Gaps;
+use mainstem_record::{Offset, PartitionId};
+use parking_lot::RwLock;
+
+/// Gaps are looked for only in a range of at least so many offsets, which keeps that off the path of
+/// a message. Those of a recovery or a restore are thousands of times as long.
+const GAP_MIN: i64 = 1 << 19;
 
 /// The records below `done` have been pushed to whom they concern; those below `begun` are being
 /// pushed or have been.
@@ -16,6 +23,7 @@ pub(crate) struct Position {
     /// The largest recent range of offsets that the end of a transaction released at once.
     released_start: AtomicI64,
     released_end: AtomicI64,
+    gaps: RwLock<Gaps>,
 }
 
 // === impl Position ===
@@ -27,6 +35,24 @@ impl Position {
             done: AtomicI64::new(at.0),
             released_start: AtomicI64::new(0),
             released_end: AtomicI64::new(0),
+            gaps: RwLock::default(),
+        }
+    }
+
+    /// Takes the partition's gaps from the metadata, if there may be one in `range`.
+    pub(crate) fn learn_gaps(&self, core: &Core, id: PartitionId, range: Range<Offset>) {
+        if range.end.0 - range.start.0 >= GAP_MIN
+            && let Some(record) = core.image().partition(id)
+        {
+            *self.gaps.write() = record.gaps(Offset::ZERO);
+        }
+    }
+
+    /// How many offsets of `range` lie in no gap.
+    pub(crate) fn count(&self, range: Range<Offset>) -> i64 {
+        match range.end.0.saturating_sub(range.start.0) {
+            length @ ..GAP_MIN => length.max(0),
+            _ => self.gaps.read().count(range),
         }
     }
 
@@ -67,9 +93,9 @@ impl Position {
     /// The records by which a subscriber at `offset` is behind. Released ones do not count: however
     /// fast it is, it could not have read them as they were written.
     pub(crate) fn lag(&self, offset: Offset) -> i64 {
-        let (begun, released) = (self.begun().0, self.released());
-        let excused = released.end.min(begun) - released.start.max(offset.0);
-        begun.saturating_sub(offset.0) - excused.max(0)
+        let (begun, released) = (self.begun(), self.released());
+        let excused = Offset(released.start).max(offset)..Offset(released.end).min(begun);
+        self.count(offset..begun) - self.count(excused)
     }
 
     pub(crate) fn begun(&self) -> Offset {

@@ -116,7 +116,7 @@ impl Deliverer {
         gap: Range<Offset>,
         why: Lost,
     ) {
-        let count = u64::try_from(gap.end.0.saturating_sub(gap.start.0)).unwrap_or(0);
+        let count = u64::try_from(self.core.image().count_offsets(id, gap)).unwrap_or(0);
         self.record_drops(Dropped::Lost(why), client_id, count, id);
     }
 

@@ -427,8 +427,9 @@ impl State {
     pub(super) fn lag(&self) -> i64 {
         let behind = self.feeds.iter().filter(|(_, feed)| !is_live(feed));
         let lags = behind.filter_map(|(partition, feed)| {
-            Some(feed.position.begun().0 - self.ledger.fetch_offset(*partition)?.0)
+            let from = self.ledger.fetch_offset(*partition)?;
+            Some(feed.position.count(from..feed.position.begun()))
         });
-        lags.map(|lag| lag.max(0)).sum()
+        lags.sum()
     }
 }

@@ -13,7 +13,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Image;
-use mainstem_record::{PartitionId, PartitionIndex};
+use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 pub(crate) use self::coordinator::{Commit, Snapshot};
 use self::coordinator::{error_of, in_use};
@@ -36,8 +36,9 @@ fn end_of(image: &Image, ends: &Ends, topic: &str, partition: i32) -> Option<i64
     Some(ends.get(&id_of(image, topic, partition)?)?.end.0)
 }
 
-fn lag(committed: i64, end: i64) -> i64 {
-    end.saturating_sub(committed).max(0)
+fn lag(image: &Image, ends: &Ends, topic: &str, partition: i32, committed: i64) -> Option<i64> {
+    let id = id_of(image, topic, partition)?;
+    Some(image.count_offsets(id, Offset(committed)..ends.get(&id)?.end))
 }
 
 impl Operator {
@@ -133,7 +134,7 @@ impl Operator {
             page.filter_map(|((topic, partition), (committed, member_id))| {
                 let end_offset = end_of(&image, &ends, &topic, partition);
                 Some(GroupOffset {
-                    lag: committed.zip(end_offset).map(|(at, end)| lag(at, end)),
+                    lag: committed.and_then(|at| lag(&image, &ends, &topic, partition, at)),
                     topic,
                     partition,
                     committed,
@@ -269,8 +270,8 @@ impl Operator {
             .into_iter()
             .map(|Snapshot { group, commits, .. }| {
                 let total = commits.iter().try_fold(0_i64, |total, it| {
-                    let end = end_of(&image, &ends, &it.topic, it.partition)?;
-                    Some(total.saturating_add(lag(it.offset, end)))
+                    let lag = lag(&image, &ends, &it.topic, it.partition, it.offset)?;
+                    Some(total.saturating_add(lag))
                 });
                 let lag = total.filter(|_| !commits.is_empty());
                 Group { lag, ..group }

@@ -305,16 +305,39 @@ mod tests {
         }
     }
 
-    /// Asks a partition for the end of epochs -1 and up to 8.
-    fn ends(segments: impl IntoIterator<Item = SegmentRecord>) -> Vec<Option<(i32, i64)>> {
-        let partition = PartitionRecord {
+    fn partition(segments: impl IntoIterator<Item = SegmentRecord>) -> PartitionRecord {
+        PartitionRecord {
             log_start: Offset(10),
             first_epoch: LeaderEpoch(0),
             preferred_leader: None,
             assignment: None,
             segments: segments.into_iter().collect(),
             tier: None,
+        }
+    }
+
+    #[test]
+    fn gaps_and_lost_segments_are_not_counted() {
+        let lost = SegmentRecord {
+            replicas: vec![],
+            ..segment(110, Some(120), 4)
         };
+        let (first, second) = (segment(15, Some(20), 2), segment(100, Some(110), 3));
+        let mut partition = partition([first, second, lost, segment(120, None, 5)]);
+        let count = |partition: &PartitionRecord, from, to| {
+            partition.gaps(Offset(from)).count(Offset(from)..Offset(to))
+        };
+        let counts = [7, 10, 17, 50, 105, 115, 123, 130].map(|from| count(&partition, from, 125));
+        assert_eq!(counts, [23, 20, 18, 15, 10, 5, 2, 0]);
+
+        partition.log_start = Offset(1 << 32);
+        partition.segments = [segment(1 << 32, None, 6)].into_iter().collect();
+        assert_eq!(count(&partition, 7, (1 << 32) + 3), 3);
+    }
+
+    /// Asks a partition for the end of epochs -1 and up to 8.
+    fn ends(segments: impl IntoIterator<Item = SegmentRecord>) -> Vec<Option<(i32, i64)>> {
+        let partition = partition(segments);
         let ask = |epoch| partition.end_of_epoch(LeaderEpoch(epoch));
         (-1..=8)
             .map(|epoch| ask(epoch).map(|(epoch, end)| (epoch.0, end.0)))

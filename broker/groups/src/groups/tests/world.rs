@@ -385,6 +385,10 @@ struct TestCatalog {
 }
 
 impl Catalog for TestCatalog {
+    fn count_offsets(&self, _: PartitionId, range: std::ops::Range<Offset>) -> i64 {
+        (range.end.0 - range.start.0.max(0)).max(0)
+    }
+
     fn version(&self) -> u64 {
         self.version
     }

@@ -1,0 +1,76 @@
+//! Offsets that hold no record, and so count as no lag.
+
+use std::ops::Range;
+
+use mainstem_record::{Offset, PartitionId, UNCLEAN_GAP};
+
+use super::{Image, PartitionRecord};
+
+/// Nothing records the gaps below the log start. A longer range there is taken for one.
+const DELETED_MAX: i64 = UNCLEAN_GAP / 2;
+
+/// The offsets of a partition that a recovery or a restore has skipped, and its lost segments.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Gaps {
+    log_start: i64,
+    ranges: Vec<Range<Offset>>,
+}
+
+// === impl Gaps ===
+
+impl Gaps {
+    /// How many offsets of `range` lie in no gap.
+    pub fn count(&self, range: Range<Offset>) -> i64 {
+        let length = |from: i64, to: i64| to.saturating_sub(from).max(0);
+        let (from, to) = (range.start.0.max(0), range.end.0);
+        let deleted = Some(length(from, to.min(self.log_start))).filter(|it| *it < DELETED_MAX);
+        let from = from.max(self.log_start);
+        let skipped = |gap: &Range<Offset>| length(gap.start.0.max(from), gap.end.0.min(to));
+        length(from, to) - self.ranges.iter().map(skipped).sum::<i64>() + deleted.unwrap_or(0)
+    }
+}
+
+// === impl PartitionRecord ===
+
+impl PartitionRecord {
+    /// Its gaps from an offset on.
+    pub fn gaps(&self, from: Offset) -> Gaps {
+        let (mut ranges, mut next_base) = (Vec::new(), None);
+        // Most readers are near the end.
+        for segment in self.segments.iter().rev() {
+            if let (Some(end), Some(next)) = (segment.end, next_base) {
+                let start = if self.is_lost(segment) {
+                    segment.base
+                } else {
+                    end
+                };
+                ranges.extend((start < next).then_some(start..next));
+            }
+            next_base = Some(segment.base);
+            if segment.base <= from {
+                break;
+            }
+        }
+        match &self.tier {
+            Some(tier) if self.tiered_range().is_some() => {
+                ranges.extend(tier.holes.iter().map(|hole| hole.start..hole.next_base));
+            }
+            _ if self.log_start < self.local_start() => {
+                ranges.push(self.log_start..self.local_start());
+            }
+            _ => {}
+        }
+        let log_start = self.log_start.0;
+        Gaps { log_start, ranges }
+    }
+}
+
+// === impl Image ===
+
+impl Image {
+    /// How many offsets of `range` lie in no gap of the partition.
+    pub fn count_offsets(&self, id: PartitionId, range: Range<Offset>) -> i64 {
+        let gaps = self.partition(id).map(|record| record.gaps(range.start));
+        gaps.unwrap_or_default().count(range)
+    }
+}
