@@ -7,11 +7,14 @@ import pytest
 
 from differential.cases.shapes import TOPIC, committing, named
 from harness import operations as ops
+from harness import tier
+from harness.api import Api
 from harness.device import Device
 from harness.kafka_connection import errors, values
 from harness.mqtt_auth import connect
 from harness.mqtt_operator import Operator
 from harness.operations import LIMIT_S, ask, call, rejection
+from harness.tier_objects import alter
 from harness.wait import until
 
 COUNT, COMMITTED = 20, 7
@@ -33,18 +36,25 @@ def answered(cluster, what, **fields):
     return until(response, f"a response to {what} without errors", LIMIT_S, every_s=0.1)
 
 
+def end_of(cluster):
+    latest = [{"name": "orders", "partitions": [{"partition_index": 0, "timestamp": -1}]}]
+    return next(values(answered(cluster, "ListOffsets v1", replica_id=-1, topics=latest), "offset"))
+
+
+def count_of(node):
+    return Api(node).get("/topics", search="orders")["items"][0]["records"]
+
+
 def state_of(cluster):
     node = cluster.nodes[1]
     (topic,) = answered(cluster, "Metadata v12", topics=named("orders"))["topics"]
     resource = {"resource_type": TOPIC, "resource_name": "orders", "configuration_keys": ["retention.ms"]}
-    latest = [{"name": "orders", "partitions": [{"partition_index": 0, "timestamp": -1}]}]
     offsets = answered(cluster, "OffsetFetch v7", group_id="readers", topics=None)
     return {
         "topics": topic_names(node),
         "id": topic["topic_id"],
         "replicas": [len(partition["replica_nodes"]) for partition in topic["partitions"]],
         "config": list(values(answered(cluster, "DescribeConfigs v4", resources=[resource]), "value")),
-        "end": list(values(answered(cluster, "ListOffsets v1", replica_id=-1, topics=latest), "offset")),
         "committed": list(values(offsets, "committed_offset")),
         "has_route": "fleet/+/position" in Operator(node).text("route", "list"),
         "quotas": ask(node, "quota", "list"),
@@ -70,7 +80,7 @@ def backup(make_cluster):
     keeper.subscribe("home/window", qos=1)
     keeper.stop()
     state = state_of(cluster)
-    assert (state["end"], state["committed"], state["has_route"]) == ([COUNT], [COMMITTED], True)
+    assert (end_of(cluster), state["committed"], state["has_route"]) == (COUNT, [COMMITTED], True)
     file = cluster.directory / "cluster.backup"
     ask(node, "backup", file)
     cluster.kill()
@@ -91,9 +101,41 @@ def test_an_empty_cluster_gets_everything_but_the_records(backup, make_cluster, 
     keeper.subscribe("home/door", qos=1)
     assert [(message.payload, message.retain) for message in keeper.expect(1)] == [(b"open", True)]
     keeper.stop()
-    ops.write_history(cluster, "orders", range(1))
-    assert state_of(cluster)["end"] == [COUNT + 1]
     end_cluster(cluster)
+
+
+def test_no_restore_uses_an_offset_again(backup, make_cluster, end_cluster):
+    file, _ = backup
+    # The old cluster went on after the backup, and so does each restored one.
+    position = COUNT + 2
+    for name in ("first", "second"):
+        cluster = make_cluster(f"backup-gap-{name}", 1)
+        node = cluster.nodes[1]
+        ask(node, "restore", file)
+        node.restart()
+        base = end_of(cluster)
+        assert base > position
+        ops.write_history(cluster, "orders", range(5))
+        for start in (COMMITTED, position):
+            assert ops.next_offsets(cluster, "orders", start, 5) == list(range(base, base + 5))
+        node.wait_metric(5, "mainstem_consumer_group_lag_records", group="readers")
+        assert [group["lag"] for group in Api(node).get("/groups")["items"]] == [5]
+        assert count_of(node) == 5
+        assert Api(node).get("/topics/partitions", name="orders")["items"][0]["start_offset"] == base
+        position = base + 5
+        end_cluster(cluster)
+
+
+def test_the_gap_of_a_restore_stays_one_when_the_topic_is_tiered(backup, make_broker, make_store):
+    node = make_broker("backup-tiered", make_store("backup-tiered").settings())
+    ask(node, "restore", backup[0])
+    alter(node, "orders", tier.TOPIC)
+    records = tier.numbered(50)
+    tier.produce(node, "orders", records)
+    tier.wait_only_active(node, "orders")
+    assert tier.consume(node, "orders", len(records), start=COMMITTED) == records
+    assert count_of(node) == len(records)
+    assert len(Api(node).records(topic="orders", direction="backward")) == len(records)
 
 
 def test_damaged_files_and_live_clusters_are_rejected(backup, make_cluster, end_cluster, tmp_path):

@@ -95,8 +95,10 @@ def test_a_released_backup_and_store_are_restored(release, tmp_path):
         # A backup has no records.
         for name, topic in contents.topics.items():
             assert deployment.configs(name) == topic["configs"], name
-            ends = [[end, end] for _, end in topic["watermarks"]]
-            assert deployment.watermarks(name, contents.partitions[name]) == ends, name
+            restored = deployment.watermarks(name, contents.partitions[name])
+            for (_, before), (start, end) in zip(topic["watermarks"], restored, strict=True):
+                assert start == end >= before + (1 << 32), name
+            topic["watermarks"] = restored
         [name] = contents.tiered
         assert read_values(deployment, name, "read_committed") == values_of(contents, name, "committed")
         assert deployment.cluster_configs() == contents.cluster_configs

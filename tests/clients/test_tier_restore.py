@@ -153,7 +153,7 @@ def test_a_topic_keeps_its_id_configs_and_offsets_and_continues_above_the_gap(ol
     first, empty = tier.status(restored, "orders")
     end = first.tier_end
     assert end >= 100 and (first.log_start, first.local_start) == (0, end + GAP)
-    assert (empty.log_start, empty.local_start, empty.tier_bytes) == (GAP, GAP, 0)
+    assert (empty.log_start, empty.local_start, empty.tier_bytes) == (0, GAP, 0)
     assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end])
 
     more = tier.numbered(60, first=1000)

@@ -2,8 +2,8 @@
 //!
 //! A backup is the newest record of each key of the internal topics ([`records`]), and then a
 //! [`Catalog`] of the metadata. The catalog comes last, so that no offset in those records lies beyond the
-//! end that it names. A restore keeps topic ids and continues each partition at that end, so group offsets,
-//! MQTT cursors and the order of retained messages keep their meaning.
+//! end that it names. A restore keeps topic ids and continues each partition behind a gap above that end,
+//! so no offset is used again, and group offsets, MQTT cursors and the order of retained messages stay valid.
 
 mod records;
 mod restore;

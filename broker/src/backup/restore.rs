@@ -14,7 +14,7 @@ use mainstem_metadata::{
     Command, FeatureLevel, Image, RestoreState, RestoredTopic, RouteTarget,
     mqtt_routes::RouteChange, security::QuotaChange,
 };
-use mainstem_record::{LeaderEpoch, PartitionIndex};
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, UNCLEAN_GAP};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -25,6 +25,11 @@ use crate::Broker;
 const ITEMS_PER_COMMAND: usize = 1_000;
 /// How far producer ids jump, beyond those that were given out after the backup.
 const PRODUCER_ID_GAP: i64 = 1 << 32;
+/// By how many offsets the gap grows with each millisecond of the backup's age. No partition takes
+/// records that fast, so the gap also covers those of an earlier restore of the same backup.
+const GAP_PER_MS: i64 = 1 << 12;
+/// The age beyond which the gap does not grow, 35 years: offsets stay exact in JavaScript.
+const AGE_MS_MAX: i64 = 1 << 40;
 
 /// The first step of a restore.
 #[derive(Serialize, Deserialize)]
@@ -163,7 +168,7 @@ impl Broker {
 
     fn check_fits(&self, image: &Image, begin: &Begin) -> Result<(), TopicError> {
         let catalog = &begin.catalog;
-        if image.feature_level < FeatureLevel::V2 {
+        if image.feature_level < FeatureLevel::V3 {
             return Err(invalid("upgrade all nodes of this cluster first"));
         }
         if catalog.security.was_enabled && self.security().is_none() {
@@ -221,10 +226,13 @@ impl Broker {
             configs.remove("remote.storage.enable");
             warnings.push(format!("topic {name}: created without tiering"));
         }
-        let histories = topic.ends.iter().map(|&(base, epoch)| History {
-            base,
+        let age_ms = (self.core.env.wall_ms()).saturating_sub(begin.catalog.time_ms);
+        let gap = UNCLEAN_GAP + age_ms.clamp(0, AGE_MS_MAX) * GAP_PER_MS;
+        let histories = topic.ends.iter().map(|&(end, epoch)| History {
+            base: Offset(end.0.saturating_add(gap)),
             epoch: LeaderEpoch(epoch.0.saturating_add(EPOCH_GAP)),
-            log_start: base,
+            // Every old position continues at the first new record, without a reset.
+            log_start: Offset::ZERO,
             tier: None,
         });
         let restored = RestoredTopic {

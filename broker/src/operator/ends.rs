@@ -86,7 +86,12 @@ impl Operator {
         let (core, image) = (self.core(), self.core().image());
         let bounds = |id| {
             let ends = core.led(id).ok()?.ends();
-            let start = ends.log_start.max(image.partition(id)?.log_start);
+            let record = image.partition(id)?;
+            // The log start may lie in a gap before the chain.
+            let start = record
+                .tiered_range()
+                .map_or_else(|| record.local_start(), |it| it.start);
+            let start = start.max(ends.log_start);
             let bounds = Bounds {
                 start,
                 stable: ends.stable_end.max(start),

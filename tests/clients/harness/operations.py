@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 from differential.codec import Message
 
@@ -122,6 +122,19 @@ def write_history(cluster: Cluster, topic: str, numbers: range, partition: int =
         value = payload(WRITER, number, sized=True)
         producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: outcomes.append(error))
     assert producer.flush(LIMIT_S) == 0 and not any(outcomes), outcomes
+
+
+def next_offsets(cluster: Cluster, topic: str, position: int, count: int) -> list[int | None]:
+    """The offsets of the records that a consumer with its own position gets next. It must not be reset."""
+    settings = {"auto.offset.reset": "error", "enable.auto.commit": False, "log_level": 0}
+    consumer = Consumer({**cluster.librdkafka(), "group.id": "own", **settings})
+    try:
+        consumer.assign([TopicPartition(topic, 0, position)])
+        messages = consumer.consume(count, LIMIT_S)
+        assert [message.error() for message in messages] == [None] * count
+        return [message.offset() for message in messages]
+    finally:
+        consumer.close()
 
 
 def check_history(cluster: Cluster, topic: str, numbers: range) -> None:

@@ -6,6 +6,7 @@ use mainstem_record::{BrokerId, LeaderEpoch, Offset};
 
 use super::{MANIFEST_KEY_BYTES_MAX, decide_route, topic_mut, topics};
 use crate::{
+    FeatureLevel,
     command::{Applied, ApplyError, Command, RestoredPartition, RestoredTopic},
     image::{Image, PartitionRecord, RouteTarget, TopicOrigin, tier::enables_tiering},
     invariants::check_tier,
@@ -42,7 +43,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     topics::create(&mut next, &create)?;
     let records = topic_mut(&mut next, id)?.partitions.iter_mut();
     for (record, restored) in records.zip(&topic.partitions) {
-        add_history(Arc::make_mut(record), restored)?;
+        add_history(Arc::make_mut(record), restored, image.feature_level)?;
     }
     for level in &topic.overflow_levels {
         // A level that finds no room is treated like every other one beyond the limit.
@@ -60,6 +61,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
 fn add_history(
     record: &mut PartitionRecord,
     restored: &RestoredPartition,
+    level: FeatureLevel,
 ) -> Result<(), ApplyError> {
     let base = restored.base;
     let is_possible = match &restored.tier {
@@ -69,6 +71,7 @@ fn add_history(
                 && (Offset::ZERO..=base).contains(&restored.log_start)
                 && (1..=MANIFEST_KEY_BYTES_MAX).contains(&key_bytes)
         }
+        None if level >= FeatureLevel::V3 => (Offset::ZERO..=base).contains(&restored.log_start),
         None => base >= Offset::ZERO && restored.log_start == base,
     };
     let active = record.segments.back_mut().filter(|_| is_possible);

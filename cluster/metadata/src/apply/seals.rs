@@ -14,6 +14,7 @@ use super::{
     partition_mut,
 };
 use crate::{
+    FeatureLevel,
     command::{
         Answer, ApplyError, CommitSeal, NextSegment, Opened, SealAndOpen, SealAndOpenSingle,
     },
@@ -345,6 +346,8 @@ fn end(
     }
     next.base = next.base.max(ending.end).max(partition.log_start);
     let base = open.base;
+    // A consumer below the log start is reset, by default to the end, and would skip new records.
+    let keeps_log_start = image.feature_level >= FeatureLevel::V3;
 
     let partition = partition_mut(image, id)?;
     if ending.end < partition.log_start {
@@ -363,7 +366,9 @@ fn end(
     }
     if partition.segments.is_empty() {
         if partition.tiered_range().is_none() {
-            partition.log_start = next.base;
+            if !keeps_log_start {
+                partition.log_start = next.base;
+            }
         } else if next.base > base {
             partition.record_hole(base, &next);
         }

@@ -22,9 +22,16 @@ pub(super) fn delete(
 ) -> Result<Applied, ApplyError> {
     let partition = find_partition(image, id)?;
     let ends = check_sealed_run(partition, 0, segments)?;
+    let records_hole = image.feature_level >= FeatureLevel::V3;
     let partition = partition_mut(image, id)?;
     partition.segments = partition.segments.split_off(segments.len());
     partition.log_start = partition.log_start.max(log_start).max(ends);
+    // Otherwise a gap before the chain would pass for records that only the store has.
+    let front = partition.segments.front();
+    let front = front.filter(|it| records_hole && partition.log_start < it.base);
+    if let Some(front) = front.cloned() {
+        partition.record_hole(ends, &front);
+    }
     Ok(Applied::SegmentsDeleted {
         log_start: partition.log_start,
     })

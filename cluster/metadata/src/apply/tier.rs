@@ -13,7 +13,7 @@ use crate::{
     FeatureLevel,
     command::{Applied, ApplyError, CommitTier, TierChange},
     image::{
-        Image, PartitionRecord, SegmentRecord, SegmentState, TierRecord, Topic,
+        Hole, Image, PartitionRecord, SegmentRecord, SegmentState, TierRecord, Topic,
         tier::{enables_tiering, is_set},
     },
 };
@@ -48,6 +48,10 @@ pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, 
         TierChange::Append(segments) => check_append(partition, segments)?,
         TierChange::Rewind(end) => check_rewind(partition, *end)?,
     };
+    let holes = match image.feature_level >= FeatureLevel::V3 {
+        true => holes_after_commit(partition),
+        false => partition.tiered_holes().copied().collect(),
+    };
     let partition = partition_mut(image, commit.partition)?;
     partition.tier = Some(TierRecord {
         seq: commit.seq,
@@ -55,9 +59,30 @@ pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, 
         end,
         bytes: commit.bytes,
         max_timestamp: commit.max_timestamp,
-        holes: partition.tiered_holes().copied().collect(),
+        holes,
     });
     Ok(Applied::TierChanged)
+}
+
+/// The holes that end above the log start. The chain stops showing a gap before its first segment once
+/// that segment is tiered, so that gap becomes one.
+fn holes_after_commit(partition: &PartitionRecord) -> Vec<Hole> {
+    let start = partition.log_start;
+    match &partition.tier {
+        Some(tier) if start < tier.end => {
+            let holes = tier.holes.iter().copied();
+            holes.filter(|hole| start < hole.next_base).collect()
+        }
+        _ => {
+            let first = partition.segments.front().filter(|it| start < it.base);
+            let hole = first.map(|first| Hole {
+                start,
+                next_base: first.base,
+                next_epoch: first.epoch,
+            });
+            hole.into_iter().collect()
+        }
+    }
 }
 
 /// The tier end after `segments`, if they leave no readable record out. The log start may have passed

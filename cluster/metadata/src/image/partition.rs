@@ -26,8 +26,8 @@ pub struct PartitionRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub assignment: Option<Assignment>,
     /// The chain, oldest first: each begins where the one before ends, epochs grow strictly, and
-    /// only the last is `Active` or `Sealing`. Never empty. In a tiered partition it may begin above
-    /// the log start: see [`Self::local_start`].
+    /// only the last is `Active` or `Sealing`. Never empty. In a tiered partition, or behind a gap, it
+    /// may begin above the log start: see [`Self::local_start`].
     pub segments: crate::Chain,
     /// What the object store has of it; `None` until the first commit, or until tiering is turned off.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -144,7 +144,7 @@ pub(crate) fn recover(
             end = last.base;
         }
     }
-    let ends = ends_of(spec, first, end);
+    let ends = ends_of(spec, end);
     dedupe.transactions.spanning.remove_below(ends.log_start);
     Ok(Recovered {
         chain,
@@ -158,15 +158,11 @@ pub(crate) fn recover(
     })
 }
 
-/// The offsets of a log whose chain reaches from `first` to `end`.
-fn ends_of(spec: &PartitionSpec, first: Offset, end: Offset) -> Ends {
-    let log_start = match spec.has_tiered() {
-        true => spec.log_start,
-        false => spec.log_start.max(first),
-    };
+/// The offsets of a log whose chain reaches to `end`. It may start in a gap before the chain.
+fn ends_of(spec: &PartitionSpec, end: Offset) -> Ends {
     // Where records were lost that had not been synced, the log may end below its start: offsets
     // are given out again from there on, and those records must be readable.
-    let log_start = log_start.min(end);
+    let log_start = spec.log_start.min(end);
     let committed_end = match spec.role {
         Role::Leader(Commit::Own) => end,
         // What the high watermark was is not known; all below the segment is sealed (R14).

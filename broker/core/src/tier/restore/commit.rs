@@ -205,7 +205,8 @@ impl Restore {
         Ok(History {
             base,
             epoch,
-            log_start: if is_readable { log_start } else { base },
+            // Not `base`: a consumer below the log start would be reset, and skip new records.
+            log_start: log_start.max(if is_readable { Offset::ZERO } else { end }),
             tier: Some(TierRecord {
                 seq,
                 manifest: Some(ManifestRef {
