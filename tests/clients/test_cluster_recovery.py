@@ -5,12 +5,15 @@ import json
 import pytest
 
 from harness import operations as ops
+from harness import tier
+from harness.checker import payload
 from harness.device import Device
 from harness.kafka_connection import values
 from harness.operations import LIMIT_S, ask
 from harness.wait import until
 
 HISTORY = range(300)
+GAP = 1 << 32
 
 
 def recover(node, *options, code):
@@ -72,11 +75,63 @@ def test_one_survivor_keeps_everything_that_was_not_announced_as_lost(make_clust
     for topic in ("replicated", "kept", "gone"):
         ops.write_history(cluster, topic, range(HISTORY.stop, 400))
     for topic in ("replicated", "kept"):
-        ops.check_history(cluster, topic, range(400))
+        written = [payload(ops.WRITER, number, sized=True).encode() for number in range(400)]
+        assert tier.consume(cluster, topic, len(written)) == written
     keeper = Device(replacements[0], "keeper").start(clean=False, expiry=3600)
     assert keeper.session_present
     keeper.expect_payloads(b"open")
     keeper.subscribe("home/door", qos=1)
     keeper.expect_payloads(b"open")
     keeper.stop()
+    end_cluster(cluster)
+
+
+@pytest.mark.timeout(300)
+def test_survivor_that_missed_records_gives_no_offset_twice(make_cluster, end_cluster):
+    cluster = make_cluster("recovery-behind", 3)
+    one, two, three = cluster.brokers()
+    topics = {"events": 10, "unseen": 0}
+    for topic, count in topics.items():
+        cluster.create_topic(topic, 1)
+        cluster.wait_whole(topic)
+        ops.write_history(cluster, topic, range(count))
+    until(lambda: "unseen" in str(ask(three, "topic", "list")), "node 3 knows both topics", LIMIT_S)
+    three.kill()
+    for topic in topics:
+        ops.write_history(cluster, topic, range(5))
+    for node in (one, two):
+        node.kill()
+        node.wipe()
+    recover(three, "--yes", code=0)
+    del cluster.nodes[2]
+    three.launch()
+    one.launch()
+    for node in (three, one):
+        node.wait_ready()
+    for topic, count in topics.items():
+        ops.write_history(cluster, topic, range(8))
+        assert ops.next_offsets(cluster, topic, count + 5, 8) == list(range(GAP, GAP + 8))
+    assert ops.next_offsets(cluster, "events", 0, 11) == [*range(10), GAP]
+    # Clients ignore metadata with an epoch below one that the lost nodes have told them.
+    assert min(values(ops.call(three, "Metadata v12", topics=None), "leader_epoch")) >= 1 << 20
+    end_cluster(cluster)
+
+
+@pytest.mark.timeout(300)
+def test_second_survivor_adds_the_records_that_only_it_has(make_cluster, end_cluster):
+    cluster = make_cluster("recovery-two", 3)
+    one, two, three = cluster.brokers()
+    learner = cluster.add().start()
+    cluster.wait_formed()
+    ops.create(one, "events", [4, 2])
+    ops.write_history(cluster, "events", range(5))
+    for node in (learner, two, three, one):
+        node.kill()
+    recover(one, "--survivors", 4, "--yes", code=0)
+    del cluster.nodes[2], cluster.nodes[3]
+    one.launch()
+    learner.start()
+    one.wait_ready()
+    ops.write_history(cluster, "events", range(1))
+    assert ops.next_offsets(cluster, "events", 0, 6) == [*range(5), GAP]
     end_cluster(cluster)

@@ -1,4 +1,4 @@
-//! The leader epochs that deleted topics have used.
+//! The leader epochs that deleted topics, or a lost majority, have used.
 //!
 //! Kafka clients ignore metadata whose leader epoch is lower than one that they have seen under the same
 //! topic name. Every roll raises the epoch, so a topic that reuses a name must start above its
@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// Names that are kept one by one. Beyond that, all share the highest of their floors.
 const NAMES_MAX: usize = 10_000;
+/// How far epochs jump after a lost majority, as they do after a restore.
+const JUMP: i32 = 1 << 20;
 
 /// The first leader epoch of a new topic, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +45,19 @@ impl EpochFloors {
     /// Records that the name is in use again: its partitions carry the floor.
     pub(crate) fn created(&mut self, name: &str) {
         self.by_name.remove(name);
+    }
+
+    /// Puts the floor of every name far above `highest`, beyond the epochs that a lost majority has used.
+    pub(crate) fn jump(&mut self, highest: LeaderEpoch) {
+        let floors = std::mem::take(&mut self.by_name);
+        let floors = floors.values().map(|floor| floor.0);
+        let highest = floors.fold(self.shared.max(highest.0), i32::max);
+        self.shared = highest.saturating_add(JUMP);
+    }
+
+    /// The lowest epoch of a segment that an unclean recovery opens.
+    pub(crate) fn shared(&self) -> LeaderEpoch {
+        LeaderEpoch(self.shared)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

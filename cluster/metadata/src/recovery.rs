@@ -1,5 +1,6 @@
 //! Recovery from a lost majority of voters: one stopped node becomes the only voter, and the nodes that
-//! are gone are removed. Replication then treats them as any broker that was declared lost (R38).
+//! are gone are removed. Replication then treats them as any broker that was declared lost (R38), and
+//! every partition continues behind a gap (R45).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -357,6 +357,29 @@ fn given_up(segment: &SegmentRecord, broker: BrokerId) -> Option<SegmentRecord> 
     Some(after)
 }
 
+/// R45: after a lost majority no replica can certify where an open segment ended, so each gets an
+/// unclean recovery, which hears every replica that is left.
+pub(crate) fn void_eligibility(image: &mut Image) {
+    let brokers = image.brokers.clone();
+    for_each_segment(image, |segment| {
+        segment.state.is_open().then(|| {
+            let replicas = segment.replicas.iter().filter_map(|id| brokers.get(id));
+            let left = replicas.filter(|it| !it.lost);
+            SegmentRecord {
+                isr: Vec::new(),
+                elr: Vec::new(),
+                lost: left.map(|it| Member::new(it.id, it.incarnation)).collect(),
+                ..isr::sealing(segment)
+            }
+        })
+    });
+    // Clients ignore a leader whose epoch is below one that the lost nodes have told them.
+    let highest = image.partitions().map(|(.., it)| it.epoch()).max();
+    if let Some(highest) = highest.filter(|_| image.feature_level >= crate::FeatureLevel::V2) {
+        image.epoch_floors.jump(highest);
+    }
+}
+
 /// The broker, if that is its present life.
 pub(super) fn check_incarnation(image: &Image, member: Member) -> Result<&Broker, ApplyError> {
     let broker = image

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use mainstem_record::{PartitionId, TopicId};
 
+pub(crate) use self::brokers::void_eligibility;
 pub use self::{
     mqtt_routes::{MQTT_ROUTE_OFFSETS_MAX, MQTT_ROUTES_KEPT_MAX, MQTT_ROUTES_MAX},
     security::{ACLS_MAX, BANS_MAX, QUOTA_ENTITIES_MAX},

@@ -98,6 +98,10 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
     if Rule::R37.holds() {
         next.base = segment.base.plus(UNCLEAN_GAP);
     }
+    if image.feature_level >= FeatureLevel::V3 {
+        // R45.
+        next.epoch = next.epoch.max(image.epoch_floors.shared());
+    }
     end(
         image,
         recovery.partition,

@@ -9,9 +9,11 @@ use super::{
     to_bytes,
 };
 use crate::{
+    apply::void_eligibility,
     command::{Command, Envelope},
     error::StoreError,
     image::Image,
+    snapshot,
     store::{Durability, Key, Store},
 };
 
@@ -67,8 +69,9 @@ impl Replayed {
         self.state.membership.membership().get_joint_config()
     }
 
-    /// Appends, in one write, a membership of `kept` whose only voter is `node`, and `commands`. The
-    /// node commits them when it elects itself at its next start.
+    /// Replaces the log, in one write, by a snapshot with a membership of `kept` whose only voter is
+    /// `node`, with `commands` applied and with no eligible replica left. No command does the last, and
+    /// nodes of every release can read a snapshot.
     pub(crate) fn force(
         &self,
         store: &dyn Store,
@@ -82,14 +85,20 @@ impl Replayed {
         let commands = commands.into_iter().map(Envelope::new);
         let payloads = [EntryPayload::Membership(membership)].into_iter();
         let payloads = payloads.chain(commands.map(EntryPayload::Normal));
-        let mut entries = Vec::new();
+        let mut state = self.state.clone();
+        let mut last = LogId::default();
         for (index, payload) in (self.last_entry().1 + 1..).zip(payloads) {
             let log_id = LogId::new(CommittedLeaderId::new(term, node), index);
-            entries.push((index, to_bytes("log entry", &Entry { log_id, payload })?));
+            state.apply(Entry { log_id, payload });
+            last = log_id;
         }
+        void_eligibility(&mut state.image);
         // A log must not be ahead of its vote.
         let vote = to_bytes("vote", &Vote::new(term, node))?;
         store.put(Key::Vote, &vote, Durability::Synced)?;
-        store.append(&entries)
+        let meta = to_bytes("snapshot metadata", &state.snapshot_meta())?;
+        store.put_snapshot(&meta, &snapshot::encode(&state.image)?)?;
+        // After a crash before this, Raft purges a log that ends below its snapshot.
+        store.purge(last.index, &to_bytes("purged log id", &last)?)
     }
 }

@@ -111,7 +111,7 @@ impl State {
     }
 
     /// Equal states have equal snapshots, so what it covers is its name.
-    fn snapshot_meta(&self) -> SnapshotMeta {
+    pub(super) fn snapshot_meta(&self) -> SnapshotMeta {
         let snapshot_id = match self.applied {
             Some(id) => format!("{}-{}", id.leader_id, id.index),
             None => "empty".to_owned(),
