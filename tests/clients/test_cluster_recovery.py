@@ -20,6 +20,14 @@ def recover(node, *options, code):
     return ops.run("cluster", "recover", "--data-dir", node.data_dir, *options, code=code)
 
 
+def unready_because(node):
+    try:
+        status, _, text = node.get("/readyz")
+    except OSError:
+        return ""
+    return text.decode() if status == 503 else ""
+
+
 def destroy_two_and_recover(cluster):
     """Returns the partitions that may have lost records."""
     one, two, three = cluster.brokers()
@@ -102,9 +110,11 @@ def test_survivor_that_missed_records_gives_no_offset_twice(make_cluster, end_cl
     for node in (one, two):
         node.kill()
         node.wipe()
-    recover(three, "--yes", code=0)
+    plan = recover(three, "--yes", code=0).stdout
+    assert "cannot know" in plan and "in sync" not in plan
     del cluster.nodes[2]
     three.launch()
+    until(lambda: "start new brokers" in unready_because(three), lambda: unready_because(three), LIMIT_S)
     one.launch()
     for node in (three, one):
         node.wait_ready()
@@ -130,6 +140,7 @@ def test_second_survivor_adds_the_records_that_only_it_has(make_cluster, end_clu
     recover(one, "--survivors", 4, "--yes", code=0)
     del cluster.nodes[2], cluster.nodes[3]
     one.launch()
+    until(lambda: "start broker 4" in unready_because(one), lambda: unready_because(one), LIMIT_S)
     learner.start()
     one.wait_ready()
     ops.write_history(cluster, "events", range(1))

@@ -67,7 +67,8 @@ pub enum MetadataError {
     },
     /// The identity file says that a metadata store was made, but it is not there or empty.
     #[error(
-        "{}: metadata store is missing or empty, but this data directory has been used before",
+        "{}: metadata store is missing or empty, but this data directory has been used before; mount \
+         it, or in a cluster run `mainstem cluster remove` and start with an empty data directory",
         path.display()
     )]
     StoreLost {

@@ -36,7 +36,8 @@ pub struct RecoveryPlan {
     pub survivors: BTreeSet<BrokerId>,
     /// The brokers and controllers that are given up, with their addresses.
     pub lost: BTreeMap<BrokerId, String>,
-    /// The partitions that may lose records, in the order of their names.
+    /// The partitions of which the survivors are known to lack records, in the order of their names.
+    /// Any other may lack what was written after their last contact with the lost nodes.
     pub losses: Vec<Loss>,
     /// How many brokers must run before every partition has a leader again.
     pub brokers_needed: usize,

@@ -26,6 +26,7 @@ mod host;
 pub mod machine;
 mod repair;
 mod replication;
+mod stranded;
 mod stream;
 mod task;
 mod throttle;

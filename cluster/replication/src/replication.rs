@@ -459,7 +459,9 @@ impl Replication {
         let mut reasons = Vec::new();
         // Without a metadata leader alone, a node still serves what needs no metadata change.
         if self.is_isolated() {
-            reasons.push("metadata: no leader, and no other node is reachable".to_owned());
+            let text = "metadata: no leader, and no other node is reachable; start or reconnect the \
+                        other nodes, or if most voters are gone for good, see `mainstem cluster recover`";
+            reasons.push(text.to_owned());
         } else if self.host.metadata().health().failed {
             reasons.push("metadata: no leader; the metadata log has failed".to_owned());
         }
@@ -481,6 +483,9 @@ impl Replication {
             reasons.push("a backup is being restored".to_owned());
         }
         let entry = image.brokers.get(&self.me().broker);
+        if entry.is_some_and(|it| it.roles.broker) {
+            reasons.extend(crate::stranded::unready_because(&image));
+        }
         if entry.is_some_and(|it| it.decommissioning) {
             reasons.push("draining: an operator is taking this broker out of service".to_owned());
         }

@@ -18,6 +18,9 @@ use crate::{
 const PROBE_MAX: Duration = Duration::from_secs(1);
 /// The exit code of a run that has only shown the plan.
 const NOT_CONFIRMED: u8 = 3;
+/// A survivor's metadata lists it as in sync however long it was away.
+const UNKNOWN: &str = "what the other nodes acknowledged after the survivors last reached them; every \
+                       such record, in any partition, and every such metadata change is lost";
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArguments {
@@ -43,6 +46,8 @@ struct Report {
     partitions: usize,
     losses: Vec<Loss>,
     brokers_needed: usize,
+    /// What may be lost besides `losses`.
+    unknown: &'static str,
 }
 
 /// Offsets of one partition that may be lost.
@@ -75,6 +80,7 @@ impl Report {
             partitions: image.partitions().count(),
             losses: losses.collect(),
             brokers_needed: plan.brokers_needed,
+            unknown: UNKNOWN,
         }
     }
 
@@ -87,9 +93,6 @@ impl Report {
             ),
             format!("surviving nodes: {}", ids(&self.survivors)),
             format!("nodes given up for good: {}", ids(&self.lost_nodes)),
-            "may be lost: every change and record from after the survivors last reached the \
-             other nodes"
-                .to_owned(),
             "may be lost: records written with acks=0, acks=1 or QoS 0, and records that a \
              survivor had not synced if it lost power"
                 .to_owned(),
@@ -101,12 +104,11 @@ impl Report {
             let (partition, from) = (escape::value(&loss.partition), loss.from);
             format!("may be lost: partition {partition}, offsets {from} to {to}")
         }));
-        if self.losses.is_empty() {
-            let count = self.partitions;
-            lines.push(format!(
-                "the survivors were in sync in all {count} partitions"
-            ));
-        }
+        lines.push(format!(
+            "all {} partitions continue behind a gap in their offsets",
+            self.partitions
+        ));
+        lines.push(format!("this plan cannot know {}", self.unknown));
         lines
     }
 }
@@ -154,7 +156,7 @@ impl RecoverArguments {
         recovery.apply(plan).await.map_err(CommandError::rejected)?;
         eprintln!(
             "mainstem: recovered; start the survivors, and new nodes with empty data directories: \
-             some partitions have no leader until {} broker(s) run",
+             some partitions have no leader until all survivors and at least {} broker(s) run",
             report.brokers_needed
         );
         Ok(ExitCode::SUCCESS)

@@ -206,7 +206,9 @@ pub enum ReadError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FormatDamage {
     /// Its checksum or its first bytes are wrong.
-    #[error("corrupt format file: cannot determine the log format version; restore the directory")]
+    #[error(
+        "corrupt format file: cannot determine the log format version; in a cluster, replace the node with `mainstem cluster remove`"
+    )]
     Bytes,
     /// A newer version of Mainstem has written it.
     #[error(
@@ -270,7 +272,7 @@ pub enum LogError {
     },
     /// The directory, or a part of it, is gone. Nothing was made in its place.
     #[error(
-        "the log directory {dir} has lost this node's data: {missing} is missing; mount or restore it, or delete the whole data directory to start without its records"
+        "the log directory {dir} has lost this node's data: {missing} is missing; mount it, or delete the whole data directory to start without its records, in a cluster after `mainstem cluster remove`"
     )]
     Lost {
         /// The directory of the log.

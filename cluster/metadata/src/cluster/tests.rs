@@ -339,6 +339,7 @@ async fn who_takes_the_place_of_another_is_refused() {
     };
     let error = net.start(&twin).await.expect_err("taken").to_string();
     assert!(error.contains("node id 2 is already in use"), "{error}");
+    assert!(error.contains("`mainstem cluster remove 2`"), "{error}");
     // A node of another cluster that is given our seeds.
     let alone = Net::default();
     let mut stranger = node(7, &[]);

@@ -103,8 +103,9 @@ fn admit(nodes: &BTreeMap<NodeId, QuorumNode>, request: &JoinRequest) -> Admissi
             Admission::Change
         }
         Some(known) => Admission::Rejected(format!(
-            "node id {node} is already in use by the node at {:?} with data directory {}; set a \
-             different node.id or restore this node's original data directory",
+            "node id {node} is already in use by the node at {:?} with data directory {}; if that \
+             node's data is gone, run `mainstem cluster remove {node}` and start this node again, \
+             and otherwise set a different node.id",
             known.addr, known.directory_id
         )),
         None if nodes.len() >= NODES_MAX => Admission::Rejected(format!(

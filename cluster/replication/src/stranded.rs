@@ -1,0 +1,38 @@
+//! A broker whose cluster has given nodes up, and cannot serve with those that are left.
+
+use mainstem_metadata::{Image, SegmentRecord, SegmentState};
+
+/// Why no client can be served, and what to do about it: a partition of an internal topic, or every
+/// other partition, lacks brokers or awaits its unclean recovery. It names no topic, since anyone may
+/// read `/readyz`.
+pub(crate) fn unready_because(image: &Image) -> Option<String> {
+    if !image.brokers.values().any(|it| it.lost) {
+        return None;
+    }
+    let brokers = image.brokers.values();
+    let have = brokers.filter(|it| it.roles.broker && !it.lost).count();
+    let is_stranded = |open: &&SegmentRecord| {
+        let is_unclean = open.isr.is_empty() && open.elr.is_empty();
+        open.state == SegmentState::Sealing && (is_unclean || have < open.min_insync_count())
+    };
+    let (mut stranded, mut is_internal, mut serves_any) = (Vec::new(), false, false);
+    for (_, topic, record) in image.partitions() {
+        let open = record.active().filter(is_stranded);
+        is_internal |= topic.internal && open.is_some();
+        serves_any |= !topic.internal && open.is_none();
+        stranded.extend(open);
+    }
+    let need = stranded.iter().map(|it| it.min_insync_count()).max();
+    let need = need.filter(|_| is_internal || !serves_any)?;
+    let mut awaited = stranded.iter().flat_map(|it| &it.lost).map(|it| it.broker);
+    let advice = match awaited.find(|id| image.brokers.get(id).is_some_and(|it| it.fenced)) {
+        Some(id) => format!("start broker {id}, or give it up with `mainstem cluster remove {id}`"),
+        None if have < need => format!(
+            "min.insync.replicas needs {need} brokers and the cluster has {have}; start new brokers \
+             with empty data directories"
+        ),
+        None => "their recovery is in progress".to_owned(),
+    };
+    let count = stranded.len();
+    Some(format!("{count} partition(s) have no leader: {advice}"))
+}
