@@ -296,6 +296,25 @@ tests:
               description: See "Consumer lag" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#consumer-lag
 
+  - name: A torn transaction is named for an hour
+    interval: 1m
+    input_series:
+      - series: mainstem_transaction_torn_timestamp_seconds{job="mainstem", instance="a"}
+        values: 0x80
+      - series: mainstem_transaction_torn_timestamp_seconds{job="mainstem", instance="a", transactional_id="payer", producer_id="7", partition="ledger-1"}
+        values: _x10 600x70
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemTransactionTorn, exp_alerts: []}
+      - eval_time: 11m
+        alertname: MainstemTransactionTorn
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a, transactional_id: payer, producer_id: "7", partition: ledger-1}
+            exp_annotations:
+              summary: A transaction of payer (producer 7) was aborted in ledger-1, and may be committed elsewhere.
+              description: See "Torn transactions" in Mainstem's docs/monitoring.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#torn-transactions
+      - {eval_time: 71m, alertname: MainstemTransactionTorn, exp_alerts: []}
+
   - name: One lost message fires, and expiry does not
     interval: 1m
     input_series:

@@ -157,6 +157,15 @@ groups:
           description: See "Consumer lag" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#consumer-lag
 
+      - alert: MainstemTransactionTorn
+        expr: time() - (mainstem_transaction_torn_timestamp_seconds > 0) < 3600
+        labels:
+          severity: critical
+        annotations:
+          summary: "A transaction of {{ $labels.transactional_id }} (producer {{ $labels.producer_id }}) was aborted in {{ $labels.partition }}, and may be committed elsewhere."
+          description: See "Torn transactions" in Mainstem's docs/monitoring.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#torn-transactions
+
       # The publisher asked for an expiry, and `header` drops only a header.
       - alert: MainstemMqttMessagesDropped
         expr: sum by (job, namespace, reason) (increase(mainstem_mqtt_dropped_total{reason!~"expired|header"}[10m])) > 0

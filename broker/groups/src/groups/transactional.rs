@@ -146,6 +146,8 @@ impl Transactions {
         let partition = self.core().writable_partition(id);
         let partition = partition.map_err(|_| ErrorCode::NotCoordinator)?;
         let producer = transaction.producer;
+        let settled = self.settle(id, producer).await;
+        settled.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
         let guard = partition.verification_guard(producer.id, producer.epoch);
         if !guard.is_open() {
             let verified = self.verify(transaction, (id, guard)).await;

@@ -134,7 +134,7 @@ impl Coordinator {
     /// Checks with the metadata leader that the term still holds. A coordinator that is cut off does
     /// not know at once that it has a successor. From its memory alone it could fence a valid
     /// producer, or take the commit of a later transaction for a retry.
-    async fn confirm(&self, term: &Term) -> Result<(), ErrorCode> {
+    pub(super) async fn confirm(&self, term: &Term) -> Result<(), ErrorCode> {
         if self.core.replica_count(self.log.partition_id(term.index)) <= 1 {
             return Ok(());
         }
@@ -329,10 +329,10 @@ impl Coordinator {
         };
         let partitions = state.partitions.ids().collect();
         let delivered = self.markers.deliver(&entry.term, marker, partitions);
-        if self.until_stop(delivered).await != Some(true) {
+        let Some(Some(spans)) = self.until_stop(delivered).await else {
             return;
-        }
-        let Some(completed) = state.completed(self.core.env.wall_ms()) else {
+        };
+        let Some(completed) = state.completed(&spans, self.core.env.wall_ms()) else {
             return;
         };
         self.install(&entry, Arc::new(completed));

@@ -9,7 +9,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -23,11 +23,12 @@ use mainstem_broker_core::{
     transaction::TransactionMarker,
 };
 use mainstem_env::BoxFuture;
-use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId, ProducerId};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 
-use super::rpc;
+use super::{Shared, machine::Span, rpc};
 use crate::{Groups, groups::OFFSETS_TOPIC};
 
 /// How long a leader waits for the markers of one call to be committed.
@@ -50,9 +51,19 @@ pub(super) struct MarkerCall {
     pub(super) partitions: Vec<(PartitionId, LeaderEpoch)>,
 }
 
+/// A leader's answer to a [`MarkerCall`].
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Marked {
+    /// One for each partition.
+    pub(super) codes: Vec<ErrorCode>,
+    /// Of those in which the transaction was open; from feature level 3.
+    pub(super) spans: Vec<(PartitionId, Span)>,
+}
+
 /// Sends and appends markers.
 pub(super) struct Markers {
     core: Arc<Core>,
+    shared: Weak<Shared>,
     pub(super) groups: Groups,
     retries: IntCounter,
     generation: AtomicU64,
@@ -66,9 +77,15 @@ type Written = BoxFuture<'static, Result<(), ErrorCode>>;
 // === impl Markers ===
 
 impl Markers {
-    pub(super) fn new(core: Arc<Core>, groups: Groups, retries: IntCounter) -> Self {
+    pub(super) fn new(
+        core: Arc<Core>,
+        shared: Weak<Shared>,
+        groups: Groups,
+        retries: IntCounter,
+    ) -> Self {
         Self {
             core,
+            shared,
             groups,
             retries,
             generation: AtomicU64::new(0),
@@ -81,25 +98,25 @@ impl Markers {
         self.generation.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Sends the marker until every partition has committed it or is deleted. False if the term ends
-    /// first.
+    /// Sends the marker until every partition has committed it or is deleted, and returns where the
+    /// transaction's records are. `None` if the term ends first.
     pub(super) async fn deliver(
         self: &Arc<Self>,
         term: &Term,
         marker: TransactionMarker,
         mut partitions: Vec<PartitionId>,
-    ) -> bool {
-        let env = &self.core.env;
+    ) -> Option<Vec<(PartitionId, Span)>> {
+        let (env, mut spans) = (&self.core.env, Vec::new());
         let (mut pause, mut warn_at) = (RETRY_PAUSE_MIN, env.now() + WARN_AFTER);
         loop {
             // Read first: if the term is not over afterwards, the next one has a later generation.
             let generation = self.generation.load(Ordering::SeqCst);
             if term.is_over() {
-                return false;
+                return None;
             }
-            let failed = self.send(generation, marker, &partitions).await;
+            let failed = self.send(generation, marker, &partitions, &mut spans).await;
             let Some(&(first, code)) = failed.first() else {
-                return true;
+                return Some(spans);
             };
             self.retries.inc_by(failed.len() as u64);
             if env.now() >= warn_at {
@@ -123,6 +140,7 @@ impl Markers {
         generation: u64,
         marker: TransactionMarker,
         partitions: &[PartitionId],
+        spans: &mut Vec<(PartitionId, Span)>,
     ) -> Vec<(PartitionId, ErrorCode)> {
         let image = self.core.image();
         let mut failed = Vec::new();
@@ -162,7 +180,10 @@ impl Markers {
             calls.push((ids, call));
         }
         for (ids, call) in calls {
-            let codes = call.await;
+            let codes = call.await.map(|marked: Marked| {
+                spans.extend(marked.spans);
+                marked.codes
+            });
             let codes = codes.unwrap_or_else(|| vec![ErrorCode::NetworkException; ids.len()]);
             // A later producer epoch in the partition means that the transaction has ended there.
             let is_done = |code| matches!(code, ErrorCode::None | ErrorCode::InvalidProducerEpoch);
@@ -175,21 +196,34 @@ impl Markers {
         failed
     }
 
-    /// A code for each partition; `None` if the outcome is unknown.
-    async fn call(self: Arc<Self>, leader: BrokerId, call: MarkerCall) -> Option<Vec<ErrorCode>> {
-        let codes = match leader == self.core.node_id() {
+    /// `None` if the outcome is unknown.
+    async fn call(self: Arc<Self>, leader: BrokerId, call: MarkerCall) -> Option<Marked> {
+        let marked = match leader == self.core.node_id() {
             true => Some(self.serve(&call).await),
             false => rpc::send_markers(&self.core, leader, &call).await,
         };
-        if (codes.as_ref()).is_none_or(|codes| codes.contains(&ErrorCode::RequestTimedOut)) {
+        if (marked.as_ref()).is_none_or(|it| it.codes.contains(&ErrorCode::RequestTimedOut)) {
             self.fence_calls();
         }
-        codes
+        marked
     }
 
-    /// Serves a coordinator's call. Returns a code for each partition.
-    pub(super) async fn serve(&self, call: &MarkerCall) -> Vec<ErrorCode> {
-        let check = |id: PartitionId, epoch: LeaderEpoch| {
+    /// Serves a coordinator's call.
+    pub(super) async fn serve(&self, call: &MarkerCall) -> Marked {
+        let (producer, mut spans) = (call.marker.producer.id, Vec::new());
+        let mut partitions = Vec::with_capacity(call.partitions.len());
+        for &(id, epoch) in &call.partitions {
+            let ready = match (self.shared.upgrade(), self.core.writable_partition(id)) {
+                (Some(shared), Ok(_)) => shared.settle(id, producer).await.map(|_| epoch),
+                (_, Err(code)) => Err(code),
+                (None, _) => Err(ErrorCode::NotLeaderOrFollower),
+            };
+            let span = ready.ok().and_then(|_| self.span(id, producer));
+            spans.push(span.map(|span| (id, span)));
+            partitions.push((id, ready));
+        }
+        let check = |id: PartitionId, ready: Result<LeaderEpoch, ErrorCode>| {
+            let epoch = ready?;
             let image = self.core.image();
             let record = image.partition(id);
             // If another node has led since, it may have received the retry.
@@ -205,7 +239,26 @@ impl Markers {
                 false => Err(ErrorCode::TransactionCoordinatorFenced),
             }
         };
-        self.write(call.marker, &call.partitions, check).await
+        let codes = self.write(call.marker, &partitions, check).await;
+        // A marker that was rejected has ended nothing. One that timed out is committed later.
+        let is_written = |code| matches!(code, ErrorCode::None | ErrorCode::RequestTimedOut);
+        let spans = spans.into_iter().zip(&codes);
+        let spans = spans.filter_map(|(span, code)| span.filter(|_| is_written(*code)));
+        let spans = spans.collect();
+        Marked { codes, spans }
+    }
+
+    /// Where the records of the producer's open transaction are.
+    fn span(&self, id: PartitionId, producer: ProducerId) -> Option<Span> {
+        let partition = self.core.partition(id).ok()?;
+        let producer = partition.producer(producer)?;
+        let first = producer.transaction_start?;
+        // Committed offsets have no sequences, so the producer state lacks their last offset.
+        let last = match producer.last_offset < first {
+            true => partition.ends().log_end.plus(-1).max(first),
+            false => producer.last_offset,
+        };
+        (self.core.image().feature_level >= FeatureLevel::V3).then_some(Span { first, last })
     }
 
     /// Appends the marker to partitions that this node leads, each right after its `check`, and waits

@@ -1,6 +1,12 @@
 //! What an operator sees of the transaction coordinator.
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use std::{collections::VecDeque, sync::Arc};
+
+use parking_lot::Mutex;
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+
+/// The most torn transactions that a node names: each is a time series.
+const TORN_MAX: usize = 100;
 
 /// A limit of the coordinator.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +27,9 @@ pub(super) struct Metrics {
     pub(super) ids: IntGauge,
     pub(super) marker_retries: IntCounter,
     pub(super) rejected: IntCounterVec,
+    torn: IntGaugeVec,
+    /// The labels of `torn`, oldest first.
+    torn_labels: Arc<Mutex<VecDeque<[String; 3]>>>,
 }
 
 // === impl Limit ===
@@ -48,6 +57,11 @@ impl Metrics {
             "mainstem_transactions_rejected_total",
             "Requests that the transaction coordinator rejected at a limit, by reason.",
         );
+        let torn = Opts::new(
+            "mainstem_transaction_torn_timestamp_seconds",
+            "When this node aborted a hanging transaction that may be committed in other \
+             partitions; the newest 100. The series without labels is 0.",
+        );
         let metrics = Self {
             committed: ended.with_label_values(&["committed"]),
             aborted: ended.with_label_values(&["aborted"]),
@@ -66,7 +80,11 @@ impl Metrics {
                 "Failed writes of a transaction marker to a partition; each is retried.",
             )?,
             rejected: IntCounterVec::new(rejected, &["reason"])?,
+            torn: IntGaugeVec::new(torn, &["transactional_id", "producer_id", "partition"])?,
+            torn_labels: Arc::default(),
         };
+        metrics.torn.with_label_values(&["", "", ""]);
+        registry.register(Box::new(metrics.torn.clone()))?;
         for limit in [Limit::Ids, Limit::Open, Limit::Partitions] {
             metrics.rejected.with_label_values(&[limit.reason()]);
         }
@@ -76,5 +94,19 @@ impl Metrics {
         registry.register(Box::new(metrics.marker_retries.clone()))?;
         registry.register(Box::new(metrics.rejected.clone()))?;
         Ok(metrics)
+    }
+
+    /// Names a torn transaction by its transactional id, producer id and partition.
+    pub(super) fn note_torn(&self, labels: [String; 3], now_ms: i64) {
+        let mut all = self.torn_labels.lock();
+        all.retain(|other| *other != labels);
+        if all.len() >= TORN_MAX
+            && let Some(oldest) = all.pop_front()
+        {
+            let _ = (self.torn).remove_label_values(&oldest.each_ref().map(String::as_str));
+        }
+        let values = labels.each_ref().map(String::as_str);
+        self.torn.with_label_values(&values).set(now_ms / 1000);
+        all.push_back(labels);
     }
 }

@@ -79,6 +79,8 @@ struct Shared {
     metrics: Metrics,
     /// Empty until the topic exists.
     coordinator: OnceLock<Arc<Coordinator>>,
+    /// Held while the marker of an orphan is written.
+    settling: tokio::sync::Mutex<()>,
 }
 
 fn check_id(id: &str) -> Result<(), ErrorCode> {
@@ -97,16 +99,17 @@ impl Transactions {
     /// Serves other nodes, and starts the coordinator as soon as its topic exists.
     pub fn start(core: &Arc<Core>, groups: Groups) -> Result<Self, BrokerError> {
         let metrics = Metrics::register(&core.registry)?;
-        let markers = Markers::new(core.clone(), groups, metrics.marker_retries.clone());
-        let shared = Arc::new(Shared {
+        let retries = metrics.marker_retries.clone();
+        let shared = Arc::new_cyclic(|shared| Shared {
             core: core.clone(),
-            markers: Arc::new(markers),
+            markers: Arc::new(Markers::new(core.clone(), shared.clone(), groups, retries)),
             metrics,
             coordinator: OnceLock::new(),
+            settling: tokio::sync::Mutex::default(),
         });
         rpc::serve(core, &shared);
         core.spawn("transaction topic", shared.clone().await_topic());
-        core.spawn("orphaned transactions", shared.clone().abort_orphans());
+        core.spawn("orphaned transactions", shared.clone().end_orphans());
         Ok(Self { shared })
     }
 
@@ -126,7 +129,20 @@ impl Transactions {
         transaction: TransactionRef<'_>,
         targets: &[(TopicRef<'_>, PartitionIndex)],
     ) -> Verified {
-        let (mut verified, first) = self.core().begin_verification(transaction, targets).await;
+        let (mut verified, mut first) = self.core().begin_verification(transaction, targets).await;
+        let (mut has_ended, mut unsettled) = (false, Vec::new());
+        for id in verified.partitions() {
+            match self.settle(id, transaction.producer).await {
+                Ok(ended) => has_ended |= ended,
+                Err(code) => unsettled.push((id, code)),
+            }
+        }
+        if has_ended {
+            (verified, first) = self.core().begin_verification(transaction, targets).await;
+        }
+        for (id, code) in unsettled {
+            verified.reject(id, code);
+        }
         if !first.is_empty() {
             let codes = self.verify_all(transaction, &first).await;
             for ((id, _), code) in first.iter().zip(codes).filter(|(_, code)| !code.is_ok()) {
@@ -134,6 +150,11 @@ impl Transactions {
             }
         }
         verified
+    }
+
+    /// See [`Shared::settle`].
+    pub(crate) async fn settle(&self, id: PartitionId, of: Producer) -> Result<bool, ErrorCode> {
+        self.shared.settle(id, of.id).await
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {

@@ -1,77 +1,200 @@
 //! Transactions whose marker an unclean recovery has lost. Their coordinator has finished them, so
-//! they would hold the last stable offset back for ever.
+//! they would hold the last stable offset back for ever, or share the outcome of their producer's
+//! next transaction. The partition's leader asks the coordinators, and writes the marker again.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{
-    Producer, partition::maintenance::wait, transaction::TransactionMarker,
+    ErrorCode, Producer, leader_of,
+    partition::maintenance::wait,
+    transaction::{STATE_TOPIC, TransactionMarker},
 };
-use mainstem_log::{Partition, ProducerSnapshot, SegmentInfo};
-use mainstem_record::Offset;
+use mainstem_log::{Partition, ProducerSnapshot};
+use mainstem_metadata::{FeatureLevel, PartitionRecord};
+use mainstem_record::{Offset, PartitionId, ProducerId};
 
-use super::Shared;
+use super::{
+    Shared,
+    machine::{Fate, Orphan},
+    rpc,
+};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A transactional id, and what it knows of an orphan.
+pub(super) type Found = (Arc<str>, Fate);
 
 impl Shared {
-    /// Aborts them in the partitions that this node leads. A failure is retried at the next check.
-    pub(super) async fn abort_orphans(self: Arc<Self>) {
-        let core = &self.core;
-        while wait(core, CHECK_INTERVAL).await {
-            let silent_since =
-                core.env.wall_ms() - i64::from(core.config.transaction.timeout_ms_max);
-            for partition in core.led_partitions() {
-                for orphan in orphans(&partition, silent_since) {
-                    self.abort_orphan(&partition, &orphan).await;
+    /// Ends them in the partitions that this node leads. A failure is retried at the next check.
+    pub(super) async fn end_orphans(self: Arc<Self>) {
+        while wait(&self.core, CHECK_INTERVAL).await {
+            for partition in self.core.led_partitions() {
+                let ends = partition.ends();
+                if ends.stable_end == ends.committed_end {
+                    continue;
+                }
+                for producer in partition.producers() {
+                    let _ = self.settle(partition.id(), producer.id).await;
                 }
             }
         }
     }
 
-    async fn abort_orphan(&self, partition: &Partition, orphan: &ProducerSnapshot) {
-        let marker = TransactionMarker {
+    /// Ends the producer's transaction in a partition if its marker was lost; whether it was. Precedes
+    /// each batch and marker of that producer, which would otherwise join that transaction or end it.
+    pub(super) async fn settle(&self, id: PartitionId, of: ProducerId) -> Result<bool, ErrorCode> {
+        let Ok(partition) = self.core.partition(id) else {
+            return Ok(false);
+        };
+        let Some((orphan, producer)) = self.orphan(&partition, of) else {
+            return Ok(false);
+        };
+        let settled = Box::pin(self.end_orphan(&partition, orphan, &producer)).await;
+        settled.map_err(|_| ErrorCode::CoordinatorNotAvailable)
+    }
+
+    /// Whether it has been silent for longer than a coordinator leaves a transaction open.
+    fn is_silent(&self, producer: &ProducerSnapshot) -> bool {
+        let timeout_ms = i64::from(self.core.config.transaction.timeout_ms_max);
+        producer.last_seen_ms < self.core.env.wall_ms() - timeout_ms
+    }
+
+    fn orphan(&self, partition: &Partition, id: ProducerId) -> Option<(Orphan, ProducerSnapshot)> {
+        let producer = partition.producer(id)?;
+        let first = producer.transaction_start?;
+        // A batch after the gap was taken because the transaction was still open.
+        let since = match self.is_silent(&producer) {
+            true => first,
+            false => first.max(producer.last_offset),
+        };
+        let orphan = Orphan {
+            partition: partition.id(),
             producer: Producer {
-                id: orphan.id,
-                epoch: orphan.epoch,
+                id,
+                epoch: producer.epoch,
             },
-            commit: false,
-            coordinator_epoch: orphan.coordinator_epoch,
+            first,
+        };
+        let image = self.core.image();
+        precedes_gap(image.partition(orphan.partition)?, since).then_some((orphan, producer))
+    }
+
+    async fn end_orphan(
+        &self,
+        partition: &Partition,
+        orphan: Orphan,
+        producer: &ProducerSnapshot,
+    ) -> Result<bool, ErrorCode> {
+        let (name, fate) = match self.ask_coordinators(orphan).await? {
+            Some(found) => found,
+            None if self.is_silent(producer) => ("".into(), Fate::Forgotten),
+            None => return Ok(false),
+        };
+        let is_whole = |last: Offset| {
+            let (image, span) = (self.core.image(), orphan.first..last.next());
+            image.count_offsets(orphan.partition, span) == last.next().0 - orphan.first.0
+        };
+        let (commit, doubt) = match fate {
+            Fate::Open => return Ok(false),
+            Fate::Committed(last) if is_whole(last) => (true, None),
+            Fate::Committed(_) => (false, Some("records_lost")),
+            Fate::Aborted => (false, None),
+            Fate::Forgotten => (false, Some("outcome_unknown")),
+        };
+        // A second marker could end the producer's next transaction.
+        let _alone = self.settling.lock().await;
+        let now = partition.producer(producer.id);
+        if now.and_then(|it| it.transaction_start) != Some(orphan.first) {
+            return Ok(true);
+        }
+        let marker = TransactionMarker {
+            producer: orphan.producer,
+            commit,
+            coordinator_epoch: producer.coordinator_epoch,
             bumps_epoch: false,
         };
-        let targets = [(partition.id(), ())];
+        let targets = [(orphan.partition, ())];
         let codes = self.markers.write(marker, &targets, |_, ()| Ok(())).await;
-        if codes.iter().all(|code| code.is_ok()) {
-            tracing::warn!(
-                partition = %self.core.partition_name(partition.id()),
-                producer_id = orphan.id.0,
-                "aborted a hanging transaction whose marker may have been lost"
-            );
+        // One that is not committed in time may still be, and nobody would report it then.
+        let failure = codes.into_iter().find(|code| !code.is_ok());
+        if failure.is_none_or(|code| code == ErrorCode::RequestTimedOut) {
+            self.report(orphan, &name, commit, doubt);
         }
+        failure.map_or(Ok(true), Err)
+    }
+
+    fn report(&self, orphan: Orphan, name: &str, commit: bool, doubt: Option<&str>) {
+        let partition = self.core.partition_name(orphan.partition).to_string();
+        let (producer_id, first_offset) = (orphan.producer.id.0, orphan.first.0);
+        let Some(reason) = doubt else {
+            return tracing::warn!(
+                transactional_id = %name, %partition, producer_id, first_offset, commit,
+                "wrote a lost transaction marker again"
+            );
+        };
+        tracing::error!(
+            transactional_id = %name, %partition, producer_id, first_offset, reason,
+            "aborted a hanging transaction that may be committed in other partitions"
+        );
+        let labels = [name.to_owned(), producer_id.to_string(), partition];
+        self.metrics.note_torn(labels, self.core.env.wall_ms());
+    }
+
+    /// A partition does not know the transactional id, so every coordinator is asked. `None` if none
+    /// knows the producer, or the cluster cannot ask yet.
+    async fn ask_coordinators(&self, orphan: Orphan) -> Result<Option<Found>, ErrorCode> {
+        let image = self.core.image();
+        let topic = image.topic(STATE_TOPIC).filter(|topic| topic.internal);
+        let Some(topic) = topic.filter(|_| image.feature_level >= FeatureLevel::V3) else {
+            return Ok(None);
+        };
+        let leaders = topic.partitions.iter().map(|it| leader_of(&image, it));
+        let leaders: BTreeSet<_> = leaders.collect();
+        let mut nothing = Ok(None);
+        for leader in leaders {
+            let answer = match leader {
+                Some(node) if node == self.core.node_id() => self.fate_here(orphan).await,
+                Some(node) => rpc::ask_fate(&self.core, node, orphan).await,
+                None => Err(ErrorCode::CoordinatorNotAvailable),
+            };
+            match answer {
+                Ok(None) => {}
+                Ok(found) => return Ok(found),
+                Err(code) => nothing = Err(code),
+            }
+        }
+        nothing
+    }
+
+    /// What the ids that this node coordinates know. It takes no turn: the coordinator may hold that
+    /// for a marker which waits for this answer.
+    pub(super) async fn fate_here(&self, orphan: Orphan) -> Result<Option<Found>, ErrorCode> {
+        let coordinator = self.coordinator()?;
+        let loaded = coordinator.runtime.serving_all();
+        let knowing = (coordinator.table).select(|entry| {
+            !entry.term.is_over() && entry.state().is_some_and(|it| it.fate(orphan).is_some())
+        });
+        let Some(entry) = knowing.first() else {
+            return loaded.map(|_| None);
+        };
+        let fate = entry.state().and_then(|state| state.fate(orphan));
+        let fate = fate.ok_or(ErrorCode::NotCoordinator)?;
+        coordinator.confirm(&entry.term).await?;
+        Ok(Some((entry.id.clone(), fate)))
     }
 }
 
-/// The producers whose transaction began before a gap, and that have been silent for longer than a
-/// coordinator leaves a transaction open.
-fn orphans(partition: &Partition, silent_since_ms: i64) -> Vec<ProducerSnapshot> {
-    let ends = partition.ends();
-    if ends.stable_end == ends.committed_end {
-        return Vec::new();
+/// Whether there may be a gap above `offset`. Segments that have left the chain may have had one.
+fn precedes_gap(record: &PartitionRecord, offset: Offset) -> bool {
+    let mut next = None;
+    for segment in record.segments.iter().rev() {
+        if next.is_some_and(|next| segment.end != Some(next)) {
+            return true;
+        }
+        if segment.base <= offset {
+            return false;
+        }
+        next = Some(segment.base);
     }
-    let gapless_from = gapless_from(&partition.segments());
-    let mut producers = partition.producers();
-    producers.retain(|producer| {
-        let first = producer.transaction_start;
-        producer.last_seen_ms < silent_since_ms && first.is_some_and(|it| it < gapless_from)
-    });
-    producers
-}
-
-/// The offset from which on the chain is known to have no gap. Deleted segments may have had one.
-fn gapless_from(segments: &[SegmentInfo]) -> Offset {
-    let after_gap = segments.windows(2).rev().find_map(|pair| match pair {
-        [before, after] if before.end != Some(after.base) => Some(after),
-        _ => None,
-    });
-    let first = after_gap.or_else(|| segments.first());
-    first.map_or(Offset::ZERO, |segment| segment.base)
+    true
 }

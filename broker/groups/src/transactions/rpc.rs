@@ -4,8 +4,11 @@
 //! TRANSACTIONS call  version, 1, transactional id, producer, adds, coordinator
 //!                    epoch, partitions                                             -> version, codes
 //!                    version, 2, sender, generation, producer, commit, coordinator
-//!                    epoch, bumps epoch, (partition, leader epoch)s                -> version, codes
+//!                    epoch, bumps epoch, (partition, leader epoch)s                -> version, codes, spans
+//!                    version, 3, partition, producer, first offset                 -> version, code, id and fate
 //! ```
+//!
+//! Kind 3, and the spans (partition, first and last offset), exist from feature level 3.
 
 use std::{
     sync::{Arc, Weak},
@@ -25,13 +28,16 @@ use mainstem_record::{BrokerId, Incarnation, LeaderEpoch, Member, ProducerEpoch,
 use super::{
     Shared, Verification,
     coordinator::TURN_WAIT,
-    markers::{MarkerCall, WRITE_LIMIT},
+    machine::{Fate, Orphan, Span},
+    markers::{Marked, MarkerCall, WRITE_LIMIT},
+    orphans::Found,
 };
 
 /// The version of all bodies.
 const VERSION: u8 = 1;
 const KIND_VERIFY: u8 = 1;
 const KIND_MARKERS: u8 = 2;
+const KIND_FATE: u8 = 3;
 
 /// How long a call may take: a wait for a turn, and one write.
 const CALL_LIMIT: Duration = WRITE_LIMIT.saturating_add(TURN_WAIT);
@@ -40,6 +46,7 @@ const CALL_LIMIT: Duration = WRITE_LIMIT.saturating_add(TURN_WAIT);
 enum Call<'a> {
     Verify(Verification<'a>),
     Markers(MarkerCall),
+    Fate(Orphan),
 }
 
 /// Asks a coordinator to verify or add partitions. Returns a code for each; `None` if it does not answer.
@@ -48,29 +55,113 @@ pub(super) async fn verify(
     coordinator: BrokerId,
     verification: &Verification<'_>,
 ) -> Option<Vec<ErrorCode>> {
-    let codes = call(core, coordinator, encode_verify(verification)).await?;
+    let answer = call(core, coordinator, encode_verify(verification)).await?;
+    let codes = decode_marked(&answer)?.codes;
     (codes.len() == verification.partitions.len()).then_some(codes)
 }
 
-/// Asks a leader to write markers. Returns a code for each partition; `None` if it does not answer.
+/// Asks a leader to write markers. `None` if it does not answer.
 pub(super) async fn send_markers(
     core: &Core,
     leader: BrokerId,
     markers: &MarkerCall,
-) -> Option<Vec<ErrorCode>> {
-    let codes = call(core, leader, encode_markers(markers)).await?;
-    (codes.len() == markers.partitions.len()).then_some(codes)
+) -> Option<Marked> {
+    let marked = decode_marked(&call(core, leader, encode_markers(markers)).await?)?;
+    (marked.codes.len() == markers.partitions.len()).then_some(marked)
 }
 
-async fn call(core: &Core, to: BrokerId, body: Bytes) -> Option<Vec<ErrorCode>> {
+/// Asks a coordinator what has become of a transaction.
+pub(super) async fn ask_fate(
+    core: &Core,
+    coordinator: BrokerId,
+    orphan: Orphan,
+) -> Result<Option<Found>, ErrorCode> {
+    let answer = call(core, coordinator, encode_orphan(orphan)).await;
+    let answer = answer.and_then(|answer| decode_found(&answer));
+    answer.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
+}
+
+async fn call(core: &Core, to: BrokerId, body: Bytes) -> Option<Bytes> {
     let peers = core.access()?.peers();
     let answer = peers.call_when_free(to, Service::TRANSACTIONS, body, CALL_LIMIT);
     let answer = answer.await.inspect_err(|error| {
         tracing::debug!(node = %to, %error, "transaction call failed");
     });
-    let answer = answer.ok()?;
-    let mut reader = Reader::versioned(&answer, VERSION)?;
-    reader.list(|reader| ErrorCode::from_code(reader.u16()?.cast_signed()))
+    answer.ok()
+}
+
+fn read_code(reader: &mut Reader<'_>) -> Option<ErrorCode> {
+    ErrorCode::from_code(reader.u16()?.cast_signed())
+}
+
+fn encode_marked(marked: &Marked) -> Bytes {
+    let mut out = Writer::new(VERSION);
+    out.varint(marked.codes.len() as u64);
+    for code in &marked.codes {
+        out.u16(code.code().cast_unsigned());
+    }
+    if !marked.spans.is_empty() {
+        out.varint(marked.spans.len() as u64);
+        for (id, span) in &marked.spans {
+            out.partition(*id).offset(span.first).offset(span.last);
+        }
+    }
+    out.finish()
+}
+
+fn decode_marked(answer: &[u8]) -> Option<Marked> {
+    let mut reader = Reader::versioned(answer, VERSION)?;
+    let codes = reader.list(read_code)?;
+    let spans = match reader.rest() {
+        [] => Vec::new(),
+        _ => reader.list(|reader| {
+            let (id, first, last) = (reader.partition()?, reader.offset()?, reader.offset()?);
+            Some((id, Span { first, last }))
+        })?,
+    };
+    Some(Marked { codes, spans })
+}
+
+fn encode_orphan(orphan: Orphan) -> Bytes {
+    let mut out = Writer::new(VERSION);
+    out.u8(KIND_FATE).partition(orphan.partition);
+    write_producer(&mut out, orphan.producer);
+    out.offset(orphan.first);
+    out.finish()
+}
+
+fn encode_found(found: &Result<Option<Found>, ErrorCode>) -> Bytes {
+    let mut out = Writer::new(VERSION);
+    let code = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
+    out.u16(code.code().cast_unsigned());
+    let found = found.as_ref().ok().and_then(Option::as_ref);
+    out.optional(found, |out, (id, fate)| {
+        out.text(id);
+        match *fate {
+            Fate::Open => out.u8(0),
+            Fate::Committed(last) => out.u8(1).offset(last),
+            Fate::Aborted => out.u8(2),
+            Fate::Forgotten => out.u8(3),
+        };
+    });
+    out.finish()
+}
+
+fn decode_found(answer: &[u8]) -> Option<Result<Option<Found>, ErrorCode>> {
+    let mut reader = Reader::versioned(answer, VERSION)?;
+    let code = read_code(&mut reader)?;
+    let found = reader.optional(|reader| {
+        let id: Arc<str> = reader.text()?.into();
+        let fate = match reader.u8()? {
+            0 => Fate::Open,
+            1 => Fate::Committed(reader.offset()?),
+            2 => Fate::Aborted,
+            3 => Fate::Forgotten,
+            _ => return None,
+        };
+        Some((id, fate))
+    })?;
+    Some(if code.is_ok() { Ok(found) } else { Err(code) })
 }
 
 fn write_producer(out: &mut Writer, producer: Producer) {
@@ -145,6 +236,11 @@ fn decode(body: &[u8]) -> Option<Call<'_>> {
                 ))
             })?,
         })),
+        KIND_FATE => Some(Call::Fate(Orphan {
+            partition: reader.partition()?,
+            producer: read_producer(&mut reader)?,
+            first: reader.offset()?,
+        })),
         _ => None,
     }
 }
@@ -157,21 +253,19 @@ pub(super) fn serve(core: &Core, shared: &Arc<Shared>) {
 async fn reply(shared: Weak<Shared>, call: Incoming) -> Reply {
     let call = decode(&call.body).ok_or_else(malformed)?;
     let shared = shared.upgrade().ok_or_else(stopping)?;
-    let codes = match call {
-        Call::Verify(call) => shared.verify_here(&call).await,
-        Call::Markers(call) => shared.markers.serve(&call).await,
-    };
-    let mut out = Writer::new(VERSION);
-    out.varint(codes.len() as u64);
-    for code in codes {
-        out.u16(code.code().cast_unsigned());
-    }
-    Ok(out.finish())
+    Ok(match call {
+        Call::Verify(call) => encode_marked(&Marked {
+            codes: shared.verify_here(&call).await,
+            spans: Vec::new(),
+        }),
+        Call::Markers(call) => encode_marked(&shared.markers.serve(&call).await),
+        Call::Fate(orphan) => encode_found(&shared.fate_here(orphan).await),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+    use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 
     use super::*;
 
@@ -206,7 +300,32 @@ mod tests {
             partitions: vec![partition],
             coordinator_epoch: -1,
         };
+        let (first, last) = (Offset(4), Offset(9));
+        let orphan = Orphan {
+            partition,
+            producer,
+            first,
+        };
+        for spans in [vec![], vec![(partition, Span { first, last })]] {
+            let codes = vec![ErrorCode::None];
+            let marked = Marked { codes, spans };
+            assert_eq!(decode_marked(&encode_marked(&marked)), Some(marked));
+        }
+        let fates = [
+            Fate::Open,
+            Fate::Committed(last),
+            Fate::Aborted,
+            Fate::Forgotten,
+        ];
+        let found = fates.map(|fate| Ok(Some((Arc::from("orders"), fate))));
+        for found in found
+            .into_iter()
+            .chain([Ok(None), Err(ErrorCode::NotCoordinator)])
+        {
+            assert_eq!(decode_found(&encode_found(&found)), Some(found));
+        }
         for (body, call) in [
+            (encode_orphan(orphan), Call::Fate(orphan)),
             (encode_verify(&verify), Call::Verify(verify)),
             (encode_markers(&markers), Call::Markers(markers)),
         ] {

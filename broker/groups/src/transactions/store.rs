@@ -5,21 +5,25 @@
 //! value  i16 1 | i64 producer id | i16 epoch | i32 timeout ms | i8 status
 //!        | compact array of (compact string topic | compact array of i32 | tags)
 //!        | i64 updated ms | i64 started ms | tags
+//! tag 10,001  compact array of (uuid topic | i32 partition | i64 first | i64 last | i8 committed)
 //! ```
 //!
 //! Tags from 10,000 on are Mainstem's own; Kafka skips them. A key without value is a tombstone.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
     Producer,
     coordinator::wire::{FormatError, Reader, Writer},
 };
-use mainstem_record::{PartitionIndex, ProducerEpoch, ProducerId, TopicId};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, TopicId};
 use uuid::Uuid;
 
-use super::machine::{Outcome, Partitions, State, Status, TopicPartitions};
+use super::machine::{Ended, Outcome, Partitions, Span, State, Status, TopicPartitions};
 
 const KEY_VERSION: i16 = 0;
 const VALUE_VERSION: i16 = 1;
@@ -28,6 +32,7 @@ const TAG_PREVIOUS_ID: u32 = 0;
 const TAG_NEXT_ID: u32 = 1;
 const TAG_TRANSACTION_VERSION: u32 = 2;
 const TAG_PREVIOUS_EPOCH: u32 = 10_000;
+const TAG_ENDED: u32 = 10_001;
 /// A tag of each topic.
 const TAG_TOPIC_ID: u32 = 10_000;
 
@@ -77,9 +82,44 @@ pub(super) fn value(state: &State) -> Result<Bytes, FormatError> {
         state.next_id.map(|it| (TAG_NEXT_ID, id(it))),
         (state.is_bumped).then(|| (TAG_TRANSACTION_VERSION, short(BUMPING_VERSION))),
         (state.previous).map(|it| (TAG_PREVIOUS_EPOCH, short(it.epoch.0))),
+        encode_ended(&state.ended)?.map(|it| (TAG_ENDED, it)),
     ];
     out.tags(&tags.into_iter().flatten().collect::<Vec<_>>())?;
     Ok(out.finish())
+}
+
+/// `None` if it is empty, as it is below feature level 3.
+fn encode_ended(ended: &Ended) -> Result<Option<Vec<u8>>, FormatError> {
+    if ended.0.is_empty() {
+        return Ok(None);
+    }
+    let mut out = Writer::default();
+    out.compact_count(ended.0.len())?;
+    for (id, (span, outcome)) in ended.0.iter() {
+        out.array(*id.topic.0.as_bytes());
+        out.i32(id.index.0);
+        out.i64(span.first.0);
+        out.i64(span.last.0);
+        out.i8((*outcome == Outcome::Commit).into());
+    }
+    Ok(Some(out.finish().to_vec()))
+}
+
+fn decode_ended(reader: &mut Reader<'_>) -> Result<Ended, FormatError> {
+    let mut ended = BTreeMap::new();
+    for _ in 0..reader.compact_count()? {
+        let id = PartitionId {
+            topic: TopicId(Uuid::from_bytes(reader.array()?)),
+            index: PartitionIndex(reader.i32()?),
+        };
+        let (first, last) = (Offset(reader.i64()?), Offset(reader.i64()?));
+        let outcome = match reader.i8()? {
+            1 => Outcome::Commit,
+            _ => Outcome::Abort,
+        };
+        ended.insert(id, (Span { first, last }, outcome));
+    }
+    Ok(Ended(Arc::new(ended)))
 }
 
 /// A record's transactional id, and its state unless it is a tombstone.
@@ -121,6 +161,7 @@ fn decode_state(value: &[u8]) -> Result<State, FormatError> {
         previous: None,
         next_id: None,
         is_bumped: false,
+        ended: Ended::default(),
     };
     let (mut previous_id, mut previous_epoch) = (None, None);
     reader.tags(|tag, field| {
@@ -129,6 +170,7 @@ fn decode_state(value: &[u8]) -> Result<State, FormatError> {
             TAG_NEXT_ID => state.next_id = Some(ProducerId(field.i64()?)),
             TAG_TRANSACTION_VERSION => state.is_bumped = field.i16()? >= BUMPING_VERSION,
             TAG_PREVIOUS_EPOCH => previous_epoch = Some(ProducerEpoch(field.i16()?)),
+            TAG_ENDED => state.ended = decode_ended(field)?,
             _ => {}
         }
         Ok(())

@@ -28,9 +28,7 @@ mod transactions;
 use std::{sync::Arc, time::Duration};
 
 use mainstem_env::{BoxFuture, Env};
-use mainstem_record::{
-    LeaderEpoch, Offset, PartitionId, ProducerId, SegmentId, Sequence, TimestampMs,
-};
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, ProducerId, SegmentId, TimestampMs};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use crate::{
@@ -414,25 +412,15 @@ impl Partition {
     /// What it remembers of idempotent producers, by producer id.
     pub fn producers(&self) -> Vec<ProducerSnapshot> {
         let dedupe = self.inner.shared.dedupe.lock();
-        let mut all: Vec<ProducerSnapshot> = dedupe
-            .producers
-            .iter()
-            .map(|(id, producer)| {
-                let last = producer.marks().last();
-                ProducerSnapshot {
-                    id: *id,
-                    epoch: producer.epoch,
-                    last_sequence: last.map_or(Sequence::NONE, |mark| mark.last),
-                    last_offset: last.map_or(Offset(-1), |mark| mark.last_offset),
-                    last_seen_ms: producer.last_seen_ms,
-                    last_timestamp: last.map_or(TimestampMs::NONE, |mark| mark.timestamp),
-                    coordinator_epoch: producer.last_marker.map_or(-1, |it| it.coordinator_epoch),
-                    transaction_start: dedupe.transactions.first_offset(*id),
-                }
-            })
-            .collect();
+        let ids = dedupe.producers.iter().map(|(id, _)| *id);
+        let mut all: Vec<_> = ids.filter_map(|id| dedupe.snapshot(id)).collect();
         all.sort_unstable_by_key(|producer| producer.id);
         all
+    }
+
+    /// One of [`Partition::producers`].
+    pub fn producer(&self, id: ProducerId) -> Option<ProducerSnapshot> {
+        self.inner.shared.dedupe.lock().snapshot(id)
     }
 
     async fn ask<T>(

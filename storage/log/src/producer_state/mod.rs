@@ -7,7 +7,9 @@ mod producers;
 mod qos2;
 pub(crate) mod transactions;
 
-use mainstem_record::{BatchHeader, Marker, Offset, ProducerId, fields::Fields, records};
+use mainstem_record::{
+    BatchHeader, Marker, Offset, ProducerId, Sequence, TimestampMs, fields::Fields, records,
+};
 
 pub(crate) use checks::Fencing;
 pub(crate) use producers::{Mark, PRODUCER_BYTES_MAX, PRODUCERS_MAX, Producers, Verdict};
@@ -18,7 +20,7 @@ use self::{
     producers::{LastMarker, Producer},
     transactions::{Change, SPANNING_MAX, Transactions},
 };
-use crate::{QOS2_HEADER, partition::append::Qos2Id};
+use crate::{ProducerSnapshot, QOS2_HEADER, partition::append::Qos2Id};
 
 /// The longest section of transactions. A follower's log start lags, so it may have more aborted
 /// transactions than its leader admits.
@@ -61,6 +63,21 @@ impl ProducerState {
         self.producers.iter().next().is_none()
             && self.transactions.spanning.len() == 0
             && self.qos2.len() == 0
+    }
+
+    pub(crate) fn snapshot(&self, id: ProducerId) -> Option<ProducerSnapshot> {
+        let producer = self.producers.get(id)?;
+        let last = producer.marks().last();
+        Some(ProducerSnapshot {
+            id,
+            epoch: producer.epoch,
+            last_sequence: last.map_or(Sequence::NONE, |mark| mark.last),
+            last_offset: last.map_or(Offset(-1), |mark| mark.last_offset),
+            last_seen_ms: producer.last_seen_ms,
+            last_timestamp: last.map_or(TimestampMs::NONE, |mark| mark.timestamp),
+            coordinator_epoch: producer.last_marker.map_or(-1, |it| it.coordinator_epoch),
+            transaction_start: self.transactions.first_offset(id),
+        })
     }
 
     /// Bytes of memory, about.

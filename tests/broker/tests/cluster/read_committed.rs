@@ -180,9 +180,10 @@ fn open_and_aborted_transactions_reach_a_leader_without_earlier_segments() {
 }
 
 #[test]
-fn transaction_whose_marker_was_lost_with_its_disk_is_aborted() {
+fn transaction_whose_marker_was_lost_with_its_disk_stays_committed() {
     run(22, |world| async move {
-        let mut cluster = Cluster::start_with(world, SHORT_TIMEOUT).await;
+        // One drains and one is lost, and the coordinator needs two.
+        let mut cluster = Cluster::start_nodes(world, 4, SHORT_TIMEOUT).await;
         create_single(&cluster).await;
         let lost = begin(&cluster, "lost").await;
         let first = produce(&cluster, lost, 0, 0).await;
@@ -199,18 +200,11 @@ fn transaction_whose_marker_was_lost_with_its_disk_is_aborted() {
         let recovered = cluster.ask("recovered", |broker| async move {
             partition(&broker).filter(|part| part.high_watermark().0 > UNCLEAN_GAP)
         });
-        let (_, part) = recovered.await;
-        assert_eq!(part.last_stable_offset(), Offset(0));
-        cluster.env.sleep(Duration::from_secs(60)).await;
-        assert_eq!(
-            part.last_stable_offset(),
-            Offset(0),
-            "it may be in progress"
-        );
-        cluster.env.sleep(Duration::from_secs(90)).await;
+        recovered.await;
+        cluster.env.sleep(Duration::from_secs(30)).await;
         let (_, found) = served(&cluster).await;
         assert!(found.last_stable_offset > UNCLEAN_GAP);
-        assert_eq!((found.committed, found.aborted), (vec![], vec![0, 0]));
+        assert_eq!((found.committed, found.aborted), (vec![0], vec![]));
     });
 }
 

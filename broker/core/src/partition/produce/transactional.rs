@@ -74,6 +74,11 @@ impl Core {
 // === impl Verified ===
 
 impl Verified {
+    /// The partitions of the request that exist.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + Send + '_ {
+        self.partitions.keys().copied()
+    }
+
     /// The coordinator has not confirmed this partition.
     pub fn reject(&mut self, id: PartitionId, code: ErrorCode) {
         self.partitions.insert(id, Err(rejection(code)));

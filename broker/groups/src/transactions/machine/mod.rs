@@ -20,6 +20,9 @@ use std::{
 use mainstem_broker_core::{ErrorCode, Producer};
 use mainstem_record::{PartitionId, PartitionIndex, ProducerId, TopicId};
 
+pub(crate) use self::ended::{Ended, Fate, Orphan, Span};
+
+mod ended;
 #[cfg(test)]
 mod tests;
 
@@ -74,6 +77,8 @@ pub(crate) struct State {
     pub(crate) updated_ms: i64,
     /// When the latest transaction began, or -1.
     pub(crate) started_ms: i64,
+    /// It outlasts InitProducerId, since an application restarts after a power cut too.
+    pub(crate) ended: Ended,
 }
 
 /// What a request may use besides the state.
@@ -224,6 +229,7 @@ impl State {
             is_bumped: false,
             updated_ms: inputs.now_ms,
             started_ms: -1,
+            ended: Ended::default(),
         }
     }
 
@@ -232,8 +238,9 @@ impl State {
         self.next_id.map_or(self.producer, Producer::first)
     }
 
-    /// The state after all markers are committed. `None` unless they are being written.
-    pub(crate) fn completed(&self, now_ms: i64) -> Option<Self> {
+    /// The state after all markers are committed, behind records in `spans`. `None` unless they are being
+    /// written.
+    pub(crate) fn completed(&self, spans: &[(PartitionId, Span)], now_ms: i64) -> Option<Self> {
         let Status::Prepare(outcome) = self.status else {
             return None;
         };
@@ -243,6 +250,7 @@ impl State {
             status: Status::Complete(outcome),
             partitions: Partitions::default(),
             updated_ms: now_ms,
+            ended: self.ended.with(outcome, spans),
             ..*self
         })
     }
@@ -284,6 +292,7 @@ impl State {
         };
         Ok(Step::Store(Self {
             previous: current,
+            ended: self.ended.clone(),
             ..Self::empty(producer, timeout_ms, inputs)
         }))
     }

@@ -3,7 +3,7 @@ use ErrorCode::{
     TransactionAbortable,
 };
 use Outcome::{Abort, Commit};
-use mainstem_record::ProducerEpoch;
+use mainstem_record::{Offset, ProducerEpoch};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -21,6 +21,8 @@ struct Bench {
     /// Whether markers stay outstanding until [`Bench::complete`].
     holds_markers: bool,
     markers: Vec<(Producer, Outcome, Vec<PartitionId>)>,
+    /// What the leaders answer to markers.
+    spans: Vec<(PartitionId, Span)>,
 }
 
 fn partition(index: i32) -> PartitionId {
@@ -64,7 +66,7 @@ impl Bench {
         {
             let partitions = state.partitions.ids().collect();
             self.markers.push((state.producer, outcome, partitions));
-            self.store(&state.completed(self.now_ms).expect("prepared"));
+            self.store(&state.completed(&self.spans, self.now_ms).expect("prepared"));
         }
     }
 
@@ -237,6 +239,36 @@ fn partitions_beyond_the_limit_are_rejected_together() {
     assert_eq!(bench.add(me, [0, limit]), Err(ErrorCode::PolicyViolation));
     assert_eq!(bench.verify(me, 0), Err(TransactionAbortable));
     assert_eq!(bench.add(me, [0, 1]), Ok(()));
+}
+
+#[test]
+fn orphan_gets_only_the_outcome_of_its_own_transaction() {
+    let (mut bench, me) = Bench::at(0);
+    let fate = |bench: &Bench, producer, first| {
+        bench.state().fate(Orphan {
+            partition: partition(0),
+            producer,
+            first: Offset(first),
+        })
+    };
+    for (first, outcome, expected) in [
+        (10, Abort, Fate::Aborted),
+        (20, Commit, Fate::Committed(Offset(25))),
+    ] {
+        bench.add(me, [0]).expect("added");
+        assert_eq!(fate(&bench, me, first), Some(Fate::Open));
+        let (start, last) = (Offset(first), Offset(first + 5));
+        bench.spans = vec![(partition(0), Span { first: start, last })];
+        bench.end(me, outcome, false).expect("ended");
+        assert_eq!(fate(&bench, me, first), Some(expected));
+    }
+    bench.add(me, [0]).expect("added");
+    assert_eq!(fate(&bench, me, 10), Some(Fate::Forgotten));
+    assert_eq!(fate(&bench, producer(2, 0), 10), None);
+    bench.spans.clear();
+    bench.init(None).expect("a new epoch");
+    assert_eq!(fate(&bench, me, 20), Some(Fate::Committed(Offset(25))));
+    assert_eq!(fate(&bench, me, 30), Some(Fate::Forgotten));
 }
 
 #[test]

@@ -1,0 +1,85 @@
+//! Where an id's transactions ended, from which a leader that has lost a marker learns the outcome.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_broker_core::Producer;
+use mainstem_record::{Offset, PartitionId};
+
+use super::{Outcome, State, Status};
+
+/// The most partitions of one transaction that are kept. Every record of the id lists them.
+const PARTITIONS_MAX: usize = 256;
+/// Those of earlier transactions stay while there are no more than so many in all.
+const MERGED_MAX: usize = 64;
+
+/// The offsets within which a transaction's records lie in a partition. No offset is used twice, so
+/// the first one identifies the transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(crate) first: Offset,
+    pub(crate) last: Offset,
+}
+
+/// The newest transaction whose marker a partition has committed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Ended(pub(crate) Arc<BTreeMap<PartitionId, (Span, Outcome)>>);
+
+/// A transaction that is open in a partition, and began before a gap there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Orphan {
+    pub(crate) partition: PartitionId,
+    pub(crate) producer: Producer,
+    pub(crate) first: Offset,
+}
+
+/// What its coordinator knows of an [`Orphan`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// Its marker is yet to come.
+    Open,
+    /// It was committed, with records up to this offset.
+    Committed(Offset),
+    Aborted,
+    /// It has ended, and its outcome is no longer known.
+    Forgotten,
+}
+
+// === impl Ended ===
+
+impl Ended {
+    /// After one more transaction.
+    pub(crate) fn with(&self, outcome: Outcome, spans: &[(PartitionId, Span)]) -> Self {
+        let newest = spans.iter().take(PARTITIONS_MAX);
+        let newest = newest.map(|&(id, span)| (id, (span, outcome)));
+        let mut all = BTreeMap::clone(&self.0);
+        all.extend(newest.clone());
+        if all.len() > MERGED_MAX && !spans.is_empty() {
+            all = newest.collect();
+        }
+        Self(Arc::new(all))
+    }
+}
+
+// === impl State ===
+
+impl State {
+    /// `None` if the transaction is another id's.
+    pub(crate) fn fate(&self, orphan: Orphan) -> Option<Fate> {
+        let ended = self.ended.0.get(&orphan.partition);
+        if let Some((span, outcome)) = ended.filter(|(span, _)| span.first == orphan.first) {
+            return Some(match outcome {
+                Outcome::Commit => Fate::Committed(span.last),
+                Outcome::Abort => Fate::Aborted,
+            });
+        }
+        let writer = match self.status {
+            Status::Prepare(_) if self.is_bumped => orphan.producer.bumped(),
+            _ => orphan.producer,
+        };
+        let is_open = writer == self.producer
+            && self.partitions.contains(orphan.partition)
+            && ended.is_none_or(|(span, _)| span.first < orphan.first);
+        let fate = if is_open { Fate::Open } else { Fate::Forgotten };
+        (orphan.producer.id == self.producer.id).then_some(fate)
+    }
+}
