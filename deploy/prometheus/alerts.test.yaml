@@ -429,6 +429,22 @@ tests:
               description: See "Tier backlog" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#tier-backlog
 
+  - name: A data directory is put back, and the store is ahead of it
+    interval: 1m
+    input_series:
+      - series: mainstem_tier_partitions_ahead{job="mainstem", instance="a"}
+        values: 0x9 1x10
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemTierAhead, exp_alerts: []}
+      - eval_time: 11m
+        alertname: MainstemTierAhead
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem}
+            exp_annotations:
+              summary: The object store of mainstem is ahead of its metadata.
+              description: See "Faults" in Mainstem's docs/tiering.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#faults
+
   - name: A reader finds a corrupt object
     interval: 1m
     input_series:

@@ -231,6 +231,15 @@ groups:
           description: See "Tier backlog" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#tier-backlog
 
+      - alert: MainstemTierAhead
+        expr: sum by (job, namespace) (mainstem_tier_partitions_ahead) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The object store of {{ $labels.job }} is ahead of its metadata."
+          description: See "Faults" in Mainstem's docs/tiering.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/tiering.md#faults
+
       - alert: MainstemTierDamaged
         expr: sum by (job, namespace) (increase(mainstem_tier_damaged_total[1h])) > 0
         labels:

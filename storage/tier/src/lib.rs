@@ -29,7 +29,7 @@ pub use manifest::{
 };
 pub use marker::{Marker, MarkerError};
 pub use metrics::TierMetrics;
-pub use pack::{PackCheck, PackError, PackSegment, verify_pack, write_pack};
+pub use pack::{PackCheck, PackError, PackSegment, read_entries, verify_pack, write_pack};
 pub use read::{Failure, Hits, Lookup, Reader, Tiered, TimeSearch};
 pub use recover::{Recovered, recover_partition};
 pub use store::{

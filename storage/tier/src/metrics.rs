@@ -39,6 +39,8 @@ const OUTCOMES: [&str; 4] = ["ok", "not_found", "error", "timeout"];
 pub struct TierMetrics {
     /// Whether the store may be used.
     pub up: IntGauge,
+    /// Partitions for which the store is ahead of the metadata.
+    pub ahead: IntGauge,
     /// Tiered bytes, by topic.
     pub bytes: IntGaugeVec,
     /// Bytes that are sealed and not tiered, by topic.
@@ -88,6 +90,11 @@ impl TierMetrics {
             up: gauge(
                 "mainstem_tier_up",
                 "1 if the object store answers and belongs to this cluster, otherwise 0.",
+            )?,
+            ahead: gauge(
+                "mainstem_tier_partitions_ahead",
+                "Partitions that this node leads and for which the object store is ahead of the \
+                 metadata.",
             )?,
             bytes: by_topic(
                 "mainstem_tier_bytes",

@@ -94,6 +94,7 @@ pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
                 let _ = bytes.remove_label_values(&[&name]);
                 let _ = pending.remove_label_values(&[&name]);
             }
+            tier.metrics.ahead.set(count(tier.uploads.count_ahead()));
             core.env.sleep(interval).await;
         }
     };

@@ -40,7 +40,7 @@ impl Entry {
 
 /// Adds the entries of a pack of `bytes` to `entries`, from its headers, up to the first flaw. Takes one
 /// request for each.
-pub(crate) async fn read_entries(
+pub async fn read_entries(
     store: &dyn Store,
     pack: Key,
     bytes: u64,

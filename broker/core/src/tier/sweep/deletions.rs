@@ -1,12 +1,16 @@
 //! The objects of a partition that wait to be deleted.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::future::try_join_all;
-use mainstem_tier::{Store, StoreError};
+use mainstem_record::Offset;
+use mainstem_tier::{Key, Kind, Store, StoreError};
 
 use super::survey::{Name, ORPHANS_MAX};
-use crate::tier::upload::{Failure, NextRun, Worker};
+use crate::tier::upload::{Failure, NextRun, View, Worker};
 
 /// Objects that are deleted at once.
 const BATCH_MAX: usize = 16;
@@ -19,6 +23,8 @@ const WAITING_MAX: usize = 2 * ORPHANS_MAX;
 pub(in crate::tier) struct Deletions {
     by_time: BTreeSet<(Duration, Name)>,
     names: BTreeSet<Name>,
+    /// Packs that also wait until the tier end or the log start has reached an offset.
+    held: BTreeMap<Name, (Offset, Duration)>,
 }
 
 /// The first of `names` that may be deleted at once. They are of one kind, so that a manifest is gone
@@ -51,6 +57,33 @@ impl Deletions {
         }
     }
 
+    /// Adds what a sweep has found while the sealed segments below `untiered` were not all tiered. A pack
+    /// may have the last good copy of one of them, so it stays until they are.
+    pub(super) fn add_orphans(
+        &mut self,
+        due: Duration,
+        untiered: Option<Offset>,
+        orphans: BTreeSet<Name>,
+    ) {
+        for name in orphans {
+            let is_pack = Key::parse(&name.text).is_some_and(|key| key.kind == Kind::Pack);
+            match untiered.filter(|_| is_pack) {
+                Some(end) if self.held.len() < WAITING_MAX => {
+                    self.held.entry(name).or_insert((end, due));
+                }
+                Some(_) => {}
+                None => self.extend(due, [name]),
+            }
+        }
+    }
+
+    fn release_held(&mut self, reached: Offset) {
+        let released = self.held.extract_if(.., |_, (end, _)| *end <= reached);
+        for (name, (_, due)) in released.collect::<Vec<_>>() {
+            self.extend(due, [name]);
+        }
+    }
+
     fn remove_first(&mut self, count: usize) {
         for _ in 0..count {
             if let Some((_, name)) = self.by_time.pop_first() {
@@ -64,7 +97,9 @@ impl Deletions {
 
 impl Worker {
     /// Deletes one batch of the objects that are due.
-    pub(in crate::tier) async fn delete_due(&mut self) -> Result<NextRun, Failure> {
+    pub(in crate::tier) async fn delete_due(&mut self, view: &View) -> Result<NextRun, Failure> {
+        let reached = view.record.tier_end().max(view.record.log_start);
+        self.deletions.release_held(reached);
         let now = self.core.env.now();
         let due = self
             .deletions

@@ -3,6 +3,7 @@
 //! The leader of a partition lists its objects when it takes over, after an upload has failed, and every
 //! `mainstem.tier.sweep.interval.ms`. [`survey`] says what each object is.
 
+mod ahead;
 mod deletions;
 mod survey;
 mod topics;
@@ -25,24 +26,26 @@ pub(super) struct SweepState {
     is_turned_off: bool,
     /// The store has objects of this `seq`, which was not committed.
     leftovers: Option<u64>,
-    /// The tier end before it was taken back. The packs that this released may be all that is left of a
-    /// segment, should its local copies be corrupt too. So nothing is swept until they are replaced.
+    /// Objects of the next `seq` that an interrupted upload explains. A retry does not read them again.
+    explained: BTreeSet<Key>,
+    /// The tier end before it was taken back. The segments below it are uploaded again at once.
     rewound_from: Option<Offset>,
 }
 
-/// Calls `visit` with each of our objects under `prefix`.
+/// Calls `visit` with the name and the size of each of our objects under `prefix`.
 async fn list(
     store: &dyn Store,
     prefix: &str,
-    mut visit: impl FnMut(Name),
+    mut visit: impl FnMut(Name, u64),
 ) -> Result<(), StoreError> {
     let mut token = None;
     loop {
         let page = store.list(prefix, token).await?;
-        let objects = page.objects.into_iter();
-        objects
-            .filter_map(|it| Name::parse(it.key))
-            .for_each(&mut visit);
+        for object in page.objects {
+            if let Some(name) = Name::parse(object.key) {
+                visit(name, object.bytes);
+            }
+        }
         token = page.next;
         if token.is_none() {
             return Ok(());
@@ -103,10 +106,6 @@ impl Worker {
         if let Some(due) = self.sweep.due.filter(|due| now < *due && !has_passed) {
             return Ok(NextRun::After(due - now));
         }
-        let replaced_until = view.record.tier_end().max(view.record.log_start);
-        if Some(replaced_until) < self.sweep.rewound_from {
-            return Ok(NextRun::Round);
-        }
         let tier = self.tier.clone();
         let _turn = tier.turn().await;
         match self.survey(view).await? {
@@ -130,10 +129,8 @@ impl Worker {
         };
         let mut survey = Survey::new(view.record.tier_seq(), named);
         let prefix = Key::partition_prefix(self.id);
-        list(&*self.store, &prefix, |name| survey.add(name)).await?;
-        if let Some(found) = survey.ahead() {
-            return Err(self.confirm_ahead(found).await);
-        }
+        list(&*self.store, &prefix, |name, bytes| survey.add(name, bytes)).await?;
+        self.check_not_ahead(view, &survey).await?;
         let missing = survey.missing().map(|key| Flaw::Missing.of(key));
         let flawed: Vec<_> = damage.iter().cloned().chain(missing).collect();
         for error in &flawed {
@@ -152,8 +149,10 @@ impl Worker {
         let now = self.core.env.now();
         self.sweep.due = Some(now.saturating_add(pause));
         self.sweep.leftovers = survey.leftovers();
+        let untiered = view.record.untiered().last().and_then(|last| last.end);
+        let untiered = untiered.filter(|_| view.topic.is_tiered());
         self.deletions
-            .extend(now.saturating_add(delay), survey.into_orphans());
+            .add_orphans(now.saturating_add(delay), untiered, survey.into_orphans());
         if damage.is_some() {
             self.sweep_soon();
         }
@@ -175,21 +174,5 @@ impl Worker {
             named.insert(key);
         }
         Ok(Some(named))
-    }
-
-    /// A writer of commit `n + 1` has seen commit `n`. So objects two ahead of a fresh image come from
-    /// metadata that this cluster has lost, or from a cluster that was restored from its store.
-    async fn confirm_ahead(&mut self, found: u64) -> Failure {
-        if let Err(error) = self.core.metadata.barrier().await {
-            return error.into();
-        }
-        match self.view().map(|view| view.record.tier_seq()) {
-            Ok(committed) if found > committed.saturating_add(1) => {
-                self.sweep.due = None;
-                self.deletions = Deletions::default();
-                Failure::Ahead { committed, found }
-            }
-            _ => Failure::Stale,
-        }
     }
 }

@@ -3,10 +3,10 @@
 //! | `seq` of an object        | the manifest names it | it does not |
 //! |---------------------------|-----------------------|-------------|
 //! | at most the committed one | in use                | an orphan: no later manifest can name it |
-//! | the next one              |                       | in flight or left over; an orphan after the next commit |
+//! | the next one              |                       | left over, and an orphan after the next commit; or the store is [ahead](super::ahead) |
 //! | higher                    |                       | the store is ahead of the metadata |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_tier::{Key, Kind};
 
@@ -36,6 +36,8 @@ pub(super) struct Survey {
     /// What the manifest names; `None` if that is unknown.
     named: Option<BTreeSet<Key>>,
     seen: BTreeSet<Key>,
+    /// The manifests of the committed `seq` and all objects of the next one, with their sizes.
+    newest: BTreeMap<Key, u64>,
     highest: u64,
     orphans: Orphans,
 }
@@ -80,15 +82,22 @@ impl Survey {
             committed,
             named,
             seen: BTreeSet::new(),
+            newest: BTreeMap::new(),
             highest: 0,
             orphans: Orphans::default(),
         }
     }
 
-    pub(super) fn add(&mut self, name: Name) {
+    pub(super) fn add(&mut self, name: Name, bytes: u64) {
         self.highest = self.highest.max(name.seq);
+        let key = Key::parse(&name.text);
+        if let (Some(0), Kind::Manifest) | (Some(1), _) =
+            (name.seq.checked_sub(self.committed), name.kind)
+        {
+            self.newest.extend(key.map(|key| (key, bytes)));
+        }
         let Some(named) = &self.named else { return };
-        match Key::parse(&name.text).filter(|key| named.contains(key)) {
+        match key.filter(|key| named.contains(key)) {
             Some(key) => drop(self.seen.insert(key)),
             None if name.seq <= self.committed => self.orphans.add(name),
             None => {}
@@ -98,6 +107,17 @@ impl Survey {
     /// The highest `seq`, if it is two or more above the committed one.
     pub(super) fn ahead(&self) -> Option<u64> {
         Some(self.highest).filter(|highest| *highest > self.committed.saturating_add(1))
+    }
+
+    /// Whether this manifest of the committed `seq` was listed.
+    pub(super) fn has_manifest(&self, key: Key) -> bool {
+        self.newest.contains_key(&key)
+    }
+
+    /// The complete objects of the next `seq`, with their sizes.
+    pub(super) fn next_commit(&self) -> Vec<(Key, u64)> {
+        let next = self.newest.iter().filter(|it| it.0.seq > self.committed);
+        next.map(|(key, bytes)| (*key, *bytes)).collect()
     }
 
     /// The `seq` that must be committed before all unnamed objects are orphans.
@@ -143,7 +163,7 @@ mod tests {
     fn survey(named: Option<&[Key]>, listed: impl IntoIterator<Item = String>) -> Survey {
         let mut survey = Survey::new(5, named.map(|keys| keys.iter().copied().collect()));
         for name in listed.into_iter().filter_map(Name::parse) {
-            survey.add(name);
+            survey.add(name, 0);
         }
         survey
     }

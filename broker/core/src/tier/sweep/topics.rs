@@ -100,7 +100,7 @@ async fn objects_of(tier: &Tier, id: TopicId) -> Result<Orphans, Failure> {
     tier.check().await?;
     let mut doomed = Orphans::default();
     let prefix = Key::topic_prefix(id);
-    list(&**tier.store()?, &prefix, |name| doomed.add(name)).await?;
+    list(&**tier.store()?, &prefix, |name, _| doomed.add(name)).await?;
     Ok(doomed)
 }
 

@@ -117,7 +117,7 @@ impl Worker {
                 appended.map_err(|overlap| Failure::Local(overlap.to_string()))?;
                 TierChange::Append(entries.iter().map(|entry| entry.id).collect())
             }
-            // The packs that this releases are left to the sweep, which waits for their replacements.
+            // The packs that this releases are left to the sweep, which keeps them until they are replaced.
             Change::Rewind { base, end } => {
                 manifest.truncate(end, store).await?;
                 TierChange::Rewind(base)

@@ -10,7 +10,8 @@
 //!
 //! Safety rests on the metadata alone: a commit needs the next `seq`, and every key carries the `seq` that
 //! it was written for. So an object that the manifest of that `seq` or of a later one does not name is never
-//! named again, and any node may delete it at any time, even one that has lost the leadership.
+//! named again, and any node may delete it at any time, even one that has lost the leadership. Metadata that
+//! went back in time breaks that argument, so a leader first makes sure that the store is not ahead.
 
 mod catalog;
 mod commit;
@@ -87,6 +88,8 @@ pub(super) struct HandleState {
     pub(super) suspects: BTreeSet<Key>,
     /// A disk needs the space of the segments that begin at or below it.
     pub(super) released: Option<Offset>,
+    /// The last listing has shown that the store is ahead of the metadata.
+    pub(super) is_ahead: bool,
     /// The tiered segments for total retention, as of the last manifest that was loaded.
     history: Arc<[Span]>,
 }
@@ -158,6 +161,13 @@ impl Uploads {
     pub(super) fn history(&self, id: PartitionId) -> Arc<[Span]> {
         let handle = self.handle(id);
         handle.map_or_else(Arc::default, |it| it.state.lock().history.clone())
+    }
+
+    /// How many of the partitions that this node leads have found the store ahead of the metadata.
+    pub(super) fn count_ahead(&self) -> u64 {
+        let workers = self.workers.lock();
+        let ahead = workers.values().filter(|it| it.state.lock().is_ahead);
+        ahead.count() as u64
     }
 
     fn handle(&self, id: PartitionId) -> Option<Arc<Handle>> {

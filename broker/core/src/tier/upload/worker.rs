@@ -88,7 +88,8 @@ pub(in crate::tier) enum Failure {
     Local(String),
     #[error(
         "the store has objects of commit {found}, but the metadata ends at commit {committed}; \
-         nothing of this partition is written or deleted"
+         nothing of this partition is written or deleted. The store is ahead of the metadata: run \
+         `mainstem tier restore` in a cluster with empty data directories"
     )]
     Ahead { committed: u64, found: u64 },
 }
@@ -254,7 +255,7 @@ impl Worker {
         let catalog = self.catalog_of(&view)?;
         let turn = match duty {
             Duty::Sweep => self.sweep_if_due(&view, &catalog).boxed(),
-            Duty::Delete => self.delete_due().boxed(),
+            Duty::Delete => self.delete_due(&view).boxed(),
             _ if !view.topic.is_tiered() => return Ok(NextRun::Round),
             Duty::Repair => self.repair(&view, &catalog).boxed(),
             Duty::Drop => self.apply_local_retention(&view, &catalog).boxed(),

@@ -1,0 +1,96 @@
+//! Whether the store is ahead of the metadata, as after a data directory is put back from a copy.
+//!
+//! A writer of commit `n + 1` has seen commit `n`. So objects two ahead of a fresh image come from metadata
+//! that this cluster has lost, or from a cluster that was restored from its store. Objects of the next commit
+//! may also be what an interrupted upload has left, so their content decides.
+
+use std::collections::BTreeSet;
+
+use mainstem_metadata::PartitionRecord;
+use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError, read_entries};
+
+use super::{Deletions, survey::Survey};
+use crate::tier::upload::{Failure, View, Worker};
+
+/// Whether the metadata has sealed exactly this segment, or has deleted its offsets.
+fn is_known(record: &PartitionRecord, entry: &Entry) -> bool {
+    let digest = entry.digest.to_be_bytes();
+    entry.end <= record.log_start
+        || record.segments.iter().any(|segment| {
+            (segment.id, segment.end) == (entry.id, Some(entry.end))
+                && segment.digest.is_none_or(|it| it == digest)
+        })
+}
+
+impl Worker {
+    /// Fails if `survey` shows that the store is ahead, or if it cannot tell yet.
+    pub(super) async fn check_not_ahead(
+        &mut self,
+        view: &View,
+        survey: &Survey,
+    ) -> Result<(), Failure> {
+        let committed = view.record.tier_seq();
+        let mut found = survey.ahead();
+        if found.is_none() && self.is_next_commit_lost(view, survey).await? {
+            found = survey.leftovers();
+        }
+        let Some(found) = found else {
+            self.handle.state.lock().is_ahead = false;
+            return Ok(());
+        };
+        // The writer of those objects may have had a newer image.
+        self.core.metadata.barrier().await?;
+        let fresh = self.view()?;
+        if fresh.record.tier_seq() != committed
+            || survey.ahead().is_none() && !self.is_next_commit_lost(&fresh, survey).await?
+        {
+            return Err(Failure::Stale);
+        }
+        self.sweep.due = None;
+        self.deletions = Deletions::default();
+        if !std::mem::replace(&mut self.handle.state.lock().is_ahead, true) {
+            tracing::error!(
+                partition = %self.core.partition_name(self.id), committed, found,
+                "the store is ahead of the metadata, so nothing of this partition is uploaded or \
+                 deleted; run `mainstem tier restore` in a cluster with empty data directories"
+            );
+        }
+        Err(Failure::Ahead { committed, found })
+    }
+
+    /// Whether the objects of the next commit were written under metadata that `view` lacks. The metadata
+    /// goes back only with a restart, so a leader asks this only before its first write.
+    async fn is_next_commit_lost(&mut self, view: &View, survey: &Survey) -> Result<bool, Failure> {
+        if !self.sweep.is_store_unknown() {
+            return Ok(false);
+        }
+        let record = &*view.record;
+        // A manifest is deleted only after its successor was committed.
+        let named = record.manifest().and_then(|it| Key::parse(&it.key));
+        let is_replaced = named.is_some_and(|key| !survey.has_manifest(key));
+        for (key, bytes) in survey.next_commit() {
+            if self.sweep.explained.contains(&key) {
+                continue;
+            }
+            let (mut entries, mut is_lost) = (Vec::new(), false);
+            let read = match key.kind {
+                Kind::Pack => read_entries(&*self.store, key, bytes, &mut entries).await,
+                Kind::Page => Ok(()),
+                Kind::Manifest => Manifest::load(&*self.store, key, None).await.map(|next| {
+                    is_lost = is_replaced || next.log_start() > record.log_start;
+                    entries.extend(next.entries().iter().filter(|it| it.pack.seq == key.seq));
+                }),
+            };
+            if is_lost || !entries.iter().all(|entry| is_known(record, entry)) {
+                return Ok(true);
+            }
+            // An interrupted upload may leave a corrupt object.
+            if let Err(error @ ObjectError::Unavailable(_)) = read {
+                return Err(error.into());
+            }
+            self.sweep.explained.insert(key);
+        }
+        self.sweep.explained = BTreeSet::new();
+        Ok(false)
+    }
+}
