@@ -81,7 +81,8 @@ pub async fn start_controller(
     Ok((core, security))
 }
 
-/// Starts to restore the named topics from the object store, or all if there is no name.
+/// Starts to restore the named topics from the object store, or all if there is no name. The restore
+/// fails if the store belongs to another cluster that still runs.
 ///
 /// # Errors
 /// The caller may not alter the cluster, tiered storage is off, or a restore is running here.
@@ -91,6 +92,29 @@ pub fn start_restore(
     caller: &Caller,
     names: BTreeSet<String>,
 ) -> Result<RestoreStatus, TopicError> {
+    restore(core, security, caller, names, false)
+}
+
+/// As [`start_restore`], without watching for an owner that still runs.
+///
+/// # Errors
+/// As [`start_restore`].
+pub fn force_restore(
+    core: &Arc<Core>,
+    security: Option<Security>,
+    caller: &Caller,
+    names: BTreeSet<String>,
+) -> Result<RestoreStatus, TopicError> {
+    restore(core, security, caller, names, true)
+}
+
+fn restore(
+    core: &Arc<Core>,
+    security: Option<Security>,
+    caller: &Caller,
+    names: BTreeSet<String>,
+    force: bool,
+) -> Result<RestoreStatus, TopicError> {
     let permit = core.rights(caller).cluster(op::Alter)?;
     let caller = caller.clone();
     let audit = move |operation, resource: &str| {
@@ -98,7 +122,7 @@ pub fn start_restore(
             security.audit().changed(&caller, operation, &resource);
         }
     };
-    mainstem_broker_core::tier::start_restore(core, permit, Box::new(audit), names)
+    mainstem_broker_core::tier::start_restore(core, permit, Box::new(audit), names, force)
 }
 
 /// One node's broker. Cheap to clone.

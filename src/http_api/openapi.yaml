@@ -1430,10 +1430,10 @@ components:
         local_start: {type: integer}, tier_end: {type: integer}, tier_bytes: {type: integer},
         pending_bytes: {type: integer}, segments: {type: integer}}
     NewTierRestore:
-      description: No topics means all.
+      description: No topics means all. `force` takes the store over without watching for an owner that still runs.
       type: object
       additionalProperties: false
-      properties: {topics: {type: array, items: {type: string}}}
+      properties: {topics: {type: array, items: {type: string}}, force: {type: boolean}}
     TierRestore:
       description: '`step` is null once it has ended.'
       type: object

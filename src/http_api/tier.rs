@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_broker::{restore_status, start_restore, tier_status};
+use mainstem_broker::{force_restore, restore_status, start_restore, tier_status};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -17,6 +17,10 @@ pub(crate) struct StartRestore {
     /// Empty for all.
     #[serde(default)]
     pub(crate) topics: BTreeSet<String>,
+    /// Whether the store is taken over without watching for an owner that still runs. It is left out
+    /// while false, because a node of release 0.2.0 rejects it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) force: bool,
 }
 
 pub(super) fn status(call: &Call) -> Reply {
@@ -25,9 +29,10 @@ pub(super) fn status(call: &Call) -> Reply {
 }
 
 pub(super) async fn restore(mut call: Call) -> Reply {
-    let StartRestore { topics } = call.json(BODY_BYTES_MAX).await?;
+    let StartRestore { topics, force } = call.json(BODY_BYTES_MAX).await?;
     let node = call.admin().node()?;
-    let status = start_restore(&node.core, node.security.clone(), &call.caller, topics)?;
+    let start = if force { force_restore } else { start_restore };
+    let status = start(&node.core, node.security.clone(), &call.caller, topics)?;
     Ok(as_json(&status))
 }
 

@@ -141,7 +141,7 @@ def walk_kafka(api):
 
 
 def walk_restore(api, catalog):
-    api.post("/tier/restore", topics=[])
+    api.post("/tier/restore", topics=[], force=True)
     until(lambda: api.get("/tier/restore/status")["step"] is None, "the end of the restore")
     assert [one["topic"] for one in api.get("/tier/restore/status")["topics"]] == ["kept"]
     run = api.post("/restore/catalog", catalog=catalog, resume=False, without_tier=True)["run"]

@@ -87,7 +87,7 @@ def test_a_released_backup_and_store_are_restored(release, tmp_path):
     shutil.rmtree(tmp_path / "node-1")
     with Deployment(tmp_path, 1, contents.settings_in(tmp_path) | PATIENT) as deployment:
         deployment.start()
-        deployment.command("tier", "restore")
+        deployment.command("tier", "restore", "--force")
         deployment.command("restore", tmp_path / BACKUP)
         until(deployment.nodes[0].ready, "the end of the restore", LIMIT_S)
         deployment.wait_in_sync()

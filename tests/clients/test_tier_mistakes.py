@@ -15,7 +15,7 @@ from harness.wait import until
 
 
 def restore(node):
-    done = tier.command(node, "restore")
+    done = tier.command(node, "restore", "--force")
     assert done.returncode == 0, done.stdout + done.stderr
     return done
 

@@ -25,7 +25,8 @@ VALUES = tier.numbered(120)
 
 
 def restore(node, *arguments, code=0):
-    done = tier.command(node, "restore", *arguments)
+    """It does not watch for the old cluster, which would take 30 s."""
+    done = tier.command(node, "restore", "--force", *arguments)
     assert done.returncode == code, done.stdout + done.stderr
     return done
 
@@ -375,7 +376,7 @@ def test_a_restore_needs_alter_on_the_cluster_and_is_audited(store, make_secured
     headers = {**basic("viewer", password), "Content-Type": "application/json"}
     assert node.request("POST", "/tier/restore", headers, b"{}")[0] == 403
     assert node.request("GET", "/tier/restore/status", headers)[0] == 404
-    node.cli("tier", "restore", "--topic", "orders")
+    node.cli("tier", "restore", "--force", "--topic", "orders")
     node.audited(operation="take-over-store")
     node.audited(operation="restore-topic", resource="topic orders")
     node.stop()
@@ -422,7 +423,7 @@ def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
     end_cluster(new)
 
     alone = start(store)
-    command = [binary(), "tier", "restore", "--admin", f"{alone.host}:{alone.ports['admin']}"]
+    command = [binary(), "tier", "restore", "--force", "--admin", f"{alone.host}:{alone.ports['admin']}"]
     s3_server.pause()
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as slow:
         try:

@@ -54,7 +54,7 @@ def test_nothing_is_deleted_from_a_store_that_is_one_upload_ahead(make_broker, m
     assert objects.keys() == before
 
     new = make_broker(f"{name}-new", store.settings())
-    assert tier.command(new, "restore").returncode == 0
+    assert tier.command(new, "restore", "--force").returncode == 0
     assert consume(new, "t", 1) == numbered(1)
     new.stop()
 

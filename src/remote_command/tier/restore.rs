@@ -20,6 +20,10 @@ pub(crate) struct RestoreArguments {
     /// Restore only this topic. May be repeated [default: all].
     #[arg(long = "topic", value_name = "NAME")]
     topics: Vec<String>,
+    /// Take the store over at once, without watching it for 30 s for a cluster that still uses it.
+    /// Such a cluster loses its tiered records for good.
+    #[arg(long)]
+    force: bool,
 }
 
 fn line(outcome: &TopicOutcome) -> String {
@@ -41,7 +45,11 @@ impl RestoreArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
         let topics = self.topics.iter().cloned().collect();
-        let mut status: RestoreStatus = client.post("/tier/restore", &StartRestore { topics })?;
+        let body = StartRestore {
+            topics,
+            force: self.force,
+        };
+        let mut status: RestoreStatus = client.post("/tier/restore", &body)?;
         let (id, mut progress) = (status.id.clone(), ProgressLines::new());
         while let Some(step) = &status.step {
             progress.show(|| match status.total {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! store.json
+//! restore.json
 //! topics/<topic uuid>/<partition>/<seq, 20 digits>-<random uuid>.pack|.page|.manifest
 //! ```
 //!

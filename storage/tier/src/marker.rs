@@ -1,4 +1,4 @@
-//! `store.json`, which says whose store this is.
+//! `store.json`, which says whose store this is, and `restore.json`, which says who wants to take it over.
 
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,10 @@ impl Marker {
     /// Its key.
     pub const KEY: &'static str = "store.json";
 
+    /// The key of the probe: the marker of a cluster that wants to take the store over. An owner that
+    /// still runs deletes it.
+    pub const PROBE_KEY: &'static str = "restore.json";
+
     /// The marker of a cluster.
     pub fn new(cluster_id: &str) -> Self {
         Self {
@@ -48,7 +52,16 @@ impl Marker {
 
     /// Reads it; `None` if the store answers that it has none.
     pub async fn read(store: &dyn Store) -> Result<Option<Self>, MarkerError> {
-        match store.get(Self::KEY, 0..BYTES_MAX).await {
+        Self::read_at(store, Self::KEY).await
+    }
+
+    /// As [`Self::read`], of the probe.
+    pub async fn read_probe(store: &dyn Store) -> Result<Option<Self>, MarkerError> {
+        Self::read_at(store, Self::PROBE_KEY).await
+    }
+
+    async fn read_at(store: &dyn Store, key: &str) -> Result<Option<Self>, MarkerError> {
+        match store.get(key, 0..BYTES_MAX).await {
             Ok(bytes) => Self::decode(&bytes).map(Some),
             Err(StoreError::NotFound) => Ok(None),
             Err(error) => Err(MarkerError::Store(error)),
@@ -57,8 +70,17 @@ impl Marker {
 
     /// Writes it, over any other.
     pub async fn write(&self, store: &dyn Store) -> Result<(), StoreError> {
+        self.write_at(store, Self::KEY).await
+    }
+
+    /// Writes it as the probe, over any other.
+    pub async fn write_probe(&self, store: &dyn Store) -> Result<(), StoreError> {
+        self.write_at(store, Self::PROBE_KEY).await
+    }
+
+    async fn write_at(&self, store: &dyn Store, key: &str) -> Result<(), StoreError> {
         let text = format!("{}\n", serde_json::json!(self));
-        store.put(Self::KEY, text.into()).await
+        store.put(key, text.into()).await
     }
 
     /// Parses the object.

@@ -1,6 +1,6 @@
 //! Whether the store may be used: it answers, and its `store.json` names this cluster.
 //!
-//! The controller writes `store.json` where there is none, and then notes that in the metadata. After the
+//! The controller writes `store.json` into an empty store, and then notes that in the metadata. After the
 //! note only a restore writes it, so an emptied or mistyped store is down and not silently taken for new.
 //! A node whose `file://` directory is not the controller's never finds the marker.
 
@@ -13,7 +13,7 @@ use std::{
 };
 
 use mainstem_metadata::{Command, FeatureLevel, Metadata, ProposeError};
-use mainstem_tier::{Marker, MarkerError, StoreError};
+use mainstem_tier::{Key, Marker, MarkerError, StoreError};
 use tokio::sync::watch;
 
 use super::Tier;
@@ -40,6 +40,13 @@ pub enum TierDown {
          storage enabled and all nodes are upgraded"
     )]
     Unclaimed,
+    /// The store has no marker, and is not new.
+    #[error(
+        "store.json is missing, but the store has topics of another cluster: change \
+         mainstem.tier.url or, if that cluster is gone for good, take the store over with \
+         `mainstem tier restore`"
+    )]
+    Occupied,
     /// The controller cannot write the marker.
     #[error("failed to write store.json: {0}")]
     Claim(StoreError),
@@ -185,6 +192,11 @@ impl Tier {
             return self.probe().await;
         }
         if self.read_marker().await?.is_none() {
+            let listed = self.store.list(Key::TOPICS_PREFIX, None).await;
+            let objects = listed.map_err(TierDown::Claim)?.objects;
+            if objects.iter().any(|it| Key::parse(&it.key).is_some()) {
+                return Err(TierDown::Occupied);
+            }
             let marker = Marker::new(&image.cluster_id);
             marker.write(&*self.store).await.map_err(TierDown::Claim)?;
         }

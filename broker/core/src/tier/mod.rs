@@ -63,6 +63,10 @@ pub struct Tier {
 pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
     peers::serve(core);
     core.spawn("tier health", health::watch(core.clone(), tier.clone()));
+    core.spawn(
+        "tier probes",
+        restore::answer_probes(core.clone(), tier.clone()),
+    );
     let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
     core.replication.set_tiered_indexes(Box::new(indexes));
     core.spawn(

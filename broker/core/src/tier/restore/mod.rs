@@ -1,13 +1,15 @@
 //! `mainstem tier restore`: creates the topics that the store has and the cluster lacks (decision 0069).
 //!
 //! 1. [`plan`] reads the store and checks everything that can reject the restore. It changes nothing.
-//! 2. [`commit`] takes over `store.json`, plans again, and restores the MQTT [`routes`] and each topic.
-//! 3. [`serve`] waits until the nodes and the partitions' leaders have caught up.
+//! 2. [`owner`] watches the store, and rejects the restore if the cluster that owns it still runs.
+//! 3. [`commit`] takes over `store.json`, plans again, and restores the MQTT [`routes`] and each topic.
+//! 4. [`serve`] waits until the nodes and the partitions' leaders have caught up.
 //!
 //! Every step may be repeated. A restore can outlast an admin connection, so it runs as a task whose
 //! status the caller polls.
 
 mod commit;
+mod owner;
 mod plan;
 mod routes;
 mod serve;
@@ -19,6 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub(super) use self::owner::answer_probes;
 use super::Tier;
 use crate::{
     core::Core,
@@ -81,7 +84,8 @@ struct Restore {
     audit: AuditChange,
 }
 
-/// Starts a restore of the named topics, or of all if there is no name.
+/// Starts a restore of the named topics, or of all if there is no name. With `force`, it takes the store
+/// over without watching for an owner that still runs.
 ///
 /// # Errors
 /// Tiered storage is off, or a restore is running at this node.
@@ -90,6 +94,7 @@ pub fn start_restore(
     _: Permit<op::Alter, Cluster>,
     audit: AuditChange,
     names: BTreeSet<String>,
+    force: bool,
 ) -> Result<RestoreStatus, TopicError> {
     let off = || rejected("remote.log.storage.system.enable is false at this node");
     let tier = core.tier().ok_or_else(off)?;
@@ -109,7 +114,7 @@ pub fn start_restore(
         audit,
     };
     core.spawn("tier restore", async move {
-        let run = Box::pin(restore.run(&names));
+        let run = Box::pin(restore.run(&names, force));
         let result = restore.core.stop.run_until_cancelled(run).await;
         restore.end(result.unwrap_or_else(|| Err(rejected("the node is stopping"))));
     });
@@ -132,8 +137,15 @@ fn store_failed(error: impl std::fmt::Display) -> TopicError {
 // === impl Restore ===
 
 impl Restore {
-    async fn run(&self, names: &BTreeSet<String>) -> Result<(), TopicError> {
-        let mut plan = self.plan(names).await.map_err(|mut error| {
+    async fn run(&self, names: &BTreeSet<String>, force: bool) -> Result<(), TopicError> {
+        let checked = async {
+            let plan = self.plan(names).await?;
+            if let Some(before) = plan.of_owner.as_ref().filter(|_| !force) {
+                self.check_owner_gone(before).await?;
+            }
+            Ok::<_, TopicError>(plan)
+        };
+        let mut plan = checked.await.map_err(|mut error| {
             error.message.push_str("; nothing was changed");
             error
         })?;

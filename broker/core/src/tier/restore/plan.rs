@@ -10,7 +10,11 @@ use mainstem_tier::{
     list_partitions, recover_partition,
 };
 
-use super::{PARTITIONS_AT_ONCE, Restore, rejected, store_failed};
+use super::{
+    PARTITIONS_AT_ONCE, Restore,
+    owner::{NewestKeys, newest_keys},
+    rejected, store_failed,
+};
 use crate::{
     cluster::brokers::data_brokers,
     core::is_legal_topic_name,
@@ -27,6 +31,8 @@ type Listings = BTreeMap<PartitionId, Listing>;
 pub(super) struct Plan {
     /// Whether `store.json` must be written.
     pub(super) takes_over: bool,
+    /// What the store had, if it is taken over from another cluster, which may still run.
+    pub(super) of_owner: Option<NewestKeys>,
     /// Whether topics were selected by name.
     pub(super) is_partial: bool,
     /// The topics to create, the most recently written first.
@@ -106,7 +112,13 @@ impl Restore {
         if Command::MarkTierStore.feature_level() > image.feature_level {
             return Err(rejected("a restore needs all nodes to be upgraded"));
         }
-        let takes_over = marker.is_none_or(|marker| marker.cluster_id != image.cluster_id);
+        let takes_over = marker
+            .as_ref()
+            .is_none_or(|it| it.cluster_id != image.cluster_id);
+        // Without a marker, the topics say whose store it is.
+        let is_ours = |id: &PartitionId| image.topic_by_id(id.topic).is_some();
+        let has_owner = marker.is_some() || !(listings.is_empty() || listings.keys().any(is_ours));
+        let of_owner = (takes_over && has_owner).then(|| newest_keys(&listings));
         if takes_over {
             check_not_replaced(&image, &listings)?;
             check_not_mistaken(&image, &listings)?;
@@ -135,6 +147,7 @@ impl Restore {
         self.check(&image, &topics)?;
         Ok(Plan {
             takes_over,
+            of_owner,
             is_partial: !names.is_empty(),
             topics,
             present: present.into_values().collect(),

@@ -1,0 +1,111 @@
+//! Whether the store's owner still runs.
+//!
+//! A restore that would take the store over writes the probe `restore.json`. Every node of the owner looks
+//! for it, and objects by deleting it. So an idle owner writes nothing, a full store does not silence it,
+//! and no clocks are compared. An owner of release 0.2.0 shows only by the objects that it adds.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_record::PartitionId;
+use mainstem_tier::{Key, Listing, Marker, MarkerError, StoreError, list_partitions};
+
+use super::{Restore, rejected, store_failed};
+use crate::{
+    core::Core,
+    tier::{Tier, TierDown},
+    topics::TopicError,
+};
+
+/// How long a restore waits for a sign of the owner.
+const WATCH: Duration = Duration::from_secs(30);
+/// How often it looks whether its probe is gone.
+const WATCH_PAUSE: Duration = Duration::from_millis(500);
+/// How often the owner's nodes look for a probe: several times in a watch, since a request may fail.
+const ANSWER_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The newest object of each partition.
+pub(super) type NewestKeys = BTreeMap<PartitionId, Key>;
+
+pub(super) fn newest_keys(listings: &BTreeMap<PartitionId, Listing>) -> NewestKeys {
+    let newest = listings.values().filter_map(|it| it.objects.keys().last());
+    newest.map(|key| (key.partition, *key)).collect()
+}
+
+/// Deletes the probes of restores while this cluster owns the store. It needs no metadata quorum.
+pub(in crate::tier) async fn answer_probes(core: Arc<Core>, tier: Arc<Tier>) {
+    let rounds = async {
+        loop {
+            core.env.sleep(ANSWER_INTERVAL).await;
+            if let Err(error) = answer(&core, &tier).await {
+                tracing::debug!(%error, "failed to answer the probe of a restore");
+            }
+        }
+    };
+    core.stop.run_until_cancelled(rounds).await;
+}
+
+async fn answer(core: &Core, tier: &Tier) -> Result<(), StoreError> {
+    let (image, store) = (core.image(), &**tier.unchecked_store());
+    let me = image.brokers.get(&core.node_id());
+    // A store that has lost its marker is still this cluster's.
+    let is_unmarked = matches!(
+        tier.store(),
+        Err(TierDown::Missing | TierDown::Marker(MarkerError::Corrupt))
+    ) && image.tier.store_marked;
+    if me.is_some_and(|it| it.roles.gateway) || !(is_unmarked || tier.store().is_ok()) {
+        return Ok(());
+    }
+    let cluster_id = match Marker::read_probe(store).await {
+        Ok(None) => return Ok(()),
+        Ok(Some(probe)) => probe.cluster_id,
+        Err(MarkerError::Store(error)) => return Err(error),
+        Err(MarkerError::Corrupt | MarkerError::Format(_)) => "unknown".to_owned(),
+    };
+    if cluster_id != image.cluster_id {
+        tracing::warn!(
+            %cluster_id,
+            "another cluster tries to take the store of tiered storage over; rejecting its restore"
+        );
+    } else if is_unmarked {
+        // This cluster's own restore is watching. Otherwise it has taken over, and left the probe.
+        return Ok(());
+    }
+    store.delete(Marker::PROBE_KEY).await
+}
+
+impl Restore {
+    /// Fails if the owner of the store answers a probe, or has added an object since `before` was listed.
+    pub(super) async fn check_owner_gone(&self, before: &NewestKeys) -> Result<(), TopicError> {
+        self.begin_step("watching the store for a running owner", 0);
+        let ours = Marker::new(&self.core.image().cluster_id);
+        ours.write_probe(self.store()).await.map_err(store_failed)?;
+        let watched = self.is_owner_seen(&ours, before).await;
+        // A restore at another node of this cluster may have taken over meanwhile.
+        if watched.as_ref().is_ok_and(|is_seen| !is_seen)
+            || Marker::read(self.store()).await == Ok(Some(ours))
+        {
+            return Ok(());
+        }
+        // If this fails, the store's owner deletes the probe.
+        let _ = self.store().delete(Marker::PROBE_KEY).await;
+        watched?;
+        Err(rejected(
+            "the store belongs to a cluster that is still running, which would lose its tiered \
+             records for good: stop that cluster, restore from a copy of the store, or pass --force",
+        ))
+    }
+
+    async fn is_owner_seen(&self, ours: &Marker, before: &NewestKeys) -> Result<bool, TopicError> {
+        let env = &self.core.env;
+        let end = env.now().saturating_add(WATCH);
+        while env.now() < end {
+            env.sleep(WATCH_PAUSE).await;
+            let probe = Marker::read_probe(self.store()).await;
+            if probe.map_err(store_failed)?.as_ref() != Some(ours) {
+                return Ok(true);
+            }
+        }
+        let listed = list_partitions(self.store(), Key::TOPICS_PREFIX).await;
+        Ok(newest_keys(&listed.map_err(store_failed)?) != *before)
+    }
+}
