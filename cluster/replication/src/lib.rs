@@ -34,6 +34,6 @@ pub mod wire;
 
 pub use controller::{Counts, NewPartitions, PlaceError};
 pub use host::{Lag, RollError};
-pub use repair::{TieredIndexes, TooFewCopies};
+pub use repair::{TieredCopies, TieredCopy, TieredIndexes, TooFewCopies};
 pub use replication::{NotLed, Policies, Replication, ReplicationDeps, ReplicationError};
 pub use throttle::Throttle;

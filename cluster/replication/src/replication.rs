@@ -22,7 +22,7 @@ use crate::{
     controller::{Controller, ControllerDeps, Counts, NewPartitions, PlaceError, Placer},
     gateway::Gateway,
     host::{Host, HostParts, Lag, LocalParty, Registration, RollError},
-    repair::{Repair, RepairOptions, TieredIndexes, TooFewCopies},
+    repair::{Repair, RepairOptions, TieredCopies, TieredIndexes, TooFewCopies},
     stream::{StreamOptions, Streams},
 };
 
@@ -240,6 +240,11 @@ impl Replication {
     /// Makes the object store the last source of producer state (R43). Only the first call counts.
     pub fn set_tiered_indexes(&self, indexes: Box<dyn TieredIndexes>) {
         self.repair.set_tiered_indexes(indexes);
+    }
+
+    /// Makes the object store a source for rebuilding corrupt segments (R35). Only the first call counts.
+    pub fn set_tiered_copies(&self, copies: Box<dyn TieredCopies>) {
+        self.repair.set_tiered_copies(copies);
     }
 
     /// This broker, in this life.

@@ -3,6 +3,7 @@
 //! [`Tier`] exists only with `remote.log.storage.system.enable`. Everything that uses the store gets it
 //! from [`Tier::store`], which fails unless `store.json` named this cluster at the last health check.
 
+mod copies;
 pub(crate) mod describe;
 mod health;
 mod open;
@@ -69,6 +70,8 @@ pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
     );
     let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
     core.replication.set_tiered_indexes(Box::new(indexes));
+    let packs = copies::Packs(Arc::downgrade(tier));
+    core.replication.set_tiered_copies(Box::new(packs));
     core.spawn(
         "tier gauges",
         status::refresh_gauges(core.clone(), tier.clone()),

@@ -7,9 +7,9 @@ use mainstem_env::BoxFuture;
 use mainstem_metadata::{Command, PartitionRecord};
 use mainstem_record::PartitionId;
 use mainstem_replication::TieredIndexes;
-use mainstem_tier::{Key, Manifest, ObjectError, Store};
+use mainstem_tier::{ObjectError, Store};
 
-use super::Tier;
+use super::{Tier, copies::load_manifest};
 
 /// Reads the index of a partition's newest tiered segment.
 pub(super) struct NewestIndexes(pub(super) Weak<Tier>);
@@ -62,13 +62,9 @@ async fn read_index(
     store: &dyn Store,
     record: &PartitionRecord,
 ) -> Result<Option<Bytes>, ObjectError> {
-    let named = record
-        .manifest()
-        .and_then(|it| Some((Key::parse(&it.key)?, it.digest)));
-    let Some((key, digest)) = named else {
+    let Some(manifest) = load_manifest(store, record).await? else {
         return Ok(None);
     };
-    let manifest = Manifest::load(store, key, Some(u128::from_be_bytes(digest))).await?;
     let entry = manifest.at(record.tier_end().plus(-1), store).await?;
     let Some(entry) = entry.filter(|entry| entry.end == record.tier_end()) else {
         return Ok(None);

@@ -27,6 +27,12 @@ pub(super) enum NotCopied {
         from: BrokerId,
         error: PartitionError,
     },
+    #[error("object store: {0}")]
+    Store(String),
+    #[error("no reachable copy of the segment has a sound index")]
+    NoIndex,
+    #[error("{chunks} chunks are sound in no reachable copy of the segment")]
+    Incomplete { chunks: usize },
     #[error(transparent)]
     Log(PartitionError),
 }
@@ -138,7 +144,7 @@ impl<H: Copies> Inner<H> {
     }
 }
 
-async fn fetch(
+pub(super) async fn fetch(
     asker: &Asker,
     (partition, segment): (PartitionId, SegmentId),
     from: BrokerId,

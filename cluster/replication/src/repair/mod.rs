@@ -4,6 +4,7 @@
 //!   Sealing: fenced broker that is short ── tail, producer state ──> one that is not       (R24)
 //!   sealed:  replica without all of it  ── facts, chunks ──> complete replica           (R33, R34)
 //!            └─ every chunk, then every batch checked; fsync; in the chain; AddComplete
+//!   corrupt: replica ── sound chunks ──> its own file, other replicas, the store       (R35)
 //!   leader:  of a segment before which it has nothing ── producer state ──> a replica, or the store
 //!   readers: of a segment that is not held here ── batches, times ──> complete replica
 //!   compactor: has others copy the new segment ([`spread`]) ── stage ──> replica ([`stage`])
@@ -15,8 +16,8 @@
 //!
 //! # Invariant
 //! I-SEAL-3: a broker is proposed as complete only after its own file was found, byte for byte, to
-//! be the segment, and is synced. A copy that turns out to be spoilt leaves the complete ones first
-//! (R35), and is not read here from then on; the only complete one stays, for what is left of it.
+//! be the segment, and is synced. A copy that turns out to be corrupt stays among the complete ones, and
+//! is read, until a whole one replaces it ([`rebuild`]). Only one whose file is gone leaves them (R35).
 
 mod ask;
 mod copier;
@@ -24,6 +25,7 @@ mod hosted;
 mod metrics;
 mod plan;
 mod producer_state;
+mod rebuild;
 mod remote_read;
 mod serve;
 mod spread;
@@ -50,7 +52,11 @@ use prometheus::Registry;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{ask::Asker, metrics::Metrics, serve::CopyService, stage::Staged, worker::Worker};
-pub use self::{producer_state::TieredIndexes, spread::TooFewCopies};
+pub use self::{
+    producer_state::TieredIndexes,
+    rebuild::{TieredCopies, TieredCopy},
+    spread::TooFewCopies,
+};
 use crate::{host::NotAppended, machine::FenceAnswer, throttle::Throttle};
 
 /// The dynamic broker configs that override [`RepairOptions::copy_rate`] and [`RepairOptions::serve_rate`].
@@ -121,6 +127,8 @@ struct Inner<H> {
     staged: Mutex<BTreeMap<SegmentId, Staged>>,
     /// The last source of producer state; unset while tiering is off.
     tiered: OnceLock<Box<dyn TieredIndexes>>,
+    /// The last source of rebuilds; unset while tiering is off.
+    tiered_copies: OnceLock<Box<dyn TieredCopies>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -152,6 +160,7 @@ impl<H: Copies> Repair<H> {
             turns: Mutex::default(),
             staged: Mutex::default(),
             tiered: OnceLock::new(),
+            tiered_copies: OnceLock::new(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };

@@ -1,8 +1,8 @@
 //! What is to be done about the sealed segments of one partition, told by the image and the log.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use mainstem_log::SegmentInfo;
+use mainstem_log::{DamageKind, SegmentInfo};
 use mainstem_metadata::{
     FeatureLevel, Image, PartitionRecord, RemoveCopy, SegmentRecord, SegmentState, Topic,
 };
@@ -10,7 +10,7 @@ use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId};
 
 use super::digest_of;
 
-/// A sealed segment that this node is to hold and does not.
+/// A sealed segment that this node is to hold, and lacks or has corrupt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) partition: PartitionId,
@@ -25,6 +25,8 @@ pub(super) struct Wanted {
     pub(super) copies: usize,
     /// As many have it as should, maybe one that is away and comes back ([`View::has_holders`]).
     pub(super) is_spare: bool,
+    /// It is held here, and is rebuilt.
+    pub(super) is_corrupt: bool,
     /// When it is copied all the same.
     pub(super) not_before: Duration,
 }
@@ -32,11 +34,11 @@ pub(super) struct Wanted {
 /// One thing to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Copy it, or find that it is here.
+    /// Copy it, rebuild it, or find that it is here.
     Copy(Wanted),
-    /// R35: metadata lists this node, and its file is not the segment.
+    /// R35: metadata lists this node, and its file is gone or cannot be opened.
     RemoveComplete(RemoveCopy),
-    /// It is corrupt, and metadata does not list this node: it is not read here any more.
+    /// The same, and metadata does not list this node: it is not read here any more.
     Discard(RemoveCopy),
     /// R44: it is whole, and this node is not to hold it: the file is deleted.
     Release(SegmentId),
@@ -54,7 +56,7 @@ pub(super) struct View<'a> {
     /// What the log has, read after the image.
     pub(super) segments: &'a [SegmentInfo],
     /// What is corrupt of it.
-    pub(super) damaged: &'a BTreeSet<SegmentId>,
+    pub(super) damaged: &'a BTreeMap<SegmentId, DamageKind>,
 }
 
 // === impl View ===
@@ -94,19 +96,10 @@ impl View<'_> {
         let is_tiered = self.record.is_tiered(segment);
         let is_replica = segment.replicas.contains(&me.broker);
         let is_last = others.is_empty() && !is_tiered;
-        match (held, is_complete) {
-            // What is left of it is all that there is.
-            (true, _) if is_last => None,
-            (true, false) if !is_replica && image.feature_level >= FeatureLevel::V2 => {
-                Some(Step::Release(segment.id))
-            }
-            (true, _) if !self.damaged.contains(&segment.id) => None,
-            (_, true) => Some(Step::RemoveComplete(removal)),
-            (true, false) => Some(Step::Discard(removal)),
-            // R40: the store has it.
-            (false, false) if is_tiered => None,
-            (false, false) if !is_replica && !self.is_to_replace(segment) => None,
-            (false, false) => Some(Step::Copy(Wanted {
+        let damage = self.damaged.get(&segment.id);
+        let has_sound_parts = matches!(damage, Some(DamageKind::Short | DamageKind::Damaged));
+        let copy = || {
+            Step::Copy(Wanted {
                 partition: self.id,
                 segment: segment.id,
                 base: segment.base,
@@ -114,9 +107,28 @@ impl View<'_> {
                 digest: segment.digest,
                 sources: sources(image, &others),
                 copies: complete.len(),
-                is_spare: !is_replica && self.has_holders(segment),
+                is_spare: !held && !is_replica && self.has_holders(segment),
+                is_corrupt: held,
                 not_before: Duration::ZERO,
-            })),
+            })
+        };
+        match (held, is_complete) {
+            // A pack that no manifest names may have it.
+            (true, _) if is_last && damage.is_some() && self.topic.is_tiered() => Some(copy()),
+            // What is left of it is all that there is.
+            (true, _) if is_last => None,
+            (true, false) if !is_replica && image.feature_level >= FeatureLevel::V2 => {
+                Some(Step::Release(segment.id))
+            }
+            (true, _) if damage.is_none() => None,
+            // R35: the other copies may be corrupt too, or out of reach.
+            (true, _) if has_sound_parts => Some(copy()),
+            (_, true) => Some(Step::RemoveComplete(removal)),
+            (true, false) => Some(Step::Discard(removal)),
+            // R40: the store has it.
+            (false, false) if is_tiered => None,
+            (false, false) if !is_replica && !self.is_to_replace(segment) => None,
+            (false, false) => Some(copy()),
         }
     }
 

@@ -6,12 +6,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstem_log::{Chunk, ReadError, Sought, TimeFound};
 use mainstem_metadata::{PartitionRecord, SegmentRecord, SegmentState};
+use mainstem_peers::CallError;
 use mainstem_record::{
     BatchHeader, BrokerId, Offset, PartitionId, SegmentId, TimestampMs, check_stored,
 };
 use uuid::Uuid;
 
-use super::{Copies, Repair, ask::TIMEOUT, plan};
+use super::{
+    Copies, Repair,
+    ask::{AskError, TIMEOUT},
+    plan,
+    serve::DAMAGED,
+};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES};
 
 /// How many holders are asked for one read.
@@ -31,8 +37,9 @@ impl<H: Copies> Repair<H> {
     /// transactions of [`mainstem_log::Partition::read_with_aborted`].
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if no other broker has it; [`ReadError::OutOfRange`] if it is not sealed, or
-    /// deleted; [`ReadError::Io`] if nobody who has it answers.
+    /// [`ReadError::NotHeld`] if no other broker has it, or if this node has a copy and all others are
+    /// corrupt there; [`ReadError::OutOfRange`] if it is not sealed, or deleted;
+    /// [`ReadError::Io`] if nobody who has it answers.
     pub(crate) async fn read_remote(
         &self,
         id: PartitionId,
@@ -139,12 +146,14 @@ impl<H: Copies> Repair<H> {
             .collect();
         let mut sources = plan::sources(&image, &others);
         sources.truncate(SOURCES_MAX);
-        let Some(last) = sources.last().copied() else {
-            return Err(ReadError::NotHeld {
-                segment: segment.id,
-                end: segment.end,
-            });
+        let not_held = ReadError::NotHeld {
+            segment: segment.id,
+            end: segment.end,
         };
+        let Some(last) = sources.last().copied() else {
+            return Err(not_held);
+        };
+        let mut corrupt = 0;
         inner.metrics.remote_reads.inc();
         for source in sources {
             let question = CopyQuestion {
@@ -164,6 +173,7 @@ impl<H: Copies> Repair<H> {
                         "invalid remote read response for the segment"
                     ),
                 },
+                Err(AskError::Call(CallError::Rejected { code: DAMAGED, .. })) => corrupt += 1,
                 Err(error) => {
                     tracing::debug!(
                         partition = %image.partition_name(partition),
@@ -172,6 +182,10 @@ impl<H: Copies> Repair<H> {
                     )
                 }
             }
+        }
+        // Corrupt copies stay listed, so this node's own error is the last word.
+        if corrupt == others.len() && segment.complete.iter().any(|it| it.member() == me) {
+            return Err(not_held);
         }
         Err(ReadError::Io(std::io::ErrorKind::NotConnected))
     }

@@ -19,9 +19,9 @@ const PART_BYTES: usize = 8 << 20;
 
 /// The body cannot be read.
 pub(super) const MALFORMED_BODY: u16 = 1;
-/// It is not to be had here (now).
+/// It is not to be had here (now), or the disk does not work.
 pub(super) const NOT_HERE: u16 = 2;
-/// It is damaged here, or the disk does not work.
+/// It is corrupt here.
 pub(super) const DAMAGED: u16 = 3;
 /// It was not copied here.
 const NOT_COPIED: u16 = 4;
@@ -178,8 +178,11 @@ fn not_here() -> Rejection {
 
 fn unread(error: ReadError) -> Rejection {
     let code = match error {
-        ReadError::Damaged { .. } | ReadError::Io(_) => DAMAGED,
-        ReadError::NotHeld { .. } | ReadError::OutOfRange { .. } | ReadError::Removed => NOT_HERE,
+        ReadError::Damaged { .. } => DAMAGED,
+        ReadError::NotHeld { .. }
+        | ReadError::OutOfRange { .. }
+        | ReadError::Removed
+        | ReadError::Io(_) => NOT_HERE,
     };
     Rejection {
         code,

@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use mainstem_log::{Moved, Partition, PartitionError};
+use mainstem_log::{DamageKind, Moved, Partition, PartitionError};
 use mainstem_metadata::{Image, SegmentCopy, SegmentState};
 use mainstem_record::{PartitionId, SegmentId};
 use tokio::sync::mpsc;
 
 use super::{
-    Copies, Repair,
+    Copies, Inner, Repair,
     copier::NotCopied,
     plan::{Step, View, Wanted},
     tail::Turn,
@@ -25,6 +25,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// The pause before a segment is tried again: the first, and the longest.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// The longest for a corrupt segment: each attempt reads all of it, and its sound parts are served meanwhile.
+const REBUILD_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// What one task knows. The image and the logs tell it anew after a restart.
 pub(super) struct Worker<H: Copies> {
@@ -38,7 +40,7 @@ pub(super) struct Worker<H: Copies> {
     looked_at: BTreeSet<SegmentId>,
     /// What is whole and synced here, until metadata says so too.
     synced: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
-    damaged: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
+    damaged: BTreeMap<PartitionId, BTreeMap<SegmentId, DamageKind>>,
     /// The image whose brokers all partitions were last planned with.
     brokers_of: Arc<Image>,
     done: (mpsc::Sender<Done>, mpsc::Receiver<Done>),
@@ -118,10 +120,10 @@ impl<H: Copies> Worker<H> {
 
     /// Partitions of which something was found to be spoilt, or is no more.
     fn look_for_damage(&mut self) -> BTreeSet<PartitionId> {
-        let mut damaged: BTreeMap<PartitionId, BTreeSet<SegmentId>> = BTreeMap::new();
+        let mut damaged: BTreeMap<PartitionId, BTreeMap<_, _>> = BTreeMap::new();
         for damage in self.repair.inner.log.damages() {
             let of = damaged.entry(damage.partition).or_default();
-            of.insert(damage.segment);
+            of.insert(damage.segment, damage.kind);
         }
         let before = std::mem::replace(&mut self.damaged, damaged);
         // Also those that were known: what was said of them may have been lost.
@@ -155,7 +157,7 @@ impl<H: Copies> Worker<H> {
             record,
             needs_history: topic.is_tiered() || host.is_compacted(topic),
             segments: &log.segments(),
-            damaged: self.damaged.get(&id).unwrap_or(&BTreeSet::new()),
+            damaged: self.damaged.get(&id).unwrap_or(&BTreeMap::new()),
         }
         .steps();
         let mut wanted = Vec::new();
@@ -172,7 +174,7 @@ impl<H: Copies> Worker<H> {
                 Step::RemoveComplete(copy) => {
                     tracing::error!(
                         partition = %image.partition_name(id), segment = %copy.segment,
-                        "local segment replica is corrupt or missing; removing it from the \
+                        "local segment replica is missing or unreadable; removing it from the \
                          complete replicas"
                     );
                     host.remove_complete(copy);
@@ -213,6 +215,10 @@ impl<H: Copies> Worker<H> {
         }
         // It is missing from now on, and what comes in its place is not corrupt.
         self.changed.add(id);
+        self.forget_damage(id, segment);
+    }
+
+    fn forget_damage(&mut self, id: PartitionId, segment: SegmentId) {
         if let Some(damaged) = self.damaged.get_mut(&id) {
             damaged.remove(&segment);
         }
@@ -289,18 +295,10 @@ impl<H: Copies> Worker<H> {
             let (inner, done) = (self.repair.inner.clone(), self.done.0.clone());
             self.repair.spawn("copy segment", async move {
                 let turn = Turn::take(&inner, wanted.segment);
-                let mut result = match &turn {
-                    Some(_) => inner.copy_segment(&wanted, times as usize).await,
-                    None => Err(NotCopied::InFlight),
+                let (result, looked) = match &turn {
+                    Some(_) => obtain(&inner, &wanted, times, looks).await,
+                    None => (Err(NotCopied::InFlight), false),
                 };
-                let mut looked = false;
-                if looks && let Err(NotCopied::NoSource | NotCopied::Ask { .. }) = &result {
-                    match inner.verify_own(&wanted).await {
-                        Ok(true) => result = Ok(()),
-                        Ok(false) => looked = true,
-                        Err(error) => result = Err(error),
-                    }
-                }
                 drop(turn);
                 let done_with = Done {
                     wanted,
@@ -337,6 +335,7 @@ impl<H: Copies> Worker<H> {
                 metrics.copied.inc();
                 self.failed.remove(&segment);
                 self.looked_at.remove(&segment);
+                self.forget_damage(partition, segment);
                 self.synced.entry(partition).or_default().insert(segment);
             }
             Err(error) => {
@@ -351,11 +350,40 @@ impl<H: Copies> Worker<H> {
                 });
                 let doubled = BACKOFF_MIN * 2_u32.saturating_pow(failed.times.min(16));
                 failed.times = failed.times.saturating_add(1);
-                failed.again = self.repair.inner.env.now() + doubled.min(BACKOFF_MAX);
+                let max = match wanted.is_corrupt {
+                    true => REBUILD_BACKOFF_MAX,
+                    false => BACKOFF_MAX,
+                };
+                failed.again = self.repair.inner.env.now() + doubled.min(max);
             }
         }
         BTreeSet::from([partition])
     }
+}
+
+/// Copies a segment from a holder, or else finds that it is here if it `looks`, or else rebuilds it. Also
+/// returns [`Done::looked`].
+async fn obtain<H: Copies>(
+    inner: &Inner<H>,
+    wanted: &Wanted,
+    times: u32,
+    looks: bool,
+) -> (Result<(), NotCopied>, bool) {
+    if wanted.is_corrupt {
+        return (Box::pin(inner.rebuild(wanted)).await, false);
+    }
+    let (mut result, mut looked) = (inner.copy_segment(wanted, times as usize).await, false);
+    if looks && let Err(NotCopied::NoSource | NotCopied::Ask { .. }) = &result {
+        match inner.verify_own(wanted).await {
+            Ok(true) => result = Ok(()),
+            Ok(false) => looked = true,
+            Err(error) => result = Err(error),
+        }
+    }
+    if let Err(NotCopied::NoSource | NotCopied::Bad { .. }) = &result {
+        result = Box::pin(inner.rebuild(wanted)).await;
+    }
+    (result, looked)
 }
 
 /// Waits for what is there; for ever if nothing is.

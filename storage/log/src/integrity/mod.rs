@@ -5,5 +5,6 @@ pub(crate) mod bad_sectors;
 pub(crate) mod checked;
 pub(crate) mod damage;
 pub(crate) mod digest;
+pub(crate) mod merge;
 pub(crate) mod parity;
 pub(crate) mod upkeep;

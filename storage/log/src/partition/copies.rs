@@ -123,6 +123,33 @@ impl Partition {
     /// file is removed then; [`PartitionError::CannotCopy`] if the segment was dropped meanwhile;
     /// [`PartitionError::Removed`]; [`PartitionError::Io`].
     pub async fn add_copy(&self, copy: SegmentCopy) -> Result<(), PartitionError> {
+        self.put_in_chain(copy, false).await
+    }
+
+    /// As [`Partition::begin_copy`], of a sealed segment that is held here and corrupt. The copy is
+    /// made beside its file, which is read until [`Partition::finish_rebuild`].
+    ///
+    /// # Errors
+    /// As [`Partition::begin_copy`]; [`PartitionError::CannotCopy`] if it is not held.
+    pub async fn begin_rebuild(
+        &self,
+        id: SegmentId,
+        digest: Option<u128>,
+        facts: Bytes,
+    ) -> Result<SegmentCopy, PartitionError> {
+        let find = |shared: &Shared| sealed(shared, id, true);
+        begin(&self.inner, find, (digest, facts)).await
+    }
+
+    /// As [`Partition::add_copy`], in place of the corrupt file.
+    ///
+    /// # Errors
+    /// As [`Partition::add_copy`]: the corrupt file stays.
+    pub async fn finish_rebuild(&self, copy: SegmentCopy) -> Result<(), PartitionError> {
+        self.put_in_chain(copy, true).await
+    }
+
+    async fn put_in_chain(&self, copy: SegmentCopy, is_held: bool) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move {
             let id = copy.id();
@@ -132,7 +159,7 @@ impl Partition {
                     *place = segment;
                 }
             };
-            let check = |shared: &Shared| lacking(shared, id).map(drop);
+            let check = |shared: &Shared| sealed(shared, id, is_held).map(drop);
             add(&inner, copy, check, place).await
         };
         to_its_end(&self.inner.tools.env, "log-copy", work)
@@ -252,7 +279,17 @@ pub(super) async fn add(
     let _admin = inner.admin.lock().await;
     may_come(&inner.shared)?;
     let tools = inner.tools.clone();
-    let segment = chain::blocking(inner, move || checked.name(&tools)).await?;
+    let corrupt = inner.shared.segment(id).filter(|segment| segment.held);
+    let name = move || {
+        // Nobody replaces the index file of the corrupt segment from here on.
+        let _names = corrupt.as_ref().map(|corrupt| corrupt.names.lock());
+        let segment = checked.name(&tools)?;
+        if let Some(corrupt) = &corrupt {
+            tools.files.evict(corrupt);
+        }
+        Ok(segment)
+    };
+    let segment = chain::blocking(inner, name).await?;
     place(&inner.shared, Arc::new(segment));
     Ok(())
 }
@@ -271,13 +308,18 @@ pub(super) fn held(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, ReadE
 
 /// The sealed segment, if it is not held here.
 fn lacking(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, PartitionError> {
+    sealed(shared, id, false)
+}
+
+/// The sealed segment, if whether it is held here is as `is_held` says.
+fn sealed(shared: &Shared, id: SegmentId, is_held: bool) -> Result<Arc<Segment>, PartitionError> {
     // Its directory is gone, or that of a later opening.
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);
     }
     let chain = shared.chain.read();
     let found = chain.iter().find(|segment| segment.id == id);
-    let found = found.filter(|segment| !segment.held && segment.end().is_some());
+    let found = found.filter(|segment| segment.held == is_held && segment.end().is_some());
     found.cloned().ok_or(PartitionError::CannotCopy(id))
 }
 

@@ -23,7 +23,10 @@ use super::{Tools, cut::io_of, producer_snapshot::PRODUCER_STATE_BYTES_MAX};
 use crate::{
     directory::paths,
     error::PartitionError,
-    integrity::digest::{CHUNK_BYTES, chunk_count, chunk_is, chunk_range, digest_of_chunks},
+    integrity::{
+        digest::{CHUNK_BYTES, chunk_count, chunk_is, chunk_range, digest_of_chunks},
+        merge::merge,
+    },
     log::expiry_ms,
     partition::{shared::Shared, spec::SegmentSpec},
     planted::{Bug, planted},
@@ -140,6 +143,23 @@ impl SegmentCopy {
         Ok(())
     }
 
+    /// As [`SegmentCopy::put`], from two versions of the chunk that are corrupt in different places.
+    ///
+    /// # Errors
+    /// As [`SegmentCopy::put`].
+    pub async fn put_merged(
+        &mut self,
+        number: u32,
+        (one, other): (Bytes, Bytes),
+    ) -> Result<(), PartitionError> {
+        let digest = self.chunks.get(number as usize).copied();
+        let work = move || merge(&one, &other, digest?);
+        let merged = self.tools.env.blocking("log-copy", work).await;
+        let merged = merged.ok_or(PartitionError::Closed)?;
+        let merged = merged.ok_or(PartitionError::BadCopy(self.spec.id))?;
+        self.put(number, merged.into()).await
+    }
+
     /// Opens the file of a copy of `segment`; `None` if the facts are not its facts. Blocks.
     pub(super) fn open(
         tools: &Tools,
@@ -153,7 +173,8 @@ impl SegmentCopy {
         };
         let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
         let copy = copy_path(&path);
-        if !fs.exists(&copy)? && fs.exists(&path)? {
+        // The file of a held segment is still being read.
+        if !segment.held && !fs.exists(&copy)? && fs.exists(&path)? {
             fs.rename(&path, &copy)?;
         }
         let file = fs.open(&copy, OpenMode::Create)?;

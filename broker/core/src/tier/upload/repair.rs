@@ -6,6 +6,7 @@
 //! | page     | the same, if brokers have all its segments |
 //! | manifest | commits the copy in its memory; without one, starts over once nothing is only in the store |
 
+use mainstem_log::Damage;
 use mainstem_metadata::PartitionRecord;
 use mainstem_record::Offset;
 use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError};
@@ -85,6 +86,16 @@ impl Worker {
                 first.map(|entry| entry.base)
             }
         };
+        let is_given_up = |it: &Damage| {
+            it.partition == self.id
+                && from.is_some_and(|from| from <= it.base)
+                && it.base < record.tier_end()
+        };
+        if let Some(damage) = self.core.log.damages().into_iter().find(is_given_up) {
+            // The object stays named, so that its sound parts are served, and reported.
+            let why = format!("{key}: waiting for the repair of a local copy: {damage}");
+            return Err(Failure::Local(why));
+        }
         let change = from.and_then(|from| rewind_to(record, from));
         if key.kind == Kind::Pack && from.is_some() && change.is_none() {
             // It stays reported, which keeps its segments on the brokers.

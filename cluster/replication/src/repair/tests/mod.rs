@@ -139,7 +139,7 @@ fn fenced_replica_copies_the_tail_of_another() {
 }
 
 #[test]
-fn spoilt_copy_leaves_the_complete_ones_and_is_repaired() {
+fn corrupt_copy_is_rebuilt_at_the_cost_of_one_chunk() {
     run(3, |world| async move {
         let meta = Meta::default();
         let nodes = three(&world, &meta).await;
@@ -163,6 +163,59 @@ fn spoilt_copy_leaves_the_complete_ones_and_is_repaired() {
         let after = nodes[1].metric("mainstem_repair_copied_bytes_total");
         assert!(after - before <= 1 << 20, "one chunk was spoilt");
         assert_eq!(nodes[1].log.damages(), []);
+    });
+}
+
+/// Flips a bit at each node's `positions` of a segment of three batches of 900 kB, which all have.
+async fn corrupt_everywhere(world: &World, meta: &Meta, positions: [&[u64]; 3]) -> Vec<Node> {
+    let nodes = three(world, meta).await;
+    for _ in 0..3 {
+        nodes[0].produce(900_000).await;
+    }
+    nodes[0].seal().await;
+    for node in &nodes[1..] {
+        node.follow().await;
+    }
+    until(&nodes[0], || is_whole(meta)).await;
+    let sealed = meta.sealed()[0].clone();
+    let name = format!("{:020}-{}.log", sealed.base.0, sealed.id.0);
+    for (node, positions) in nodes.iter().zip(positions) {
+        for position in positions {
+            node.fs.rot(&node.fs.files(&name)[0], *position, 3);
+        }
+    }
+    for node in &nodes {
+        assert!(node.log.scrub().await > 0);
+    }
+    nodes
+}
+
+#[test]
+fn segment_that_is_corrupt_everywhere_is_rebuilt_from_the_sound_parts() {
+    run(4, |world| async move {
+        let meta = Meta::default();
+        // No node has the first chunk, and only one has the last.
+        let positions: [&[u64]; 3] = [&[1000, 2_500_000], &[500_000], &[950_000, 2_500_000]];
+        let nodes = corrupt_everywhere(&world, &meta, positions).await;
+        let is_sound = || nodes.iter().all(|node| node.log.damages().is_empty());
+        until(&nodes[0], is_sound).await;
+        assert!(is_whole(&meta));
+        check(&meta, &nodes).await;
+        for node in &nodes {
+            assert_eq!(node.log.scrub().await, 0);
+        }
+    });
+}
+
+#[test]
+fn copies_that_cannot_be_rebuilt_stay_listed() {
+    run(5, |world| async move {
+        let meta = Meta::default();
+        let positions: [&[u64]; 3] = [&[1000, 2_500_000], &[1000], &[1000, 2_500_000]];
+        let nodes = corrupt_everywhere(&world, &meta, positions).await;
+        nodes[0].process.env.sleep(Duration::from_secs(30)).await;
+        assert!(is_whole(&meta));
+        assert!(nodes[0].metric("mainstem_repair_failures_total") > 0);
     });
 }
 

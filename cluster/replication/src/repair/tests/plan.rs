@@ -1,6 +1,6 @@
 //! Who copies a sealed segment, and who deletes one.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use mainstem_log::SegmentInfo;
 use mainstem_metadata::{Complete, FeatureLevel, Image, PartitionRecord, SegmentState};
@@ -54,7 +54,7 @@ fn step(image: &Image, record: &PartitionRecord, held: bool, needs_history: bool
         record,
         needs_history,
         segments: &[here],
-        damaged: &BTreeSet::new(),
+        damaged: &BTreeMap::new(),
     };
     view.steps().pop()
 }

@@ -1,0 +1,137 @@
+//! The object store as a source for rebuilding a sealed segment that is corrupt on the brokers.
+
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::{Arc, Weak},
+};
+
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::{PartitionRecord, SegmentRecord};
+use mainstem_record::{PartitionId, SegmentId};
+use mainstem_replication::{TieredCopies, TieredCopy};
+use mainstem_tier::{
+    Entry, Key, Kind, Manifest, ObjectError, Store, list_partitions, read_entries,
+};
+
+use super::Tier;
+
+/// Packs that are searched for a segment that no manifest lists, the newest first.
+const PACKS_MAX: usize = 1024;
+
+/// Finds and reads the segments in packs.
+pub(super) struct Packs(pub(super) Weak<Tier>);
+
+/// The committed manifest, if the metadata names one.
+pub(super) async fn load_manifest(
+    store: &dyn Store,
+    record: &PartitionRecord,
+) -> Result<Option<Manifest>, ObjectError> {
+    let named = record.manifest();
+    let Some((key, digest)) = named.and_then(|it| Some((Key::parse(&it.key)?, it.digest))) else {
+        return Ok(None);
+    };
+    let digest = Some(u128::from_be_bytes(digest));
+    Manifest::load(store, key, digest).await.map(Some)
+}
+
+/// Looks in the headers of the packs that are not `named`: an upload may not be committed, or may have
+/// been taken back.
+async fn search(
+    store: &dyn Store,
+    (id, segment): (PartitionId, SegmentId),
+    named: &BTreeSet<Key>,
+) -> Result<Vec<Entry>, ObjectError> {
+    let listed = list_partitions(store, &Key::partition_prefix(id)).await;
+    let mut listed = listed.map_err(|error| ObjectError::Unavailable(error.to_string()))?;
+    let mut packs = listed.remove(&id).unwrap_or_default().objects;
+    packs.retain(|key, _| key.kind == Kind::Pack && !named.contains(key));
+    let mut found = Vec::new();
+    for (pack, bytes) in packs.into_iter().rev().take(PACKS_MAX) {
+        let read = read_entries(store, pack, bytes, &mut found).await;
+        if let Err(error @ ObjectError::Unavailable(_)) = read {
+            return Err(error);
+        }
+        found.retain(|entry| entry.id == segment);
+    }
+    Ok(found)
+}
+
+/// The entry of the committed manifest, or else those in packs.
+async fn locate(
+    store: &dyn Store,
+    (id, record): (PartitionId, &PartitionRecord),
+    sealed: &SegmentRecord,
+) -> Result<Vec<Entry>, ObjectError> {
+    let mut named = BTreeSet::new();
+    let listed = async {
+        let Some(manifest) = load_manifest(store, record).await? else {
+            return Ok(None);
+        };
+        if record.is_tiered(sealed) {
+            return manifest.at(sealed.base, store).await;
+        }
+        named = manifest.keys(store).await?;
+        // The tier end may have been taken back into this pack.
+        if let Some(last) = manifest.at(manifest.end().plus(-1), store).await? {
+            named.remove(&last.pack);
+        }
+        Ok(None)
+    };
+    match listed.await {
+        Ok(Some(entry)) if entry.id == sealed.id => Ok(vec![entry]),
+        Err(error @ ObjectError::Unavailable(_)) => Err(error),
+        _ => search(store, (id, sealed.id), &named).await,
+    }
+}
+
+impl Packs {
+    fn tier(&self) -> Result<Arc<Tier>, String> {
+        let stopping = || "the node is stopping".to_owned();
+        self.0.upgrade().ok_or_else(stopping)
+    }
+
+    async fn entries(&self, id: PartitionId, segment: SegmentId) -> Result<Vec<Entry>, String> {
+        let tier = self.tier()?;
+        let image = tier.metadata.image();
+        let topic = image.topic_by_id(id.topic);
+        let is_tiered = topic.is_some_and(|topic| topic.is_tiered());
+        let Some(record) = image.partition(id).filter(|_| is_tiered) else {
+            return Ok(Vec::new());
+        };
+        let Some(sealed) = record.segments.iter().find(|it| it.id == segment) else {
+            return Ok(Vec::new());
+        };
+        let store = &**tier.store().map_err(|down| down.to_string())?;
+        let located = locate(store, (id, &**record), sealed).await;
+        located.map_err(|error| error.to_string())
+    }
+}
+
+impl TieredCopies for Packs {
+    fn find(
+        &self,
+        id: PartitionId,
+        segment: SegmentId,
+    ) -> BoxFuture<'_, Result<Vec<TieredCopy>, String>> {
+        Box::pin(async move {
+            let entries = self.entries(id, segment).await?;
+            let copies = entries.iter().map(|entry| TieredCopy {
+                key: entry.pack.to_string(),
+                batches: entry.log_range(),
+                index: entry.index_range(),
+            });
+            Ok(copies.collect())
+        })
+    }
+
+    fn read<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, String>> {
+        Box::pin(async move {
+            let tier = self.tier()?;
+            let store = tier.store().map_err(|down| down.to_string())?;
+            let read = store.get(key, range).await;
+            read.map_err(|error| format!("{key}: {error}"))
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! Rebuilding a sealed segment from the sound parts of all its copies (R35): the file that is here, those
+//! of other brokers, and those in the object store.
+//!
+//! No copy is given up for another one that may be corrupt too. The corrupt file is read until the new one
+//! has passed every check.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use mainstem_env::BoxFuture;
+use mainstem_log::{CHUNK_BYTES, Partition, PartitionError, SegmentCopy};
+use mainstem_peers::CallError;
+use mainstem_record::{BrokerId, PartitionId, SegmentId};
+
+use super::{
+    Copies, Inner, Repair,
+    ask::AskError,
+    copier::{NotCopied, fetch},
+    plan::Wanted,
+};
+use crate::wire::Asked;
+
+/// The copies of sealed segments that the object store has. Errors are for the log.
+pub trait TieredCopies: Send + Sync + 'static {
+    /// Where the store has a segment of the partition's chain.
+    fn find(
+        &self,
+        id: PartitionId,
+        segment: SegmentId,
+    ) -> BoxFuture<'_, Result<Vec<TieredCopy>, String>>;
+
+    /// Reads a range of an object, without checking it.
+    fn read<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, String>>;
+}
+
+/// A segment in the object store.
+#[derive(Debug, Clone)]
+pub struct TieredCopy {
+    /// The object that has it.
+    pub key: String,
+    /// Where its batches are in the object.
+    pub batches: Range<u64>,
+    /// Where its exported index is.
+    pub index: Range<u64>,
+}
+
+/// A copy that may have sound parts.
+enum Source<'a> {
+    Own,
+    Broker(BrokerId),
+    Store(&'a dyn TieredCopies, TieredCopy),
+}
+
+/// One attempt.
+struct Rebuild<'a, H> {
+    inner: &'a Inner<H>,
+    log: Partition,
+    wanted: &'a Wanted,
+}
+
+impl<H: Copies> Repair<H> {
+    /// Makes the object store a source of rebuilds. Only the first call counts.
+    pub(crate) fn set_tiered_copies(&self, copies: Box<dyn TieredCopies>) {
+        let _ = self.inner.tiered_copies.set(copies);
+    }
+}
+
+impl<H: Copies> Inner<H> {
+    /// Takes each chunk from whichever copy has it. What was found stays for the next attempt.
+    pub(super) async fn rebuild(&self, wanted: &Wanted) -> Result<(), NotCopied> {
+        let log = self.host.log(wanted.partition).ok_or(NotCopied::NotOpen)?;
+        let mut sources: Vec<_> = wanted.sources.iter().copied().map(Source::Broker).collect();
+        if let Some(store) = self.tiered_copies.get() {
+            match store.find(wanted.partition, wanted.segment).await {
+                Ok(found) => {
+                    sources.extend(found.into_iter().map(|it| Source::Store(&**store, it)));
+                }
+                Err(why) if sources.is_empty() => return Err(NotCopied::Store(why)),
+                Err(_) => {}
+            }
+        }
+        if sources.is_empty() {
+            return Err(NotCopied::NoSource);
+        }
+        if wanted.is_corrupt {
+            sources.insert(0, Source::Own);
+        }
+        let rebuild = Rebuild {
+            inner: self,
+            log,
+            wanted,
+        };
+        rebuild.run(sources).await
+    }
+}
+
+/// `None` if what was offered is corrupt.
+fn unless_corrupt<T>(taken: Result<T, PartitionError>) -> Result<Option<T>, NotCopied> {
+    match taken {
+        Err(PartitionError::BadCopy(_)) => Ok(None),
+        taken => taken.map(Some).map_err(NotCopied::Log),
+    }
+}
+
+// === impl Rebuild ===
+
+impl<H: Copies> Rebuild<'_, H> {
+    async fn run(&self, mut sources: Vec<Source<'_>>) -> Result<(), NotCopied> {
+        let mut copy = self.begin(&sources).await?;
+        let missing: Vec<u32> = copy.missing().collect();
+        for number in missing {
+            self.take_chunk(&mut copy, number, &mut sources).await?;
+        }
+        let chunks = copy.missing().count();
+        let added = match (chunks, self.wanted.is_corrupt) {
+            (0, true) => self.log.finish_rebuild(copy).await,
+            (0, false) => self.log.add_copy(copy).await,
+            _ => return Err(NotCopied::Incomplete { chunks }),
+        };
+        added.map_err(NotCopied::Log)
+    }
+
+    /// Begins with the first facts that are sound.
+    async fn begin(&self, sources: &[Source<'_>]) -> Result<SegmentCopy, NotCopied> {
+        let (segment, digest) = (self.wanted.segment, self.wanted.digest());
+        for source in sources {
+            let Some(facts) = self.facts(source).await else {
+                continue;
+            };
+            let begun = match self.wanted.is_corrupt {
+                true => self.log.begin_rebuild(segment, digest, facts).await,
+                false => self.log.begin_copy(segment, digest, facts).await,
+            };
+            if let Some(copy) = unless_corrupt(begun)? {
+                return Ok(copy);
+            }
+        }
+        Err(NotCopied::NoIndex)
+    }
+
+    async fn facts(&self, source: &Source<'_>) -> Option<Bytes> {
+        let place = (self.wanted.partition, self.wanted.segment);
+        match source {
+            Source::Own => self.log.copy_facts(place.1).await.ok(),
+            Source::Broker(from) => {
+                let facts = |position| Asked::Facts { position };
+                self.inner.asker.whole(*from, place, facts).await.ok()
+            }
+            Source::Store(store, at) => store.read(&at.key, at.index.clone()).await.ok(),
+        }
+    }
+
+    /// Puts a chunk, if one source has it or two have it between them. Forgets sources that do not answer.
+    async fn take_chunk(
+        &self,
+        copy: &mut SegmentCopy,
+        number: u32,
+        sources: &mut Vec<Source<'_>>,
+    ) -> Result<(), NotCopied> {
+        let (mut corrupt, mut next) = (Vec::<Bytes>::new(), 0);
+        while let Some(source) = sources.get(next) {
+            let Ok(found) = self.chunk(source, number).await else {
+                sources.remove(next);
+                continue;
+            };
+            next += 1;
+            let Some(bytes) = found else { continue };
+            if unless_corrupt(copy.put(number, bytes.clone()).await)?.is_some() {
+                return Ok(());
+            }
+            for earlier in &corrupt {
+                let both = (earlier.clone(), bytes.clone());
+                if unless_corrupt(copy.put_merged(number, both).await)?.is_some() {
+                    return Ok(());
+                }
+            }
+            corrupt.push(bytes);
+        }
+        Ok(())
+    }
+
+    /// A chunk as the source has it; `None` if it cannot read this one.
+    async fn chunk(&self, source: &Source<'_>, number: u32) -> Result<Option<Bytes>, NotCopied> {
+        let place = (self.wanted.partition, self.wanted.segment);
+        let bytes = match source {
+            Source::Own => return Ok(self.log.read_chunk(place.1, number).await.ok()),
+            Source::Broker(from) => match fetch(&self.inner.asker, place, *from, number).await {
+                Err(AskError::Call(CallError::Rejected { .. })) => return Ok(None),
+                fetched => fetched.map_err(|error| NotCopied::Ask { from: *from, error })?,
+            },
+            Source::Store(store, at) => {
+                let start = at.batches.start + u64::from(number) * CHUNK_BYTES;
+                let range = start..at.batches.end.min(start + CHUNK_BYTES);
+                store.read(&at.key, range).await.map_err(NotCopied::Store)?
+            }
+        };
+        self.inner.copying.take(bytes.len()).await;
+        self.inner.metrics.copied_bytes.inc_by(bytes.len() as u64);
+        Ok(Some(bytes))
+    }
+}

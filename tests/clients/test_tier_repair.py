@@ -1,0 +1,102 @@
+"""Bit rot in a tiered segment, on a broker, in the store or in both."""
+
+import pytest
+
+from differential.cases.shapes import position
+from harness import tier
+from harness.kafka_connection import KafkaConnection
+from harness.tier import LIMIT_S, consume, create_topic, numbered, produce
+from harness.tier_objects import Objects, alter
+from harness.wait import until
+
+VALUES = numbered(60)
+DROP_ALL = {"local.retention.bytes": "0"}
+
+
+def flipped(data, value):
+    """`data` with one wrong bit in the record that has `value`."""
+    changed = bytearray(data)
+    changed[data.index(value) + 500] ^= 4
+    return bytes(changed)
+
+
+class Tiered:
+    """A node whose topic `t` has VALUES in its first segment, which is both local and in the store."""
+
+    def __init__(self, node, store):
+        self.node, self.store = node, store
+        create_topic(node, "t", config={**tier.KEPT_TOPIC, "segment.bytes": "1000000"})
+        produce(node, "t", VALUES)
+        # A restart seals the segment.
+        tier.wait_tiered(node.restart(), "t", len(VALUES))
+        self.objects = Objects(node, store, "t")
+        (self.pack,) = self.objects.keys(".pack")
+        (self.file,) = (path for path in node.data_dir.rglob("*.log") if VALUES[0] in path.read_bytes())
+        self.intact = self.file.read_bytes()
+
+    def corrupt_file(self, offset):
+        self.file.write_bytes(flipped(self.intact, VALUES[offset]))
+
+    def corrupt_pack(self, offset):
+        self.store.put(self.pack, flipped(self.store.get(self.pack), VALUES[offset]))
+
+    def wait_rebuilt(self):
+        until(lambda: self.file.read_bytes() == self.intact, "the segment is rebuilt", LIMIT_S)
+        until(lambda: not self.node.status()["degraded"], lambda: f"not degraded: {self.node.status()}", LIMIT_S)
+
+    def assert_only_the_store_serves_all(self):
+        alter(self.node, "t", DROP_ALL)
+        tier.wait_dropped(self.node, "t", len(VALUES))
+        assert consume(self.node.restart(), "t", len(VALUES)) == VALUES
+
+
+@pytest.fixture
+def start(request, make_broker, make_store):
+    nodes = []
+
+    def make(more=None):
+        name = request.node.name[5:45]
+        store = make_store(name)
+        nodes.append(make_broker(name, store.settings(more), restartable=True))
+        return Tiered(nodes[-1], store)
+
+    yield make
+    for node in nodes:
+        node.stop()
+
+
+def fetch_first(node):
+    """Has the node read offset 0, whatever comes of it."""
+    with KafkaConnection(node.ports["kafka"]) as connection:
+        connection.call("Fetch v12", max_wait_ms=10, min_bytes=1, **position("t"))
+
+
+def wait_found_corrupt(node):
+    def is_found():
+        fetch_first(node)
+        return node.metric("mainstem_repair_segments_copied_total") or "corrupt record" in node.log_path.read_text()
+
+    until(is_found, "the node finds the corrupt batch", LIMIT_S)
+
+
+def test_a_corrupt_segment_is_served_while_the_store_is_down_and_then_rebuilt(start):
+    it = start()
+    it.node.stop()
+    it.corrupt_file(0)
+    it.store.stop()
+    wait_found_corrupt(it.node.start())
+    until(lambda: it.node.metric("mainstem_repair_failures_total"), "repair has tried", LIMIT_S)
+    assert consume(it.node, "t", 40, start=20) == VALUES[20:]
+    it.store.start()
+    it.wait_rebuilt()
+    assert consume(it.node, "t", len(VALUES)) == VALUES
+
+
+def test_a_corrupt_segment_and_its_corrupt_pack_repair_each_other(start):
+    it = start()
+    it.node.stop()
+    it.corrupt_file(0)
+    it.corrupt_pack(40)
+    wait_found_corrupt(it.node.start())
+    it.wait_rebuilt()
+    it.assert_only_the_store_serves_all()
