@@ -100,3 +100,22 @@ def test_a_corrupt_segment_and_its_corrupt_pack_repair_each_other(start):
     wait_found_corrupt(it.node.start())
     it.wait_rebuilt()
     it.assert_only_the_store_serves_all()
+
+
+def test_a_pack_that_was_taken_back_still_repairs_its_segment(start):
+    it = start()
+    it.node.stop()
+    it.corrupt_file(0)
+    it.corrupt_pack(40)
+    # Local retention finds the corrupt pack first, and the upload that replaces it finds the corrupt segment.
+    it.node.start()
+    it.assert_only_the_store_serves_all()
+    log = it.node.log_path.read_text()
+    assert log.index("uploading segments again") < log.index("repaired segment replica")
+
+
+def test_local_retention_waits_until_a_corrupt_pack_is_replaced(start):
+    it = start()
+    it.corrupt_pack(40)
+    it.assert_only_the_store_serves_all()
+    it.objects.wait_gone(it.pack)

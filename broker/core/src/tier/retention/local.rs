@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mainstem_metadata::{ApplyError, Command, ProposeError, SegmentRecord};
 use mainstem_record::Offset;
-use mainstem_tier::{Flaw, Key, Manifest, ObjectError};
+use mainstem_tier::{Entry, Flaw, Key, Manifest, ObjectError, verify_pack};
 
 use crate::{
     partition::maintenance::spans::{self, Limits, Span},
@@ -14,6 +14,11 @@ use crate::{
 /// How often the size of a partition is compared with `local.retention.bytes` while it grows.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How long a pack counts as sound after it was read, while its segments are about to be dropped.
+const VERIFIED_FOR: Duration = Duration::from_secs(60);
+/// One drop ends with the segment that takes it to so many bytes, so that reading them delays no upload long.
+const DROP_BYTES: u64 = 256 << 20;
+
 /// What a worker remembers for local retention.
 #[derive(Default)]
 pub(in crate::tier) struct LocalState {
@@ -22,6 +27,16 @@ pub(in crate::tier) struct LocalState {
     /// Records with old timestamps are past `local.retention.ms` at once, so only one segment a round is
     /// sealed for it.
     seal_not_before: Duration,
+    /// When segments were read from the store, by pack and position. A turn that has nothing to drop
+    /// forgets them.
+    verified: BTreeMap<(Key, u64), Duration>,
+}
+
+impl LocalState {
+    pub(in crate::tier) fn note_verified(&mut self, entries: &[Entry], now: Duration) {
+        let places = entries.iter().map(|it| ((it.pack, it.position), now));
+        self.verified.extend(places);
+    }
 }
 
 impl Worker {
@@ -53,7 +68,10 @@ impl Worker {
             true => NextRun::After(GROWTH_CHECK_INTERVAL),
             false => NextRun::Round,
         };
+        let now = self.core.env.now();
+        self.local.verified.retain(|_, at| now < *at + VERIFIED_FOR);
         let Some(last) = self.last_unwanted(view) else {
+            self.local.verified.clear();
             return Ok(idle);
         };
         if last.end.is_none() && last.bytes > 0 {
@@ -62,6 +80,7 @@ impl Worker {
         let droppable = view.record.droppable().take(SEGMENTS_MAX);
         let mut segments: Vec<_> = droppable.take_while(|it| it.base <= last.base).collect();
         let Some(wanted) = segments.last().and_then(|segment| segment.end) else {
+            self.local.verified.clear();
             return Ok(idle);
         };
         if let Some(needed) = self.tier.uploads.needed_from(self.id, wanted) {
@@ -70,6 +89,12 @@ impl Worker {
         if segments.is_empty() {
             return Ok(NextRun::Soon);
         }
+        let mut bytes = 0;
+        segments.retain(|segment| {
+            let has_room = bytes < DROP_BYTES;
+            bytes += segment.bytes;
+            has_room
+        });
         self.drop_local(view, catalog, &segments).await?;
         Ok(NextRun::Now)
     }
@@ -93,9 +118,13 @@ impl Worker {
         segments: &[&SegmentRecord],
     ) -> Result<(), Failure> {
         let tier = self.tier.clone();
-        let _turn = tier.turn().await;
-        tier.check().await?;
-        match self.look(view, catalog, segments).await {
+        let looked = async {
+            self.verify(view, catalog, segments).await?;
+            let _turn = tier.turn().await;
+            tier.check().await?;
+            self.look(view, catalog, segments).await
+        };
+        match looked.await {
             Err(Failure::Object(error)) => {
                 self.confirm_damage(view, &error).await?;
                 return Err(error.into());
@@ -127,8 +156,48 @@ impl Worker {
         Ok(())
     }
 
+    /// Reads the store's copy of `segments` against its digests, unless that has only just been done: it
+    /// is about to be the last one.
+    async fn verify(
+        &mut self,
+        view: &View,
+        catalog: &Catalog,
+        segments: &[&SegmentRecord],
+    ) -> Result<(), Failure> {
+        let (Some(first), Some(last)) = (segments.first(), segments.last()) else {
+            return Ok(());
+        };
+        let (env, store) = (&self.core.env, &*self.store);
+        let offsets = first.base..last.base.next();
+        let mut entries = catalog.entries_in(offsets, store).await?;
+        entries.retain(|entry| {
+            is_on_a_broker(&view.record, entry)
+                && !self
+                    .local
+                    .verified
+                    .contains_key(&(entry.pack, entry.position))
+        });
+        let packs: Vec<&[Entry]> = entries
+            .chunk_by(|one, next| one.pack == next.pack)
+            .collect();
+        for pack in packs {
+            let known = self.handle.state.lock().suspects.clone();
+            if pack.iter().any(|entry| known.contains(&entry.pack)) {
+                return Err(Failure::Stale);
+            }
+            let _turn = self.tier.verify_turn().await;
+            match verify_pack(env, store, pack).await {
+                // One wrong read is no proof of damage.
+                Err(ObjectError::Damaged { .. }) => verify_pack(env, store, pack).await?,
+                verified => verified?,
+            }
+            self.local.note_verified(pack, env.now());
+        }
+        Ok(())
+    }
+
     /// Checks that a reader would find `segments` in the store: the manifest is intact and lists them, and
-    /// their packs are there and long enough. The packs were read in full before they were committed.
+    /// their packs are there and long enough.
     async fn look(
         &self,
         view: &View,

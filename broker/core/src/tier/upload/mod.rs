@@ -5,7 +5,7 @@
 //! local retention ([`super::retention`]) and the sweep ([`super::sweep`]).
 //!
 //! ```text
-//! put pack ─> read it back ─> put and read back the manifest ─> CommitTier ─> look ─> DropLocal
+//! put pack ─> read it back ─> put and read back the manifest ─> CommitTier ─> verify ─> DropLocal
 //! ```
 //!
 //! Safety rests on the metadata alone: a commit needs the next `seq`, and every key carries the `seq` that
@@ -51,6 +51,8 @@ use crate::{core::Core, partition::maintenance::spans::Span};
 
 /// Packs that a node uploads at once. Each holds one part of a multipart upload in memory.
 const PACKS_IN_FLIGHT_MAX: usize = 6;
+/// Packs that a node reads at once before it drops their segments. Each holds one request in memory.
+const VERIFIES_IN_FLIGHT_MAX: usize = 4;
 /// Partitions of a node that do any other work in the store at once.
 const OTHERS_IN_FLIGHT_MAX: usize = 32;
 /// Objects of a partition that are reported as corrupt and not yet dealt with. A reader reports more again.
@@ -62,6 +64,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 pub struct Uploads {
     /// First come, first served, and taken anew for each commit: a backlog starves no other partition.
     packs: Semaphore,
+    verifies: Semaphore,
     others: Semaphore,
     throttle: Throttle,
     workers: Mutex<BTreeMap<PartitionId, Arc<Handle>>>,
@@ -139,6 +142,7 @@ impl Uploads {
     pub(super) fn new(env: &Env, config: &Config) -> Self {
         Self {
             packs: Semaphore::new(PACKS_IN_FLIGHT_MAX),
+            verifies: Semaphore::new(VERIFIES_IN_FLIGHT_MAX),
             others: Semaphore::new(OTHERS_IN_FLIGHT_MAX),
             throttle: Throttle::new(env, config.tier.copy_bytes_per_second),
             workers: Mutex::default(),

@@ -45,6 +45,7 @@ impl Worker {
         let (entries, failure) = self.put_packs(&view, catalog.seq + 1, &packs).await;
         if let Some(last) = entries.last().copied() {
             let (segments, epoch) = (entries.len(), last.epoch);
+            self.local.note_verified(&entries, self.core.env.now());
             self.commit(&catalog, Change::Append { entries, epoch })
                 .await?;
             tracing::info!(

@@ -374,4 +374,9 @@ impl Tier {
         // The semaphore is never closed.
         self.uploads.others.acquire().await.ok()
     }
+
+    /// Waits until this node may read one more pack before it drops its segments.
+    pub(in crate::tier) async fn verify_turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.uploads.verifies.acquire().await.ok()
+    }
 }
