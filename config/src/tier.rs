@@ -97,6 +97,12 @@ section! {
         "mainstem.tier.cache.bytes" => cache_bytes: u64 = 1_073_741_824, Long, long_from(4_194_304);
         /// Milliseconds between sweeps, which delete the objects that no manifest names.
         "mainstem.tier.sweep.interval.ms" => sweep_interval_ms: u64 = 86_400_000, Long, long_from(1);
+        /// Milliseconds over which the scrub spreads one pass through the tiered segments.
+        "mainstem.tier.scrub.interval.ms" => scrub_interval_ms: u64 = 2_592_000_000, Long,
+            long_from(1);
+        /// The maximum average bytes per second that this node's scrub downloads; 0 disables it.
+        "mainstem.tier.scrub.bytes.per.second" => scrub_bytes_per_second: u64 = 8_388_608, Long,
+            long_from(0);
     }
     also {}
 }

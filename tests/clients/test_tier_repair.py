@@ -119,3 +119,26 @@ def test_local_retention_waits_until_a_corrupt_pack_is_replaced(start):
     it.corrupt_pack(40)
     it.assert_only_the_store_serves_all()
     it.objects.wait_gone(it.pack)
+
+
+def test_the_scrub_finds_a_corrupt_pack_that_nobody_reads(start):
+    it = start({"mainstem.tier.scrub.interval.ms": "500"})
+    until(lambda: it.node.metric("mainstem_tier_scrub_bytes_total"), "the scrub has run", LIMIT_S)
+    assert it.node.metric("mainstem_tier_damaged_total") == 0
+    it.corrupt_pack(40)
+    it.objects.wait_gone(it.pack)
+    assert it.node.metric("mainstem_tier_damaged_total") > 0 and it.pack in it.node.log_path.read_text()
+    it.assert_only_the_store_serves_all()
+
+
+def test_the_scrub_goes_on_behind_a_pack_that_the_store_does_not_serve(start):
+    it = start({"mainstem.tier.scrub.interval.ms": "500", "mainstem.tier.sweep.interval.ms": "3600000"})
+    produce(it.node, "t", numbered(60, 60))
+    tier.wait_tiered(it.node.restart(), "t", 120)
+    # Opening a link to itself fails, which is neither a missing object nor a corrupt one.
+    link = it.store.root.with_name(it.store.root.name + "-link")
+    link.symlink_to(it.store.root / it.pack)
+    link.replace(it.store.root / it.pack)
+    until(lambda: "skipping until the next pass" in it.node.log_path.read_text(), "the scrub gives up", LIMIT_S)
+    before = it.node.metric("mainstem_tier_scrub_bytes_total")
+    until(lambda: it.node.metric("mainstem_tier_scrub_bytes_total") > before, "it reads the other pack", LIMIT_S)

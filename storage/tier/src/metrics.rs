@@ -49,6 +49,8 @@ pub struct TierMetrics {
     pub cache_bytes: IntGauge,
     /// Objects that were found corrupt or missing.
     pub damaged: IntCounter,
+    /// Bytes of segments that the scrub has read.
+    pub scrub_bytes: IntCounter,
     pub(crate) uploaded_bytes: IntCounter,
     pub(crate) downloaded_bytes: IntCounter,
     requests: IntCounterVec,
@@ -113,6 +115,10 @@ impl TierMetrics {
             damaged: counter(
                 "mainstem_tier_damaged_total",
                 "Times that an object in the store was found corrupt or missing.",
+            )?,
+            scrub_bytes: counter(
+                "mainstem_tier_scrub_bytes_total",
+                "Bytes of tiered segments that the scrub has checked against their digests.",
             )?,
             uploaded_bytes: counter(
                 "mainstem_tier_uploaded_bytes_total",

@@ -11,6 +11,7 @@ mod peers;
 mod producer_state;
 mod restore;
 mod retention;
+mod scrub;
 mod status;
 mod sweep;
 pub mod upload;

@@ -46,7 +46,7 @@ pub(super) use self::{
     worker::{Failure, NextRun, View, Worker},
 };
 use self::{commit::CommitMetrics, notices::Outbox};
-use super::{retention, sweep};
+use super::{retention, scrub, sweep};
 use crate::{core::Core, partition::maintenance::spans::Span};
 
 /// Packs that a node uploads at once. Each holds one part of a multipart upload in memory.
@@ -115,6 +115,7 @@ pub(crate) fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
         scheduler::run(core(), tier(), metrics),
     );
     spawn(&core(), "tier notices", notices::forward(core(), tier()));
+    spawn(&core(), "tier scrub", scrub::run(core(), tier()));
     spawn(&core(), "tier low space", retention::watch_space(core()));
     spawn(
         &core(),
@@ -165,6 +166,13 @@ impl Uploads {
     pub(super) fn history(&self, id: PartitionId) -> Arc<[Span]> {
         let handle = self.handle(id);
         handle.map_or_else(Arc::default, |it| it.state.lock().history.clone())
+    }
+
+    /// The partitions that this node leads, in order, without those for which the store is ahead.
+    pub(super) fn led(&self) -> Vec<PartitionId> {
+        let workers = self.workers.lock();
+        let led = workers.iter().filter(|it| !it.1.state.lock().is_ahead);
+        led.map(|(id, _)| *id).collect()
     }
 
     /// How many of the partitions that this node leads have found the store ahead of the metadata.

@@ -55,6 +55,8 @@ const FLAGS: &[(&str, &str)] = &[
 const CLUSTER_FLAGS: &[(&str, &str)] = &[
     ("mainstem.tier.url", "file:///simulated"),
     ("broker.session.timeout.ms", "1500"),
+    // The scrub must take no fault of a request for damage.
+    ("mainstem.tier.scrub.interval.ms", "10000"),
 ];
 
 const COMMITS: &str = "commits";

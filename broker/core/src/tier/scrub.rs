@@ -1,0 +1,212 @@
+//! The scrub of the store: each node reads the tiered segments of the partitions that it leads against
+//! their digests, so that bit rot is found while brokers may still have a copy.
+//!
+//! It goes round in the order of partitions and offsets, at the pace that makes one pass in
+//! `mainstem.tier.scrub.interval.ms`. It begins at a random place, so restarts favour no segment although
+//! nothing is stored.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_config::TierConfig;
+use mainstem_record::{Offset, PartitionId};
+use mainstem_tier::{ObjectError, verify_pack};
+
+use super::{
+    Tier,
+    copies::load_manifest,
+    upload::{Failure, round},
+};
+use crate::core::Core;
+
+/// How long after its start a node begins, unless a pass is shorter.
+const START_DELAY: Duration = Duration::from_secs(600);
+/// How often in a row a segment is tried while the store is up, before the pass goes on without it.
+const ATTEMPTS_MAX: u32 = 3;
+/// Above every offset.
+const END: Offset = Offset(i64::MAX);
+
+struct Scrub {
+    core: Arc<Core>,
+    tier: Arc<Tier>,
+    /// Where it continues; `None` before the first segment.
+    place: Option<(PartitionId, Offset)>,
+    /// Failed reads in a row.
+    failures: u32,
+}
+
+/// What was read at one offset.
+struct Checked {
+    /// The offset after it.
+    next: Offset,
+    /// The size of its batches; 0 if no segment was found.
+    bytes: u64,
+    result: Result<(), ObjectError>,
+}
+
+/// The time that reading `bytes` of `total` must take.
+fn pause(config: &TierConfig, bytes: u64, total: u64) -> Duration {
+    let millis = |per: u64, of: u64| u128::from(bytes) * u128::from(per) / u128::from(of.max(1));
+    let of_pass = millis(config.scrub_interval_ms, total.max(bytes));
+    let of_rate = millis(1000, config.scrub_bytes_per_second);
+    Duration::from_millis(u64::try_from(of_pass.max(of_rate)).unwrap_or(u64::MAX))
+}
+
+pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>) {
+    let (env, config, round) = (&core.env, &core.config.tier, round(&core.config));
+    if config.scrub_bytes_per_second == 0 {
+        return;
+    }
+    let interval = Duration::from_millis(config.scrub_interval_ms);
+    env.sleep(START_DELAY.min(interval)).await;
+    let mut scrub = Scrub {
+        core: core.clone(),
+        tier: tier.clone(),
+        place: None,
+        failures: 0,
+    };
+    loop {
+        tier.wait_up().await;
+        let began = env.now();
+        // A failure of the store or the metadata is reported elsewhere, and the segment is read again.
+        let bytes = scrub.step().await.unwrap_or(0);
+        if bytes == 0 {
+            env.sleep(round).await;
+        }
+        loop {
+            let total = scrub.led().iter().map(|(_, bytes)| bytes).sum();
+            let left = pause(config, bytes, total).saturating_sub(env.now() - began);
+            if left.is_zero() {
+                break;
+            }
+            env.sleep(left.min(round)).await;
+        }
+    }
+}
+
+// === impl Scrub ===
+
+impl Scrub {
+    /// The partitions that this node leads and that have tiered records, in order, with their bytes.
+    fn led(&self) -> Vec<(PartitionId, u64)> {
+        let image = self.core.image();
+        let led = self.tier.uploads.led().into_iter().filter_map(|id| {
+            let record = image.partition(id)?;
+            record.tiered_range()?;
+            Some((id, record.tier.as_ref()?.bytes))
+        });
+        led.collect()
+    }
+
+    /// Where the next segment is: at the place, or else at the start of the next partition.
+    fn next_place(&self) -> Option<(PartitionId, Offset)> {
+        let (image, led) = (self.core.image(), self.led());
+        let range = |id| image.partition(id)?.tiered_range();
+        let Some((id, from)) = self.place else {
+            let draw = |count: u64| self.core.env.random_u64().checked_rem(count);
+            let (id, _) = *led.get(draw(led.len() as u64)? as usize)?;
+            let range = range(id)?;
+            let within = draw(range.end.0.abs_diff(range.start.0))?;
+            return Some((id, range.start.plus(within as i64)));
+        };
+        let is_led = led.iter().any(|(led, _)| *led == id);
+        if let Some(range) = range(id).filter(|range| is_led && from < range.end) {
+            return Some((id, from.max(range.start)));
+        }
+        let (next, _) = *led.iter().find(|(led, _)| *led > id).or(led.first())?;
+        Some((next, range(next)?.start))
+    }
+
+    /// Reads one segment, and returns its size.
+    async fn step(&mut self) -> Result<u64, Failure> {
+        let Some((id, from)) = self.next_place() else {
+            return Ok(0);
+        };
+        let mut checked = self.check(id, from).await;
+        if let Err(first @ ObjectError::Damaged { .. }) = checked.result.clone() {
+            // One wrong read is no proof, and a newer manifest may have released the object.
+            self.tier.check().await?;
+            self.core.metadata.barrier().await?;
+            checked = self.check(id, from).await;
+            if checked
+                .result
+                .as_ref()
+                .is_err_and(|second| *second != first)
+            {
+                return Err(Failure::Stale);
+            }
+        }
+        match checked.result {
+            Ok(()) => self.tier.metrics.scrub_bytes.inc_by(checked.bytes),
+            Err(ObjectError::Damaged { key, flaw }) => {
+                self.tier.check().await?;
+                self.tier.metrics.scrub_bytes.inc_by(checked.bytes);
+                self.tier.metrics.damaged.inc();
+                tracing::error!(
+                    partition = %self.core.partition_name(id), %key, %flaw,
+                    "the scrub found an object in the store corrupt or missing"
+                );
+                self.core.report_tier_damage(key);
+            }
+            // The store may reject the reads of one object for good, as those of an archived one.
+            Err(error) => {
+                self.tier.check().await?;
+                self.failures += 1;
+                if self.failures < ATTEMPTS_MAX {
+                    return Err(error.into());
+                }
+                tracing::warn!(
+                    partition = %self.core.partition_name(id), offset = %from, %error,
+                    "the scrub failed to read from the store; skipping until the next pass"
+                );
+            }
+        }
+        (self.place, self.failures) = (Some((id, checked.next)), 0);
+        Ok(checked.bytes)
+    }
+
+    /// Reads the manifest of the newest image, and the segment that holds `from` or else follows it.
+    async fn check(&self, id: PartitionId, from: Offset) -> Checked {
+        let (image, store) = (self.core.image(), &**self.tier.unchecked_store());
+        let (mut next, mut bytes) = (END, 0);
+        let read = async {
+            let Some(record) = image.partition(id) else {
+                return Ok(());
+            };
+            let Some(manifest) = load_manifest(store, record).await? else {
+                return Ok(());
+            };
+            // A corrupt page costs only what it lists.
+            let page = manifest.pages().iter().find(|page| page.end > from);
+            next = page.map_or(END, |page| page.end);
+            let Some(entry) = manifest.at(from, store).await? else {
+                return Ok(());
+            };
+            (next, bytes) = (entry.end, entry.bytes);
+            verify_pack(&self.core.env, store, &[entry]).await
+        };
+        let result = read.await;
+        Checked {
+            next,
+            bytes,
+            result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_config::Config;
+
+    use super::*;
+
+    #[test]
+    fn pass_is_spread_over_the_interval_unless_that_exceeds_the_rate() {
+        let mut config = Config::default().tier;
+        (config.scrub_interval_ms, config.scrub_bytes_per_second) = (100_000, 50);
+        let seconds = |bytes, total| pause(&config, bytes, total).as_secs();
+        assert_eq!(seconds(100, 1000), 10);
+        assert_eq!(seconds(100, 1_000_000), 2);
+        assert_eq!(seconds(100, 0), 100);
+        assert_eq!(seconds(0, 0), 0);
+    }
+}
