@@ -120,6 +120,7 @@ def test_features_of_level_2_work_between_old_and_new_nodes(request, released, e
     reader = Consumer({"bootstrap.servers": cluster.bootstrap, **settings})
     reader.subscribe(["events"])
     payer = transactional.Librdkafka(cluster.bootstrap, "payer", timeout_ms=600_000)
+    cluster.replicas["__transaction_state"] = 3
     paid = []
 
     def work(stage):
@@ -139,6 +140,8 @@ def test_features_of_level_2_work_between_old_and_new_nodes(request, released, e
         records = [(partition, f"during the upgrade of node {node.number}") for partition in range(3)]
         payer.write("payments", records)
         upgrade(cluster, node)
+        # A coordinator of 0.2.0 can forget a commit that arrives while its partition rolls to take the node back.
+        cluster.wait_whole("__transaction_state")
         payer.commit()
         paid += records
         payer.write("payments", [(partition, "aborted") for partition in range(3)])

@@ -126,7 +126,7 @@ async fn load<C: Coordinated>(
     let Ok(_turn) = runtime.loads.acquire().await else {
         return;
     };
-    drop(term.enqueuing.write().await);
+    drop(term.appending.write().await);
     let partition = runtime.partition_name(&term);
     let mut standby = standbys.take(term.index).await;
     let mut records = 0_u64;
@@ -242,6 +242,9 @@ impl Runtime {
     /// record, or the log's own error. If nobody knows whether the batch is in the log, the term is
     /// over: the next one reads what is there.
     pub async fn append(&self, term: &Term, batch: Batch) -> Result<Offset, ErrorCode> {
+        // Held until the outcome: a batch that waits for a roll is not in the log yet. A load would miss
+        // it, and the next term would contradict what this one acknowledges.
+        let _appending = term.appending.read().await;
         let result = match self.enqueue(term, batch).await {
             Ok(done) => done.await,
             Err(error) => Err(error),
@@ -253,7 +256,6 @@ impl Runtime {
     }
 
     async fn enqueue(&self, term: &Term, batch: Batch) -> Result<Enqueued, ErrorCode> {
-        let _enqueuing = term.enqueuing.read().await;
         // What an earlier term knew may be outdated, also if this node leads again.
         if term.is_over() || !self.log.leads_since(term.index, term.since) {
             return Err(ErrorCode::NotLeaderOrFollower);

@@ -31,9 +31,9 @@ pub struct Term {
     /// The leader epoch in which it began.
     pub since: LeaderEpoch,
     over: AtomicBool,
-    /// Held shared while an append takes its place. All terms of a partition have the same lock, so
+    /// Held shared until an append has its outcome. All terms of a partition have the same lock, so
     /// once a load has held it exclusively, no more appends of earlier terms come.
-    pub(crate) enqueuing: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) appending: Arc<tokio::sync::RwLock<()>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,8 +47,8 @@ enum Standing {
 #[derive(Default)]
 pub struct Terms {
     present: RwLock<BTreeMap<PartitionIndex, (Arc<Term>, Standing)>>,
-    /// The [`Term::enqueuing`] of each partition that has had a term.
-    enqueuing: RwLock<BTreeMap<PartitionIndex, Arc<tokio::sync::RwLock<()>>>>,
+    /// The [`Term::appending`] of each partition that has had a term.
+    appending: RwLock<BTreeMap<PartitionIndex, Arc<tokio::sync::RwLock<()>>>>,
     /// Woken when a term is over for another reason than that the image says so.
     pub(crate) ended: Notify,
 }
@@ -97,7 +97,7 @@ impl Terms {
             index,
             since,
             over: AtomicBool::new(false),
-            enqueuing: self.enqueuing.write().entry(index).or_default().clone(),
+            appending: self.appending.write().entry(index).or_default().clone(),
         });
         present.insert(index, (term.clone(), Standing::Loading));
         Some(term)

@@ -134,6 +134,26 @@ async fn a_load_waits_for_the_appends_of_all_earlier_terms() {
     assert_eq!(fetch(&groups, HERE).await.offset, Offset(7));
 }
 
+/// The roll of an empty segment ends the term, while an append waits for the next segment.
+#[tokio::test]
+async fn a_load_waits_for_the_outcome_of_an_enqueued_append() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    world.rolling.send_replace(true);
+    let roll = async {
+        settle().await;
+        world.lead(HERE, false);
+        world.lead(HERE, true);
+        settle().await;
+        let serving = groups.coordinator.runtime().serving(HERE);
+        assert_eq!(serving.err(), Some(ErrorCode::CoordinatorLoadInProgress));
+        world.rolling.send_replace(false);
+    };
+    tokio::join!(commit(&groups, commit_request(HERE, 7)), roll);
+    settle().await;
+    assert_eq!(fetch(&groups, HERE).await.offset, Offset(7));
+}
+
 #[tokio::test]
 async fn who_waits_for_a_rebalance_is_sent_to_the_new_coordinator() {
     let world = TestWorld::new();

@@ -72,6 +72,8 @@ pub(super) struct TestWorld {
     pub(super) lost: Mutex<Option<ErrorCode>>,
     /// Groups whose records wait.
     pub(super) stalled: watch::Sender<HashSet<String>>,
+    /// Whether enqueued appends wait for their outcome, as during a roll.
+    pub(super) rolling: watch::Sender<bool>,
     pub(super) topics: Mutex<HashMap<String, TopicView>>,
     changes: watch::Sender<u64>,
     pub(super) ends: Mutex<HashMap<PartitionId, Offset>>,
@@ -122,6 +124,7 @@ impl TestWorld {
             failure: Mutex::default(),
             lost: Mutex::default(),
             stalled: watch::channel(HashSet::new()).0,
+            rolling: watch::channel(false).0,
             topics: Mutex::default(),
             changes: watch::channel(0).0,
             ends: Mutex::default(),
@@ -370,7 +373,9 @@ impl StateLog for TestWorld {
             turns(before).await;
             let first = self.take(records, kind)?;
             let lost = self.lost.lock().take();
+            let mut rolling = self.rolling.subscribe();
             let done: Enqueued = Box::pin(async move {
+                let _ = rolling.wait_for(|rolling| !*rolling).await;
                 turns(after).await;
                 lost.map_or(Ok(first), Err)
             });
