@@ -27,7 +27,7 @@ impl Writer {
     }
 
     /// Allocates for `bytes` more.
-    pub(crate) fn reserve(&mut self, bytes: usize) {
+    pub fn reserve(&mut self, bytes: usize) {
         self.0.reserve(bytes);
     }
 

@@ -63,6 +63,8 @@ pub(crate) struct Destination {
     topic: Arc<Topic>,
     via: Via,
     record_bytes_max: usize,
+    /// The partition, if the key does not decide it.
+    index: Option<PartitionIndex>,
 }
 
 /// The last destination of a connection.
@@ -120,7 +122,15 @@ impl Destination {
 
     /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it.
     pub(crate) fn partition_index(&self, mqtt_topic: &str) -> PartitionIndex {
-        self.key(mqtt_topic).partition(self.topic.partitions.len())
+        let by_key = || self.key(mqtt_topic).partition(self.topic.partitions.len());
+        self.index.unwrap_or_else(by_key)
+    }
+
+    pub(crate) fn partition_id(&self, mqtt_topic: &str) -> PartitionId {
+        PartitionId {
+            topic: self.topic.id,
+            index: self.partition_index(mqtt_topic),
+        }
     }
 
     /// Whether its topic takes a record of this size.
@@ -269,13 +279,34 @@ impl Publisher {
         rights: Option<&MqttRights>,
     ) -> Result<Destination, PublishError> {
         let routed = self.router.route(&caller.client_id, mqtt_topic, rights);
-        let (topic, via) = routed.await?;
+        Ok(self.destination_in(routed.await?, None))
+    }
+
+    /// The partition to which an MQTT topic went before a change of routes or partitions, if it may
+    /// still be stored there.
+    pub(crate) fn former_destination(
+        &self,
+        id: PartitionId,
+        mqtt_topic: &str,
+        rights: Option<&MqttRights>,
+    ) -> Option<Destination> {
+        let routed = self.router.former_route(id, mqtt_topic)?;
+        check_write(rights, mqtt_topic, &routed.0.name).ok()?;
+        Some(self.destination_in(routed, Some(id.index)))
+    }
+
+    fn destination_in(
+        &self,
+        (topic, via): (Arc<Topic>, Via),
+        index: Option<PartitionIndex>,
+    ) -> Destination {
         let batch_bytes_max = batch_bytes_max(&topic, &self.core.topic_config(&topic));
-        Ok(Destination {
+        Destination {
             topic,
             via,
             record_bytes_max: batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES),
-        })
+            index,
+        }
     }
 
     /// Where the appends of an MQTT topic go.
@@ -284,10 +315,7 @@ impl Publisher {
         destination: &Destination,
         mqtt_topic: &str,
     ) -> Result<PartitionAccess, PublishError> {
-        let id = PartitionId {
-            topic: destination.topic.id,
-            index: destination.partition_index(mqtt_topic),
-        };
+        let id = destination.partition_id(mqtt_topic);
         self.core
             .queued_writer(id)
             .map_err(|code| self.unavailable(id, &code))

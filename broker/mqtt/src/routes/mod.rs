@@ -33,6 +33,7 @@ use mainstem_metadata::{
     ApplyError, Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
     apply::ROUTES_MAX, mqtt_routes::MqttRoute,
 };
+use mainstem_record::PartitionId;
 use parking_lot::Mutex;
 
 pub use self::{
@@ -138,6 +139,28 @@ impl Router {
                 "no Kafka topic is assigned to the first topic level yet".to_owned(),
             )),
         }
+    }
+
+    /// By which rule, removed routes included, an MQTT topic came to a partition. `None` if none leads
+    /// there, or if the partition takes no publishes any more.
+    pub(super) fn former_route(
+        &self,
+        id: PartitionId,
+        mqtt_topic: &str,
+    ) -> Option<(Arc<Topic>, Via)> {
+        let image = self.core.image();
+        image.partition(id)?;
+        let topic = image.topics_by_id.get(&id.topic)?;
+        let leads_there = |route: &MqttRoute| route.topic == topic.name;
+        let via = match image.mqtt_routes.first(mqtt_topic, leads_there) {
+            Some(route) => Via::Route(route.clone()),
+            None if topic.name == OVERFLOW_TOPIC => Via::Overflow,
+            None if topic.name == topic::split_first_level(mqtt_topic).0 => Via::FirstLevel,
+            None => return None,
+        };
+        let is_open = matches!(via, Via::Overflow)
+            || matches!(self.access(topic), MqttAccess::Both | MqttAccess::Write);
+        is_open.then(|| (topic.clone(), via))
     }
 
     fn note_overflow(&self, client_id: &str, mqtt_topic: &str) {

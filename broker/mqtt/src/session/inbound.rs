@@ -3,8 +3,8 @@
 //! QoS 2 comes in exactly once: of a session that outlives its connection, an intent (packet id and
 //! sequence) is durable before the record is appended under the identity (session, owner epoch,
 //! sequence), which the partition appends only once. Whatever ends in between, the client's resend
-//! finds the intent and appends under the same sequence. Intents are not waited for one by one: the
-//! lane of a connection appends in the order in which the intents were written.
+//! finds the intent and appends under the same sequence, to the same partition. Intents are not waited
+//! for one by one: the lane of a connection appends in the order in which the intents were written.
 
 use std::sync::Arc;
 
@@ -14,13 +14,14 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::QoS;
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
+use mainstem_metadata::FeatureLevel;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
     PublishTicket, Session, SessionEntry, State,
     intents::{Inbound, Mark},
     order,
-    records::Key,
+    records::{Intent, Key},
     ticket::Ticket,
 };
 use crate::{
@@ -100,6 +101,7 @@ impl Session {
             Err(PublishError::Rejected(Rejection::NotAuthorized)) => {
                 return Box::pin(self.deny(&publish)).await;
             }
+            Ok(present) if qos == QoS::ExactlyOnce => self.resend_destination(&publish, present)?,
             routed => routed?,
         };
         if let Some(earlier) = &self.earlier {
@@ -116,7 +118,7 @@ impl Session {
             PartitionAccess::Local(..) => None,
         };
         let begun = match qos {
-            QoS::ExactlyOnce => match self.begin(publish.packet_id)? {
+            QoS::ExactlyOnce => match self.begin(&publish, &destination)? {
                 Qos2Action::Stored => return Ok(self.nothing_appended(qos)),
                 Qos2Action::Append(turn) => Some(turn),
             },
@@ -244,7 +246,37 @@ impl Session {
         }
     }
 
-    fn begin(&self, packet_id: u16) -> Result<Qos2Action, PublishError> {
+    /// Where a QoS 2 publish goes: a resend to the partition that may have it already, else to `present`.
+    fn resend_destination(
+        &self,
+        publish: &Publish,
+        present: Destination,
+    ) -> Result<Destination, PublishError> {
+        let known = self
+            .entry
+            .state
+            .lock()
+            .inbound
+            .get(&publish.packet_id)
+            .copied();
+        let former = known
+            .filter(|known| !known.is_stored)
+            .and_then(|known| known.partition);
+        let Some(former) = former.filter(|id| *id != present.partition_id(&publish.topic)) else {
+            return Ok(present);
+        };
+        let (_, rights) = self.caller_and_rights()?;
+        let publisher = &self.hub.publisher;
+        let former = publisher.former_destination(former, &publish.topic, rights.as_deref());
+        Ok(former.unwrap_or(present))
+    }
+
+    fn begin(
+        &self,
+        publish: &Publish,
+        destination: &Destination,
+    ) -> Result<Qos2Action, PublishError> {
+        let (packet_id, partition) = (publish.packet_id, destination.partition_id(&publish.topic));
         let config = &self.hub.core.config.mqtt;
         let limit = config.awaiting_rel_max.max(config.receive_maximum);
         let limit = usize::from(limit.min(self.hub.unreleased_max()));
@@ -253,7 +285,10 @@ impl Session {
             return Err(PublishError::Fenced);
         }
         let is_persistent = state.is_persistent();
-        if let Some(known) = state.inbound.get(&packet_id) {
+        if let Some(known) = state.inbound.get_mut(&packet_id) {
+            // If its former partition takes it no longer, the intent has to name the new one.
+            let former = known.partition.replace(partition);
+            known.is_intended &= former.is_none_or(|former| former == partition);
             return Ok(match known.is_stored {
                 true => Qos2Action::Stored,
                 false => Qos2Action::Append(Turn {
@@ -271,6 +306,7 @@ impl Session {
         state.publishes = state.publishes.checked_add(1).ok_or(Rejection::Quota)?;
         let fresh = Inbound {
             sequence,
+            partition: Some(partition),
             is_intended: false,
             is_stored: false,
             mark: Mark::Unwritten,
@@ -330,12 +366,22 @@ impl Session {
 
     async fn write_intent(&self, stored: &Stored) -> Result<Option<AccessTicket>, PublishError> {
         let has_marks = self.hub.has_intent_marks();
+        let names_partition = self.hub.core.image().feature_level >= FeatureLevel::V3;
         let build = |state: &mut State| {
+            let known = state
+                .inbound
+                .get(&stored.packet_id)
+                .filter(|_| names_partition);
+            let intent = Intent {
+                sequence: stored.sequence,
+                is_stored: false,
+                partition: known.and_then(|known| known.partition),
+            };
             let mut records = Vec::new();
             if has_marks && state.inbound.len() > QOS2_UNANSWERED_MAX {
                 records = self.entry.marks(state);
             }
-            records.push(self.entry.intent(stored.packet_id, stored.sequence, false));
+            records.push(self.entry.intent(stored.packet_id, intent));
             records
         };
         let written = self.hub.write(&self.entry, self.epoch, build).await;

@@ -4,10 +4,13 @@
 //! publishes unreleased. So while more than [`QOS2_UNANSWERED_MAX`] are, each new intent carries
 //! marks for those that are stored by now, and a resend of a marked one is not appended at all.
 //!
+//! An intent names its partition, so a resend goes there even if routes or partitions have changed.
+//!
 //! [`QOS2_UNANSWERED_MAX`]: crate::QOS2_UNANSWERED_MAX
 
 use mainstem_broker_core::coordinator::KeyValue;
 use mainstem_metadata::FeatureLevel;
+use mainstem_record::PartitionId;
 
 use super::{
     SessionEntry, State,
@@ -19,6 +22,8 @@ use crate::{hub::Hub, limits::UNMARKED_QOS2_MAX};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Inbound {
     pub(crate) sequence: u64,
+    /// Where it was appended last, if that is known.
+    pub(super) partition: Option<PartitionId>,
     /// The intent is known to be durable.
     pub(crate) is_intended: bool,
     /// The record is known to be durable.
@@ -58,6 +63,7 @@ impl Inbound {
     pub(super) fn of(intent: Intent) -> Self {
         Self {
             sequence: intent.sequence,
+            partition: intent.partition,
             is_intended: true,
             is_stored: intent.is_stored,
             mark: match intent.is_stored {
@@ -71,11 +77,7 @@ impl Inbound {
 // === impl SessionEntry ===
 
 impl SessionEntry {
-    pub(super) fn intent(&self, packet_id: u16, sequence: u64, is_stored: bool) -> KeyValue {
-        let intent = Intent {
-            sequence,
-            is_stored,
-        };
+    pub(super) fn intent(&self, packet_id: u16, intent: Intent) -> KeyValue {
         let client = &self.client_id;
         KeyValue {
             key: Key::Intent { client, packet_id }.encode(),
@@ -94,7 +96,14 @@ impl SessionEntry {
         }
         // The same state is the same batch, whatever the order of the map.
         due.sort_unstable();
-        let mark = |(packet_id, sequence)| self.intent(packet_id, sequence, true);
+        let mark = |(packet_id, sequence)| {
+            let intent = Intent {
+                sequence,
+                is_stored: true,
+                partition: None,
+            };
+            self.intent(packet_id, intent)
+        };
         due.into_iter().map(mark).collect()
     }
 

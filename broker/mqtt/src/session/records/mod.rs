@@ -8,7 +8,8 @@
 //! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will;
 //!                         then, unless it is anonymous, its user and address
 //! 1 client, filter     -> a subscription: options, and where it began in each partition
-//! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether stored
+//! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether
+//!                         stored; from feature level 3, unless stored, the partition that it goes to
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
 //!                         the replays: each one's filter, FROM and positions
@@ -393,6 +394,9 @@ pub(crate) struct Intent {
     pub(crate) sequence: u64,
     /// The record is durable: a trailing byte, which readers may ignore.
     pub(crate) is_stored: bool,
+    /// Where it is appended, which is the only partition that can recognise a repeat. It follows the
+    /// trailing byte, from feature level 3 on.
+    pub(crate) partition: Option<PartitionId>,
 }
 
 // === impl Intent ===
@@ -400,9 +404,16 @@ pub(crate) struct Intent {
 impl Intent {
     pub(crate) fn encode(self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
+        if self.partition.is_some() {
+            // One allocation for the sequence, the flag, the topic id and a small index.
+            writer.reserve(8 + 1 + 16 + 1);
+        }
         writer.u64(self.sequence);
-        if self.is_stored {
-            writer.u8(1);
+        if self.is_stored || self.partition.is_some() {
+            writer.u8(u8::from(self.is_stored));
+        }
+        if let Some(partition) = self.partition {
+            writer.partition(partition);
         }
         writer.finish()
     }
@@ -412,6 +423,7 @@ impl Intent {
         Some(Self {
             sequence: reader.u64()?,
             is_stored: reader.u8() == Some(1),
+            partition: reader.partition(),
         })
     }
 }

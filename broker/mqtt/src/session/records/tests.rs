@@ -104,9 +104,10 @@ proptest! {
         let options = Options { qos, no_local, retain_as_published, subscription_id };
         let subscription = SubscriptionRecord { options, starts: starts.clone() };
         prop_assert_eq!(SubscriptionRecord::decode(&subscription.encode()), Some(subscription));
+        let partition = starts.first().map(|(partition, _)| *partition);
         let outbound = OutboundRecord { feeds: starts, inflight, replays: Vec::new() };
         prop_assert_eq!(OutboundRecord::decode(&outbound.encode()), Some(outbound));
-        let intent = Intent { sequence, is_stored: no_local };
+        let intent = Intent { sequence, is_stored: no_local, partition };
         prop_assert_eq!(Intent::decode(&intent.encode()), Some(intent));
         let owner = Member::new(BrokerId(3), Incarnation(sequence));
         let claim = Claim { term: epoch, owner };
