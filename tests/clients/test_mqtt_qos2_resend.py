@@ -9,6 +9,7 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from harness.broker import binary
 from harness.kafka_clients import Confluent
 from harness.packet_client import PUBREC, PacketClient
+from harness.wait import until
 
 RESTARTABLE = True
 LIMIT_S = 60
@@ -68,3 +69,18 @@ def test_a_resend_after_a_crash_and_a_change_of_its_destination_is_stored_once(b
         assert client.publish(f"{change}/1", b"new", 2) == 0
     topics = [change] if change == "partitions" else [change, f"{change}-routed"]
     assert stored(broker, *topics) == [*PAYLOADS, b"new"]
+
+
+def test_a_resend_is_recognised_when_the_partition_has_forgotten_its_session(broker):
+    """A new topic of the same name stands for a partition that has evicted the session."""
+    create(broker, "evicted")
+    with send(broker, "evicted"):
+        pass
+    until(lambda: broker.metric("mainstem_mqtt_sessions", state="online") == 0, "the client is offline", LIMIT_S)
+    admin = AdminClient(broker.restart().librdkafka())
+    admin.delete_topics(["evicted"])["evicted"].result(LIMIT_S)
+    create(broker, "evicted")
+    with send(broker, "evicted") as client:
+        client.release(NUMBERS)
+        assert client.publish("evicted/1", b"new", 2) == 0
+    assert stored(broker, "evicted") == [b"new"]

@@ -2,7 +2,8 @@
 //!
 //! A partition remembers only the last sequences of a session, and a client may have thousands of
 //! publishes unreleased. So while more than [`QOS2_UNANSWERED_MAX`] are, each new intent carries
-//! marks for those that are stored by now, and a resend of a marked one is not appended at all.
+//! marks for those that are stored by now, and a resend of a marked one is not appended at all. A
+//! partition also forgets the sessions that were silent longest, so the end of a connection writes the marks too.
 //!
 //! An intent names its partition, so a resend goes there even if routes or partitions have changed.
 //!
@@ -59,6 +60,11 @@ impl Hub {
 // === impl Inbound ===
 
 impl Inbound {
+    /// Whether its record is stored, and its intent does not say so.
+    fn is_due(&self) -> bool {
+        self.is_stored && self.mark == Mark::Unwritten
+    }
+
     /// As the session's records have it.
     pub(super) fn of(intent: Intent) -> Self {
         Self {
@@ -85,15 +91,19 @@ impl SessionEntry {
         }
     }
 
-    /// The marks that are due.
+    /// The marks that are due, which count as written from here on.
     pub(super) fn marks(&self, state: &mut State) -> Vec<KeyValue> {
-        let mut due = Vec::new();
-        for (packet_id, known) in &mut state.inbound {
-            if known.is_stored && known.mark == Mark::Unwritten {
-                known.mark = Mark::Written;
-                due.push((*packet_id, known.sequence));
-            }
+        let due = self.due_marks(state);
+        for known in state.inbound.values_mut().filter(|known| known.is_due()) {
+            known.mark = Mark::Written;
         }
+        due
+    }
+
+    /// The marks that are due, and stay so.
+    pub(super) fn due_marks(&self, state: &State) -> Vec<KeyValue> {
+        let due = state.inbound.iter().filter(|(_, known)| known.is_due());
+        let mut due: Vec<_> = due.map(|(id, known)| (*id, known.sequence)).collect();
         // The same state is the same batch, whatever the order of the map.
         due.sort_unstable();
         let mark = |(packet_id, sequence)| {

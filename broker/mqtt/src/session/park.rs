@@ -99,6 +99,9 @@ impl Hub {
             is_parkable = state.is_parkable();
             // One batch: a subscription loses its starts only together with cursors that replace them.
             let mut records = state.retire_starts(client);
+            if self.has_intent_marks() {
+                records.extend(entry.due_marks(state));
+            }
             records.push(store::session(client, state));
             records.push(store::outbound(client, state));
             records
