@@ -87,3 +87,24 @@ def test_a_will_that_cannot_commit_does_not_block_its_client_for_ever(cluster):
     new = SocketDevice(node, "device", then=publish("plugs/0", b"back", 1)).accepted()
     until(lambda: node.metric("mainstem_mqtt_dropped_total", reason="will") == 1, "the will is given up", 90)
     new.read(PUBACK)
+
+
+@pytest.mark.long
+def test_a_will_outlasts_a_long_outage_of_its_partition(cluster):
+    cluster.create_topic("strict", 1, config={"min.insync.replicas": "3"})
+    cluster.wait_whole("strict")
+    node = cluster.nodes[cluster.topic("strict")[0].leader]
+    watcher = SocketDevice(node, "watcher").accepted().subscribe("strict/#")
+    device = SocketDevice(node, "device", True, Message("strict/state", b"off", 1, False)).accepted()
+    away = next(other for other in cluster.nodes.values() if other is not node)
+    away.stop()
+    device.close()
+
+    def dropped():
+        return node.metric("mainstem_mqtt_dropped_total", reason="will")
+
+    until(lambda: dropped() or "overdue will" in node.log_path.read_text(), "the will is overdue", 120, 0.5)
+    assert dropped() == 0
+    away.start()
+    cluster.wait_whole("strict")
+    assert watcher.messages(1) == [("strict/state", b"off")]

@@ -112,9 +112,12 @@ pub(crate) const BROADCAST_RESERVE: usize = 128;
 /// Wills that are published at once; more wait.
 pub(crate) const WILLS_AT_ONCE: usize = 1024;
 
-/// For how long a will is retried: longer than a failover takes. The next connection of its client
-/// publishes nothing meanwhile.
+/// For how long a will is retried even if its client is back: longer than a failover takes. The next
+/// connection of its client publishes nothing meanwhile. After that the will is overdue.
 pub(crate) const WILL_RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// The pause between two attempts to publish an overdue will.
+pub(crate) const OVERDUE_WILL_PAUSE: Duration = Duration::from_secs(3);
 
 /// How long a takeover waits for the old connection to process what it has received, and then a
 /// CONNACK for the old will.

@@ -9,13 +9,14 @@ use crate::{
     Publish, PublishError, Rejection, Sender, Will,
     drops::Dropped,
     hub::Hub,
-    limits::{RETRY_PAUSE, WILL_RETRY_FOR},
+    limits::{OVERDUE_WILL_PAUSE, RETRY_PAUSE, WILL_RETRY_FOR},
     session::SessionEntry,
 };
 
 impl Hub {
-    /// Publishes a will that was `due` at that time; what may pass is retried. Many that are due at
-    /// once take turns. `false`: it is left to the next owner of the session, because this node is
+    /// Publishes a will that was `due` at that time. What may pass is retried, until the will is
+    /// overdue and its client is back. Many that are due at once take turns.
+    /// `false`: it is left to the next owner of the session, because this node is
     /// stopping or has lost the session.
     pub(crate) async fn publish_will(
         self: &Arc<Self>,
@@ -48,9 +49,15 @@ impl Hub {
             meter: None,
             must_keep_retain: false,
         };
+        let epoch = entry.state.lock().epoch;
+        let is_back = || {
+            let state = entry.state.lock();
+            state.online || state.is_released || state.epoch != epoch
+        };
+        let (mut turns, mut pause) = (&self.sessions.will_turns, RETRY_PAUSE);
         let error = loop {
             // Closed never: the semaphore lives as long as the hub.
-            let turn = self.sessions.will_turns.acquire().await;
+            let turn = turns.acquire().await;
             if entry.state.lock().gone {
                 return false;
             }
@@ -68,20 +75,27 @@ impl Hub {
                 .env
                 .timeout(WILL_RETRY_FOR, Box::pin(attempt))
                 .await;
-            let Ok(attempted) = attempted else {
-                break PublishError::Transient("timed out waiting for replicas".to_owned());
-            };
-            match attempted {
+            let timed_out = || PublishError::Transient("timed out waiting for replicas".to_owned());
+            match attempted.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(()) => return true,
                 Err(PublishError::Fenced) => return false,
                 Err(PublishError::Transient(_)) if self.core.env.now() < due + WILL_RETRY_FOR => {}
+                Err(error @ PublishError::Transient(_)) if !is_back() => {
+                    tracing::warn!(
+                        client_id = %caller.client_id,
+                        reason = "will_overdue",
+                        %error,
+                        "failed to store an overdue will; retrying"
+                    );
+                    (turns, pause) = (&self.sessions.overdue_will_turns, OVERDUE_WILL_PAUSE);
+                }
                 Err(error) => break error,
             }
             drop(turn);
             tokio::select! {
                 biased;
                 () = self.core.stop.cancelled() => return false,
-                () = self.core.env.sleep(RETRY_PAUSE) => {}
+                () = self.core.env.sleep(pause) => {}
             }
         };
         if let (Some(rules), PublishError::Rejected(Rejection::NotAuthorized)) =

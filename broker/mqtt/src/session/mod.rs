@@ -156,7 +156,7 @@ pub(crate) struct State {
     /// Where the present connection is in a takeover.
     handover: Handover,
     /// Another node has asked for it, and may have claimed it since.
-    is_released: bool,
+    pub(crate) is_released: bool,
     /// Waits for its checkpoint.
     pub(crate) is_dirty: bool,
     /// Running timers.

@@ -37,6 +37,8 @@ pub(crate) struct Sessions {
     pub(super) dirty: Mutex<Vec<Arc<SessionEntry>>>,
     pub(crate) timers: Timers,
     pub(crate) will_turns: Semaphore,
+    /// Apart, so that the wills of a partition that is down do not keep others waiting.
+    pub(crate) overdue_will_turns: Semaphore,
     /// The tasks that follow the end of a connection.
     endings: TaskTracker,
     stalls: Stalls,
@@ -57,6 +59,7 @@ impl Sessions {
             dirty: Mutex::default(),
             timers: Timers::new(core.env.clone()),
             will_turns: Semaphore::new(WILLS_AT_ONCE),
+            overdue_will_turns: Semaphore::new(WILLS_AT_ONCE),
             endings: TaskTracker::new(),
             stalls: Stalls::default(),
             is_closing: AtomicBool::new(false),
