@@ -292,6 +292,18 @@ def test_large_messages_and_their_properties_cross_nodes(cluster, topic, join):
     publisher.stop()
 
 
+def test_a_group_that_is_resumed_after_a_crash_is_reported(make_broker, join):
+    node = make_broker("share-crash", restartable=True)
+    session = {"client_id": "worker", "expiry": 600}
+    join(node, "t", qos=2, **session)
+    assert node.metric(METRIC + "failovers_total") == 0
+    node.kill()
+    join(node.start(), "t", qos=2, clean=False, **session)
+    node.wait_metric(1, METRIC + "failovers_total")
+    assert "messages may repeat" in node.log_path.read_text()
+    node.stop()
+
+
 def test_position_and_unacknowledged_messages_survive_a_restart(make_broker, join):
     node = make_broker("share-restart", restartable=True)
     session = {"client_id": "keeper", "expiry": 600}

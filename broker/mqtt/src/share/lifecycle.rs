@@ -158,6 +158,13 @@ impl Lifecycle<'_> {
             state.ledger = Ledger::new(&starts, SHARE_OUTSTANDING_MAX);
             state.exists = true;
         }
+        if !state.expected.is_empty() {
+            self.hub.shares.metrics.failovers.inc();
+            tracing::warn!(
+                group = %name,
+                "resumed share group from its checkpoint; messages may repeat, also at QoS 2"
+            );
+        }
         let image = self.hub.core.image();
         let exists = |partition| image.partition(partition).is_some();
         state.ledger.retain_partitions(exists);

@@ -9,6 +9,7 @@ pub(super) struct ShareMetrics {
     pub(super) unacknowledged: IntGauge,
     pub(super) lag: IntGauge,
     pub(super) released: IntCounter,
+    pub(super) failovers: IntCounter,
     pub(super) joining: IntGauge,
 }
 
@@ -25,6 +26,12 @@ impl ShareMetrics {
              was lost, had no room or may not read them.",
         )?;
         registry.register(Box::new(released.clone()))?;
+        let failovers = IntCounter::new(
+            "mainstem_mqtt_share_failovers_total",
+            "Share groups with connected members that this node has resumed from a checkpoint. \
+             Each may repeat messages, also at QoS 2.",
+        )?;
+        registry.register(Box::new(failovers.clone()))?;
         Ok(Self {
             groups: gauge(
                 "mainstem_mqtt_share_groups",
@@ -45,6 +52,7 @@ impl ShareMetrics {
                  member have yet to read.",
             )?,
             released,
+            failovers,
             joining: gauge(
                 "mainstem_mqtt_share_joining_members",
                 "Shared subscriptions of this node's clients that are waiting for their group's \
