@@ -4,6 +4,7 @@ import pytest
 
 from differential.cases.shapes import position
 from harness import tier
+from harness.history import Client
 from harness.kafka_connection import KafkaConnection
 from harness.tier import LIMIT_S, consume, create_topic, numbered, produce
 from harness.tier_objects import Objects, alter
@@ -79,6 +80,16 @@ def wait_found_corrupt(node):
     until(is_found, "the node finds the corrupt batch", LIMIT_S)
 
 
+def replay(node, last):
+    """What an MQTT client gets of `t` before `last`. Unlike a Kafka consumer, it skips what counts as lost."""
+    client = Client(node)
+    try:
+        assert client.subscribe("$replay/earliest/t/#") == [1]
+        return client.payloads_until(last)
+    finally:
+        client.close()
+
+
 def test_a_corrupt_segment_is_served_while_the_store_is_down_and_then_rebuilt(start):
     it = start()
     it.node.stop()
@@ -97,9 +108,32 @@ def test_a_corrupt_segment_and_its_corrupt_pack_repair_each_other(start):
     it.node.stop()
     it.corrupt_file(0)
     it.corrupt_pack(40)
-    wait_found_corrupt(it.node.start())
+    # Neither copy can serve the first batch, because a pack is checked by the MiB.
+    assert replay(it.node.start(), VALUES[-1]) == VALUES[:-1]
     it.wait_rebuilt()
     it.assert_only_the_store_serves_all()
+
+
+def test_only_a_batch_that_is_corrupt_in_every_copy_is_skipped(make_cluster, end_cluster, make_store):
+    store = make_store("corrupt-everywhere")
+    cluster = make_cluster("corrupt-everywhere", 3, store.settings({"mainstem.tail.cache.bytes": "0"}))
+    cluster.create_topic("t", 1, 3, tier.KEPT_TOPIC)
+    cluster.wait_whole("t")
+    produce(cluster, "t", VALUES, **{"batch.num.messages": 2, "linger.ms": 100})
+    nodes = cluster.brokers()
+    tier.wait_tiered(nodes[0], "t", 10)
+    pack = next(key for key in Objects(cluster, store, "t").keys(".pack") if VALUES[0] in store.get(key))
+    store.put(pack, flipped(store.get(pack), VALUES[2]))
+    for node in nodes:
+        (file,) = node.data_dir.glob(f"log/partitions/{pack.split('/')[1]}/0/{0:020}-*.log")
+        intact = file.read_bytes()
+        # The first copy's damage goes on where the others are sound again.
+        file.write_bytes(intact[: intact.index(VALUES[2])] if node is nodes[0] else flipped(intact, VALUES[2]))
+    for node in nodes:
+        received = replay(node, VALUES[-1])
+        lost = [offset for offset, value in enumerate(VALUES[:-1]) if value not in received]
+        assert lost in ([2], [1, 2], [2, 3]) and received == sorted(set(received))
+    end_cluster(cluster)
 
 
 def test_a_pack_that_was_taken_back_still_repairs_its_segment(start):

@@ -247,6 +247,11 @@ impl Replication {
         self.repair.set_tiered_copies(copies);
     }
 
+    /// Whether a segment is corrupt here, and a rebuild from its other copies has yet to be tried.
+    pub fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
+        self.repair.awaits_rebuild(id, segment)
+    }
+
     /// This broker, in this life.
     pub fn me(&self) -> Member {
         self.host.me()

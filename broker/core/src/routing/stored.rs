@@ -141,6 +141,17 @@ impl Core {
         read: Read,
         isolation: Isolation,
     ) -> Result<Chunk, ReadError> {
+        let found = self.read_pack(id, read, isolation).await;
+        found.map_err(|error| self.unless_held(id, error))
+    }
+
+    /// As [`Core::read_stored`], but damage is reported even if other brokers hold the segment.
+    pub(super) async fn read_pack(
+        &self,
+        id: PartitionId,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
         let reader = self.store_reader()?;
         let ask = |tiered| async move { reader.read(&tiered, read).await };
         let chunk = self
@@ -191,7 +202,8 @@ impl Core {
             decompressed_bytes_max: self.config.storage.decompressed_batch_bytes_max,
         };
         let ask = |tiered| async move { reader.find(&tiered, search).await };
-        self.ask_store((id, from), TIME_LIMIT, ask).await
+        let found = self.ask_store((id, from), TIME_LIMIT, ask).await;
+        found.map_err(|error| self.unless_held(id, error))
     }
 
     /// As [`mainstem_tier::Reader::locate`]. It waits no longer than a Fetch does.
@@ -298,6 +310,18 @@ impl Core {
         );
     }
 
+    /// Damage in the store is no loss while another broker may have the records.
+    pub(super) fn unless_held(&self, id: PartitionId, error: ReadError) -> ReadError {
+        let image = self.image();
+        if let ReadError::Damaged { base, .. } = error
+            && let Some(record) = image.partition(id)
+            && holders(&image, record, base).any(|node| node != self.node_id())
+        {
+            return UNANSWERED;
+        }
+        error
+    }
+
     /// The error for records from `from` up to `end` that are damaged in the store. It ends where a
     /// broker may have them.
     fn damage_at(&self, id: PartitionId, from: Offset, end: Offset) -> ReadError {
@@ -305,9 +329,6 @@ impl Core {
         let Some(record) = image.partition(id) else {
             return ReadError::Removed;
         };
-        if holders(&image, record, from).any(|node| node != self.node_id()) {
-            return UNANSWERED;
-        }
         let bound = match is_only_stored(record, from) {
             true => Some(record.local_start()),
             false => segment_at(record, from).and_then(|segment| segment.end),

@@ -129,6 +129,8 @@ struct Inner<H> {
     tiered: OnceLock<Box<dyn TieredIndexes>>,
     /// The last source of rebuilds; unset while tiering is off.
     tiered_copies: OnceLock<Box<dyn TieredCopies>>,
+    /// Segments that are corrupt here, and whose rebuild has failed.
+    not_rebuilt: Mutex<BTreeSet<SegmentId>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -161,6 +163,7 @@ impl<H: Copies> Repair<H> {
             staged: Mutex::default(),
             tiered: OnceLock::new(),
             tiered_copies: OnceLock::new(),
+            not_rebuilt: Mutex::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };

@@ -9,6 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_log::{CHUNK_BYTES, Partition, PartitionError, SegmentCopy};
+use mainstem_metadata::SegmentState;
 use mainstem_peers::CallError;
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 
@@ -63,9 +64,37 @@ impl<H: Copies> Repair<H> {
     pub(crate) fn set_tiered_copies(&self, copies: Box<dyn TieredCopies>) {
         let _ = self.inner.tiered_copies.set(copies);
     }
+
+    /// See [`Inner::awaits_rebuild`].
+    pub(crate) fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
+        self.inner.awaits_rebuild(id, segment)
+    }
 }
 
 impl<H: Copies> Inner<H> {
+    /// Whether this node's copy is known to be corrupt or missing.
+    pub(super) fn is_corrupt_here(&self, segment: SegmentId) -> bool {
+        self.log.damages().iter().any(|it| it.segment == segment)
+    }
+
+    /// Whether a segment is corrupt here, and has other copies that no rebuild has tried yet. A rebuild may
+    /// recover a batch that no single copy can serve, so a reader must not skip it before.
+    pub(super) fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
+        let (image, me) = (self.host.image(), self.host.me());
+        let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
+            return false;
+        };
+        let found = record.segments.iter().find(|it| it.id == segment);
+        let Some(sealed) = found.filter(|it| it.state == SegmentState::Sealed) else {
+            return false;
+        };
+        let mut holders = sealed.complete.iter().map(|copy| copy.member());
+        let has_others = holders.any(|it| it.broker != me.broker && image.is_current(it));
+        (has_others || topic.is_tiered())
+            && self.is_corrupt_here(segment)
+            && !self.not_rebuilt.lock().contains(&segment)
+    }
+
     /// Takes each chunk from whichever copy has it. What was found stays for the next attempt.
     pub(super) async fn rebuild(&self, wanted: &Wanted) -> Result<(), NotCopied> {
         let log = self.host.log(wanted.partition).ok_or(NotCopied::NotOpen)?;

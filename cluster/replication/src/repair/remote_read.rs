@@ -6,21 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstem_log::{Chunk, ReadError, Sought, TimeFound};
 use mainstem_metadata::{PartitionRecord, SegmentRecord, SegmentState};
-use mainstem_peers::CallError;
 use mainstem_record::{
     BatchHeader, BrokerId, Offset, PartitionId, SegmentId, TimestampMs, check_stored,
 };
 use uuid::Uuid;
 
-use super::{
-    Copies, Repair,
-    ask::{AskError, TIMEOUT},
-    plan,
-    serve::DAMAGED,
-};
+use super::{Copies, Repair, ask::TIMEOUT, plan};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES};
 
-/// How many holders are asked for one read.
+/// How many holders are asked for one read, besides those whose copies are corrupt there.
 const SOURCES_MAX: usize = 3;
 /// How long one may take to answer with batches if there is another one to ask. One that is cut off
 /// and not fenced yet does not answer at all.
@@ -37,9 +31,9 @@ impl<H: Copies> Repair<H> {
     /// transactions of [`mainstem_log::Partition::read_with_aborted`].
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if no other broker has it, or if this node has a copy and all others are
-    /// corrupt there; [`ReadError::OutOfRange`] if it is not sealed, or deleted;
-    /// [`ReadError::Io`] if nobody who has it answers.
+    /// [`ReadError::NotHeld`] if no other broker has it; [`ReadError::OutOfRange`] if it is not sealed, or
+    /// deleted; [`ReadError::Io`] if nobody who has it answers; [`ReadError::Damaged`] if every broker's
+    /// copy is corrupt there, up to where the first of them is sound again.
     pub(crate) async fn read_remote(
         &self,
         id: PartitionId,
@@ -144,25 +138,29 @@ impl<H: Copies> Repair<H> {
             .filter(|member| image.is_current(*member) && member.broker != me.broker)
             .map(|member| member.broker)
             .collect();
-        let mut sources = plan::sources(&image, &others);
-        sources.truncate(SOURCES_MAX);
-        let not_held = ReadError::NotHeld {
-            segment: segment.id,
-            end: segment.end,
-        };
+        let sources = plan::sources(&image, &others);
         let Some(last) = sources.last().copied() else {
-            return Err(not_held);
+            return Err(ReadError::NotHeld {
+                segment: segment.id,
+                end: segment.end,
+            });
         };
-        let mut corrupt = 0;
+        let mut corrupt_ends = Vec::new();
         inner.metrics.remote_reads.inc();
-        for source in sources {
+        for (place, source) in sources.into_iter().enumerate() {
+            let left = SOURCES_MAX + corrupt_ends.len() - place;
+            if left == 0 {
+                break;
+            }
             let question = CopyQuestion {
                 partition,
                 segment: segment.id,
                 asked,
             };
-            let limit = if source == last { TIMEOUT } else { patience };
+            let is_last = source == last || left == 1;
+            let limit = if is_last { TIMEOUT } else { patience };
             match inner.asker.ask_within(source, question, limit).await {
+                Ok(CopyAnswer::Corrupt { end }) => corrupt_ends.push(end),
                 Ok(answer) => match take(answer) {
                     Some(taken) => return Ok(taken),
                     None => tracing::warn!(
@@ -173,7 +171,6 @@ impl<H: Copies> Repair<H> {
                         "invalid remote read response for the segment"
                     ),
                 },
-                Err(AskError::Call(CallError::Rejected { code: DAMAGED, .. })) => corrupt += 1,
                 Err(error) => {
                     tracing::debug!(
                         partition = %image.partition_name(partition),
@@ -183,9 +180,18 @@ impl<H: Copies> Repair<H> {
                 }
             }
         }
-        // Corrupt copies stay listed, so this node's own error is the last word.
-        if corrupt == others.len() && segment.complete.iter().any(|it| it.member() == me) {
-            return Err(not_held);
+        let is_listed = segment.complete.iter().any(|it| it.member() == me);
+        if let Asked::Batches { from, .. } = asked
+            && let Some(end) = corrupt_ends.iter().copied().min()
+            && corrupt_ends.len() == others.len()
+            // A reader may come here without having tried this node's copy.
+            && (!is_listed || inner.is_corrupt_here(segment.id))
+        {
+            return Err(ReadError::Damaged {
+                segment: segment.id,
+                base: from,
+                end: end.min(segment.end.unwrap_or(end)).max(from.next()),
+            });
         }
         Err(ReadError::Io(std::io::ErrorKind::NotConnected))
     }

@@ -5,8 +5,9 @@ use std::sync::Weak;
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_log::{Partition, Read, ReadError, SegmentInfo};
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Handler, PeerIdentity, Rejection};
-use mainstem_record::{BrokerId, Member, Offset};
+use mainstem_record::{BrokerId, Member, Offset, SegmentId};
 
 use super::{Copies, Inner, Repair};
 use crate::{
@@ -19,9 +20,9 @@ const PART_BYTES: usize = 8 << 20;
 
 /// The body cannot be read.
 pub(super) const MALFORMED_BODY: u16 = 1;
-/// It is not to be had here (now), or the disk does not work.
+/// It is not to be had here (now).
 pub(super) const NOT_HERE: u16 = 2;
-/// It is corrupt here.
+/// It is damaged here, or the disk does not work.
 pub(super) const DAMAGED: u16 = 3;
 /// It was not copied here.
 const NOT_COPIED: u16 = 4;
@@ -81,8 +82,14 @@ impl<H: Copies> CopyService<H> {
                     at_least_one_batch: true,
                     end: end.ok_or_else(not_here)?,
                 };
-                let chunk = log.read_with_aborted(read).await.map_err(unread)?;
-                Ok(CopyAnswer::encode_chunk(&chunk))
+                match log.read_with_aborted(read).await {
+                    Ok(chunk) => Ok(CopyAnswer::encode_chunk(&chunk)),
+                    Err(error) => {
+                        let end = Box::pin(self.corrupt_until(&log, segment, read)).await;
+                        let answer = end.map(|end| CopyAnswer::Corrupt { end }.encode());
+                        answer.ok_or_else(|| unread(error))
+                    }
+                }
             }
             Asked::Time { from, sought } => {
                 let found = log.find_in_segment(segment, from, sought).await;
@@ -106,6 +113,21 @@ impl<H: Copies> CopyService<H> {
                 Ok(CopyAnswer::Staged(None).encode())
             }
         }
+    }
+
+    /// Where the batches of a failed read end, if its reader may take them as lost here. They are read
+    /// again, because only the index may be corrupt.
+    async fn corrupt_until(
+        &self,
+        log: &Partition,
+        segment: SegmentId,
+        read: Read,
+    ) -> Option<Offset> {
+        let Err(ReadError::Damaged { end, .. }) = log.read(read).await else {
+            return None;
+        };
+        let is_final = !self.copies.upgrade()?.awaits_rebuild(log.id(), segment);
+        (is_final && self.host.image().feature_level >= FeatureLevel::V3).then_some(end)
     }
 
     /// R24: both have answered a fence.
@@ -178,11 +200,8 @@ fn not_here() -> Rejection {
 
 fn unread(error: ReadError) -> Rejection {
     let code = match error {
-        ReadError::Damaged { .. } => DAMAGED,
-        ReadError::NotHeld { .. }
-        | ReadError::OutOfRange { .. }
-        | ReadError::Removed
-        | ReadError::Io(_) => NOT_HERE,
+        ReadError::Damaged { .. } | ReadError::Io(_) => DAMAGED,
+        ReadError::NotHeld { .. } | ReadError::OutOfRange { .. } | ReadError::Removed => NOT_HERE,
     };
     Rejection {
         code,

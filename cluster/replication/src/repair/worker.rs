@@ -125,6 +125,8 @@ impl<H: Copies> Worker<H> {
             let of = damaged.entry(damage.partition).or_default();
             of.insert(damage.segment, damage.kind);
         }
+        let is_damaged = |id: &SegmentId| damaged.values().any(|it| it.contains_key(id));
+        self.repair.inner.not_rebuilt.lock().retain(is_damaged);
         let before = std::mem::replace(&mut self.damaged, damaged);
         // Also those that were known: what was said of them may have been lost.
         let now = self.damaged.keys().copied();
@@ -222,6 +224,7 @@ impl<H: Copies> Worker<H> {
         if let Some(damaged) = self.damaged.get_mut(&id) {
             damaged.remove(&segment);
         }
+        self.repair.inner.not_rebuilt.lock().remove(&segment);
     }
 
     fn show_missing(&self) {
@@ -350,10 +353,15 @@ impl<H: Copies> Worker<H> {
                 });
                 let doubled = BACKOFF_MIN * 2_u32.saturating_pow(failed.times.min(16));
                 failed.times = failed.times.saturating_add(1);
-                let max = match wanted.is_corrupt {
-                    true => REBUILD_BACKOFF_MAX,
-                    false => BACKOFF_MAX,
-                };
+                let has_begun = !matches!(
+                    error,
+                    NotCopied::Store(_) | NotCopied::InFlight | NotCopied::NotOpen
+                );
+                let mut max = BACKOFF_MAX;
+                if wanted.is_corrupt && has_begun {
+                    self.repair.inner.not_rebuilt.lock().insert(segment);
+                    max = REBUILD_BACKOFF_MAX;
+                }
                 failed.again = self.repair.inner.env.now() + doubled.min(max);
             }
         }

@@ -21,6 +21,7 @@ const HIGHEST: u8 = 7;
 const STAGE: u8 = 8;
 const FORGET: u8 = 9;
 const TRANSACTIONAL_BATCHES: u8 = 10;
+const CORRUPT: u8 = 11;
 
 /// A question about one segment that another broker holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,6 +126,11 @@ pub enum CopyAnswer {
         aborted: Vec<AbortedTransaction>,
         /// The batches.
         batches: Bytes,
+    },
+    /// For a reader, from feature level 3 on: the batches are corrupt, and no rebuild is about to repair them.
+    Corrupt {
+        /// The offset after them.
+        end: Offset,
     },
     /// Some of what may be longer than a message.
     Part {
@@ -264,6 +270,11 @@ impl CopyAnswer {
                 aborted,
                 batches,
             } => Self::encode_transactional(*end, aborted, std::slice::from_ref(batches)),
+            Self::Corrupt { end } => {
+                let mut body = Body::new(CORRUPT, 8);
+                body.offset(*end);
+                body.done()
+            }
             Self::Part { total, bytes } => {
                 let mut body = Body::new(FACTS, 8 + bytes.len());
                 body.u64(*total);
@@ -358,6 +369,10 @@ impl CopyAnswer {
                     aborted,
                     batches,
                 })
+            }
+            CORRUPT => {
+                let end = fields.offset()?;
+                fields.end(Self::Corrupt { end })
             }
             FACTS => Ok(Self::Part {
                 total: fields.u64()?,

@@ -277,6 +277,7 @@ proptest! {
         for answer in [
             CopyAnswer::Part { total: position, bytes: bytes.clone() },
             CopyAnswer::Chunk(bytes),
+            CopyAnswer::Corrupt { end: at },
             CopyAnswer::Found(None),
             CopyAnswer::Found(Some((at, TimestampMs(position as i64)))),
             CopyAnswer::Staged(None),

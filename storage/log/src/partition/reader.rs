@@ -153,8 +153,9 @@ async fn read_file(
             Err(error) => {
                 // The segment may have been dropped meanwhile: that is no damage.
                 in_range(shared, read.from)?;
-                // Or replaced by a compacted one, which has what was looked for.
-                if shared.has_segment(segment.id) {
+                // Or replaced by a compacted or a rebuilt one, which has what was looked for.
+                let current = shared.segment(segment.id);
+                if current.is_some_and(|current| Arc::ptr_eq(&current, &segment)) {
                     // An error of the disk may be a sector that cannot be read any more.
                     if repair_segment(tools, shared, &segment, repairs).await {
                         continue;

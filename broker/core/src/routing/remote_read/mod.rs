@@ -31,7 +31,7 @@ impl Core {
     ///
     /// # Errors
     /// [`ReadError::NotHeld`] if no broker that has it answers, nor the store: they may later. What is damaged
-    /// everywhere is [`ReadError::Damaged`].
+    /// everywhere is [`ReadError::Damaged`], once a rebuild has been tried.
     pub(crate) async fn read_replica(
         &self,
         here: &Partition,
@@ -56,9 +56,20 @@ impl Core {
         loop {
             let found = match isolation.read(here, ahead).await {
                 Err(local_error) if is_missing_locally(&local_error) => {
+                    // Asked first, because the rebuild may end during the remote read.
+                    let awaits_rebuild = matches!(
+                        local_error,
+                        ReadError::Damaged { segment, .. }
+                            if self.replication.awaits_rebuild(here.id(), segment)
+                    );
                     // Boxed: it is rare, and would enlarge the future of every read.
                     let remote = Box::pin(self.read_missing(here, ahead, isolation)).await;
-                    remote.map_err(|error| worse(local_error, error))
+                    remote.map_err(|error| match worse(local_error, error) {
+                        ReadError::Damaged { .. } if awaits_rebuild => {
+                            worse(local_error, UNANSWERED)
+                        }
+                        error => error,
+                    })
                 }
                 found => found,
             };
@@ -144,7 +155,7 @@ impl Core {
     ///
     /// # Errors
     /// [`ReadError::NotHeld`] if nobody else has it, [`ReadError::Io`] if nobody who has it answers;
-    /// [`ReadError::Damaged`] if only the store has it, and damaged; [`ReadError::OutOfRange`],
+    /// [`ReadError::Damaged`] if it is damaged wherever it is; [`ReadError::OutOfRange`],
     /// [`ReadError::Removed`].
     pub(super) async fn read_remote(
         &self,
@@ -177,6 +188,7 @@ impl Core {
             let next = record.local_start().min(read.end).max(from);
             return Ok(Some(Sealed::Store(Chunk::empty(next))));
         }
+        let mut on_brokers = None;
         if !self.is_left_to_store(id, from) {
             let segment = segment_at(record, from);
             let lost = segment.filter(|it| !is_only_stored(record, from) && record.is_lost(it));
@@ -195,6 +207,9 @@ impl Core {
                 Ok(chunk) if !is_only_stored(record, from) => {
                     return Ok(Some(Sealed::Replica(within(chunk, &read))));
                 }
+                Err(error @ ReadError::Damaged { .. }) if from < record.tier_end() => {
+                    on_brokers = Some(error);
+                }
                 _ if from < record.tier_end() => {}
                 // Another image has been newer.
                 Ok(_) | Err(ReadError::OutOfRange { .. }) => return Err(UNANSWERED),
@@ -204,7 +219,11 @@ impl Core {
         if self.tier().is_none() {
             return Ok(None);
         }
-        let chunk = self.read_stored(id, read, isolation).await?;
+        let stored = self.read_pack(id, read, isolation).await;
+        let chunk = stored.map_err(|error| match on_brokers {
+            Some(damage) => shorter_damage(damage, error),
+            None => self.unless_held(id, error),
+        })?;
         Ok(Some(Sealed::Store(chunk)))
     }
 
@@ -311,14 +330,25 @@ pub(crate) fn is_missing_locally(error: &ReadError) -> bool {
 fn worse(local_error: ReadError, error: ReadError) -> ReadError {
     match (&local_error, error) {
         (_, error @ (ReadError::OutOfRange { .. } | ReadError::Removed)) => error,
-        // Only the store has it.
-        (ReadError::NotHeld { .. }, error @ ReadError::Damaged { .. }) => error,
+        (_, error @ ReadError::Damaged { .. }) => shorter_damage(local_error, error),
         // Others have it and do not answer now. What is damaged here is not lost.
         (ReadError::Damaged { segment, end, .. }, ReadError::Io(_)) => ReadError::NotHeld {
             segment: *segment,
             end: Some(*end),
         },
         _ => local_error,
+    }
+}
+
+/// `second`, unless both are damage and `first` ends no later: a copy is sound again where its damage ends.
+fn shorter_damage(first: ReadError, second: ReadError) -> ReadError {
+    match (first, second) {
+        (ReadError::Damaged { end: one, .. }, ReadError::Damaged { end: other, .. })
+            if one <= other =>
+        {
+            first
+        }
+        _ => second,
     }
 }
 

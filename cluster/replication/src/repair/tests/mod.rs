@@ -213,9 +213,11 @@ fn copies_that_cannot_be_rebuilt_stay_listed() {
         let meta = Meta::default();
         let positions: [&[u64]; 3] = [&[1000, 2_500_000], &[1000], &[1000, 2_500_000]];
         let nodes = corrupt_everywhere(&world, &meta, positions).await;
+        let segment = meta.sealed()[0].id;
         nodes[0].process.env.sleep(Duration::from_secs(30)).await;
         assert!(is_whole(&meta));
         assert!(nodes[0].metric("mainstem_repair_failures_total") > 0);
+        assert!(!nodes[0].repair.awaits_rebuild(partition(), segment));
     });
 }
 
