@@ -28,6 +28,8 @@
 //! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
 //! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
 //!   their QoS (`session/inbox/lane.rs`).
+//! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
+//!   retained message, before the live ones (`retained/join.rs`, `session/inbox/overtakers.rs`).
 
 pub mod backup;
 mod delivery;

@@ -17,7 +17,7 @@ use mainstem_broker_security::{Meter, MqttRights, Rate};
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
-use mainstem_metadata::Topic;
+use mainstem_metadata::{Image, Topic};
 use mainstem_record::{BATCH_HEADER_BYTES, PartitionId, PartitionIndex, TimestampMs};
 use tokio::sync::oneshot;
 
@@ -104,16 +104,20 @@ fn batch_bytes_max(topic: &Topic, config: &TopicConfig) -> usize {
     }
 }
 
+fn key_of<'a>(via: &Via, mqtt_topic: &'a str) -> RecordKey<'a> {
+    match via {
+        Via::Route(route) => RecordKey::routed(&route.pattern, mqtt_topic),
+        Via::FirstLevel => RecordKey::plain(topic::split_first_level(mqtt_topic).1),
+        Via::Overflow => RecordKey::plain(Some(mqtt_topic)),
+    }
+}
+
 // === impl Destination ===
 
 impl Destination {
     /// The record's key.
     pub(crate) fn key<'a>(&self, mqtt_topic: &'a str) -> RecordKey<'a> {
-        match &self.via {
-            Via::Route(route) => RecordKey::routed(&route.pattern, mqtt_topic),
-            Via::FirstLevel => RecordKey::plain(topic::split_first_level(mqtt_topic).1),
-            Via::Overflow => RecordKey::plain(Some(mqtt_topic)),
-        }
+        key_of(&self.via, mqtt_topic)
     }
 
     pub(crate) fn is_overflow(&self) -> bool {
@@ -307,6 +311,15 @@ impl Publisher {
             record_bytes_max: batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES),
             index,
         }
+    }
+
+    /// The partition that publishes to an MQTT topic go to, if that is decided.
+    pub(crate) fn known_partition(&self, image: &Image, mqtt_topic: &str) -> Option<PartitionId> {
+        let (topic, via) = self.router.known_route(image, mqtt_topic)?;
+        Some(PartitionId {
+            topic: topic.id,
+            index: key_of(&via, mqtt_topic).partition(topic.partitions.len()),
+        })
     }
 
     /// Where the appends of an MQTT topic go.

@@ -94,6 +94,8 @@ impl Service {
     pub const MQTT_SHARES: Self = Self(DATA_FIRST + 9);
     /// Requests of operators about MQTT clients, sent to every broker.
     pub const MQTT_ADMIN: Self = Self(DATA_FIRST + 10);
+    /// Waits until a leader has stored the retained messages among its committed records.
+    pub const MQTT_RETAINED: Self = Self(DATA_FIRST + 11);
     /// Waits until a node has applied a change of the MQTT routes.
     pub const MQTT_ROUTES: Self = Self(DATA_FIRST + 12);
     /// Streams that carry the Kafka requests of a gateway's clients to a broker.

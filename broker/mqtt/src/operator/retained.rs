@@ -157,9 +157,8 @@ impl MqttAdmin {
     /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
     pub(super) async fn load_retained(&self, filter: &str) -> bool {
         let hub = &self.0.hub;
-        let (retained, image) = (&hub.retained, hub.core.image());
-        let is_relevant = |topic: &_| hub.is_relevant(&image, filter, topic);
-        retained.catch_up_derived(is_relevant).await;
+        let retained = &hub.retained;
+        hub.join_retained(&[filter]).await;
         retained.catch_up(&[filter]).await;
         !retained.is_any_silent()
     }

@@ -110,15 +110,19 @@ impl Retained {
     /// Waits, within limits, until this node knows every acknowledged retained message that one of
     /// `filters` matches.
     pub(crate) async fn catch_up(&self, filters: &[&str]) {
-        let indexes: BTreeSet<PartitionIndex> =
-            match filters.iter().any(|filter| filter.contains(['+', '#'])) {
-                true => self.store.indexes().collect(),
-                false => filters.iter().map(|it| self.store.index_of(it)).collect(),
-            };
+        let indexes = self.indexes_of(filters);
         if !indexes.is_empty() {
             self.confirm_metadata().await;
             self.store.reach_all(indexes).await;
             self.find_deleted_topics().await;
+        }
+    }
+
+    /// The partitions of `__mqtt_retained` that may have entries for `filters`.
+    pub(super) fn indexes_of(&self, filters: &[&str]) -> BTreeSet<PartitionIndex> {
+        match filters.iter().any(|filter| filter.contains(['+', '#'])) {
+            true => self.store.indexes().collect(),
+            false => filters.iter().map(|it| self.store.index_of(it)).collect(),
         }
     }
 
@@ -165,27 +169,20 @@ impl Retained {
         matches!(self.core.env.timeout(APPLY_WAIT, barrier).await, Ok(Ok(())))
     }
 
-    /// Comes after a new subscription has its starts. A record below them that has no entry yet would
-    /// reach it neither live nor retained. So this waits, within limits, for the entries of the relevant
-    /// topics: of all last values, and of the publishes to partitions that this node leads.
-    pub(crate) async fn catch_up_derived(self: &Arc<Self>, is_relevant: impl Fn(&Topic) -> bool) {
+    /// As [`Retained::join`] for the last values of the relevant topics. A producer may write a key to any
+    /// partition, so all of them count.
+    pub(crate) async fn join_last_values(
+        self: &Arc<Self>,
+        filters: &[&str],
+        is_relevant: impl Fn(&Topic) -> bool,
+    ) {
         let topics = self.last_value_topics();
         let topics: Vec<_> = topics.iter().filter(|topic| is_relevant(topic)).collect();
-        let image = self.core.image();
-        let mut busy = self.busy_sources();
-        busy.retain(|it| {
-            image
-                .topic_by_id(it.id.topic)
-                .is_some_and(|it| is_relevant(it))
-        });
-        if topics.is_empty() && (busy.is_empty() || self.is_any_silent()) {
-            return self.store.reach_all(self.store.led()).await;
+        if topics.is_empty() {
+            return;
         }
         let derived = async {
             let mut is_complete = true;
-            for source in &busy {
-                is_complete = is_complete && source.reach_end(&self.core).await;
-            }
             for topic in topics {
                 for id in partitions_of(topic) {
                     is_complete &= self.reach_last_values(topic, id).await;
@@ -199,7 +196,7 @@ impl Retained {
                 "failed to wait for retained messages to be stored; a new subscription may miss some"
             );
         }
-        self.store.reach_all(self.store.indexes()).await;
+        self.store.reach_all(self.indexes_of(filters)).await;
     }
 
     async fn reach_last_values(self: &Arc<Self>, topic: &Topic, id: PartitionId) -> bool {

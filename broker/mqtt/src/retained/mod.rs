@@ -5,7 +5,7 @@
 //! message and the [`Place`] of its record. The later place wins, in whatever order entries arrive.
 //!
 //! Every node applies `__mqtt_retained` to an index of topics, and reads messages back from it on
-//! demand. A new subscription waits until its node has applied all that was acknowledged before.
+//! demand. A new subscription waits until its node has applied all that was committed before.
 //!
 //! ```text
 //!   admit.rs     the limits, checked before a publish is appended
@@ -13,6 +13,7 @@
 //!   derive.rs    from such a partition to entries
 //!   store.rs     `__mqtt_retained`; records.rs has its formats
 //!   apply.rs     from there to the index, and waiting for that
+//!   join.rs      waiting for the entries of records that are committed already
 //!   index/       topic -> location of the entry; packed.rs is its map
 //!   read.rs      from the index to messages, through cache.rs
 //!   walk.rs      all messages of a filter, for a subscription
@@ -24,6 +25,7 @@ mod apply;
 mod cache;
 mod derive;
 mod index;
+mod join;
 mod packed;
 mod read;
 mod records;
@@ -67,6 +69,8 @@ pub(crate) struct Retained {
     last_value_topics: Mutex<LastValueTopics>,
     /// The Kafka topics in the index that are known to be deleted, and not just newer than the image.
     deleted_topics: Mutex<BTreeSet<TopicId>>,
+    /// The partitions for which no leader has answered a join, and for which none waits.
+    unanswered: Mutex<BTreeSet<PartitionId>>,
     /// When a subscription next checks that the metadata is fresh; locked during the check.
     next_metadata_check: tokio::sync::Mutex<Duration>,
     /// Wakes the sweep.
@@ -156,6 +160,7 @@ impl Retained {
             sources: RwLock::default(),
             last_value_topics: Mutex::default(),
             deleted_topics: Mutex::default(),
+            unanswered: Mutex::default(),
             next_metadata_check: tokio::sync::Mutex::default(),
             sweep: Notify::new(),
         }))
@@ -164,6 +169,7 @@ impl Retained {
     /// Loads the index and starts the background work.
     pub(crate) async fn start(self: &Arc<Self>) {
         self.start_applying().await;
+        self.serve_joins();
         self.recovered().await;
         if let Some(tier) = self.core.tier() {
             let reader = Arc::downgrade(self);

@@ -186,6 +186,16 @@ impl Source {
         self.wake.notify_one();
     }
 
+    /// Whether the leader knows without a scan that the committed records with the RETAIN flag have their entries.
+    pub(super) fn is_derived(&self, core: &Core, partition: &Partition) -> bool {
+        let end = partition.ends().committed_end;
+        let mut state = self.state.lock();
+        state.mark.is_none() || {
+            self.track(core, partition, &mut state);
+            *self.flagged.borrow() >= end
+        }
+    }
+
     /// Waits until the committed records with the RETAIN flag have their entries, if this node leads
     /// the partition. Returns `false` if that makes no progress.
     pub(super) async fn reach_end(&self, core: &Core) -> bool {
@@ -264,11 +274,9 @@ impl Retained {
         self.sources.read().values().cloned().collect()
     }
 
-    /// The sources that have publishes in flight.
-    pub(super) fn busy_sources(&self) -> Vec<Arc<Source>> {
-        let sources = self.sources.read();
-        let busy = sources.values().filter(|it| it.state.lock().pending > 0);
-        busy.cloned().collect()
+    /// The source of a partition, if it has one.
+    pub(super) fn known_source(&self, id: PartitionId) -> Option<Arc<Source>> {
+        self.sources.read().get(&id).cloned()
     }
 
     /// A partition was deleted.
@@ -352,7 +360,7 @@ impl Retained {
 impl LocalReader for Retained {
     /// A new leader scans from the mark, and the last values are derived from their progress on.
     fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
-        let source = self.sources.read().get(&id).cloned()?;
+        let source = self.known_source(id)?;
         let mark = source.state.lock().mark;
         if mark.is_some_and(|mark| mark < wanted) {
             source.request_mark();

@@ -24,6 +24,8 @@ use crate::{
 pub(super) struct Store {
     pub(super) topic: InternalTopic,
     applied: Vec<watch::Sender<Offset>>,
+    /// Above what this node has written.
+    written: Mutex<Written>,
     /// Partitions that were waited for in vain, and have not moved since.
     silent: Mutex<BTreeSet<PartitionIndex>>,
 }
@@ -40,6 +42,14 @@ struct Batch {
 
 /// By partition, the offset above what was appended.
 pub(super) type Written = BTreeMap<PartitionIndex, Offset>;
+
+/// Raises each of `ends` to that of `other`.
+pub(super) fn raise(ends: &mut Written, other: &Written) {
+    for (index, end) in other {
+        let known = ends.entry(*index).or_insert(*end);
+        *known = (*known).max(*end);
+    }
+}
 
 /// A transient failure whose reason names the partition.
 pub(super) fn unavailable(core: &Core, id: PartitionId, reason: &dyn Display) -> PublishError {
@@ -109,6 +119,7 @@ impl Store {
         let applied = (0..topic.partition_count()).map(|_| watch::channel(Offset::ZERO).0);
         Self {
             applied: applied.collect(),
+            written: Mutex::default(),
             silent: Mutex::default(),
             topic,
         }
@@ -160,7 +171,16 @@ impl Store {
             let appended = ticket.await.map_err(|it| self.unavailable(index, &it))?;
             written.insert(index, appended.last_offset.next());
         }
+        raise(&mut self.written.lock(), &written);
         Ok(written)
+    }
+
+    /// For every partition, the offset above all that this node has written or applied.
+    pub(super) fn known_ends(&self) -> Written {
+        let applied = self.indexes().map(|index| (index, self.applied(index)));
+        let mut ends = applied.collect();
+        raise(&mut ends, &self.written.lock());
+        ends
     }
 
     /// As [`Store::write`], for one batch.

@@ -115,6 +115,14 @@ impl Router {
         !(is_exposed && was_always_own(image, first))
     }
 
+    /// The Kafka topic of an MQTT topic, if it is decided and takes publishes.
+    pub(super) fn known_route(&self, image: &Image, mqtt_topic: &str) -> Option<(Arc<Topic>, Via)> {
+        match self.settled(image, mqtt_topic) {
+            Settled::To(topic, via) => Some((topic, via)),
+            Settled::Rejected | Settled::Open => None,
+        }
+    }
+
     /// The Kafka topic of an MQTT topic. Nothing is created or recorded for a publish that `rights` deny.
     pub(super) async fn route(
         self: &Arc<Self>,

@@ -1,18 +1,27 @@
 //! The delivery of retained messages to a new subscription, in steps.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use mainstem_broker_mapping::{QoS, topic};
 use mainstem_metadata::Topic;
 
 use super::{Session, SessionEntry, State, Subscription};
 use crate::{
-    Delivery, PublishError,
-    delivery::{Origin, Token},
+    Delivery,
+    delivery::{Origin, Token, partitions_of},
     hub::Hub,
     limits::RETRY_PAUSE,
     retained::{Retained, RetainedEntry, Walk},
 };
+
+/// How long a job pauses for a feed that has not reached a retained message.
+const FEED_PAUSE: Duration = Duration::from_millis(5);
+/// After so many of those pauses in a row the job goes on: an open transaction may hold the feed for long.
+const FEED_PAUSES_MAX: u16 = 200;
 
 /// Retained messages that a subscription is still to get.
 #[derive(Debug, Clone)]
@@ -24,11 +33,13 @@ pub(crate) struct RetainedJob {
     /// Which of the subscription's granted filters is being walked.
     part: usize,
     walk: Walk,
-    /// A read has failed. Other messages are delivered until it is retried.
+    /// A read has failed, or a feed is to go first. Other messages are delivered until it is retried.
     is_paused: bool,
+    /// How often in a row it has paused for a feed.
+    feed_pauses: u16,
 }
 
-/// Queues the jobs of one SUBSCRIBE, whose subscriptions have their starts.
+/// Queues the jobs of one SUBSCRIBE, whose subscriptions are live.
 pub(super) async fn queue_retained(
     hub: &Arc<Hub>,
     entry: &Arc<SessionEntry>,
@@ -39,12 +50,8 @@ pub(super) async fn queue_retained(
     jobs.reverse();
     jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
     if !jobs.is_empty() {
-        let image = hub.core.image();
-        let is_asked = |topic: &Topic| {
-            let mut filters = jobs.iter().map(|job| &job.subscription.filter);
-            filters.any(|filter| hub.is_relevant(&image, filter, topic))
-        };
-        hub.retained.catch_up_derived(is_asked).await;
+        let filters: Vec<&str> = jobs.iter().map(|job| &*job.subscription.filter).collect();
+        hub.join_retained(&filters).await;
     }
     for job in jobs.iter().rev() {
         hub.broadcasts.send_latest(hub, entry, &job.subscription);
@@ -59,6 +66,35 @@ pub(super) async fn queue_retained(
     entry.notify.notify_one();
 }
 
+// === impl Hub ===
+
+impl Hub {
+    /// Waits, within limits, until this node knows the retained messages of `filters` among the records that
+    /// are committed by now (I-MQTT-8). A filter without wildcards needs only the partition of its topic.
+    pub(crate) async fn join_retained(&self, filters: &[&str]) {
+        let image = self.core.image();
+        let (mut partitions, mut levels) = (BTreeSet::new(), BTreeSet::new());
+        for filter in filters {
+            let exact = Some(filter).filter(|filter| !filter.contains(['+', '#']));
+            if exact.is_some_and(|name| topic::is_reserved(name)) {
+                continue;
+            }
+            let known = exact.and_then(|name| self.publisher.known_partition(&image, name));
+            partitions.extend(known);
+            levels.extend(known.is_none().then(|| topic::split_first_level(filter).0));
+        }
+        for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
+            let is_relevant = |level: &&str| self.is_relevant(&image, level, topic);
+            if levels.iter().any(is_relevant) && self.is_readable(topic) {
+                partitions.extend(partitions_of(topic));
+            }
+        }
+        Box::pin(self.retained.join(filters, partitions)).await;
+        let is_asked = |topic: &Topic| filters.iter().any(|it| self.is_relevant(&image, it, topic));
+        self.retained.join_last_values(filters, is_asked).await;
+    }
+}
+
 // === impl RetainedJob ===
 
 impl RetainedJob {
@@ -69,6 +105,7 @@ impl RetainedJob {
             part: 0,
             walk: Walk::default(),
             is_paused: false,
+            feed_pauses: 0,
         }
     }
 
@@ -82,8 +119,7 @@ impl RetainedJob {
         front.filter(|front| Arc::ptr_eq(&front.subscription, &self.subscription))
     }
 
-    /// Queues a message unless the subscription does not get it this way; `false` if there is no room.
-    fn offer(&self, retained: &Retained, state: &mut State, entry: &RetainedEntry) -> bool {
+    fn delivery(&self, entry: &RetainedEntry) -> Delivery {
         let token = Token {
             origin: Origin::Retained,
             partition: entry.partition,
@@ -92,6 +128,20 @@ impl RetainedJob {
         let options = &self.subscription.options;
         let mut delivery = Delivery::new(entry.message.clone(), options, token);
         delivery.retain = true;
+        delivery
+    }
+
+    /// Whether a repeated subscription would get this message ahead of older ones that its feed has yet to bring.
+    fn is_early(&self, state: &State, entry: &RetainedEntry) -> bool {
+        !self.is_new
+            && self.feed_pauses < FEED_PAUSES_MAX
+            && self.subscription.covers(entry.partition, entry.offset)
+            && state.inbox.will_read(&self.delivery(entry))
+    }
+
+    /// Queues a message unless the subscription does not get it this way; `false` if there is no room.
+    fn offer(&self, retained: &Retained, state: &mut State, entry: &RetainedEntry) -> bool {
+        let delivery = self.delivery(entry);
         let overtaker = state
             .inbox
             .overtaker(&entry.topic, |id| retained.is_last_value(id));
@@ -125,7 +175,17 @@ impl Session {
             .stride(&filters[job.part], &job.walk, room);
         let mut stride = match stride.await {
             Ok(stride) => stride,
-            Err(error) => return self.pause_retained(&job, &error),
+            Err(error) => {
+                tracing::warn!(
+                    client_id = %self.client_id(),
+                    %error,
+                    "failed to read retained messages; retrying"
+                );
+                if let Some(queued) = job.queued(&mut self.entry.state.lock()) {
+                    self.pause_retained(queued, RETRY_PAUSE);
+                }
+                return;
+            }
         };
         stride.entries.retain(|entry| {
             let is_own = job.subscription.options.no_local
@@ -140,13 +200,20 @@ impl Session {
         if state.epoch != self.epoch || job.queued(state).is_none() {
             return;
         }
-        let entries = stride.entries.iter();
+        let early = stride.entries.iter().position(|it| job.is_early(state, it));
+        let entries = stride.entries.iter().take(early.unwrap_or(usize::MAX));
         let taken = entries
             .take_while(|entry| job.offer(&self.hub.retained, state, entry))
             .count();
         let Some(queued) = job.queued(state) else {
             return;
         };
+        if early == Some(taken) {
+            queued.feed_pauses += 1;
+            self.pause_retained(queued, FEED_PAUSE);
+        } else if queued.feed_pauses < FEED_PAUSES_MAX {
+            queued.feed_pauses = 0;
+        }
         match stride.next {
             _ if taken < stride.entries.len() => {
                 if let Some(last) = stride.entries[..taken].last() {
@@ -161,17 +228,10 @@ impl Session {
         }
     }
 
-    fn pause_retained(&self, job: &RetainedJob, error: &PublishError) {
-        tracing::warn!(
-            client_id = %self.client_id(),
-            %error,
-            "failed to read retained messages; retrying"
-        );
-        if let Some(queued) = job.queued(&mut self.entry.state.lock()) {
-            queued.is_paused = true;
-        }
+    fn pause_retained(&self, queued: &mut RetainedJob, pause: Duration) {
+        queued.is_paused = true;
         let (core, entry) = (&self.hub.core, self.entry.clone());
-        let pause = core.env.sleep(RETRY_PAUSE);
+        let pause = core.env.sleep(pause);
         core.spawn("mqtt retained", async move {
             pause.await;
             for job in &mut entry.state.lock().inbox.retained_jobs {

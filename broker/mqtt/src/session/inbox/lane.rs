@@ -273,6 +273,19 @@ impl Lane {
         }
     }
 
+    /// Has the live feeds go on by reading, from the first record that was not pushed to them.
+    pub(super) fn fall_behind(&mut self) {
+        let known = self.behind.len();
+        for (partition, feed) in &mut self.feeds {
+            if let Mode::Live(from) = feed.mode {
+                feed.mode = Mode::Behind(from.max(feed.position.done()));
+                self.behind.push_back(*partition);
+            }
+        }
+        // The order of a hash map would differ between two runs of a simulation.
+        self.behind.make_contiguous()[known..].sort_unstable();
+    }
+
     /// Follows a partition from now on; a feed that is there stays as it is.
     pub(super) fn add_feed(&mut self, partition: PartitionId, feed: Feed) {
         if self.feeds.contains_key(&partition) {

@@ -156,14 +156,15 @@ impl Inbox {
         fits
     }
 
-    /// Whether the record of a delivery is still to come from its feed, and will not be dropped.
+    /// Whether the record of a delivery is still to come from its feed, and will not be dropped. The feed must
+    /// have become live after the subscription did; see [`Inbox::expect_retained`].
     pub(crate) fn will_read(&self, delivery: &Delivery) -> bool {
         let token = &delivery.token;
         self.own.feeds.get(&token.partition).is_some_and(|feed| {
             self.own.fate_of(feed, delivery) == Qos0::Deliver
                 && match feed.mode {
                     Mode::Behind(next) => next <= token.offset,
-                    Mode::Live(next) => next.max(feed.position.begun()) <= token.offset,
+                    Mode::Live(next) => next.max(feed.position.done()) <= token.offset,
                 }
         })
     }

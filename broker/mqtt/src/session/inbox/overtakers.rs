@@ -43,8 +43,10 @@ impl Overtakers {
 // === impl Inbox ===
 
 impl Inbox {
-    /// Starts noting live messages, before a subscription that gets retained ones goes live.
+    /// Starts noting live messages, before a subscription that gets retained ones goes live. The feeds fall
+    /// behind, so that the retained messages come first, and no record is matched without that subscription.
     pub(crate) fn expect_retained(&mut self) {
+        self.own.fall_behind();
         self.own.overtakers.get_or_insert_default().is_expected = true;
     }
 
