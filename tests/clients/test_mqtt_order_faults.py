@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from harness.records import Message
-from harness.socket_device import CONNACK, PUBACK, SocketDevice, publish
+from harness.socket_device import CONNACK, DISCONNECT, PUBACK, SocketDevice, publish
 from harness.wait import let_pass, until
 
 TOPICS = [f"plugs/{number}" for number in range(12)]
@@ -61,6 +61,45 @@ def test_a_node_that_stalled_stores_nothing_for_clients_that_have_moved(cluster)
     until(lambda: old_node.metric("mainstem_mqtt_sessions") == 0, "the old node has let the sessions go", 60)
     let_pass(2, "what the old node might still forward")
     assert states_until_marker(watcher, new[0]) == {topic: [b"back"] for topic in TOPICS}
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_the_leader_rejects_what_a_stalled_node_had_taken(cluster, restarts):
+    """With `restarts` the leader that gets the old values is not the one that stored the new ones."""
+    cluster.create_topic("valves", 1, 1)
+    leader = cluster.nodes[cluster.topic("valves")[0].leader]
+    old_node, new_node = (node for node in cluster.nodes.values() if node is not leader)
+    names = ["clean", "ended", "persistent", "will"]
+
+    def report(node, name, state, will=None):
+        with contextlib.suppress(OSError, AssertionError):
+            birth = publish(f"valves/{name}", state, 1, retain=True)
+            device = SocketDevice(node, name, name != "persistent", will, then=birth).accepted()
+            return device.read(PUBACK) and device
+        return None
+
+    def report_all(node, state, wills):
+        return {name: until(partial(report, node, name, state, wills.get(name)), name, 60) for name in names}
+
+    old = report_all(old_node, b"first", {"will": Message("valves/will", b"stale", 1, True)})
+    leader.kill()
+    for name in names[:-1]:
+        old[name].send(publish(f"valves/{name}", b"stale", 1, retain=True, mid=2))
+    old["will"].close()
+    let_pass(1, "the old node takes them, and waits for a leader")
+    old_node.pause()
+    leader.start()
+    new = report_all(new_node, b"new", {})
+    new["ended"].send(DISCONNECT)
+    if restarts:
+        leader.kill()
+        leader.start()
+    old_node.resume()
+    cluster.wait_formed()
+    # It waits in the same queue, behind the old values.
+    until(partial(report, old_node, "marker", b"new"), "the old node publishes again", 60)
+    reader = SocketDevice(new_node, "reader").accepted().subscribe("valves/#")
+    assert dict(reader.messages(len(names) + 1)) == {f"valves/{name}": b"new" for name in [*names, "marker"]}
 
 
 def test_a_node_that_stops_publishes_each_will_once(cluster):

@@ -27,6 +27,8 @@ pub(crate) enum Dropped {
     Will,
     /// What a connection had not processed when another took its session; counted once.
     Takeover,
+    /// A publish or will of a former owner of its session, rejected by the partition's leader.
+    Fenced,
 }
 
 impl MqttMetrics {
@@ -86,6 +88,11 @@ impl MqttMetrics {
                 &self.dropped_takeover,
                 "takeover_timeout",
                 "the session was taken over before its connection had processed all packets",
+            ),
+            Dropped::Fenced => (
+                &self.dropped_fenced,
+                "fenced",
+                "the session has gone to another node since this message was taken",
             ),
         };
         counter.inc_by(count);

@@ -59,7 +59,7 @@ impl Hub {
         let hub = Arc::new(Self {
             core: core.clone(),
             delivery: Deliverer::new(core, &metrics),
-            metrics,
+            metrics: metrics.clone(),
             publisher: Publisher {
                 core: core.clone(),
                 router: router.clone(),
@@ -68,6 +68,7 @@ impl Hub {
             },
             leader: Arc::new(LeaderAppends {
                 core: core.clone(),
+                metrics,
                 sessions: sessions.clone(),
                 rules: rules.clone(),
                 retained: retained.clone(),

@@ -16,14 +16,17 @@ use mainstem_log::{AppendChain, AppendError, Partition};
 use mainstem_record::PartitionId;
 
 use crate::{
+    drops::Dropped,
+    metrics::MqttMetrics,
     retained::{Pending, Retained},
     rules::Rules,
-    session::{Admission, Sessions},
+    session::{Admission, Fence, Sessions, append_error},
 };
 
 /// Takes the appends of the forwarding queues, and this node's own records of sessions.
 pub(crate) struct LeaderAppends {
     pub(crate) core: Arc<Core>,
+    pub(crate) metrics: Arc<MqttMetrics>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) retained: Arc<Retained>,
@@ -42,9 +45,15 @@ impl LeaderAppends {
     ) -> Vec<Enqueued> {
         let mut appends = Vec::with_capacity(items.len());
         if let Some((partition, mut admission)) = self.lead(id).await {
+            let mut fence = Fence::new(&self.sessions, &partition);
             for item in items {
-                let append = self.enqueue_item(&partition, item, chain, admission.as_mut());
-                let append = append.await;
+                let append = match &mut admission {
+                    Some(admission) => {
+                        self.enqueue_records(&partition, item, chain, admission)
+                            .await
+                    }
+                    None => self.enqueue_item(&partition, item, chain, &mut fence).await,
+                };
                 if append.is_to_be_retried() {
                     break;
                 }
@@ -71,31 +80,69 @@ impl LeaderAppends {
         Some((partition, Some(admission.ok()?)))
     }
 
-    async fn enqueue_item(
+    /// Enqueues an item of `__mqtt_sessions`.
+    async fn enqueue_records(
         &self,
         partition: &Partition,
         item: &Item,
         chain: Option<&AppendChain>,
-        admission: Option<&mut Admission<'_>>,
+        admission: &mut Admission<'_>,
     ) -> Enqueued {
-        if let (Some(admission), Some(guard)) = (admission, &item.guard)
+        if let Some(guard) = &item.guard
             && let Err(error) = admission
                 .admit(self.rules.as_deref(), partition, guard, &item.payload)
                 .await
         {
             return failed(error);
         }
+        let ticket = partition.append_in(chain, item.append()).await;
+        Enqueued {
+            ticket: ticket.map(AccessTicket::Local),
+            follow_up: None,
+        }
+    }
+
+    async fn enqueue_item(
+        &self,
+        partition: &Partition,
+        item: &Item,
+        chain: Option<&AppendChain>,
+        fence: &mut Fence<'_>,
+    ) -> Enqueued {
         let is_retained = match &item.payload {
             Payload::Record { attributes, .. } => is_retained(*attributes),
             Payload::Burst { .. } | Payload::Records(_) => false,
         };
-        let follow_up = match is_retained {
-            true => match Box::pin(self.retained.begin(partition)).await {
-                Ok(pending) => Some(store_entry(pending)),
+        let mut pending = None;
+        if is_retained {
+            // The first retained publish to a partition takes long.
+            fence.release();
+            match Box::pin(self.retained.begin(partition)).await {
+                Ok(begun) => pending = Some(begun),
                 Err(_) => return failed(AppendError::NotLeader),
-            },
-            false => None,
-        };
+            }
+        }
+        if let Some(guard) = &item.guard
+            && let Err(error) = fence.check(guard).await
+        {
+            if let Some(pending) = pending {
+                pending.cancel();
+            }
+            if error == AppendError::InvalidProducerEpoch {
+                let count = match &item.payload {
+                    Payload::Burst { records, .. } => records.len() as u64,
+                    Payload::Record { .. } | Payload::Records(_) => 1,
+                };
+                self.metrics.record_drop(
+                    Dropped::Fenced,
+                    &guard.client,
+                    count,
+                    &append_error(&error),
+                );
+            }
+            return failed(error);
+        }
+        let follow_up = pending.map(store_entry);
         let ticket = partition.append_in(chain, item.append()).await;
         let ticket = ticket.map(AccessTicket::Local);
         Enqueued { ticket, follow_up }

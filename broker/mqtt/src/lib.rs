@@ -24,7 +24,7 @@
 //!   record, written before it goes out, is past its offset and has it in flight.
 //! - I-MQTT-4: the owner epoch of a session rises with every connection; older handles are refused.
 //! - I-MQTT-5: the publishes of a connection, its will and the publishes of the next connection of
-//!   that client id are appended in this order (`session/order.rs`).
+//!   that client id are appended in this order (`session/order.rs`, `session/fence.rs`).
 //! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
 //! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
 //!   their QoS (`session/inbox/lane.rs`).

@@ -153,6 +153,12 @@ pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
 /// The pause before a rejected claim is repeated, if the claim that beat it is not committed yet.
 pub(crate) const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 
+/// The pause before a partition's leader asks again for the end of a partition of `__mqtt_sessions`.
+pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
+
+/// How long a node does not use the term of a lost claim again: longer than it retries an append.
+pub(crate) const LOST_CLAIM_KEPT_FOR: Duration = Duration::from_secs(60);
+
 /// How often parked sessions that have expired are looked for.
 pub(crate) const ADOPT_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -47,6 +47,7 @@ pub(crate) struct MqttMetrics {
     pub(crate) dropped_will: IntCounter,
     /// Connections that were taken over with packets left.
     pub(crate) dropped_takeover: IntCounter,
+    pub(crate) dropped_fenced: IntCounter,
 }
 
 // === impl MqttMetrics ===
@@ -147,6 +148,7 @@ impl MqttMetrics {
             dropped_retained: reason("retained_limit"),
             dropped_will: reason("will"),
             dropped_takeover: reason("takeover_timeout"),
+            dropped_fenced: reason("fenced"),
         })
     }
 }

@@ -26,7 +26,7 @@ use crate::{
     retained::{Candidate, Retained},
     routes::{Router, Via},
     rules::{Rules, check_write},
-    session::append_error,
+    session::{SessionEntry, append_error},
 };
 
 /// The most bytes that a record takes besides its encoded part: length, attributes, deltas.
@@ -219,6 +219,16 @@ impl Publisher {
     pub fn append<'a>(
         &'a self,
         sender: Sender<'a>,
+        publish: Publish,
+    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
+        self.append_for(None, sender, publish)
+    }
+
+    /// As [`Publisher::append`]. A message of a `session` is stored only while this node owns that.
+    pub(crate) fn append_for<'a>(
+        &'a self,
+        session: Option<&'a SessionEntry>,
+        sender: Sender<'a>,
         mut publish: Publish,
     ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
         Box::pin(async move {
@@ -246,7 +256,7 @@ impl Publisher {
             };
             let author = (client_id, Some(&user));
             let append = self.append_of(&publish, &destination, author, None, Ack::Durable)?;
-            let enqueued = self.enqueue(&partition, append, candidate).await?;
+            let enqueued = self.enqueue(&partition, append, candidate, session).await?;
             Ok(MessageTicket(enqueued))
         })
     }
@@ -372,16 +382,20 @@ impl Publisher {
         })
     }
 
-    /// Appends a publish, which is retained if there is a `candidate`.
+    /// Appends a publish, which is retained if there is a `candidate`, under the claim on its `session`.
     pub(crate) async fn enqueue(
         &self,
         access: &PartitionAccess,
         append: Append,
         candidate: Option<Candidate>,
+        session: Option<&SessionEntry>,
     ) -> Result<Enqueued, PublishError> {
+        let guard = move || session.map(SessionEntry::guard);
         match candidate {
-            Some(candidate) => Box::pin(self.enqueue_retained(access, append, candidate)).await,
-            None => match access.append(append).await {
+            Some(candidate) => {
+                Box::pin(self.enqueue_retained(access, append, candidate, session)).await
+            }
+            None => match access.append_guarded(append, guard).await {
                 Ok(ticket) => Ok(Enqueued::Append(ticket)),
                 Err(error) => Err(append_error(&error)),
             },
@@ -395,6 +409,7 @@ impl Publisher {
         access: &PartitionAccess,
         append: Append,
         candidate: Candidate,
+        session: Option<&SessionEntry>,
     ) -> Result<Enqueued, PublishError> {
         let failed = |error: AppendError| append_error(&error);
         let room = self.retained.room_for(&candidate).await;
@@ -409,7 +424,8 @@ impl Publisher {
                 None
             }
         };
-        let ticket = access.append(append).await.map_err(failed)?;
+        let guard = move || session.map(SessionEntry::guard);
+        let ticket = access.append_guarded(append, guard).await.map_err(failed)?;
         let (reply, receiver) = oneshot::channel();
         self.core.spawn("mqtt retained", async move {
             let result = match (ticket.await, pending) {

@@ -67,7 +67,9 @@ impl Hub {
             let attempt = async {
                 // The client may be back at another node, which has published the will before its "online".
                 self.confirm_claim(entry).await?;
-                let enqueued = self.publisher.append(sender, publish.clone());
+                let enqueued = self
+                    .publisher
+                    .append_for(Some(entry), sender, publish.clone());
                 enqueued.await?.stored().await
             };
             let attempted = self

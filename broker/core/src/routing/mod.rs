@@ -283,29 +283,32 @@ impl PartitionAccess {
     ///
     /// # Errors
     /// [`AppendError::NotLeader`] also where the outcome is unknown.
-    pub async fn append(&self, append: Append) -> Result<AccessTicket, AppendError> {
+    pub fn append(
+        &self,
+        append: Append,
+    ) -> impl Future<Output = Result<AccessTicket, AppendError>> {
+        self.append_guarded(append, || None)
+    }
+
+    /// As [`PartitionAccess::append`]. If it is forwarded, the leader judges it by `guard` first.
+    ///
+    /// # Errors
+    /// As [`PartitionAccess::append`].
+    pub async fn append_guarded(
+        &self,
+        append: Append,
+        guard: impl FnOnce() -> Option<Guard>,
+    ) -> Result<AccessTicket, AppendError> {
         match self {
             Self::Local(partition, chain) => {
                 let ticket = partition.append_in(chain.as_ref(), append).await;
                 ticket.map(AccessTicket::Local)
             }
             Self::Remote(forwarder, chain) => {
-                let reply = forwarder.append(Item::new(append, None)?, chain.clone());
+                let reply = forwarder.append(Item::new(append, guard())?, chain.clone());
                 reply.await.map(AccessTicket::Remote)
             }
         }
-    }
-}
-
-impl Forwarder {
-    /// An append that the leader judges by `guard` first.
-    pub async fn append_guarded(
-        &self,
-        append: Append,
-        guard: Guard,
-    ) -> Result<AccessTicket, AppendError> {
-        let item = Item::new(append, Some(guard))?;
-        self.append(item, None).await.map(AccessTicket::Remote)
     }
 }
 

@@ -4,6 +4,8 @@
 //! PRODUCE call   version, partition, incarnation, number, items, [predecessor] -> version, outcomes
 //! ```
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use mainstem_log::{Ack, Append, AppendError, Appended, BURST_BYTES_MAX, Qos2Id};
 use mainstem_record::{
@@ -27,11 +29,11 @@ pub struct Claim {
     pub owner: Member,
 }
 
-/// Under what condition the leader appends records of a session.
+/// Under what condition the leader appends the records of a session, or the publishes of its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Guard {
     /// Whose session it is.
-    pub client: String,
+    pub client: Arc<str>,
     /// Who writes; nobody if nobody has ever claimed it.
     pub claim: Option<Claim>,
     /// How the claim must relate to the session's present one.
@@ -55,7 +57,7 @@ pub struct Item {
     /// The records.
     pub payload: Payload,
     pub(crate) ack: Ack,
-    /// The condition on which records of a session are admitted.
+    /// The condition on which it is admitted.
     pub guard: Option<Guard>,
 }
 
@@ -185,7 +187,7 @@ impl Item {
                 records.iter().map(|(record, _)| record.size_bytes()).sum()
             }
         };
-        FRAME_BYTES + records
+        FRAME_BYTES + records + self.guard.as_ref().map_or(0, |guard| guard.client.len())
     }
 
     fn write(&self, writer: &mut Writer) {
@@ -242,7 +244,7 @@ impl Item {
         };
         let guard = reader.optional(|r| {
             Some(Guard {
-                client: r.text()?.to_owned(),
+                client: Arc::from(r.text()?),
                 kind: match r.u8()? {
                     0 => GuardKind::Present,
                     1 => GuardKind::New,

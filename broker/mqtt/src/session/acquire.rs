@@ -52,7 +52,9 @@ impl Hub {
                 let append = self.leader.enqueue_items(id, &[&item], None).await.pop();
                 append.ok_or(AppendError::NotLeader)?.ticket
             }
-            PartitionAccess::Remote(forwarder, _) => forwarder.append_guarded(append, guard).await,
+            remote @ PartitionAccess::Remote(..) => {
+                remote.append_guarded(append, || Some(guard)).await
+            }
         }
     }
 
@@ -152,6 +154,7 @@ impl Hub {
         // Under an older claim of this node, records may be in flight that are not applied yet.
         let mut may_have_records = claim.is_some();
         if claim.is_none() && !self.sessions.owners.needs_no_claim(client) {
+            let term = term.max(self.sessions.lowest_term(client));
             let new = Claim { term, owner };
             let at = Box::pin(self.claim(client, new, user.as_deref())).await?;
             // Nobody else has written after the claim: what is applied then is what its owner left.
@@ -226,7 +229,7 @@ impl Hub {
             value: Some(encode_claim(claim, user)),
         };
         let guard = Guard {
-            client: client.to_owned(),
+            client: Arc::from(client),
             claim: Some(claim),
             kind,
         };
@@ -312,12 +315,13 @@ impl Hub {
             {
                 let mut state = entry.state.lock();
                 state.claim = Some(claim);
+                state.is_claim_in_flight = true;
                 state.durable = true;
             }
             ticket.await
         };
         match claimed.await {
-            Ok(_) => {}
+            Ok(_) => entry.state.lock().is_claim_in_flight = false,
             Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
             Err(error) => {
                 tracing::warn!(%error, "failed to claim session ownership");
@@ -353,6 +357,11 @@ impl Hub {
                 return;
             }
             state.gone = true;
+            if let Some(claim) = state.claim
+                && (state.online || state.pending().is_some())
+            {
+                self.sessions.remember_lost(&entry.client_id, claim.term);
+            }
             // Refuses what the connection still tries, and lets it see that it was taken over.
             state.raise_epoch();
             state.will = None;

@@ -193,7 +193,7 @@ impl Admission<'_> {
 
     fn try_admit(&mut self, rules: Option<&Rules>, guard: &Guard, records: &Payload) -> bool {
         let known = &mut *self.part.known.lock();
-        let client = guard.client.as_str();
+        let client = &*guard.client;
         let recent = known.admitted.claims.get(client).cloned();
         let (present, user) = recent.unwrap_or_else(|| {
             let session = known
@@ -224,7 +224,7 @@ impl Admission<'_> {
             (GuardKind::Last, claim) => (claim == present).then_some((None, None)),
         };
         let Some(next) = next else { return false };
-        known.admitted.claims.insert(guard.client.clone(), next);
+        known.admitted.claims.insert(client.to_owned(), next);
         true
     }
 }

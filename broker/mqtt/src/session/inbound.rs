@@ -151,7 +151,7 @@ impl Session {
             None => match self
                 .hub
                 .publisher
-                .enqueue(&partition, append, candidate)
+                .enqueue(&partition, append, candidate, Some(&self.entry))
                 .await
             {
                 Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
@@ -341,7 +341,7 @@ impl Session {
             let enqueued = self
                 .hub
                 .publisher
-                .enqueue(&partition, append, retained)
+                .enqueue(&partition, append, retained, Some(&self.entry))
                 .await?;
             return Ok(enqueued.into_ticket(Some(stored)));
         }
@@ -435,7 +435,12 @@ async fn run_lane(hub: Arc<Hub>, mut items: mpsc::Receiver<LaneItem>) {
             }
             Ok(()) => {
                 hub.publisher
-                    .enqueue(&item.partition, item.append, item.retained)
+                    .enqueue(
+                        &item.partition,
+                        item.append,
+                        item.retained,
+                        Some(&item.stored.entry),
+                    )
                     .await
             }
             Err(error) => Err(error),

@@ -19,6 +19,7 @@ pub(crate) mod describe;
 mod detach;
 mod entries;
 mod feed;
+mod fence;
 mod flight;
 mod grants;
 mod handle;
@@ -68,6 +69,7 @@ use self::{
 };
 use crate::{Will, rules::SessionRights, share::ShareGroup, timers::TimerKey};
 pub(crate) use admission::Admission;
+pub(crate) use fence::Fence;
 pub use handle::Session;
 pub(crate) use inbound::append_error;
 pub(crate) use owners::Owners;
@@ -102,6 +104,8 @@ pub(crate) struct State {
     pub(crate) epoch: u32,
     /// By which claim this node owns it; `None` while it needs none (`owners.rs`).
     pub(crate) claim: Option<Claim>,
+    /// It had no claim, and the one that it has now is not known to be committed.
+    is_claim_in_flight: bool,
     /// The user that its claim names, which keeps other users from claiming it at other nodes.
     claimed_for: Option<Arc<User>>,
     /// It is out of the table of sessions; whoever still holds the entry must look again.
@@ -247,6 +251,7 @@ impl State {
             id,
             epoch: 0,
             claim: None,
+            is_claim_in_flight: false,
             claimed_for: user.clone(),
             gone: false,
             online: false,

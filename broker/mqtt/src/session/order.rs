@@ -8,7 +8,8 @@
 //! connection ends, a task waits for these, and then publishes the will. Such tasks of one client
 //! run one after the other, and [`State::pending`] completes with the last of them; the next
 //! connection publishes nothing before that. The entry of a session stays for as long, so the next
-//! connection finds it, and a node that it moves to finds the claim (`release.rs`).
+//! connection finds it, and a node that it moves to finds the claim (`release.rs`). What a node
+//! that does not answer still holds is rejected by the partition's leader (`fence.rs`).
 
 use std::{collections::BTreeMap, sync::Arc};
 

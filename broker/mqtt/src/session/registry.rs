@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
-use super::{Owners, SessionEntry, checkpoint, entries::Entries, stalls::Stalls};
+use super::{Owners, SessionEntry, checkpoint, entries::Entries, fence::Fences, stalls::Stalls};
 use crate::{
     hub::Hub,
     limits::{ENDINGS_WAIT, WILLS_AT_ONCE},
@@ -42,6 +42,7 @@ pub(crate) struct Sessions {
     /// The tasks that follow the end of a connection.
     endings: TaskTracker,
     stalls: Stalls,
+    pub(super) fences: Fences,
     is_closing: AtomicBool,
 }
 
@@ -62,6 +63,7 @@ impl Sessions {
             overdue_will_turns: Semaphore::new(WILLS_AT_ONCE),
             endings: TaskTracker::new(),
             stalls: Stalls::default(),
+            fences: Fences::default(),
             is_closing: AtomicBool::new(false),
         })
     }

@@ -47,7 +47,7 @@ impl Hub {
                 .pack(&entry.client_id, &mut records, is_online);
         }
         let guard = Guard {
-            client: entry.client_id.to_string(),
+            client: entry.client_id.clone(),
             claim,
             kind: GuardKind::Present,
         };
@@ -100,7 +100,7 @@ impl Hub {
             }
             bytes = 0;
             let guard = Guard {
-                client: entry.client_id.to_string(),
+                client: entry.client_id.clone(),
                 claim,
                 kind: match is_last && keys.peek().is_none() {
                     true => GuardKind::Last,

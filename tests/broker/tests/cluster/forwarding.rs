@@ -3,13 +3,15 @@
 use std::{io, ops::Range, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker::{Follower, MessageProperties, Publish, PublishTicket, QoS, Session};
-use mainstem_record::Offset;
+use mainstem_broker::{
+    Follower, MessageProperties, NewTopicRequest, Publish, PublishTicket, QoS, Session,
+};
+use mainstem_record::{BrokerId, Offset};
 use mainstem_simulation::{FaultKind, Faults, LinkOptions, World, run};
 
 use crate::{
     create_topic,
-    node::{Cluster, host},
+    node::{Cluster, INDEX, caller, host},
     publishes::{connect, leader, payload},
     remote_read::{fetch_partition, read_all},
 };
@@ -46,6 +48,29 @@ impl Scene {
             Place::Leader | Place::Follower => (Cluster::start(world.clone()).await, "2"),
         };
         create_topic(&cluster.nodes[&1].broker, min_insync).await;
+        Self::on(world, cluster, place).await
+    }
+
+    /// A follower's publisher, where the third node is the controller. So the publisher's node is not fenced,
+    /// and keeps the session, when it loses the leader.
+    async fn beside_the_controller(world: World) -> Self {
+        let cluster = Cluster::start(world.clone()).await;
+        let controller = cluster.nodes[&1].metadata.leader().expect("elected").0;
+        let replicas = [0, 1, 2].map(|step| BrokerId((controller + step) % 3 + 1));
+        let new = NewTopicRequest {
+            name: "t".to_owned(),
+            partitions: -1,
+            replication_factor: -1,
+            assignments: vec![(INDEX, replicas.to_vec())],
+            configs: vec![("min.insync.replicas".to_owned(), Some("2".to_owned()))],
+        };
+        let broker = &cluster.nodes[&1].broker;
+        let created = broker.create_topics(&caller(), vec![new], false).await;
+        created.into_iter().next().expect("one").expect("created");
+        Self::on(world, cluster, Place::Follower).await
+    }
+
+    async fn on(world: World, cluster: Cluster, place: Place) -> Self {
         let led = cluster.ask("led", |broker| async move { leader(&broker) });
         let leader = led.await.1.0;
         let sender = match place {
@@ -180,7 +205,7 @@ fn pipelined_publishes_keep_their_order_across_a_failover() {
 fn pipelined_publishes_keep_their_order_when_responses_are_lost() {
     for seed in 0..2 {
         run(seed, |world| async move {
-            let scene = Scene::new(world, Place::Follower).await;
+            let scene = Scene::beside_the_controller(world).await;
             let (net, from, to) = (scene.world.net(), host(scene.leader), host(scene.sender));
             let tickets = scene.publish_through(|| net.cut(from, to)).await;
             // Longer than a call may take.

@@ -70,15 +70,13 @@ pub(crate) fn leader(broker: &Broker) -> Option<BrokerId> {
 }
 
 /// A leader that is cut off takes a publish and cannot keep it. Its client has sent more meanwhile: what
-/// comes later must not be stored before that.
+/// comes later must not be stored before that. If the session has gone to another node, both are rejected.
 #[test]
 fn publish_of_a_replaced_leader_is_not_overtaken_by_the_next_one() {
-    let taken = (0..20).filter(|seed| is_next_taken(*seed)).count();
-    assert!(taken > 0, "no session was still served when others led");
+    (0..20).for_each(publish_behind_a_kept_one);
 }
 
-/// Whether the next one was taken: the session may have gone to another node before.
-fn is_next_taken(seed: u64) -> bool {
+fn publish_behind_a_kept_one(seed: u64) {
     run(seed, |world| async move {
         let cluster = Cluster::start(world.clone()).await;
         let any = &cluster.nodes[&1].broker;
@@ -103,33 +101,32 @@ fn is_next_taken(seed: u64) -> bool {
             cluster.env.sleep(Duration::from_millis(1)).await;
         }
         let next = publish(&session, 3).await;
-        assert_eq!(
-            kept.await,
-            Ok(()),
-            "what was taken is stored by whoever leads"
-        );
-        let is_taken = match next {
-            Ok(next) => {
-                assert_eq!(next.await, Ok(()));
-                true
-            }
+        let kept = kept.await;
+        let next = async { next?.await }.await;
+        let is_acknowledged = [Ok(()), kept, next].map(|outcome| match outcome {
+            Ok(()) => true,
             Err(error) => {
                 assert_eq!(error, PublishError::Fenced);
                 false
             }
-        };
-        let (_, part) = cluster
-            .ask(
-                "readable",
-                |broker| async move { fetch_partition(&broker).ok() },
-            )
-            .await;
-        let (batches, _) = read_all(&part, Offset::ZERO, part.high_watermark()).await;
-        let all = batches.concat();
-        let text = String::from_utf8_lossy(&all);
+        });
+        let count = is_acknowledged.iter().take_while(|it| **it).count();
+        assert!(!is_acknowledged[count..].contains(&true));
+        let text = stored_text(&cluster).await;
         let places = [1, 2, 3].map(|number| text.find(&payload(number)));
-        let stored = &places[..if is_taken { 3 } else { 2 }];
-        assert!(stored[0].is_some() && stored.is_sorted(), "{places:?}");
-        is_taken
-    })
+        assert!(
+            places[0].is_some() && places[..count].is_sorted(),
+            "{places:?}"
+        );
+    });
+}
+
+async fn stored_text(cluster: &Cluster) -> String {
+    let readable = cluster.ask(
+        "readable",
+        |broker| async move { fetch_partition(&broker).ok() },
+    );
+    let (_, part) = readable.await;
+    let (batches, _) = read_all(&part, Offset::ZERO, part.high_watermark()).await;
+    String::from_utf8_lossy(&batches.concat()).into_owned()
 }

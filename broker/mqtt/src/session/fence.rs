@@ -1,0 +1,217 @@
+//! The leader of a partition rejects the publishes and wills of a session's former owner (I-MQTT-5).
+//!
+//! Each of them carries the claim under which its node took it. Every node applies all claims, and a
+//! leader admits only the claim that is the present one in its own table. So once it has admitted a
+//! publish of a new owner, it admits none of an earlier one, also after the session has ended. The table
+//! may be behind, so the leader brings it up to date:
+//!
+//! - before it rejects an append, whose claim may be newer than the table;
+//! - when it has taken over from another leader, whose table may have been ahead.
+//!
+//! Otherwise an append costs one lookup, and nothing is remembered of a client.
+
+use std::{collections::HashMap, sync::Arc};
+
+use dashmap::DashMap;
+use mainstem_broker_core::{
+    core::leads_since,
+    routing::wire::{Claim, Guard, GuardKind},
+};
+use mainstem_log::{AppendError, Partition};
+use mainstem_record::{LeaderEpoch, PartitionId, PartitionIndex};
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+
+use super::{SessionEntry, Sessions, owners::Part};
+use crate::limits::{APPLY_WAIT, CATCH_UP_PAUSE, LOST_CLAIM_KEPT_FOR};
+
+/// What a node keeps to fence former owners.
+#[derive(Default)]
+pub(super) struct Fences {
+    /// Of the partitions that this node has led.
+    gates: DashMap<PartitionId, Arc<tokio::sync::Mutex<Gate>>>,
+    /// By client, the term of a claim that this node has lost while its appends may be in flight.
+    lost: Mutex<HashMap<Arc<str>, u32>>,
+}
+
+/// Locked from the check of an append until it is enqueued, so that the log's order is that of the checks.
+#[derive(Default)]
+struct Gate {
+    /// The leader epoch of the last check.
+    epoch: Option<LeaderEpoch>,
+    /// The partitions of `__mqtt_sessions` of which an earlier leader may have applied more.
+    behind: Vec<PartitionIndex>,
+}
+
+/// Checks the appends of one batch to a partition that this node leads.
+pub(crate) struct Fence<'a> {
+    sessions: &'a Sessions,
+    partition: &'a Partition,
+    gate: Option<OwnedMutexGuard<Gate>>,
+    /// The partitions of `__mqtt_sessions` that are known to have every claim of this batch applied.
+    complete: Vec<PartitionIndex>,
+}
+
+/// Whether a session's `present` claim is the one that an append `carried`. A session that needed no
+/// claim gets term 1 from the same owner.
+fn is_present(carried: Option<Claim>, present: Option<Claim>) -> bool {
+    match carried {
+        Some(_) => carried == present,
+        None => present.is_none_or(|claim| claim.term == 1),
+    }
+}
+
+// === impl SessionEntry ===
+
+impl SessionEntry {
+    /// The condition on which a leader admits its publishes and its will.
+    pub(crate) fn guard(&self) -> Guard {
+        let state = self.state.lock();
+        Guard {
+            client: self.client_id.clone(),
+            claim: state.claim.filter(|_| !state.is_claim_in_flight),
+            kind: GuardKind::Present,
+        }
+    }
+}
+
+// === impl Fence ===
+
+impl<'a> Fence<'a> {
+    pub(crate) fn new(sessions: &'a Sessions, partition: &'a Partition) -> Self {
+        Self {
+            sessions,
+            partition,
+            gate: None,
+            complete: Vec::new(),
+        }
+    }
+
+    /// Lets other batches pass until the next check.
+    pub(crate) fn release(&mut self) {
+        self.gate = None;
+    }
+
+    /// Succeeds if an append under `guard` may be enqueued next.
+    ///
+    /// # Errors
+    /// [`AppendError::InvalidProducerEpoch`] if its claim is overtaken, and [`AppendError::NotLeader`] if
+    /// this node cannot tell yet.
+    pub(crate) async fn check(&mut self, guard: &Guard) -> Result<(), AppendError> {
+        let (sessions, partition) = (self.sessions, self.partition);
+        let mut gate = match self.gate.take() {
+            Some(gate) => gate,
+            None => sessions.gate(partition.id()).lock_owned().await,
+        };
+        let epoch = partition.epoch();
+        if gate.epoch != Some(epoch) {
+            sessions.begin_epoch(&mut gate, partition.id(), epoch);
+        }
+        let part = sessions.owners.part_of(&guard.client);
+        let present = || part.known.lock().claim(&guard.client);
+        let gate = self.gate.insert(gate);
+        if !gate.behind.contains(&part.index) && is_present(guard.claim, present()) {
+            return Ok(());
+        }
+        // The second round asks for the newest metadata too: a former leader of `part` knows too little.
+        for with_metadata in [false, true] {
+            if self.complete.contains(&part.index) {
+                break;
+            }
+            let catching_up = Box::pin(sessions.catch_up(part, &guard.client, with_metadata));
+            let caught_up = sessions.core.env.timeout(APPLY_WAIT, catching_up).await;
+            if !caught_up.map_err(|_| AppendError::NotLeader)? {
+                // An offline partition must not stop all publishes, so what is applied decides.
+                let term = guard.claim.map_or(1, |claim| claim.term);
+                return match present().is_some_and(|claim| claim.term > term) {
+                    true => Err(AppendError::InvalidProducerEpoch),
+                    false => Ok(()),
+                };
+            }
+            gate.behind.retain(|index| *index != part.index);
+            if is_present(guard.claim, present()) {
+                return Ok(());
+            }
+            self.complete.extend(with_metadata.then_some(part.index));
+        }
+        match is_present(guard.claim, present()) {
+            true => Ok(()),
+            false => Err(AppendError::InvalidProducerEpoch),
+        }
+    }
+}
+
+// === impl Sessions ===
+
+impl Sessions {
+    fn gate(&self, id: PartitionId) -> Arc<tokio::sync::Mutex<Gate>> {
+        let gates = &self.fences.gates;
+        if let Some(known) = gates.get(&id) {
+            return known.clone();
+        }
+        if gates.len().is_power_of_two() {
+            let image = self.core.image();
+            gates.retain(|id, _| image.partition(*id).is_some());
+        }
+        gates.entry(id).or_default().clone()
+    }
+
+    /// Notes that the partition has reached `epoch`, by rolls or through another leader.
+    fn begin_epoch(&self, gate: &mut Gate, id: PartitionId, epoch: LeaderEpoch) {
+        let image = self.core.image();
+        let has_only_rolled = image.partition(id).is_some_and(|record| {
+            let since = gate.epoch.unwrap_or(record.first_epoch);
+            record.epoch() >= epoch && leads_since(record, self.core.me(), since)
+        });
+        if !has_only_rolled {
+            gate.behind = self.owners.parts().iter().map(|part| part.index).collect();
+        }
+        gate.epoch = Some(epoch);
+    }
+
+    /// Applies all that is committed in `part`, which has `client`. `false` if it is offline.
+    async fn catch_up(&self, part: &Part, client: &str, with_metadata: bool) -> bool {
+        while self.store.serves(client.as_bytes()) && self.has_live_replica(part) {
+            if (!with_metadata || self.core.newest_image().await.is_ok())
+                && self.owners.apply_committed(part).await.is_ok()
+            {
+                return true;
+            }
+            self.core.env.sleep(CATCH_UP_PAUSE).await;
+        }
+        false
+    }
+
+    /// Whether a broker that leads `part`, or may be elected, is not fenced.
+    fn has_live_replica(&self, part: &Part) -> bool {
+        let image = self.core.image();
+        let record = image.partition(self.store.partition_id(part.index));
+        let last = record.and_then(|record| record.segments.last());
+        last.is_some_and(|last| {
+            let eligible = last.isr.iter().chain(&last.elr).map(|it| it.broker);
+            let mut brokers = eligible.chain([last.leader]);
+            brokers.any(|id| image.brokers.get(&id).is_some_and(|it| !it.fenced))
+        })
+    }
+
+    /// The lowest term for a new claim of this node. Terms begin anew with each session, and a claim that
+    /// equals a lost one would let the appends of that one pass.
+    pub(super) fn lowest_term(&self, client: &str) -> u32 {
+        let lost = self.fences.lost.lock();
+        lost.get(client).map_or(1, |term| term.saturating_add(1))
+    }
+
+    /// Keeps new claims above `term` for as long as appends under it may be in flight.
+    pub(super) fn remember_lost(self: &Arc<Self>, client: &Arc<str>, term: u32) {
+        self.fences.lost.lock().insert(client.clone(), term);
+        let (sessions, client) = (self.clone(), client.clone());
+        self.core.spawn("mqtt lost claim", async move {
+            let kept = sessions.core.env.sleep(LOST_CLAIM_KEPT_FOR);
+            sessions.core.stop.run_until_cancelled(kept).await;
+            let mut lost = sessions.fences.lost.lock();
+            if lost.get(&client) == Some(&term) {
+                lost.remove(&client);
+            }
+        });
+    }
+}
