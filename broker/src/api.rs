@@ -40,7 +40,18 @@ impl Tunnels {
 
     /// A new channel, on which `to` serves `caller`. `None` if that broker is unreachable.
     pub async fn open(&self, to: BrokerId, traffic: Traffic, caller: &Caller) -> Option<Channel> {
-        self.0.open(to, traffic, caller).await
+        self.0.open(to, traffic, caller, None).await
+    }
+
+    /// The same for a client of `listener`, whose batches the broker keeps in order across gateways.
+    pub async fn open_from(
+        &self,
+        to: BrokerId,
+        traffic: Traffic,
+        caller: &Caller,
+        listener: &Arc<str>,
+    ) -> Option<Channel> {
+        self.0.open(to, traffic, caller, Some(listener)).await
     }
 }
 

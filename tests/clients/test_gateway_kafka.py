@@ -223,7 +223,7 @@ def test_fetch_keeps_its_limits_its_session_and_its_range(gateways, wire):
     assert errors(wire.call("Fetch v12", **position(topic, current_leader_epoch=99))) == {UNKNOWN_LEADER_EPOCH}
     session = wire.call("Fetch v12", session_epoch=0, **position(topic, 5))["session_id"]
     wire.send("Fetch v12", session_id=session, session_epoch=1, min_bytes=2 * len(data), max_wait_ms=50_000)
-    with connect(gateways.nodes[1]) as other:
+    with connect(gateways.nodes[1], "other") as other:
         for _ in range(2):
             other.call("Produce v9", **records(topic, data))
     assert offsets(wire.receive()) == [5, 6]

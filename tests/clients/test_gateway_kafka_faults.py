@@ -89,6 +89,29 @@ def test_a_dead_broker_gives_each_api_its_retriable_code_and_no_batch_overtakes(
     cluster.kill()
 
 
+def test_a_batch_that_was_overtaken_through_a_new_gateway_is_rejected(make_cluster):
+    cluster = make_cluster("gateway-overtaken", 1)
+    cluster.create_topic("t", 32, 1)
+    with Gateways(cluster) as gateways:
+        first, second = gateways.add(), gateways.add()
+        with connect(first) as old, connect(second) as new:
+            metadata = new.call("Metadata v12", topics=[{"name": "t"}])
+            leaders = dict(zip(values(metadata, "partition_index"), values(metadata, "leader_id"), strict=True))
+            moved = next(index for index, leader in leaders.items() if leader == second.number)
+
+            def produce(wire, **fields):
+                topics = [{"name": "t", "partition_data": [{"index": moved, "records": batch(**fields)}]}]
+                response = wire.call("Produce v9", acks=-1, timeout_ms=30_000, topic_data=topics)
+                return errors(response) or next(values(response, "base_offset"))
+
+            # A client with an old view is served until it has moved.
+            assert [produce(old), produce(old), produce(new)] == [0, 1, 2]
+            assert produce(old) == {NOT_LEADER}
+            assert produce(new) == 3
+            assert produce(old, producer_id=7, producer_epoch=0, base_sequence=0) == 4
+    cluster.kill()
+
+
 @pytest.mark.long
 def test_idempotent_load_survives_a_dead_broker_a_dead_gateway_and_a_new_one(make_cluster):
     cluster = make_cluster("gateway-load", 3)

@@ -42,7 +42,8 @@ pub use crate::{
     core::{BrokerDeps, BrokerError, Core, SecurityError},
     error_code::ErrorCode,
     gateway::{
-        tunnel::{Acceptor, Channel, Traffic},
+        fence::GatewayFence,
+        tunnel::{Acceptor, Channel, Origin, Traffic},
         view::{GatewayView, Placement},
     },
     partition::{

@@ -3,7 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use mainstem_broker::{
-    Broker, Caller, ClusterInfo, ErrorCode, GatewayView, GroupError, TopicError, Tunnels,
+    Broker, Caller, ClusterInfo, ErrorCode, GatewayFence, GatewayView, GroupError, Origin,
+    TopicError, Tunnels,
 };
 use mainstem_config::Config;
 use mainstem_env::Env;
@@ -34,6 +35,8 @@ pub(crate) struct Context {
     pub(crate) matching: Arc<tokio::sync::Mutex<()>>,
     /// The way to the brokers, at a gateway.
     pub(crate) tunnels: Tunnels,
+    /// Keeps relayed batches in order, at a broker.
+    pub(crate) fence: GatewayFence,
 }
 
 /// One request, as its handler sees it.
@@ -42,6 +45,8 @@ pub(crate) struct Call<'a> {
     pub(crate) caller: &'a Caller,
     /// The name of the listener that its connection came through.
     pub(crate) listener: &'a Arc<str>,
+    /// Where its client is connected, if a gateway relays it.
+    pub(crate) origin: Option<&'a Origin>,
     /// The place of the API in the table.
     pub(crate) api: usize,
     pub(crate) version: i16,

@@ -41,7 +41,7 @@ mod wire;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstem_broker::{Broker, Tunnels};
+use mainstem_broker::{Broker, GatewayFence, Tunnels};
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_net::{ByteBudget, Handler};
@@ -94,6 +94,7 @@ impl KafkaProtocol {
             matching: Arc::default(),
             responses: ByteBudget::new(kafka.inflight_bytes_max),
             tunnels: Tunnels::new(deps.broker.clone()),
+            fence: GatewayFence::default(),
             env: deps.env,
             broker: deps.broker,
             metrics,

@@ -6,6 +6,7 @@
 use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, murmur2};
 
+use super::tunnel::Origin;
 use crate::{
     BrokerEndpoint, ClusterInfo, Core, TopicRef, cluster::brokers::data_brokers, leader_of,
 };
@@ -84,6 +85,16 @@ impl Core {
             }));
         }
         Some(GatewayView { gateways })
+    }
+
+    /// Whether clients are sent to the address of `origin` for a partition, or to no gateway at all.
+    pub(super) fn is_advertised(&self, origin: &Origin, partition: PartitionId) -> bool {
+        let gateways = self.live_gateways(&origin.listener);
+        let view = GatewayView { gateways };
+        let own = view.gateways.iter().find(|it| it.id == origin.gateway);
+        view.leader(partition).is_none_or(|leader| {
+            own.is_some_and(|own| own.host == leader.host && own.port == leader.port)
+        })
     }
 
     /// `None` if the image has no such partition.

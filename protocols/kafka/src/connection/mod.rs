@@ -28,7 +28,7 @@ use std::{
 use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
 use mainstem_broker::{
-    Caller, ErrorCode, Protocol,
+    Caller, ErrorCode, Origin, Protocol,
     security::{LoginError, Revocation, TooManyConnections},
 };
 use mainstem_config::SaslMechanism;
@@ -165,6 +165,7 @@ struct Waiting {
 struct Shared {
     context: Arc<Context>,
     listener: Arc<str>,
+    origin: Option<Origin>,
     drain: CancellationToken,
     in_flight: InFlight,
 }
@@ -204,7 +205,8 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
                 return;
             };
             // No broker has a listener of this name, so no response has a leader hint.
-            let shared = Shared::new(context.clone(), Arc::from(""), channel.ending());
+            let mut shared = Shared::new(context.clone(), Arc::from(""), channel.ending());
+            shared.origin = channel.origin().cloned();
             context.env.spawn("relayed connection", async move {
                 let mut client = Client::new(caller);
                 client.is_relayed = true;
@@ -419,6 +421,7 @@ impl Shared {
         Self {
             context,
             listener,
+            origin: None,
             // Its own, since a request may cancel it.
             drain: drain.child_token(),
             in_flight: InFlight::default(),
@@ -430,6 +433,7 @@ impl Shared {
             context: &self.context,
             caller: &client.caller,
             listener: &self.listener,
+            origin: self.origin.as_ref(),
             api: request.index,
             version: request.version,
             drain: &self.drain,

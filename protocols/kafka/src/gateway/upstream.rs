@@ -38,7 +38,10 @@ impl Upstreams {
         if let Some(channel) = known.filter(|channel| !channel.ending().is_cancelled()) {
             return Some(channel);
         }
-        let opening = call.context.tunnels.open(key.0, traffic, call.caller);
+        let opening = call
+            .context
+            .tunnels
+            .open_from(key.0, traffic, call.caller, call.listener);
         let channel = Arc::new(Box::pin(opening).await?);
         self.channels.lock().insert(key, channel.clone());
         Some(channel)

@@ -11,8 +11,8 @@ use kafka_protocol::messages::{
     },
 };
 use mainstem_broker::{
-    Acks, Caller, Checked, ErrorCode, Permit, ProduceError, ProduceTicket, Produced, Producer,
-    RECORD_ERRORS_MAX, TopicRef, TransactionRef, Verified, charge_work, op,
+    Acks, Caller, Checked, ErrorCode, Origin, Permit, ProduceError, ProduceTicket, Produced,
+    Producer, RECORD_ERRORS_MAX, TopicRef, TransactionRef, Verified, charge_work, op,
     security::{Operation, Rate, Resource},
 };
 use mainstem_record::{BatchError, BatchHeader, Codec, PartitionIndex, TopicId};
@@ -246,9 +246,15 @@ async fn append(
     let ticket = match (admitted, header) {
         (Err(code), _) => Err(code.into()),
         (_, Err(error)) => Err(error),
-        (Ok((topic, acks)), Ok(_)) => {
+        (Ok((topic, acks)), Ok(header)) => {
             let (core, index) = (call.broker().core(), PartitionIndex(index));
-            core.produce(verified, topic, index, batch, acks).await
+            // The sequences of an idempotent producer keep its order.
+            match call.origin.filter(|_| !header.has_producer()) {
+                Some(origin) => {
+                    Box::pin(produce_fenced(call, origin, (topic, index), batch, acks)).await
+                }
+                None => core.produce(verified, topic, index, batch, acks).await,
+            }
         }
     };
     Begun {
@@ -257,6 +263,22 @@ async fn append(
         records,
         ticket,
     }
+}
+
+/// Appends a relayed batch, unless a later one of its producer has come through another gateway.
+async fn produce_fenced(
+    call: &Call<'_>,
+    origin: &Origin,
+    (topic, index): (Permit<op::Write, TopicRef<'_>>, PartitionIndex),
+    batch: Bytes,
+    acks: Acks,
+) -> Result<ProduceTicket, ProduceError> {
+    let (core, fence) = (call.broker().core(), &call.context.fence);
+    let producer = (origin, &*call.caller.client_id);
+    let admitted = fence.admit(core, producer, (topic.get(), index)).await?;
+    let ticket = core.produce(None, topic, index, batch, acks).await?;
+    admitted.map_or(Ok(()), |admitted| fence.confirm(admitted))?;
+    Ok(ticket)
 }
 
 /// What Kafka checks before it looks at the partition: exactly one batch, which fits the request.

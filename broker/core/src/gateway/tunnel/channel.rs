@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-use super::{link::Link, wire};
+use super::{Origin, link::Link, wire};
 
 /// The most bytes of a channel that may be sent and not yet read, in each direction.
 pub(super) const WINDOW_BYTES: usize = 512 << 10;
@@ -30,6 +30,7 @@ pub struct Channel {
     link: Arc<Link>,
     id: u64,
     pipe: Arc<Pipe>,
+    pub(super) origin: Option<Origin>,
 }
 
 /// What a channel shares with its link.
@@ -96,7 +97,17 @@ impl Pipe {
 
 impl Channel {
     pub(super) fn new(link: Arc<Link>, id: u64, pipe: Arc<Pipe>) -> Self {
-        Self { link, id, pipe }
+        Self {
+            link,
+            id,
+            pipe,
+            origin: None,
+        }
+    }
+
+    /// Where its client is connected. Known at the broker's end, from feature level 3.
+    pub fn origin(&self) -> Option<&Origin> {
+        self.origin.as_ref()
     }
 
     /// Its number within its link.

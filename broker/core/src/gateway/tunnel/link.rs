@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Acceptor,
+    Acceptor, Origin,
     channel::{Channel, Pipe},
     wire::{self, Message},
 };
@@ -52,14 +52,18 @@ impl Link {
     }
 
     /// Opens a channel at the gateway's end; `None` if the link is closed.
-    pub(super) fn open(self: &Arc<Self>, caller: &Caller) -> Option<Channel> {
+    pub(super) fn open(
+        self: &Arc<Self>,
+        caller: &Caller,
+        origin: Option<&Origin>,
+    ) -> Option<Channel> {
         let mut state = self.state.lock();
         if state.is_closed {
             return None;
         }
         state.last_id += 1;
         let id = state.last_id;
-        state.outbox.push_back(wire::open(id, caller));
+        state.outbox.push_back(wire::open(id, caller, origin));
         self.has_messages.notify_one();
         Some(self.add(&mut state, id))
     }
@@ -140,11 +144,12 @@ impl Link {
                 self.remove(id);
                 Some(())
             }
-            Message::Open(caller) => {
+            Message::Open(caller, origin) => {
                 let (accept, mut state) = (accept?, self.state.lock());
                 state.last_id = Some(id).filter(|id| *id > state.last_id)?;
                 let has_room = state.channels.len() < CHANNELS_MAX;
-                let channel = self.add(&mut state, id);
+                let mut channel = self.add(&mut state, id);
+                channel.origin = origin;
                 drop(state);
                 if has_room {
                     accept(caller, channel);

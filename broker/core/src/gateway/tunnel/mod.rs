@@ -17,6 +17,7 @@ mod wire;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{PeerStream, Rejection, Service};
 use mainstem_record::BrokerId;
 use parking_lot::Mutex;
@@ -37,6 +38,15 @@ pub enum Traffic {
     Records,
     /// All others.
     Control,
+}
+
+/// Where the client of a channel is connected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    /// The gateway.
+    pub gateway: BrokerId,
+    /// The name of the listener there.
+    pub listener: Arc<str>,
 }
 
 /// Takes over a channel that a gateway has opened for a client. It must not block.
@@ -88,15 +98,29 @@ impl Tunnels {
         }
     }
 
-    /// A new channel, on which `to` serves `caller`. `None` if that broker is unreachable.
-    pub async fn open(&self, to: BrokerId, traffic: Traffic, caller: &Caller) -> Option<Channel> {
+    /// A new channel, on which `to` serves a `caller` of `listener`. `None` if that broker is unreachable.
+    pub async fn open(
+        &self,
+        to: BrokerId,
+        traffic: Traffic,
+        caller: &Caller,
+        listener: Option<&Arc<str>>,
+    ) -> Option<Channel> {
+        let listener = listener.filter(|_| self.core.image().feature_level >= FeatureLevel::V3);
+        let origin = listener.map(|listener| Origin {
+            gateway: self.core.node_id(),
+            listener: listener.clone(),
+        });
         let slot = self.links.lock().entry((to, traffic)).or_default().clone();
         let mut link = slot.lock().await;
-        if let Some(channel) = link.as_ref().and_then(|link| link.open(caller)) {
+        if let Some(channel) = link
+            .as_ref()
+            .and_then(|link| link.open(caller, origin.as_ref()))
+        {
             return Some(channel);
         }
         *link = self.connect(to).await;
-        link.as_ref()?.open(caller)
+        link.as_ref()?.open(caller, origin.as_ref())
     }
 
     async fn connect(&self, to: BrokerId) -> Option<Arc<Link>> {

@@ -23,6 +23,13 @@ fn caller() -> Caller {
     }
 }
 
+fn origin() -> Origin {
+    Origin {
+        gateway: BrokerId(101),
+        listener: Arc::from("kafka"),
+    }
+}
+
 impl Ends {
     fn new() -> (Self, mpsc::Receiver<(Caller, Channel)>) {
         let (sender, accepted) = mpsc::channel(8);
@@ -31,6 +38,7 @@ impl Ends {
             gateway: Link::new(&stop),
             broker: Link::new(&stop),
             accept: Box::new(move |caller, channel| {
+                assert_eq!(channel.origin(), Some(&origin()));
                 assert!(sender.try_send((caller, channel)).is_ok());
             }),
         };
@@ -56,7 +64,8 @@ async fn a_channel_that_is_not_read_holds_one_window_and_blocks_no_other() {
     let (ends, mut accepted) = Ends::new();
     let sent: Vec<u8> = (0..5 * WINDOW_BYTES).map(|at| (at % 251) as u8).collect();
     let test = async {
-        let [stuck, other] = [(); 2].map(|()| ends.gateway.open(&caller()).unwrap());
+        let [stuck, other] =
+            [(); 2].map(|()| ends.gateway.open(&caller(), Some(&origin())).unwrap());
         (&stuck).write_all(&sent[..WINDOW_BYTES]).await.unwrap();
         let _unread = accepted.recv().await.unwrap();
         let (seen, far) = accepted.recv().await.unwrap();
@@ -80,11 +89,11 @@ async fn a_channel_that_is_not_read_holds_one_window_and_blocks_no_other() {
 #[tokio::test]
 async fn a_lost_link_ends_its_channels_and_opens_no_more() {
     let (ends, _accepted) = Ends::new();
-    let channel = ends.gateway.open(&caller()).unwrap();
+    let channel = ends.gateway.open(&caller(), Some(&origin())).unwrap();
     ends.gateway.close();
     assert_eq!((&channel).read(&mut [0]).await.unwrap(), 0);
     assert!((&channel).write_all(b"x").await.is_err());
-    assert!(ends.gateway.open(&caller()).is_none());
+    assert!(ends.gateway.open(&caller(), Some(&origin())).is_none());
 }
 
 #[test]
@@ -92,15 +101,18 @@ fn violations_are_detected() {
     let (ends, _accepted) = Ends::new();
     let receive = |message: Bytes| ends.broker.receive(&message, Some(&ends.accept));
     let data = |bytes| wire::data(1, &[IoSlice::new(&vec![0; bytes])], bytes);
-    assert!(receive(wire::open(1, &caller())).is_some());
+    assert!(receive(wire::open(1, &caller(), Some(&origin()))).is_some());
     assert!(receive(data(WINDOW_BYTES)).is_some());
     assert!(receive(data(1)).is_none(), "beyond the window");
     assert!(receive(wire::credit(1, 1)).is_none(), "never sent");
-    assert!(receive(wire::open(1, &caller())).is_none(), "not a new id");
+    assert!(
+        receive(wire::open(1, &caller(), Some(&origin()))).is_none(),
+        "not a new id"
+    );
     assert!(receive(wire::close(1).slice(..5)).is_none(), "truncated");
     assert!(
         ends.gateway
-            .receive(&wire::open(1, &caller()), None)
+            .receive(&wire::open(1, &caller(), Some(&origin())), None)
             .is_none()
     );
 }

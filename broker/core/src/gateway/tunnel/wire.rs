@@ -3,7 +3,9 @@
 use std::{io::IoSlice, sync::Arc};
 
 use bytes::{BufMut, Bytes};
+use mainstem_record::BrokerId;
 
+use super::Origin;
 use crate::{
     Caller, Principal, Protocol,
     codec::{Reader, Writer},
@@ -26,7 +28,7 @@ pub(super) struct Hello {
 
 /// One message about a channel.
 pub(super) enum Message {
-    Open(Caller),
+    Open(Caller, Option<Origin>),
     Data(Bytes),
     Credit(usize),
     Close,
@@ -53,10 +55,15 @@ fn header(kind: u8, channel: u64) -> Writer {
 }
 
 /// The client id is left out: every request has it.
-pub(super) fn open(channel: u64, caller: &Caller) -> Bytes {
+pub(super) fn open(channel: u64, caller: &Caller, origin: Option<&Origin>) -> Bytes {
     let mut writer = header(OPEN, channel);
     let address = caller.address.to_string();
     writer.text(&caller.principal.0).text(&address);
+    if let Some(origin) = origin {
+        writer
+            .u32(origin.gateway.0.cast_unsigned())
+            .text(&origin.listener);
+    }
     writer.finish()
 }
 
@@ -87,12 +94,22 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
     let mut reader = Reader::new(bytes);
     let (kind, channel) = (reader.u8()?, reader.u64()?);
     let message = match kind {
-        OPEN => Message::Open(Caller {
-            principal: Principal(Arc::from(reader.text()?)),
-            protocol: Protocol::Kafka,
-            address: reader.text()?.parse().ok()?,
-            client_id: Arc::from(""),
-        }),
+        OPEN => {
+            let caller = Caller {
+                principal: Principal(Arc::from(reader.text()?)),
+                protocol: Protocol::Kafka,
+                address: reader.text()?.parse().ok()?,
+                client_id: Arc::from(""),
+            };
+            let origin = match reader.rest() {
+                [] => None,
+                _ => Some(Origin {
+                    gateway: BrokerId(reader.u32()?.cast_signed()),
+                    listener: Arc::from(reader.text()?),
+                }),
+            };
+            Message::Open(caller, origin)
+        }
         DATA if !reader.rest().is_empty() => Message::Data(bytes.slice(HEADER_BYTES..)),
         CREDIT => Message::Credit(usize::try_from(reader.varint()?).ok()?),
         CLOSE => Message::Close,
