@@ -218,6 +218,23 @@ tests:
               runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#full-or-slow-disk
       - {eval_time: 14m, alertname: MainstemDiskFull, exp_alerts: []}
 
+  - name: A disk stalls for a minute
+    interval: 1m
+    input_series:
+      - series: mainstem_log_disk_fault{job="mainstem", instance="a", fault="stalled"}
+        values: 0x4 1 0x10
+    alert_rule_test:
+      - {eval_time: 4m, alertname: MainstemDiskFault, exp_alerts: []}
+      - eval_time: 6m
+        alertname: MainstemDiskFault
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a, fault: stalled}
+            exp_annotations:
+              summary: Node a hands over its partitions because its disk is stalled.
+              description: See "Disk faults" in Mainstem's docs/operations.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#disk-faults
+      - {eval_time: 14m, alertname: MainstemDiskFault, exp_alerts: []}
+
   - name: An fsync fails
     interval: 1m
     input_series:

@@ -112,6 +112,15 @@ groups:
           description: See "Full or slow disk" in Mainstem's docs/operations.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#full-or-slow-disk
 
+      - alert: MainstemDiskFault
+        expr: max_over_time(mainstem_log_disk_fault[5m]) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} hands over its partitions because its disk is {{ $labels.fault }}."
+          description: See "Disk faults" in Mainstem's docs/operations.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#disk-faults
+
       - alert: MainstemEarlyDeletion
         expr: increase(mainstem_log_disk_share_deleted_bytes_total[1h]) > 0
         labels:

@@ -59,8 +59,10 @@ impl Serving {
 
     fn set_isolated(&self, is_isolated: bool) {
         match is_isolated {
-            true => tracing::error!("no other node is reachable; closing all client connections"),
-            false => tracing::info!("another node is reachable again; accepting clients"),
+            true => {
+                tracing::error!("this node has lost the cluster; closing all client connections")
+            }
+            false => tracing::info!("this node has rejoined the cluster; accepting clients"),
         }
         for listening in self.all() {
             listening.set_rejecting(is_isolated);

@@ -3,6 +3,7 @@
 //! A request loads one image and works on it to its end, so it never sees half a change. The maps
 //! share structure (imbl): a new image costs as much as what changed in it, and a clone is cheap.
 
+mod disk;
 mod gaps;
 mod partition;
 mod placement;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::{
+    disk::{DiskFault, DiskState},
     gaps::Gaps,
     partition::{
         Compaction, Complete, EpochEnd, NO_END, PartitionRecord, SegmentFlush, SegmentRecord,
@@ -122,6 +124,9 @@ pub struct Broker {
     /// What it has reported of its configuration.
     #[serde(default, skip_serializing_if = "BrokerAttributes::is_empty")]
     pub attributes: BrokerAttributes,
+    /// What it has reported of its disk.
+    #[serde(default, skip_serializing_if = "DiskState::is_default")]
+    pub disk: DiskState,
 }
 
 /// What a node takes part in (`process.roles`).

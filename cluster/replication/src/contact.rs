@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use mainstem_env::Env;
-use mainstem_metadata::SegmentState;
+use mainstem_metadata::{DiskFault, DiskState, SegmentState};
 use mainstem_peers::Peers;
+use tokio::sync::watch;
 
 use crate::{controller::Controller, host::Host};
 
@@ -15,6 +16,7 @@ pub(crate) struct Contact {
     pub(crate) host: Host,
     pub(crate) controller: Controller,
     pub(crate) peers: Option<Peers>,
+    pub(crate) disk: watch::Receiver<DiskState>,
     /// When this node registered, which a controller has answered.
     pub(crate) registered_at: Duration,
 }
@@ -26,6 +28,13 @@ impl Contact {
         let answered = self.controller.last_answered();
         let silent = (self.env.now()).saturating_sub(answered.unwrap_or(self.registered_at));
         silent >= self.host.timers().session_timeout && self.has_others()
+    }
+
+    /// Whether a stalled disk keeps its metadata behind the cluster's. It then cannot learn that others
+    /// have taken over, and would go on telling clients that it leads.
+    pub(crate) fn has_stalled_metadata(&self) -> bool {
+        let fault = self.disk.borrow().fault;
+        fault == Some(DiskFault::Stalled) && self.host.image().version < self.controller.due_image()
     }
 
     fn has_others(&self) -> bool {

@@ -9,8 +9,8 @@ use mainstem_log::{
     Chunk, Log, LogEvent, Partition, PartitionSettings, ReadError, Replacement, Sought, TimeFound,
 };
 use mainstem_metadata::{
-    BrokerAttributes, Endpoint, IncarnationFile, Metadata, MetadataError, NewSegment, ProposeError,
-    SegmentFlush, SegmentState, Topic,
+    BrokerAttributes, DiskFault, Endpoint, IncarnationFile, Metadata, MetadataError, NewSegment,
+    ProposeError, SegmentFlush, SegmentState, Topic,
 };
 use mainstem_peers::Peers;
 use mainstem_record::{BrokerId, LeaderEpoch, Member, Offset, PartitionId, SegmentId};
@@ -208,6 +208,7 @@ impl Replication {
                 repair.close().await;
                 return Err(error);
             }
+            let disk = host.watch_disk(&deps.config, &deps.registry)?;
             let streams = match &deps.peers {
                 Some(peers) => {
                     let options = StreamOptions {
@@ -225,6 +226,7 @@ impl Replication {
                     host: host.clone(),
                     controller: controller.clone(),
                     peers: deps.peers,
+                    disk,
                     registered_at,
                 },
                 host,
@@ -444,6 +446,11 @@ impl Replication {
         failures
     }
 
+    /// The fault of this node's disk, if it has one.
+    pub fn disk_fault(&self) -> Option<DiskFault> {
+        self.contact.disk.borrow().fault
+    }
+
     /// How many partitions do not work here.
     pub fn failure_count(&self) -> usize {
         self.host.failure_count()
@@ -459,16 +466,19 @@ impl Replication {
         self.contact.has_lost_controller()
     }
 
-    /// Whether it also reaches no other node, and leads nothing that can commit without one.
+    /// Whether it also reaches no other node, and leads nothing that can commit without one; or whether
+    /// a stalled disk keeps it from following the metadata.
     pub fn is_isolated(&self) -> bool {
-        self.contact.is_isolated()
+        self.contact.is_isolated() || self.contact.has_stalled_metadata()
     }
 
     /// Why this node is not ready to serve; empty when it is.
     pub fn readiness(&self) -> Vec<String> {
         let mut reasons = Vec::new();
         // Without a metadata leader alone, a node still serves what needs no metadata change.
-        if self.is_isolated() {
+        if self.contact.has_stalled_metadata() {
+            reasons.push("metadata: behind the cluster, because the disk is stalled".to_owned());
+        } else if self.contact.is_isolated() {
             let text = "metadata: no leader, and no other node is reachable; start or reconnect the \
                         other nodes, or if most voters are gone for good, see `mainstem cluster recover`";
             reasons.push(text.to_owned());

@@ -81,4 +81,5 @@ pub use segment::labels::{Label, Labeller, Labels};
 
 /// The header of a QoS 2 record that holds its identity; its value is [`Qos2Id::to_header`].
 pub const QOS2_HEADER: &str = "mqtt.qos2";
+pub use shard::activity::{IoCounts, ShardActivity};
 pub use shard::inbox::ROLL_STALL_MAX;

@@ -100,7 +100,7 @@ fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), Topi
         return Err(ErrorCode::ElectionNotNeeded.into());
     }
     let broker = image.brokers.get(&preferred);
-    let is_healthy = broker.is_some_and(|broker| broker.is_available());
+    let is_healthy = broker.is_some_and(|it| it.is_available() && it.disk.fault.is_none());
     if !is_healthy || !image.current(&open.isr).any(|it| it.broker == preferred) {
         let why = format!("the preferred leader, broker {preferred}, is offline or not in sync");
         return Err(unavailable(why));

@@ -287,7 +287,8 @@ impl Core {
         self.replication.has_lost_controller()
     }
 
-    /// Whether it also reaches no other node, and leads nothing that can commit without one.
+    /// Whether it also reaches no other node, and leads nothing that can commit without one; or whether
+    /// a stalled disk keeps it from following the metadata.
     pub fn is_isolated(&self) -> bool {
         self.replication.is_isolated()
     }
@@ -398,7 +399,7 @@ impl Core {
         reasons
     }
 
-    /// What does not work while the rest serves: partitions that have failed, with the reason, tiered
+    /// What does not work while the rest serves: the disk, partitions that have failed, with the reason, tiered
     /// storage, and segments known to be lost or damaged; the first [`DEGRADED_MAX`] of them.
     pub fn degraded(&self) -> Vec<String> {
         let image = self.image();
@@ -409,6 +410,10 @@ impl Core {
             .collect();
         all.sort();
         all.splice(..0, crate::tier::degraded(self, &image));
+        if let Some(fault) = self.replication.disk_fault() {
+            let text = "other brokers take over this broker's partitions where they can";
+            all.insert(0, format!("disk: {}; {text}", fault.name()));
+        }
         if self.has_lost_controller() {
             let text = "metadata: no leader; fail-overs and metadata changes have stopped";
             all.insert(0, text.to_owned());

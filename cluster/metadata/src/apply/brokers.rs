@@ -7,7 +7,10 @@ use mainstem_record::{BrokerId, Incarnation, Member, TopicId};
 use super::{HOST_BYTES_MAX, LISTENERS_MAX, PEER_BYTES_MAX, isr};
 use crate::{
     command::{Applied, ApplyError, Command},
-    image::{Broker, BrokerAttributes, Endpoint, Image, SegmentFlush, SegmentRecord, SegmentState},
+    image::{
+        Broker, BrokerAttributes, DiskState, Endpoint, Image, SegmentFlush, SegmentRecord,
+        SegmentState,
+    },
     rules::Rule,
 };
 
@@ -88,6 +91,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         decommissioning: before.is_some_and(|it| it.decommissioning && !it.lost),
         removed: false,
         attributes: before.map(|it| it.attributes.clone()).unwrap_or_default(),
+        disk: DiskState::default(),
     };
     image.brokers.insert(*id, broker);
     let now = Member::new(*id, incarnation);
@@ -295,6 +299,17 @@ pub(super) fn set_attributes(
     set_broker(image, member.broker, |it| {
         it.attributes = attributes.clone()
     });
+    Ok(Applied::BrokerChanged)
+}
+
+/// [`Command::SetDiskState`].
+pub(super) fn set_disk(
+    image: &mut Image,
+    member: Member,
+    disk: DiskState,
+) -> Result<Applied, ApplyError> {
+    check_incarnation(image, member)?;
+    set_broker(image, member.broker, |broker| broker.disk = disk);
     Ok(Applied::BrokerChanged)
 }
 

@@ -49,6 +49,7 @@ pub(super) fn register(
         decommissioning: false,
         removed: false,
         attributes: Default::default(),
+        disk: Default::default(),
     };
     image.brokers.insert(id, entry);
     Ok(Applied::Registered { incarnation })

@@ -97,6 +97,7 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         Command::SetBrokerAttributes { member, attributes } => {
             brokers::set_attributes(image, *member, attributes)
         }
+        Command::SetDiskState { member, disk } => brokers::set_disk(image, *member, *disk),
         Command::SetDecommissioning { broker, on } => decommission::set(image, *broker, *on),
         Command::RemoveBroker { member, force } => decommission::remove(image, *member, *force),
         Command::AlterAssignments { changes } => Ok(assignments::alter(image, changes)),

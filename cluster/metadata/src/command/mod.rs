@@ -33,7 +33,7 @@ pub use self::{
 };
 use crate::{
     FeatureLevel,
-    image::{BrokerAttributes, Endpoint, Roles, RouteTarget, TopicOrigin},
+    image::{BrokerAttributes, DiskState, Endpoint, Roles, RouteTarget, TopicOrigin},
     mqtt_routes::RouteChange,
     security::{Acl, BanTarget, QuotaChange},
 };
@@ -129,6 +129,13 @@ pub enum Command {
         member: Member,
         /// All of them.
         attributes: BrokerAttributes,
+    },
+    /// Records the state of a broker's disk. Answers [`Applied::BrokerChanged`].
+    SetDiskState {
+        /// Which incarnation of it.
+        member: Member,
+        /// All of it.
+        disk: DiskState,
     },
     /// Starts or cancels an operator's drain of a broker. Answers [`Applied::BrokerChanged`].
     SetDecommissioning {
@@ -430,6 +437,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::SetDiskState { .. } => FeatureLevel::V3,
             Self::ReplaceSegments { new, .. } if new.observed.is_some() => FeatureLevel::V2,
             Self::AddComplete { copies } | Self::MarkDurable { copies }
                 if copies.iter().any(|copy| copy.observed.is_some()) =>

@@ -73,6 +73,7 @@ fn registered(incarnation: u64) -> Broker {
         decommissioning: false,
         removed: false,
         attributes: Default::default(),
+        disk: Default::default(),
         request: request(incarnation),
     }
 }

@@ -209,8 +209,12 @@ impl Census {
             if lives(member) {
                 let next = racks.len();
                 let rack = *racks.entry(self.image.rack(broker.id)).or_insert(next);
-                let load = self.load(broker.id);
-                healthy.insert(member, Load { rack, ..load });
+                let load = Load {
+                    rack,
+                    has_disk_fault: broker.disk.fault.is_some(),
+                    ..self.load(broker.id)
+                };
+                healthy.insert(member, load);
             }
         }
         healthy

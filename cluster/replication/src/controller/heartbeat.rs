@@ -161,6 +161,10 @@ impl Inner {
 
     /// Takes the controller's answer; returns whether it was one.
     fn take_answer(&self, answer: &HeartbeatAnswer) -> bool {
+        {
+            let mut announced = self.announced.lock();
+            *announced = (announced.1, answer.image);
+        }
         for roll in &answer.rolls {
             self.parties.local.roll(roll.clone());
         }

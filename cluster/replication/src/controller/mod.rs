@@ -127,6 +127,8 @@ struct Inner {
     wake: Notify,
     /// The controller that has answered last, and when it was asked.
     answered: Mutex<Option<(BrokerId, Duration)>>,
+    /// The image versions in the last two answers, the older one first.
+    announced: Mutex<(u64, u64)>,
     /// How many heartbeats were sent.
     heartbeats: AtomicU64,
     /// The next heartbeat should be sent at once.
@@ -168,6 +170,7 @@ impl Controller {
             term: Mutex::default(),
             wake: Notify::new(),
             answered: Mutex::default(),
+            announced: Mutex::default(),
             heartbeats: AtomicU64::new(0),
             hurry: Notify::new(),
             asked: Mutex::default(),
@@ -187,6 +190,11 @@ impl Controller {
     /// When this node sent the last heartbeat that a controller has answered.
     pub(crate) fn last_answered(&self) -> Option<Duration> {
         self.inner.answered.lock().map(|(_, at)| at)
+    }
+
+    /// An image version that the controller had a heartbeat ago, so that this node should have it by now.
+    pub(crate) fn due_image(&self) -> u64 {
+        self.inner.announced.lock().0
     }
 
     /// Stops to be the controller, and sends no more heartbeats.

@@ -7,15 +7,15 @@ use std::{
 };
 
 use mainstem_metadata::{
-    AssignmentAction, AssignmentChange, BeginSeal, Command, FeatureLevel, Image, PartitionRecord,
-    SealReason, SegmentRecord, SegmentState, Topic,
+    AssignmentAction, AssignmentChange, BeginSeal, Command, DiskFault, FeatureLevel, Image,
+    PartitionRecord, SealReason, SegmentRecord, SegmentState, Topic,
 };
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
 use crate::{
     machine::{
         Balancing, Segment, balance, is_live,
-        placement::{Ask, Healthy, is_stranded, place, racks_of, spread},
+        placement::{Ask, Healthy, has_enough_sound, is_stranded, place, racks_of, spread},
     },
     wire::RollOrder,
 };
@@ -90,11 +90,18 @@ impl Moves {
         }
         self.looked = now;
         self.rolls.clear();
+        let mut not_rolled = BTreeSet::new();
         self.ordered.retain(|id, (segment, at)| {
             let open = image.partition(*id).and_then(|record| record.active());
-            now < at.saturating_add(ROLL_AGAIN_AFTER) && open.is_some_and(|it| it.id == *segment)
+            let is_open = open.is_some_and(|it| it.id == *segment);
+            let is_late = now >= at.saturating_add(ROLL_AGAIN_AFTER);
+            if is_open && is_late {
+                not_rolled.insert(*id);
+            }
+            is_open && !is_late
         });
-        let seals = stranded(image, brokers.healthy);
+        let mut seals = stranded(image, brokers.healthy);
+        seals.extend(led_on_faulty_disks(image, brokers.healthy, &not_rolled));
         let seals = seals.chunks(CHANGES_PER_COMMAND);
         let mut commands: Vec<Command> = seals
             .map(|seals| Command::BeginSeal {
@@ -117,17 +124,27 @@ impl Moves {
     fn order_repairs(&mut self, image: &Image, brokers: &Brokers<'_>) {
         let mut loads = brokers.healthy.clone();
         let healthy: BTreeSet<BrokerId> = loads.keys().map(|it| it.broker).collect();
-        let fit = Fit {
+        let sound: BTreeSet<BrokerId> = sound(brokers.healthy).collect();
+        let [among_all, among_sound] = [&healthy, &sound].map(|healthy| Fit {
             image,
             racks: racks_of(image, healthy.iter().copied()),
-            healthy: &healthy,
+            healthy,
             overdue: &brokers.overdue,
-        };
+        });
         for (id, topic, record) in image.partitions() {
-            let open = record.active();
-            let Some(open) = open.filter(|open| fit.is_misplaced((topic, record), open)) else {
+            // A roll begins with an fsync on the leader.
+            let can_roll =
+                |it: &&SegmentRecord| image.disk_fault(it.leader) != Some(DiskFault::Stalled);
+            let Some(open) = record.active().filter(can_roll) else {
                 continue;
             };
+            let fit = match has_enough_sound(brokers.healthy, open.min_insync_count()) {
+                true => &among_sound,
+                false => &among_all,
+            };
+            if !fit.is_misplaced((topic, record), open) {
+                continue;
+            }
             let ask = Ask {
                 replicas: record.replication_factor(topic),
                 min_insync: open.min_insync_count(),
@@ -152,7 +169,7 @@ impl Moves {
 
     /// One step towards balance: replicas first, then preferred leaders, then leaders.
     fn balance(&mut self, image: &Image, brokers: &Brokers<'_>, now: Duration) -> Vec<Command> {
-        let healthy: Vec<BrokerId> = brokers.healthy.keys().map(|it| it.broker).collect();
+        let healthy: Vec<BrokerId> = sound(brokers.healthy).collect();
         // What is planned around a broker that is about to return would be undone then.
         let mut staying = image.brokers.values().filter(|it| it.stays());
         let is_whole =
@@ -245,6 +262,40 @@ fn stranded(image: &Image, healthy: &Healthy) -> Vec<BeginSeal> {
     seals.collect()
 }
 
+/// The segments whose leaders cannot roll them because of a disk fault, and whose other replicas can
+/// seal them alone. A leader with a full disk can roll, so it is sealed over only if it has `not_rolled`.
+fn led_on_faulty_disks(
+    image: &Image,
+    healthy: &Healthy,
+    not_rolled: &BTreeSet<PartitionId>,
+) -> Vec<BeginSeal> {
+    if healthy.values().all(|it| !it.has_disk_fault) {
+        return Vec::new();
+    }
+    let seals = image.partitions().filter_map(|(partition, _, record)| {
+        let open = record.active()?;
+        let fault = image.disk_fault(open.leader)?;
+        let is_sound = |it: &Member| healthy.get(it).is_some_and(|it| !it.has_disk_fault);
+        let replicas = sound(healthy).filter(|it| open.replicas.contains(it));
+        let is_due = open.state == SegmentState::Active
+            && (fault != DiskFault::Full || not_rolled.contains(&partition))
+            && open.isr.iter().any(is_sound)
+            && replicas.count() >= open.min_insync_count();
+        is_due.then_some(BeginSeal {
+            partition,
+            segment: open.id,
+            version: open.version,
+        })
+    });
+    seals.collect()
+}
+
+/// The healthy brokers without a disk fault.
+fn sound(healthy: &Healthy) -> impl Iterator<Item = BrokerId> {
+    let sound = healthy.iter().filter(|(_, load)| !load.has_disk_fault);
+    sound.map(|(member, _)| member.broker)
+}
+
 /// What open segments are measured against.
 struct Fit<'a> {
     image: &'a Image,
@@ -289,7 +340,8 @@ impl Fit<'_> {
         unhealthy.any(|broker| {
             let is_gone = broker.lost || self.overdue.contains(&broker.id);
             let is_leaving = broker.decommissioning || broker.removed;
-            is_leaving || (is_gone && self.healthy.iter().any(is_spare))
+            let has_fault = broker.is_available() && broker.disk.fault.is_some();
+            is_leaving || has_fault || (is_gone && self.healthy.iter().any(is_spare))
         })
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::census::{Census, Counts};
-use crate::machine::placement::{Healthy, Load, Placed};
+use crate::machine::placement::{Healthy, Load, Placed, has_enough_sound};
 
 /// What a partition of the topic that is being placed counts as: the topic is spread evenly by itself,
 /// as balancing would spread it, and the others only break ties.
@@ -81,8 +81,8 @@ impl Placer {
     }
 
     /// Places the partitions of a new topic, or new ones of an old topic: leaders spread over the
-    /// brokers that live, replicas by load. Unavailable brokers are taken only where there are too
-    /// few others: they come into the ISR when they are back.
+    /// brokers that live, replicas by load. Brokers that are unavailable or have a disk fault are taken
+    /// only where there are too few others: they come into the ISR when they are back.
     ///
     /// # Errors
     /// [`PlaceError`].
@@ -99,6 +99,11 @@ impl Placer {
             .map(|member| (member, census.load(member.broker)))
             .collect();
         drop(census);
+        if has_enough_sound(&healthy, 1) {
+            let faulty = healthy.iter().filter(|(_, load)| load.has_disk_fault);
+            unavailable.extend(faulty.map(|(member, load)| (*member, *load)));
+            healthy.retain(|_, load| !load.has_disk_fault);
+        }
         let wanted = ask.replication_factor.max(1);
         let brokers = healthy.len() + unavailable.len();
         if wanted > brokers {

@@ -155,10 +155,22 @@ impl Host {
         };
         if let Some(segment) = hosted.open_segment() {
             hosted.feed(self, segment, |replica, now| {
-                let leader = replica.leader_mut();
-                let effects =
-                    leader.map(|leader| leader.tick(now, |member| is_live(image, member)));
-                ((), effects.unwrap_or_default())
+                let isr = replica.segment().isr.iter().copied();
+                let has_fault = |member: &Member| image.disk_fault(member.broker).is_some();
+                let is_enough =
+                    isr.clone().filter(|it| !has_fault(it)).count() >= replica.segment().min_insync;
+                // A follower whose disk has a fault holds back the high watermark, and with it the roll
+                // that replaces it.
+                let is_unwanted = |member: &Member| is_enough && has_fault(member);
+                let unwanted = isr.filter(|it| *it != self.me()).find(is_unwanted);
+                let Some(leader) = replica.leader_mut() else {
+                    return ((), Vec::new());
+                };
+                let mut effects = leader.tick(now, |it| is_live(image, it) && !is_unwanted(&it));
+                if let Some(member) = unwanted.filter(|_| leader.may_append()) {
+                    effects.extend(leader.shrink(member, now));
+                }
+                ((), effects)
             });
         }
         let mut ticking = self.inner.ticking.lock();

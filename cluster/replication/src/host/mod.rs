@@ -27,6 +27,7 @@
 //! partition, and what they return is carried out outside of it; nothing waits under that lock.
 
 mod chain;
+mod disk;
 mod drain;
 mod fence;
 mod follow;

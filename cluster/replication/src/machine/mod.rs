@@ -15,6 +15,7 @@
 //! images.
 
 pub mod balance;
+pub mod disk;
 pub mod leader;
 pub mod liveness;
 pub mod placement;

@@ -17,6 +17,8 @@ pub struct Load {
     pub leads: u32,
     /// Its rack, as a number that the brokers of that rack share. Those without one share 0.
     pub rack: usize,
+    /// Whether it has reported a fault of its disk.
+    pub has_disk_fault: bool,
 }
 
 /// The brokers that may be chosen: registered, not fenced, not draining, with a session.
@@ -57,6 +59,8 @@ pub fn spread(id: PartitionId) -> u64 {
 /// Chooses replicas and leader: the assigned ones, the leader, and then each from the rack that has
 /// the fewest so far: a preferred one, or the one with the fewest open replicas. Among them the one
 /// that leads the fewest leads. `None` if fewer than min_insync brokers are healthy.
+///
+/// Brokers with a disk fault are left out, unless fewer than min_insync others remain.
 pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     let count = u64::try_from(healthy.len()).ok()?;
     if healthy.is_empty() || healthy.len() < ask.min_insync {
@@ -66,6 +70,9 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     let first = ask.spread % count;
     let order = (0..count).map(|index| (index + count - first) % count);
     let mut left: Vec<_> = healthy.iter().zip(order).collect();
+    if has_enough_sound(healthy, ask.min_insync) {
+        left.retain(|((_, load), _)| !load.has_disk_fault);
+    }
     let mut chosen: Vec<((&Member, &Load), u64)> = Vec::new();
     for _ in 0..ask.replicas.max(ask.min_insync).clamp(1, left.len()) {
         let ranked = left.iter().enumerate();
@@ -83,13 +90,23 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
         chosen.push(left.swap_remove(best));
     }
     let leader = chosen.iter().min_by_key(|((member, load), order)| {
-        (ask.leader != Some(member.broker), load.leads, *order)
+        (
+            ask.leader != Some(member.broker),
+            load.has_disk_fault,
+            load.leads,
+            *order,
+        )
     });
     let leader = *leader?.0.0;
     Some(Placed {
         replicas: chosen.iter().map(|((member, _), _)| **member).collect(),
         leader,
     })
+}
+
+/// Whether a segment can do without the brokers that have a disk fault.
+pub fn has_enough_sound(healthy: &Healthy, min_insync: usize) -> bool {
+    healthy.values().filter(|it| !it.has_disk_fault).count() >= min_insync.max(1)
 }
 
 /// In how many racks brokers are. Those without a rack count as one.
@@ -145,7 +162,7 @@ mod tests {
                 let load = Load {
                     replicas: *replicas,
                     leads: *leads,
-                    rack: 0,
+                    ..Load::default()
                 };
                 (member(*broker), load)
             })
@@ -210,6 +227,19 @@ mod tests {
         };
         let placed = place(&healthy, &ask).expect("enough are healthy");
         assert_eq!(placed.replicas, [member(2), member(3), member(5)]);
+    }
+
+    #[test]
+    fn brokers_with_a_disk_fault_are_taken_only_below_min_insync() {
+        let mut healthy = healthy(&[(1, 0, 0), (2, 0, 0), (3, 9, 9)]);
+        let mut place_with_fault = |broker| {
+            healthy.entry(member(broker)).or_default().has_disk_fault = true;
+            let placed = place(&healthy, &ask(&BTreeSet::new(), 0)).expect("enough");
+            (placed.replicas.len(), placed.leader)
+        };
+        assert_eq!(place_with_fault(1), (2, member(2)));
+        assert_eq!(place_with_fault(2), (3, member(3)));
+        assert_eq!(place_with_fault(3), (3, member(1)));
     }
 
     #[test]

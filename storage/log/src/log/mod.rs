@@ -38,6 +38,7 @@ use crate::{
     segment::{file_pool::Pool, labels::Labels, open_files::Files},
     shard::{
         Core, Shard,
+        activity::ShardActivity,
         inbox::{Control, Health, Inbox},
     },
 };
@@ -359,6 +360,12 @@ impl Log {
     pub fn health(&self) -> Vec<ShardHealth> {
         let shards = self.inner.shards.iter();
         shards.map(|inbox| inbox.health().report()).collect()
+    }
+
+    /// The I/O of each shard so far.
+    pub fn activity(&self) -> Vec<ShardActivity> {
+        let shards = self.inner.shards.iter();
+        shards.map(|it| it.health().activity.report()).collect()
     }
 
     /// Takes no more appends, writes and syncs what was taken, and leaves a mark that lets the

@@ -6,6 +6,7 @@
 //! alone. Writes never wait for more appends: batches come from load.
 
 pub(crate) mod acks;
+pub(crate) mod activity;
 pub(crate) mod inbox;
 mod rounds;
 pub(crate) mod syncer;

@@ -20,6 +20,7 @@ use crate::{
     journal::Entry,
     planted::{Bug, planted},
     segment::Segment,
+    shard::inbox::Health,
 };
 
 /// How many files of a round are synced at the same time.
@@ -119,13 +120,15 @@ fn sync(file: &dyn File) -> io::Result<()> {
 }
 
 /// Starts a round; it runs whether or not the future is polled.
-pub(crate) fn start(env: &Env, jobs: Vec<SyncJob>) -> Round {
+pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> Round {
+    health.activity.syncs.begin(jobs.len());
     let per_thread = jobs.len().div_ceil(SYNC_CONCURRENCY).max(1);
     let mut receivers = Vec::with_capacity(SYNC_CONCURRENCY);
     let mut jobs = jobs.into_iter().peekable();
     while jobs.peek().is_some() {
         let part: Vec<SyncJob> = jobs.by_ref().take(per_thread).collect();
         let (sender, receiver) = oneshot::channel();
+        let health = Arc::clone(health);
         env.tasks.blocking(
             "log-sync",
             Box::new(move || {
@@ -133,6 +136,7 @@ pub(crate) fn start(env: &Env, jobs: Vec<SyncJob>) -> Round {
                     .into_iter()
                     .map(|job| {
                         let result = sync(&*job.file);
+                        health.activity.syncs.end();
                         if let Some(from) = job.let_go_from.filter(|_| result.is_ok()) {
                             job.file.let_go(from, job.mark.position - from);
                         }

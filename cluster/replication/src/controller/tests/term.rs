@@ -5,7 +5,7 @@ use crate::{
     controller::term::{Effect, Term},
     machine::Timers,
 };
-use mainstem_metadata::{AlterIsr, Command};
+use mainstem_metadata::{AlterIsr, Command, DiskFault, DiskState, FeatureLevel};
 use mainstem_record::{BrokerId, Incarnation, Member, Offset};
 
 fn is_fence(command: &Command) -> bool {
@@ -48,6 +48,52 @@ fn a_killed_leader_is_replaced_once_its_session_ends_and_leaders_are_spread() {
     assert_eq!(world.term.counts().under_replicated, 40);
     assert_eq!(world.term.counts().fenced_brokers, 1);
     assert_eq!(world.term.sealed().len(), 40);
+}
+
+fn report_fault(world: &mut World, broker: i32, fault: DiskFault) {
+    let level = FeatureLevel::V3;
+    let raised = world.apply(&Command::SetFeatureLevel { level });
+    raised.expect("raised");
+    let (member, disk) = (member(broker), DiskState { fault: Some(fault) });
+    let reported = world.apply(&Command::SetDiskState { member, disk });
+    reported.expect("a current broker");
+}
+
+#[test]
+fn a_leader_with_a_disk_fault_is_replaced_where_other_replicas_suffice() {
+    for fault in DiskFault::ALL {
+        let mut world = World::new(3);
+        world.create(1, 1, &[1, 2, 3], 2);
+        world.create(2, 1, &[1, 2, 3], 3);
+        world.create(3, 1, &[1], 1);
+        world.run(ms(3_000));
+        report_fault(&mut world, 1, fault);
+        world.run(ms(2_000));
+        let is_leader = |world: &World, topic| world.leader(partition(topic, 0)) == Some(member(1));
+        assert_eq!(is_leader(&world, 1), fault == DiskFault::Full);
+        let is_ordered = world.rolls.contains(&partition(3, 0));
+        assert_eq!(is_ordered, fault != DiskFault::Stalled);
+        // Leaders of this world never roll.
+        world.run(ms(7_000));
+        let record = world.image.partition(partition(1, 0)).expect("known");
+        let mut replicas = record.active().expect("open").replicas.clone();
+        replicas.sort_unstable();
+        assert_eq!(replicas, [BrokerId(2), BrokerId(3)]);
+        assert!(is_leader(&world, 2) && is_leader(&world, 3));
+        assert!(!world.rolls.contains(&partition(2, 0)));
+    }
+}
+
+#[test]
+fn nothing_moves_while_every_disk_has_a_fault() {
+    let mut world = World::new(3);
+    world.create(1, 3, &[1, 2, 3], 1);
+    for (broker, fault) in (1..).zip(DiskFault::ALL) {
+        report_fault(&mut world, broker, fault);
+    }
+    world.run(ms(10_000));
+    assert_eq!(world.proposed, []);
+    assert_eq!(world.rolls, []);
 }
 
 #[test]

@@ -27,7 +27,7 @@ use crate::{
         Segment,
         active::{Active, Frozen},
     },
-    shard::syncer::CutSender,
+    shard::{activity::Activity, syncer::CutSender},
 };
 
 pub(crate) use pause::Pause;
@@ -67,6 +67,7 @@ pub(crate) struct HighWatermarkUpdates {
 /// Whether a shard still acknowledges.
 pub(crate) struct Health {
     pub(crate) shard: usize,
+    pub(crate) activity: Activity,
     failure: RwLock<Option<ShardFailure>>,
     reports: mpsc::Sender<ShardFailure>,
 }
@@ -203,6 +204,7 @@ impl Health {
         let failure = RwLock::new(None);
         let health = Self {
             shard,
+            activity: Activity::default(),
             failure,
             reports,
         };

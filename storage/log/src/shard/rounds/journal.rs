@@ -162,6 +162,7 @@ impl Shard {
             self.core.env.tasks.will_block();
         }
         if let Some(journal) = &mut self.core.journal {
+            self.core.health.activity.journal.begin(1);
             journal.write(round, by, self.core.now);
         }
     }
@@ -223,6 +224,7 @@ impl Shard {
 
     pub(super) fn journal_round_over(&mut self, done: RoundDone) {
         let core = &mut self.core;
+        core.health.activity.journal.end();
         let took = core.now.saturating_sub(done.started);
         self.rounds.quick = took <= QUICK;
         core.linger.round_over(done.started);

@@ -159,7 +159,7 @@ impl Shard {
             .filter_map(|slot| writers.get_mut(slot)?.as_mut()?.sync_job(core))
             .collect();
         if !jobs.is_empty() {
-            let round = syncer::start(&core.env, jobs);
+            let round = syncer::start(&core.env, &core.health, jobs);
             self.rounds.in_place = Some((round, core.now));
         }
     }
@@ -215,7 +215,7 @@ impl Shard {
             }
         }
         if !jobs.is_empty() {
-            self.rounds.trim = Some(syncer::start(&self.core.env, jobs));
+            self.rounds.trim = Some(syncer::start(&self.core.env, &self.core.health, jobs));
         }
     }
 

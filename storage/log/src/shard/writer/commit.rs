@@ -39,7 +39,10 @@ impl Writer {
         }
         let bytes = self.staged.bytes;
         if !self.staged.batches.is_empty() {
-            if let Err(error) = self.write(core.now) {
+            core.health.activity.writes.begin(1);
+            let written = self.write(core.now);
+            core.health.activity.end_write(written.is_ok());
+            if let Err(error) = written {
                 self.unwind(core, &error);
                 return 0;
             }

@@ -1,0 +1,98 @@
+//! Watches this broker's disk, and reports its state to the operator and in the metadata. The controller
+//! then moves the open segments of a broker with a fault to others.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_config::Config;
+use mainstem_metadata::{Command, DiskFault, DiskState, FeatureLevel};
+use prometheus::{IntGaugeVec, Opts, Registry};
+use tokio::sync::watch;
+
+use super::Host;
+use crate::machine::disk::{DiskMonitor, SAMPLE_INTERVAL, Sample};
+
+// === impl Host ===
+
+impl Host {
+    /// Starts to watch the disk, if this node holds segments. The receiver has its present state.
+    pub(crate) fn watch_disk(
+        &self,
+        config: &Arc<Config>,
+        registry: &Registry,
+    ) -> Result<watch::Receiver<DiskState>, prometheus::Error> {
+        let opts = Opts::new(
+            "mainstem_log_disk_fault",
+            "1 while the disk is `full`, `failed` or `stalled`, so that the broker hands over its \
+             partitions.",
+        );
+        let gauges = IntGaugeVec::new(opts, &["fault"])?;
+        registry.register(Box::new(gauges.clone()))?;
+        show(&gauges, None);
+        let (sender, state) = watch::channel(DiskState::default());
+        if config.cluster.roles.is_broker() {
+            let sampling = self.clone().sample_disk(config.clone(), gauges, sender);
+            self.spawn("disk samples", sampling);
+            // A task of its own: on a stalled disk a proposal waits for the local metadata.
+            self.spawn("disk reports", self.clone().report_disk(state.clone()));
+        }
+        Ok(state)
+    }
+
+    async fn sample_disk(
+        self,
+        config: Arc<Config>,
+        gauges: IntGaugeVec,
+        state: watch::Sender<DiskState>,
+    ) {
+        let (env, log) = (&self.inner.env, self.log());
+        let stall = Duration::from_millis(config.storage.disk_stall_ms);
+        let mut monitor = DiskMonitor::new(config.storage.low_space_bytes, stall);
+        loop {
+            let space = env.fs.space(&config.data_dir).ok();
+            let sample = Sample {
+                available_bytes: space.map(|space| space.available),
+                has_failed_shard: log.health().iter().any(|it| it.failure.is_some()),
+                shards: log.activity(),
+            };
+            let fault = monitor.sample(&sample);
+            let before = state.send_replace(DiskState { fault });
+            if fault != before.fault {
+                show(&gauges, fault);
+                match fault {
+                    Some(fault) => tracing::error!(
+                        fault = fault.name(),
+                        free_bytes = sample.available_bytes,
+                        "disk fault: other brokers take over this broker's partitions where they can"
+                    ),
+                    None => tracing::info!("disk fault has ended: taking partitions again"),
+                }
+            }
+            env.sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// After each sample, corrects what the metadata says of this disk.
+    async fn report_disk(self, mut state: watch::Receiver<DiskState>) {
+        while state.changed().await.is_ok() {
+            let disk = *state.borrow_and_update();
+            let (image, member) = (self.image(), self.me());
+            let recorded = image.brokers.get(&member.broker);
+            let is_wanted = image.feature_level >= FeatureLevel::V3
+                && image.brokers.len() > 1
+                && image.is_current(member)
+                && recorded.is_some_and(|it| it.disk != disk);
+            drop(image);
+            let command = Command::SetDiskState { member, disk };
+            if is_wanted && let Err(error) = self.metadata().propose(command).await {
+                tracing::debug!(%error, "failed to record the state of the disk; retrying");
+            }
+        }
+    }
+}
+
+fn show(gauges: &IntGaugeVec, fault: Option<DiskFault>) {
+    for kind in DiskFault::ALL {
+        let gauge = gauges.with_label_values(&[kind.name()]);
+        gauge.set(i64::from(fault == Some(kind)));
+    }
+}

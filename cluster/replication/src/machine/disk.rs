@@ -1,0 +1,201 @@
+//! Whether this broker's disk has a fault, judged from regular samples.
+//!
+//! Time is counted in samples, so a process that is paused or gets no CPU does not blame its disk.
+
+use std::time::Duration;
+
+use mainstem_log::ShardActivity;
+use mainstem_metadata::DiskFault;
+
+/// The time between two samples.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// A shard's writes must fail in so many samples, with no success between them.
+const FAILING_SAMPLES: u32 = 4;
+/// A fault ends after so many samples without a symptom: 5 s, and after relapses up to 320 s. A broker
+/// that has handed everything over writes nothing, so only its return shows whether the disk works.
+const QUIET_SAMPLES_MIN: u32 = 10;
+const QUIET_SAMPLES_MAX: u32 = 640;
+/// A fault within so many samples of the last one's end is a relapse: 10 minutes.
+const RELAPSE_SAMPLES: u32 = 1200;
+
+/// What is seen of the disk at one time.
+#[derive(Clone, Debug, Default)]
+pub struct Sample {
+    /// Its free bytes; `None` if they cannot be read.
+    pub available_bytes: Option<u64>,
+    /// Whether a shard has failed, which lasts until a restart.
+    pub has_failed_shard: bool,
+    /// The I/O of each shard.
+    pub shards: Vec<ShardActivity>,
+}
+
+/// The judge of one disk.
+#[derive(Debug)]
+pub struct DiskMonitor {
+    low_space_bytes: u64,
+    stall_samples: u32,
+    shards: Vec<ShardHistory>,
+    fault: Option<DiskFault>,
+    /// Samples since the last symptom, and how many end a fault.
+    quiet: u32,
+    quiet_needed: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+struct ShardHistory {
+    last: ShardActivity,
+    /// For each kind of I/O, the samples for which some has been in flight and none has returned.
+    waiting: [u32; 3],
+    /// Samples with failed writes since the last success.
+    failing: u32,
+}
+
+// === impl DiskMonitor ===
+
+impl DiskMonitor {
+    /// With `mainstem.low.space.bytes` and `mainstem.disk.stall.ms`.
+    pub fn new(low_space_bytes: u64, stall: Duration) -> Self {
+        let samples = stall.as_millis().div_ceil(SAMPLE_INTERVAL.as_millis());
+        Self {
+            low_space_bytes,
+            stall_samples: u32::try_from(samples).unwrap_or(u32::MAX).max(1),
+            shards: Vec::new(),
+            fault: None,
+            quiet: u32::MAX,
+            quiet_needed: QUIET_SAMPLES_MIN,
+        }
+    }
+
+    /// Takes the next sample, and returns the fault that the disk has now.
+    pub fn sample(&mut self, sample: &Sample) -> Option<DiskFault> {
+        let Some(symptom) = self.symptom(sample) else {
+            self.quiet = self.quiet.saturating_add(1);
+            self.fault = self.fault.filter(|_| self.quiet < self.quiet_needed);
+            return self.fault;
+        };
+        if self.fault.is_none() {
+            self.quiet_needed = match self.quiet < self.quiet_needed + RELAPSE_SAMPLES {
+                true => (self.quiet_needed * 2).min(QUIET_SAMPLES_MAX),
+                false => QUIET_SAMPLES_MIN,
+            };
+        }
+        self.quiet = 0;
+        self.fault = Some(symptom);
+        self.fault
+    }
+
+    fn symptom(&mut self, sample: &Sample) -> Option<DiskFault> {
+        self.shards
+            .resize(sample.shards.len(), ShardHistory::default());
+        let (mut is_failing, mut is_stalled) = (sample.has_failed_shard, false);
+        for (history, now) in self.shards.iter_mut().zip(&sample.shards) {
+            is_failing |= history.take(now);
+            is_stalled |= history.waiting.iter().any(|it| *it >= self.stall_samples);
+        }
+        // With no margin, the first records after the return would fill it again.
+        let needed = match self.fault {
+            Some(DiskFault::Full) => self
+                .low_space_bytes
+                .saturating_add(self.low_space_bytes / 2),
+            _ => self.low_space_bytes,
+        };
+        let is_full = sample.available_bytes.is_some_and(|it| it < needed);
+        if is_failing {
+            Some(DiskFault::Failed)
+        } else if is_stalled {
+            Some(DiskFault::Stalled)
+        } else {
+            is_full.then_some(DiskFault::Full)
+        }
+    }
+}
+
+// === impl ShardHistory ===
+
+impl ShardHistory {
+    /// Returns whether the shard's writes keep failing.
+    fn take(&mut self, now: &ShardActivity) -> bool {
+        let last = std::mem::replace(&mut self.last, *now);
+        for ((waiting, last), now) in self.waiting.iter_mut().zip(last.io).zip(now.io) {
+            let is_waiting = last.begun > last.ended && now.ended == last.ended;
+            *waiting = u32::from(is_waiting) * waiting.saturating_add(1);
+        }
+        if now.failed_writes < last.failed_writes {
+            self.failing = 0;
+        }
+        let has_failed = now.failed_writes > last.failed_writes;
+        self.failing = self.failing.saturating_add(u32::from(has_failed));
+        has_failed && self.failing >= FAILING_SAMPLES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_log::IoCounts;
+
+    use super::*;
+
+    fn monitor() -> DiskMonitor {
+        DiskMonitor::new(100, SAMPLE_INTERVAL * 3)
+    }
+
+    fn free(bytes: u64) -> Sample {
+        Sample {
+            available_bytes: Some(bytes),
+            ..Sample::default()
+        }
+    }
+
+    fn shard(begun: u64, ended: u64, failed_writes: u64) -> Sample {
+        let (idle, syncs) = (IoCounts::default(), IoCounts { begun, ended });
+        let io = [idle, syncs, idle];
+        Sample {
+            shards: vec![ShardActivity { io, failed_writes }],
+            ..Sample::default()
+        }
+    }
+
+    /// For how many of the next samples the fault lasts.
+    fn lasts(monitor: &mut DiskMonitor, sample: &Sample) -> usize {
+        let samples = (0..2000).map(|_| monitor.sample(sample));
+        samples.take_while(Option::is_some).count()
+    }
+
+    #[test]
+    fn full_disk_returns_with_a_margin_and_later_after_each_relapse() {
+        let mut monitor = monitor();
+        assert_eq!(monitor.sample(&free(100)), None);
+        assert_eq!(monitor.sample(&free(99)), Some(DiskFault::Full));
+        assert_eq!(lasts(&mut monitor, &free(149)), 2000);
+        assert_eq!(lasts(&mut monitor, &free(150)), 9);
+        monitor.sample(&free(0));
+        assert_eq!(lasts(&mut monitor, &free(150)), 19);
+        assert!((0..RELAPSE_SAMPLES).all(|_| monitor.sample(&free(100)).is_none()));
+        monitor.sample(&free(0));
+        assert_eq!(lasts(&mut monitor, &free(150)), 9);
+    }
+
+    #[test]
+    fn slow_disk_is_stalled_only_while_nothing_returns() {
+        let mut monitor = monitor();
+        assert!((0..100).all(|count| monitor.sample(&shard(1000, count / 3, 0)).is_none()));
+        let faults = [(); 3].map(|()| monitor.sample(&shard(1000, 33, 0)));
+        assert_eq!(faults, [None, None, Some(DiskFault::Stalled)]);
+        assert_eq!(lasts(&mut monitor, &shard(1000, 1000, 0)), 9);
+    }
+
+    #[test]
+    fn only_writes_that_keep_failing_are_a_fault() {
+        let mut monitor = monitor();
+        for failed in [50, 50, 50, 50, 0, 1, 2, 3] {
+            assert_eq!(monitor.sample(&shard(0, 0, failed)), None);
+        }
+        assert_eq!(monitor.sample(&shard(0, 0, 4)), Some(DiskFault::Failed));
+        assert_eq!(lasts(&mut monitor, &shard(0, 0, 4)), 9);
+        let failed = Sample {
+            has_failed_shard: true,
+            ..Sample::default()
+        };
+        assert_eq!(lasts(&mut monitor, &failed), 2000);
+    }
+}

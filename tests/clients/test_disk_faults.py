@@ -1,0 +1,95 @@
+"""A broker whose disk is full or stalled says so, hands over its partitions, and returns by itself."""
+
+import os
+import shutil
+from contextlib import contextmanager
+
+import pytest
+
+from harness import disk
+from harness.tier import consume, numbered, produce
+from harness.wait import until
+
+LIMIT_S = 90
+MIB = 1 << 20
+SETTINGS = {"leader.imbalance.check.interval.seconds": 1, "mainstem.journal.bytes": 0}
+FLUSHED = {"min.insync.replicas": "2", "mainstem.flush": "always"}
+
+
+@pytest.fixture(scope="module")
+def cluster(request, make_cluster):
+    cluster = make_cluster("disk-faults", 3, SETTINGS, disks=True)
+    yield cluster
+    cluster.stop()
+    request.session.clusters.remove(cluster)
+
+
+@contextmanager
+def filled(node, free_bytes):
+    ballast = node.disk.root / "ballast"
+    with ballast.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.disk.root).free - free_bytes)
+    try:
+        yield
+    finally:
+        ballast.unlink()
+
+
+@contextmanager
+def frozen(node):
+    disk.run("fsfreeze", "--freeze", str(node.disk.root))
+    try:
+        yield
+    finally:
+        disk.run("fsfreeze", "--unfreeze", str(node.disk.root))
+
+
+def wait_fault(node, fault):
+    until(lambda: node.metric("mainstem_log_disk_fault", fault=fault) == 1, f"the disk is {fault}", LIMIT_S)
+    assert any(line.startswith(f"disk: {fault}") for line in node.status()["degraded"])
+
+
+def wait_returned(cluster, node, topic):
+    until(lambda: node.status()["degraded"] == [], "the fault ends", LIMIT_S)
+    cluster.wait_whole(topic, LIMIT_S)
+    until(lambda: cluster.led_by(topic, node.number), "it leads again", LIMIT_S, every_s=0.2)
+
+
+def write_and_read(cluster, topic, round_number):
+    for partition in range(3):
+        produce(cluster, topic, numbered(5, 5 * round_number), partition)
+        count = 5 * (round_number + 1)
+        assert consume(cluster, topic, count, partition=partition) == numbered(count)
+
+
+def test_a_broker_with_a_full_disk_hands_over_and_returns(cluster):
+    node = cluster.nodes[1]
+    cluster.create_topic("shared", 3, config=FLUSHED)
+    cluster.create_topic("alone", 3, replicas=1)
+    for topic in ("shared", "alone"):
+        write_and_read(cluster, topic, 0)
+        until(lambda topic=topic: cluster.led_by(topic, 1), "it leads", LIMIT_S, every_s=0.2)
+    with filled(node, 40 * MIB):
+        wait_fault(node, "full")
+        for topic in ("shared", "alone"):
+            write_and_read(cluster, topic, 1)
+            assert not cluster.led_by(topic, 1)
+        cluster.create_topic("new", 6, replicas=2)
+        assert all(1 not in partition.replicas for partition in cluster.topic("new").values())
+    wait_returned(cluster, node, "shared")
+    write_and_read(cluster, "shared", 2)
+
+
+@pytest.mark.long
+def test_a_broker_with_a_stalled_disk_hands_over_and_returns(cluster):
+    # The controller would lose its office, and be fenced for that.
+    node = cluster.nodes[2 if cluster.controller() == 3 else 3]
+    cluster.create_topic("stalling", 3, config=FLUSHED)
+    write_and_read(cluster, "stalling", 0)
+    led = until(lambda: cluster.led_by("stalling", node.number), "it leads", LIMIT_S, every_s=0.2)[0]
+    with frozen(node):
+        produce(cluster, "stalling", numbered(5, 5), led)
+        wait_fault(node, "stalled")
+        assert not node.ready()
+    wait_returned(cluster, node, "stalling")
+    assert consume(cluster, "stalling", 10, partition=led) == numbered(10)
