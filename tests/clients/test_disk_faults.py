@@ -93,3 +93,17 @@ def test_a_broker_with_a_stalled_disk_hands_over_and_returns(cluster):
         assert not node.ready()
     wait_returned(cluster, node, "stalling")
     assert consume(cluster, "stalling", 10, partition=led) == numbered(10)
+
+
+def test_new_segments_avoid_a_broker_that_is_short_of_space(cluster):
+    def is_on_second(topic):
+        return any(2 in partition.replicas for partition in cluster.topic(topic).values())
+
+    cluster.create_topic("before", 3, replicas=2)
+    assert is_on_second("before")
+    with filled(cluster.nodes[2], 400 * MIB):
+        until(lambda: not is_on_second("before"), "balancing moves its replicas", LIMIT_S, every_s=0.2)
+        cluster.create_topic("after", 6, replicas=2)
+        assert not is_on_second("after")
+        assert cluster.nodes[2].status()["degraded"] == []
+    until(lambda: is_on_second("after"), "it gets replicas again", LIMIT_S, every_s=0.2)

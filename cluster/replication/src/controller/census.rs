@@ -212,6 +212,7 @@ impl Census {
                 let load = Load {
                     rack,
                     has_disk_fault: broker.disk.fault.is_some(),
+                    is_short_of_space: self.image.is_short_of_space(broker.id),
                     ..self.load(broker.id)
                 };
                 healthy.insert(member, load);

@@ -55,7 +55,13 @@ impl Host {
                 shards: log.activity(),
             };
             let fault = monitor.sample(&sample);
-            let before = state.send_replace(DiskState { fault });
+            let before = *state.borrow();
+            let mut disk = DiskState { fault, ..before };
+            let percent = space.and_then(|it| it.available.checked_div(it.total / 100));
+            if let Some(percent) = percent {
+                disk = disk.with_free_percent(u8::try_from(percent).unwrap_or(u8::MAX));
+            }
+            state.send_replace(disk);
             if fault != before.fault {
                 show(&gauges, fault);
                 match fault {

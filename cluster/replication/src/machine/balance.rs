@@ -2,8 +2,9 @@
 //!
 //! Each topic is spread by itself first, because its partitions carry similar loads; the total only
 //! breaks ties. Every move lowers that measure, so repeated plans end and never undo each other.
+//! Free space comes before both: replicas leave a broker that is short of it, and none move to one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord, SegmentState, Topic};
 use mainstem_record::{BrokerId, PartitionId, TopicId};
@@ -32,17 +33,20 @@ impl Shares {
         (of_topic.map_or(0, |it| *it), total.map_or(0, |it| *it))
     }
 
-    /// Makes the move that evens the shares out most, if any does.
+    /// Makes the move that evens the shares out most, if any does. One that relieves a broker in `short`
+    /// is made even if it does not.
     fn shift(
         &mut self,
         topic: &Topic,
         moves: impl Iterator<Item = (BrokerId, BrokerId)>,
+        short: &BTreeSet<BrokerId>,
     ) -> Option<(BrokerId, BrokerId)> {
         let gains = moves.map(|(from, to)| {
             let (more, fewer) = (self.of(topic, from), self.of(topic, to));
-            ((more.0 - fewer.0, more.1 - fewer.1), from, to)
+            let gain = (short.contains(&from), more.0 - fewer.0, more.1 - fewer.1);
+            (gain, from, to)
         });
-        let (_, from, to) = gains.max().filter(|(gain, ..)| *gain >= (1, 2))?;
+        let (_, from, to) = gains.max().filter(|(gain, ..)| *gain >= (false, 1, 2))?;
         self.add(topic, from, -1);
         self.add(topic, to, 1);
         Some((from, to))
@@ -67,7 +71,7 @@ pub fn replica_moves(
     is_compacted: &dyn Fn(&Topic) -> bool,
 ) -> Vec<(PartitionId, Vec<BrokerId>)> {
     let topics = image.topics_by_id.values().filter(|it| is_compacted(it));
-    let compacted: std::collections::BTreeSet<TopicId> = topics.map(|it| it.id).collect();
+    let compacted: BTreeSet<TopicId> = topics.map(|it| it.id).collect();
     let movable = || open_segments(image).filter(|(id, ..)| !compacted.contains(&id.topic));
     let mut shares = Shares::default();
     for (_, topic, _, open) in movable() {
@@ -75,6 +79,8 @@ pub fn replica_moves(
             shares.add(topic, *broker, 1);
         }
     }
+    let short = brokers.iter().filter(|it| image.is_short_of_space(**it));
+    let short: BTreeSet<BrokerId> = short.copied().collect();
     let mut planned = Vec::new();
     for (id, topic, _, open) in movable().filter(|(_, _, it, _)| it.assignment.is_none()) {
         let replicas = &open.replicas;
@@ -82,15 +88,19 @@ pub fn replica_moves(
             let replicas = replicas.iter();
             replicas.map(move |it| if *it == from { to } else { *it })
         };
-        // The leader stays, so that clients notice nothing.
+        // The leader stays, so that clients notice nothing, unless it is short of space.
         let leaving = replicas.iter().copied();
-        let leaving = leaving.filter(|it| *it != open.leader || replicas.len() == 1);
-        let joining = brokers.iter().copied().filter(|it| !replicas.contains(it));
+        let leaving =
+            leaving.filter(|it| *it != open.leader || replicas.len() == 1 || short.contains(it));
+        let joining = brokers
+            .iter()
+            .copied()
+            .filter(|it| !replicas.contains(it) && !short.contains(it));
         let moves = leaving.flat_map(|from| joining.clone().map(move |to| (from, to)));
         let moves = moves.filter(|(from, to)| {
             racks_of(image, after(*from, *to)) >= racks_of(image, replicas.iter().copied())
         });
-        if let Some((from, to)) = shares.shift(topic, moves) {
+        if let Some((from, to)) = shares.shift(topic, moves, &short) {
             planned.push((id, after(from, to).collect()));
         }
     }
@@ -113,7 +123,7 @@ pub fn preference_moves(image: &Image) -> Vec<(PartitionId, BrokerId)> {
     for (id, topic, record, open, preferred) in preferences() {
         let moves = open.replicas.iter().map(|to| (preferred, *to));
         if record.assignment.is_none()
-            && let Some((_, to)) = shares.shift(topic, moves)
+            && let Some((_, to)) = shares.shift(topic, moves, &BTreeSet::new())
         {
             planned.push((id, to));
         }

@@ -19,6 +19,8 @@ pub struct Load {
     pub rack: usize,
     /// Whether it has reported a fault of its disk.
     pub has_disk_fault: bool,
+    /// Whether other brokers have much more free space.
+    pub is_short_of_space: bool,
 }
 
 /// The brokers that may be chosen: registered, not fenced, not draining, with a session.
@@ -57,7 +59,8 @@ pub fn spread(id: PartitionId) -> u64 {
 }
 
 /// Chooses replicas and leader: the assigned ones, the leader, and then each from the rack that has
-/// the fewest so far: a preferred one, or the one with the fewest open replicas. Among them the one
+/// the fewest so far: a preferred one, or the one with the fewest open replicas of those that are
+/// not short of space. Among them the one
 /// that leads the fewest leads. `None` if fewer than min_insync brokers are healthy.
 ///
 /// Brokers with a disk fault are left out, unless fewer than min_insync others remain.
@@ -83,6 +86,7 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
                 ask.leader != Some(member.broker),
                 neighbours.count(),
                 !ask.prefer.contains(&member.broker),
+                load.is_short_of_space,
                 load.replicas,
                 *order,
             )

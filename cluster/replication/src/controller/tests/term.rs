@@ -51,10 +51,22 @@ fn a_killed_leader_is_replaced_once_its_session_ends_and_leaders_are_spread() {
 }
 
 fn report_fault(world: &mut World, broker: i32, fault: DiskFault) {
+    let (fault, free_percent) = (Some(fault), None);
+    report_disk(
+        world,
+        broker,
+        DiskState {
+            fault,
+            free_percent,
+        },
+    );
+}
+
+fn report_disk(world: &mut World, broker: i32, disk: DiskState) {
     let level = FeatureLevel::V3;
     let raised = world.apply(&Command::SetFeatureLevel { level });
     raised.expect("raised");
-    let (member, disk) = (member(broker), DiskState { fault: Some(fault) });
+    let member = member(broker);
     let reported = world.apply(&Command::SetDiskState { member, disk });
     reported.expect("a current broker");
 }
@@ -94,6 +106,27 @@ fn nothing_moves_while_every_disk_has_a_fault() {
     world.run(ms(10_000));
     assert_eq!(world.proposed, []);
     assert_eq!(world.rolls, []);
+}
+
+#[test]
+fn replicas_leave_only_a_broker_that_has_much_less_space_than_another() {
+    let cases = [
+        ([13, 90, 90], true),
+        ([1, 9, 9], true),
+        ([14, 90, 90], false),
+        ([2, 4, 5], false),
+    ];
+    for (percents, is_moved) in cases {
+        let mut world = World::new(3);
+        for (broker, percent) in (1..).zip(percents) {
+            world.create(u128::from(i32::unsigned_abs(broker)), 1, &[broker], 1);
+            let disk = DiskState::default().with_free_percent(percent);
+            report_disk(&mut world, broker, disk);
+        }
+        world.run(ms(34_000));
+        let moved = Vec::from_iter(is_moved.then_some(partition(1, 0)));
+        assert_eq!(world.rolls, moved, "{percents:?}");
+    }
 }
 
 #[test]
