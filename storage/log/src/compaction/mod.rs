@@ -19,12 +19,14 @@ mod offset_map;
 mod output;
 mod survey;
 mod throttle;
+mod trim;
 mod walk;
 
 use std::{collections::VecDeque, io, sync::Arc};
 
 use mainstem_record::{BatchError, BatchHeader, Offset, SegmentId, TimestampMs};
 
+pub(crate) use self::trim::trim;
 use self::{
     aborted::Aborted,
     filter::{Filter, FilterOptions, Kept, NewestBatches},
@@ -310,59 +312,58 @@ impl Compaction {
             self.filter = Some(filter);
             return Ok(None);
         }
-        self.finish(group, rewrite).await.map(Some)
+        let (state, clean_end) = (self.state_before.clone(), self.clean_end.min(end));
+        self.filter = Some(rewrite.filter);
+        let finished = finish(&self.shared, &self.tools, &group, rewrite.output, state);
+        let replacement = finished.await?;
+        Ok(Some(Replacement {
+            clean_end,
+            ..replacement
+        }))
     }
+}
 
-    async fn finish(
-        &mut self,
-        group: Arc<[Source]>,
-        rewrite: Rewrite,
-    ) -> Result<Replacement, CompactError> {
-        let tools = self.tools.clone();
-        let dedupe = self.state_before.clone();
-        let Rewrite {
-            filter, mut output, ..
-        } = rewrite;
-        let new = output.spec;
-        if output.index.max_timestamp() == TimestampMs::NONE {
-            // Its records go on aging from their last write, not from this one.
-            let written = group.iter().map(|source| source.written_wall_ms);
-            output.created_wall_ms = written.max().unwrap_or(output.created_wall_ms);
-        }
-        let (max_timestamp, created_wall_ms) =
-            (output.index.max_timestamp(), output.created_wall_ms);
-        let finished = run(&self.shared, &self.tools, move || {
-            output.finish(&tools, dedupe).map_err(|error| {
-                output.abandon();
-                error.into()
-            })
-        });
-        let Finished { bytes, digest } = finished.await?;
-        self.filter = Some(filter);
-        let state = SegmentState {
-            end: new.end,
-            bytes,
-            max_timestamp,
-            open: None,
-        };
-        let segment = Segment::new(
-            &self.shared.name,
-            &self.shared.dir,
-            &new,
-            created_wall_ms,
-            state,
-        );
-        self.shared.replacements.lock().push(Arc::new(segment));
-        Ok(Replacement {
-            old: group.iter().map(|source| source.spec.id).collect(),
-            old_bytes: group.iter().map(|source| source.bytes).sum(),
-            new,
-            clean_end: self.clean_end.min(new.end.unwrap_or(new.base)),
-            bytes,
-            max_timestamp,
-            digest,
-        })
+/// Makes `output` a durable replacement for `group`, with none of its records counted as compacted.
+/// `dedupe` is the producer state at its end.
+async fn finish(
+    shared: &Shared,
+    tools: &Tools,
+    group: &[Source],
+    mut output: Output,
+    dedupe: Option<ProducerState>,
+) -> Result<Replacement, CompactError> {
+    let new = output.spec;
+    if output.index.max_timestamp() == TimestampMs::NONE {
+        // Its records go on aging from their last write, not from this one.
+        let written = group.iter().map(|source| source.written_wall_ms);
+        output.created_wall_ms = written.max().unwrap_or(output.created_wall_ms);
     }
+    let (max_timestamp, created_wall_ms) = (output.index.max_timestamp(), output.created_wall_ms);
+    let writing = tools.clone();
+    let finished = run(shared, tools, move || {
+        output.finish(&writing, dedupe).map_err(|error| {
+            output.abandon();
+            error.into()
+        })
+    });
+    let Finished { bytes, digest } = finished.await?;
+    let state = SegmentState {
+        end: new.end,
+        bytes,
+        max_timestamp,
+        open: None,
+    };
+    let segment = Segment::new(&shared.name, &shared.dir, &new, created_wall_ms, state);
+    shared.replacements.lock().push(Arc::new(segment));
+    Ok(Replacement {
+        old: group.iter().map(|source| source.spec.id).collect(),
+        old_bytes: group.iter().map(|source| source.bytes).sum(),
+        new,
+        clean_end: new.base,
+        bytes,
+        max_timestamp,
+        digest,
+    })
 }
 
 impl std::fmt::Debug for Compaction {

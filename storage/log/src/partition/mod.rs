@@ -358,6 +358,27 @@ impl Partition {
         })
     }
 
+    /// Writes the oldest segment `old` anew as `new`, without as many of its first batches as fit in
+    /// `bytes_max`. Returns the offset after those, which must become the log start before the
+    /// replacement is committed. `None` if it is not sealed and held here, or if none or all of its
+    /// batches fit. Not beside a compaction.
+    ///
+    /// # Errors
+    /// [`CompactError`].
+    pub fn trim(
+        &self,
+        (old, new): (SegmentId, SegmentId),
+        bytes_max: u64,
+    ) -> BoxFuture<'_, Result<Option<(Offset, crate::Replacement)>, CompactError>> {
+        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        Box::pin(crate::compaction::trim(
+            shared,
+            tools,
+            (old, new),
+            bytes_max,
+        ))
+    }
+
     /// How long the files of segments that are dropped or replaced stay, so that whoever reads them
     /// can go on; at first not at all. Files that are left at a stop go when the partition is opened.
     pub fn delete_files_after(&self, delay: Duration) {

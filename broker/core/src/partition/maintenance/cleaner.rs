@@ -88,8 +88,10 @@ impl Cleaner {
         }
     }
 
-    /// Compacts the partition that needs it most; `false` if none does, or it failed.
+    /// Trims what is due, then compacts the partition that needs it most;
+    /// `false` if none does, or it failed.
     pub(super) async fn round(&mut self) -> bool {
+        self.trim_all().await;
         let Some(candidate) = self.choose() else {
             return false;
         };
@@ -116,6 +118,37 @@ impl Cleaner {
                 false
             }
         }
+    }
+
+    async fn trim_all(&mut self) {
+        for partition in self.core.led_partitions() {
+            let id = partition.id();
+            if let Some(trim) = self.core.due_trim(&partition)
+                && !self.is_postponed(id)
+            {
+                match self.core.trim(&partition, trim).await {
+                    Ok(true) => {
+                        self.postponed.remove(&id);
+                    }
+                    Ok(false) => self.postpone(id),
+                    Err(error) => {
+                        tracing::warn!(
+                            partition = %self.core.partition_name(id), %error,
+                            "failed to trim a segment for retention.bytes; will retry"
+                        );
+                        // The operator is about to make room, or to lower the limit further.
+                        if error != CompactError::Io(std::io::ErrorKind::StorageFull) {
+                            self.postpone(id);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn is_postponed(&self, id: PartitionId) -> bool {
+        let postponed = self.postponed.get(&id);
+        postponed.is_some_and(|postponed| self.core.env.now() < postponed.until)
     }
 
     fn postpone(&mut self, id: PartitionId) {
@@ -177,8 +210,7 @@ impl Cleaner {
                 continue;
             };
             dirtiest = dirtiest.max(all.ratio);
-            let postponed = self.postponed.get(&id);
-            if postponed.is_some_and(|postponed| self.core.env.now() < postponed.until) {
+            if self.is_postponed(id) {
                 continue;
             }
             // What could not be replaced in the end is not worth the work.
@@ -318,7 +350,7 @@ impl Core {
     /// here. If not, the chain has changed, or too few have it: this compaction must end.
     ///
     /// `before` is an image from before it was written.
-    async fn commit_replacement(
+    pub(super) async fn commit_replacement(
         &self,
         partition: &Partition,
         done: &Replacement,

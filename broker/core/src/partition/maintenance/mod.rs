@@ -11,6 +11,7 @@ mod retention;
 pub(crate) mod spans;
 #[cfg(test)]
 mod tests;
+mod trim;
 
 use std::{sync::Arc, time::Duration};
 

@@ -11,7 +11,7 @@ use crate::core::Core;
 
 /// Why records were not deleted.
 #[derive(Debug, thiserror::Error)]
-enum DeleteError {
+pub(super) enum DeleteError {
     #[error(transparent)]
     Metadata(#[from] ProposeError),
     #[error(transparent)]
@@ -24,6 +24,7 @@ impl Core {
     /// One round, by time and size.
     pub(crate) async fn apply_retention(&self) {
         for partition in self.led_partitions() {
+            self.seal_if_oversized(&partition).await;
             let mut last = self.last_expired(&partition);
             if let Some(active) = last.filter(|span| span.end.is_none()) {
                 self.seal(&partition, active).await;
@@ -34,6 +35,26 @@ impl Core {
                 self.delete_below(&partition, last.end.unwrap_or(last.base))
                     .await;
             }
+        }
+    }
+
+    /// Seals an active segment that is far larger than `retention.bytes` by itself. The cleaner then
+    /// trims it; that of a tiered topic leaves the disk once the store has it.
+    async fn seal_if_oversized(&self, partition: &Partition) {
+        let image = self.image();
+        let Some(topic) = image.topic_by_id(partition.id().topic) else {
+            return;
+        };
+        let limits = Limits::total(&self.topic_config(topic), Offset::ZERO);
+        if limits.bytes < 0 {
+            return;
+        }
+        let active = spans::of_log(partition.segments()).pop();
+        if let Some(active) = active.filter(|it| spans::excess(&[*it], limits).is_some())
+            && self.seal(partition, active).await.is_some()
+            && topic.is_tiered()
+        {
+            self.release_local(partition.id(), active.base);
         }
     }
 
@@ -87,6 +108,20 @@ impl Core {
         false
     }
 
+    pub(super) async fn move_log_start(
+        &self,
+        partition: &Partition,
+        log_start: Offset,
+    ) -> Result<(), DeleteError> {
+        let command = Command::SetLogStart {
+            partition: partition.id(),
+            log_start,
+        };
+        self.metadata.propose(command).await?;
+        partition.set_log_start(log_start).await?;
+        Ok(())
+    }
+
     async fn try_delete_below(
         &self,
         partition: &Partition,
@@ -96,12 +131,7 @@ impl Core {
         let record = || self.image().partition(id).cloned();
         // The log start moves even if local retention takes the same segments off the chain.
         if record().is_some_and(|record| record.tier.is_some() && record.log_start < end) {
-            let command = Command::SetLogStart {
-                partition: id,
-                log_start: end,
-            };
-            self.metadata.propose(command).await?;
-            partition.set_log_start(end).await?;
+            self.move_log_start(partition, end).await?;
         }
         let segments = record().map_or_else(Vec::new, |record| segments_below(&record, end));
         if segments.is_empty() {

@@ -9,6 +9,9 @@ use mainstem_record::{Offset, TimestampMs};
 
 use super::dated;
 
+/// A smaller excess is not worth a roll and a rewrite.
+const EXCESS_BYTES_MIN: u64 = 64 << 10;
+
 /// Records that retention removes together: a segment, or several that only the store has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
@@ -78,6 +81,14 @@ pub(crate) fn expired(spans: &[Span], limits: Limits, now_ms: i64) -> usize {
     spans.iter().take_while(is_expired).count()
 }
 
+/// The bytes above the size limit, if they are more than the limit itself. Then the oldest segment is too
+/// large to wait for as a whole, and rewriting what stays of it costs less than it frees.
+pub(super) fn excess(spans: &[Span], limits: Limits) -> Option<u64> {
+    let limit = u64::try_from(limits.bytes).ok()?;
+    let bytes: u64 = spans.iter().map(|span| span.bytes).sum();
+    Some(bytes.saturating_sub(limit)).filter(|it| *it > limit.max(EXCESS_BYTES_MIN))
+}
+
 /// How many spans of each partition are to be removed to free `bytes`, the oldest of all first.
 pub(crate) fn oldest_first(partitions: &[Vec<Span>], mut bytes: u64) -> Vec<usize> {
     let next = |partition: usize, place: usize| {
@@ -137,6 +148,19 @@ mod tests {
         let spans = chain(&[1, 2, 3, 4]);
         let counts = [-1, 301, 300, 201, 200, 0].map(|bytes| count(&spans, -1, bytes, 0));
         assert_eq!(counts, [0, 0, 1, 1, 2, 3]);
+    }
+
+    #[test]
+    fn only_more_than_twice_the_limit_is_an_excess() {
+        let mut spans = chain(&[1]);
+        let of = |spans: &[Span], bytes| {
+            let (ms, start) = (-1, Offset(0));
+            excess(spans, Limits { ms, bytes, start })
+        };
+        assert_eq!(of(&spans, 0), None);
+        spans[0].bytes = 1_000_000;
+        let found = [-1, 500_000, 400_000, 0].map(|bytes| of(&spans, bytes));
+        assert_eq!(found, [None, None, Some(600_000), Some(1_000_000)]);
     }
 
     #[test]

@@ -1,0 +1,87 @@
+//! Trimming: the oldest segment is written anew without its first batches, which retention gives up.
+
+use std::sync::Arc;
+
+use mainstem_record::{Offset, SegmentId};
+
+use super::{
+    CompactError, Replacement, STEP_BYTES, finish,
+    output::Output,
+    run, state_after,
+    walk::{Source, Step, Visit, Walk},
+};
+use crate::partition::{Tools, shared::Shared, spec::SegmentSpec};
+
+/// See [`crate::Partition::trim`].
+pub(crate) async fn trim(
+    shared: &Shared,
+    tools: &Tools,
+    (old, id): (SegmentId, SegmentId),
+    bytes_max: u64,
+) -> Result<Option<(Offset, Replacement)>, CompactError> {
+    let source = shared.segment(old).and_then(|segment| Source::of(&segment));
+    let Some(source) = source.filter(|source| bytes_max < source.bytes) else {
+        return Ok(None);
+    };
+    let group: Arc<[Source]> = Arc::new([source.clone()]);
+    let walk = Walk::new(tools.env.fs.clone(), group.clone());
+    let Some((mut walk, start)) = skip(shared, tools, walk, bytes_max).await? else {
+        return Ok(None);
+    };
+    let state = state_after(shared, tools, Some(&source)).await?;
+    let spec = SegmentSpec {
+        id,
+        compacted_from: Some(source.first_epoch()),
+        ..source.spec
+    };
+    let (fs, dir) = (tools.env.fs.clone(), shared.dir.clone());
+    let layout = (tools.options.index_interval_bytes, shared.keeps_parity());
+    let created = source.created_wall_ms;
+    let create = move || Ok(Output::create(fs, (&dir, spec), layout, created)?);
+    let mut output = run(shared, tools, create).await?;
+    let mut step = Step::More;
+    while step == Step::More {
+        let copy = move || {
+            let mut budget = STEP_BYTES;
+            let copied = walk.step(&mut budget, |header, batch| {
+                output.push(header, batch).map(|()| Visit::Next)
+            });
+            match copied {
+                Ok(step) => Ok((walk, output, step)),
+                Err(error) => {
+                    output.abandon();
+                    Err(error)
+                }
+            }
+        };
+        (walk, output, step) = run(shared, tools, copy).await?;
+    }
+    let replacement = finish(shared, tools, &group, output, state).await?;
+    Ok(Some((start, replacement)))
+}
+
+/// Walks past whole batches of at most `bytes_max` together, and returns where they end; `None` if the
+/// first one is larger.
+async fn skip(
+    shared: &Shared,
+    tools: &Tools,
+    mut walk: Walk,
+    bytes_max: u64,
+) -> Result<Option<(Walk, Offset)>, CompactError> {
+    let (mut left, mut end, mut step) = (bytes_max, None, Step::More);
+    while step == Step::More {
+        let work = move || {
+            let mut budget = STEP_BYTES;
+            let step = walk.step(&mut budget, |header, batch| {
+                let Some(rest) = left.checked_sub(batch.len() as u64) else {
+                    return Ok(Visit::Stop);
+                };
+                (left, end) = (rest, Some(header.next_offset()));
+                Ok(Visit::Next)
+            })?;
+            Ok((walk, left, end, step))
+        };
+        (walk, left, end, step) = run(shared, tools, work).await?;
+    }
+    Ok(end.map(|end| (walk, end)))
+}
