@@ -125,7 +125,7 @@ section! {
         "leader.replication.throttled.rate" => catch_up_bytes_per_second: u64 = i64::MAX as u64,
             Long, ints(1, i64::MAX as i128);
         /// Milliseconds that a partition must be leaderless before `unclean.leader.election.enable`
-        /// takes effect.
+        /// takes effect. Replicas that restarted after a crash wait as long for the other ones.
         "unclean.recovery.timeout.ms" => unclean_recovery_timeout_ms: u64 = 300_000, Long,
             ints(0, 86_400_000);
     }

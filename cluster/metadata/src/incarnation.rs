@@ -131,6 +131,13 @@ impl IncarnationFile {
         }
     }
 
+    /// Whether the directory is as `current` left it at a clean shutdown. Unlike the boot id, that also
+    /// proves that it is no copy from before the last acknowledgement (R46).
+    pub fn ended_cleanly(&self, current: &Broker) -> bool {
+        let note = self.note.lock();
+        note.clean && !note.doubtful && note.incarnation == Some(current.incarnation)
+    }
+
     /// Notes durably that a registration with this request is about to be sent.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use mainstem_record::{BrokerId, Incarnation, Member, TopicId};
 
 use super::{HOST_BYTES_MAX, LISTENERS_MAX, PEER_BYTES_MAX, isr};
 use crate::{
+    FeatureLevel,
     command::{Applied, ApplyError, Command},
     image::{
         Broker, BrokerAttributes, DiskState, Endpoint, Image, SegmentFlush, SegmentRecord,
@@ -95,8 +96,16 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     };
     image.brokers.insert(*id, broker);
     let now = Member::new(*id, incarnation);
+    let may_be_short = directory_life.is_some() && image.feature_level >= FeatureLevel::V3;
     for_each_segment(image, |segment| {
-        names(segment, *id).then(|| restarted(segment, now, proof))?
+        let mut after = names(segment, *id).then(|| restarted(segment, now, proof))??;
+        // R46: only an entry that has stayed is in doubt.
+        if may_be_short && after.is_eligible(*id) {
+            unverify(&mut after, *id);
+        } else if segment.is_eligible(*id) && !after.is_eligible(*id) {
+            after.unverified.retain(|broker| broker != id);
+        }
+        Some(after)
     });
     Ok(Applied::Registered { incarnation })
 }
@@ -169,6 +178,12 @@ impl Proof {
     /// Whether all that the broker acknowledged in segments of that policy is there.
     fn covers(self, flush: SegmentFlush) -> bool {
         self.intact || (self.synced && flush == SegmentFlush::Always)
+    }
+}
+
+fn unverify(segment: &mut SegmentRecord, broker: BrokerId) {
+    if !segment.unverified.contains(&broker) {
+        segment.unverified.push(broker);
     }
 }
 
@@ -346,8 +361,17 @@ pub(super) fn declare_lost(
             forgotten(broker);
         }
     });
+    let remembers = image.feature_level >= FeatureLevel::V3;
     for_each_segment(image, |segment| {
-        names(segment, member.broker).then(|| given_up(segment, member.broker))?
+        let broker = member.broker;
+        let mut after = names(segment, broker).then(|| given_up(segment, broker))??;
+        if after.state != SegmentState::Sealing {
+            after.unverified.retain(|other| *other != broker);
+        } else if remembers && segment.is_eligible(broker) {
+            // R46: the seal goes on without hearing it.
+            unverify(&mut after, broker);
+        }
+        Some(after)
     });
     Ok(Applied::DeclaredLost { incarnation })
 }

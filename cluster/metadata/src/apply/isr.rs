@@ -32,6 +32,12 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
         return Err(ApplyError::LeaderNotInSync { leader });
     }
     let segment = open_mut(image, change.partition)?;
+    // R46: the leader has found the high watermark reached by whom it adds, or by all if it changes nothing.
+    let joins = |member: &&Member| !segment.isr.contains(member);
+    let is_same = isr.len() == segment.isr.len() && !isr.iter().any(|member| joins(&member));
+    let verified = isr.iter().filter(|member| is_same || joins(member));
+    let verified: Vec<BrokerId> = verified.map(|member| member.broker).collect();
+    segment.unverified.retain(|it| !verified.contains(it));
     set(segment, isr);
     Ok(segment.version)
 }
@@ -98,7 +104,15 @@ pub(super) fn set(segment: &mut SegmentRecord, isr: Vec<Member>) {
     let has_stayed = |member: &Member| isr.iter().any(|stayed| stayed.broker == member.broker);
     segment.elr.retain(|member| !has_stayed(member));
     segment.isr = isr;
+    forget_ineligible(segment);
     bump(segment);
+}
+
+/// R46: nobody waits for a broker that has left the ISR and the ELR of an active segment.
+fn forget_ineligible(segment: &mut SegmentRecord) {
+    let mut unverified = std::mem::take(&mut segment.unverified);
+    unverified.retain(|broker| segment.is_eligible(*broker));
+    segment.unverified = unverified;
 }
 
 /// `members` without that broker; `None` if it is not among them.
@@ -118,6 +132,7 @@ pub(super) fn set_min_insync(segment: &mut SegmentRecord, min_insync: i16) {
     if segment.state == SegmentState::Active && is_lower {
         if Rule::R13Lower.holds() {
             segment.elr.clear();
+            forget_ineligible(segment);
         }
         if segment.isr.len() >= segment.min_insync_count() {
             segment.lost.clear();

@@ -1,4 +1,4 @@
-//! Commands that end a segment and open the next (R26-R29, R36, R37).
+//! Commands that end a segment and open the next (R26-R29, R36, R37, R47).
 
 use std::collections::BTreeSet;
 
@@ -65,12 +65,7 @@ pub(super) fn commit(image: &mut Image, commit: &CommitSeal) -> Result<Opened, A
     let partition = find_partition(image, commit.partition)?;
     let segment = check_sealing(partition, commit)?;
     let complete = check_complete(image, segment, commit)?;
-    let mut eligible = segment.isr.iter().chain(&segment.elr);
-    let is_certified = eligible.any(|member| {
-        image.is_current(*member)
-            && find_answer(commit, *member).is_some_and(|answer| answer.certificate <= commit.end)
-    });
-    if !is_certified && Rule::R26c.holds() {
+    if !is_certified(image, segment, commit) && Rule::R26c.holds() {
         return Err(ApplyError::NotCertified);
     }
     let next = next_segment(image, commit.partition, segment, &commit.next)?;
@@ -82,16 +77,26 @@ pub(super) fn commit(image: &mut Image, commit: &CommitSeal) -> Result<Opened, A
     )
 }
 
+/// R26 (c).
+fn is_certified(image: &Image, segment: &SegmentRecord, commit: &CommitSeal) -> bool {
+    segment.isr.iter().chain(&segment.elr).any(|member| {
+        image.is_current(*member)
+            && find_answer(commit, *member).is_some_and(|answer| answer.certificate <= commit.end)
+    })
+}
+
 /// One recovery of [`Command::UncleanRecover`](crate::Command::UncleanRecover).
 pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, recovery.partition)?;
     let segment = check_sealing(partition, recovery)?;
-    if Rule::R36.holds() {
+    // R47: the certificate has stopped the high watermark, but may be below it.
+    let is_unverified = !segment.unverified.is_empty() && is_certified(image, segment, recovery);
+    if Rule::R36.holds() && !is_unverified {
         check_nobody_decides(image, segment, recovery)?;
     }
     let complete = check_complete(image, segment, recovery)?;
     let largest = recovery.answers.iter().map(|answer| answer.leo).max();
-    if largest.is_some_and(|largest| largest != recovery.end) {
+    if !is_unverified && largest.is_some_and(|largest| largest != recovery.end) {
         return Err(ApplyError::InvalidRange);
     }
     let mut next = next_segment(image, recovery.partition, segment, &recovery.next)?;
@@ -306,6 +311,7 @@ pub(super) fn opened(next: &NextSegment, epoch: LeaderEpoch) -> SegmentRecord {
         isr: next.isr.clone(),
         elr: vec![],
         lost: vec![],
+        unverified: vec![],
         flush: next.flush,
         complete: vec![],
         lossy: false,
@@ -403,6 +409,7 @@ fn seal(segment: &mut SegmentRecord, ending: Ending) {
     segment.complete = ending.complete;
     segment.isr.clear();
     segment.elr.clear();
+    segment.unverified.clear();
     if !ending.lossy {
         segment.lost.clear();
     }

@@ -66,6 +66,10 @@ pub struct SegmentRecord {
     /// was sealed because of it (`lossy`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<Member>,
+    /// While it is open, brokers that cannot certify its end alone (R46): ISR and ELR members that may
+    /// have returned on an older copy of their data, and those that were declared lost during its seal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unverified: Vec<BrokerId>,
     /// When its replicas sync, for its whole life.
     #[serde(default)]
     pub flush: SegmentFlush,
@@ -242,6 +246,12 @@ impl SegmentRecord {
         Member::new(self.leader, self.leader_incarnation)
     }
 
+    /// Whether the broker is in the ISR or the ELR.
+    pub(crate) fn is_eligible(&self, broker: BrokerId) -> bool {
+        let mut members = self.isr.iter().chain(&self.elr);
+        members.any(|member| member.broker == broker)
+    }
+
     /// [`Self::min_insync`], to compare counts with.
     pub fn min_insync_count(&self) -> usize {
         usize::try_from(self.min_insync).unwrap_or(0).max(1)
@@ -294,6 +304,7 @@ mod tests {
             isr: vec![Member::new(BrokerId(1), Incarnation(1))],
             elr: vec![],
             lost: vec![],
+            unverified: vec![],
             flush: SegmentFlush::Os,
             complete: vec![],
             lossy: false,

@@ -157,9 +157,10 @@ impl Metrics {
     }
 }
 
-const WAITS: [Wait; 5] = [
+const WAITS: [Wait; 6] = [
     Wait::Answers,
     Wait::Eligible,
+    Wait::Unverified,
     Wait::Lost,
     Wait::Copies,
     Wait::Placement,
@@ -169,6 +170,7 @@ fn name_of_wait(wait: Wait) -> &'static str {
     match wait {
         Wait::Answers => "answers",
         Wait::Eligible => "eligible",
+        Wait::Unverified => "unverified",
         Wait::Lost => "lost",
         Wait::Copies => "copies",
         Wait::Placement => "placement",

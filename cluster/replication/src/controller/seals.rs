@@ -291,7 +291,15 @@ impl Drive {
             replicas: record.map_or(1, |record| record.replication_factor(topic)),
             spread: spread(id),
         };
+        let waited = self.sealing.wait();
         let effects = self.sealing.tick(view, now);
+        if self.sealing.wait() == Wait::Unverified && waited != Wait::Unverified {
+            tracing::info!(
+                partition = %outside.image.partition_name(id),
+                "waiting for the other eligible replicas, for up to unclean.recovery.timeout.ms: \
+                 those that have responded restarted without a clean shutdown"
+            );
+        }
         for effect in effects {
             match effect {
                 SealingEffect::Fence { to } => {
@@ -311,8 +319,8 @@ impl Drive {
                     };
                     work.copies.entry(to).or_default().push(order);
                 }
-                SealingEffect::Commit(decision) => self.decide(id, decision, outside, now, work),
-                SealingEffect::Recover(decision) => self.decide(id, decision, outside, now, work),
+                SealingEffect::Commit(it) => self.decide(id, (it, false), outside, now, work),
+                SealingEffect::Recover(it) => self.decide(id, (it, true), outside, now, work),
             }
         }
         self.note_stuck(outside.image, outside.live, now);
@@ -324,7 +332,7 @@ impl Drive {
     fn decide(
         &mut self,
         id: PartitionId,
-        decision: SealDecision,
+        (decision, lossy): (SealDecision, bool),
         outside: &mut Outside<'_>,
         now: Duration,
         work: &mut Work,
@@ -333,7 +341,6 @@ impl Drive {
             return;
         }
         let segment = self.sealing.segment();
-        let lossy = segment.eligible().is_empty();
         let is_same = |decided: &&mut Decided| {
             let before = &decided.decision;
             before.end == decision.end && before.complete == decision.complete

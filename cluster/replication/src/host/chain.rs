@@ -349,7 +349,7 @@ fn how_it_ended(
         end,
         chain_end: end,
         is_known: true,
-        lossy: sealed.is_some_and(|sealed| sealed.lossy),
+        lossy: sealed.map_or(next.base >= last.base.plus(UNCLEAN_GAP), |it| it.lossy),
         digest: sealed.and_then(|sealed| sealed.digest),
     }
 }

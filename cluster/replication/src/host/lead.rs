@@ -28,8 +28,7 @@ impl Host {
             LeaderEffect::ShorterThanAcked(member) => {
                 tracing::error!(
                     partition = %self.partition_name(id), %member,
-                    "replica lost records that it had acknowledged as flushed; declare the broker \
-                     lost"
+                    "replica lost records that it had acknowledged as flushed; it copies them again"
                 );
             }
             LeaderEffect::Stopped => {

@@ -115,6 +115,7 @@ impl Registration<'_> {
         let image = self.metadata.image();
         let known = image.brokers.get(&broker);
         let claim = incarnation_file.claim(known);
+        let is_clean = known.is_some_and(|known| incarnation_file.ended_cleanly(known));
         Command::RegisterBroker {
             broker,
             directory_id: self.directory_id,
@@ -127,7 +128,7 @@ impl Registration<'_> {
                 gateway: false,
             },
             intact: claim.intact,
-            directory_life: claim.directory_life,
+            directory_life: claim.directory_life.filter(|_| !is_clean),
             request,
         }
     }

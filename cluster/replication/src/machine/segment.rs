@@ -29,6 +29,8 @@ pub struct Segment {
     pub elr: BTreeSet<Member>,
     /// Brokers that lost data since the ISR was last large enough.
     pub lost: BTreeSet<BrokerId>,
+    /// Brokers that cannot certify its end alone (R46).
+    pub unverified: BTreeSet<BrokerId>,
     /// How many in-sync replicas it takes to expose a record (R13: that of this record).
     pub min_insync: usize,
     /// `flush=always`: what is not synced does not count (R11).
@@ -69,6 +71,7 @@ impl Segment {
             isr: image.current(&record.isr).collect(),
             elr: image.current(&record.elr).collect(),
             lost: record.lost.iter().map(|member| member.broker).collect(),
+            unverified: record.unverified.iter().copied().collect(),
             min_insync: usize::try_from(record.min_insync).unwrap_or(1).max(1),
             flush_always: record.flush == SegmentFlush::Always,
             end: record.end,

@@ -24,7 +24,8 @@ pub struct Timers {
     /// When and what the controller balances.
     pub balancing: Balancing,
     /// `unclean.recovery.timeout.ms`: how long an absent broker is waited for where
-    /// `unclean.leader.election.enable` allows to declare it lost.
+    /// `unclean.leader.election.enable` allows to declare it lost, and where those that have
+    /// answered may be short (R47).
     pub unclean_timeout: Duration,
     /// What has no answer is sent again after this.
     pub retry: Duration,

@@ -180,7 +180,19 @@ impl Leader {
         let proposed = ready
             .into_iter()
             .find_map(|member| self.expand(member, now));
-        proposed.into_iter().collect()
+        proposed.or_else(|| self.verify(now)).into_iter().collect()
+    }
+
+    /// R46: proposes the ISR as it is, once its members that have restarted hold all that is exposed.
+    fn verify(&mut self, now: Duration) -> Option<LeaderEffect> {
+        let image = &self.image;
+        let is_unverified = |member: &&Member| image.unverified.contains(&member.broker);
+        let mut unverified = image.isr.iter().filter(is_unverified).peekable();
+        unverified.peek()?;
+        if self.freeze.is_some() || unverified.any(|member| self.leo_of(*member) < self.hw) {
+            return None;
+        }
+        self.propose(self.image.isr.clone(), now)
     }
 
     /// Whether a follower is to be added: R16, and it would not be shrunk out again at once.

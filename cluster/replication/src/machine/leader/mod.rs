@@ -47,7 +47,7 @@ pub enum LeaderEffect {
     /// A member takes bytes and acks nothing: a planned seal may replace it.
     Unhealthy(Member),
     /// A later life of a follower came back with less than an earlier one acked, though the segment
-    /// is `flush=always` (R2): its data is gone, and it has to be declared lost.
+    /// is `flush=always` (R2): its disk went back in time.
     ShorterThanAcked(Member),
     /// It leads no more: what waits has an unknown outcome.
     Stopped,

@@ -31,6 +31,7 @@ fn segment(isr: &[i32]) -> Segment {
         isr: isr.iter().copied().map(member).collect(),
         elr: BTreeSet::new(),
         lost: BTreeSet::new(),
+        unverified: BTreeSet::new(),
         min_insync: 2,
         flush_always: false,
         end: None,
@@ -103,6 +104,26 @@ fn acks_of_an_earlier_life_and_above_the_log_are_refused() {
         leader.ack(member(3), Offset(6), ms(3)),
         Err(FollowRejection::AboveLogEnd(Offset(5)))
     );
+}
+
+#[test]
+fn a_restarted_member_is_verified_once_it_has_reached_the_watermark() {
+    let mut leader = leader(&[1, 2]);
+    leader.wrote(ends(5), ms(1));
+    ack(&mut leader, 2, 5, ms(2));
+    let later = Member::new(BrokerId(2), Incarnation(2));
+    let restarted = Segment {
+        version: 1,
+        isr: [member(L), later].into(),
+        unverified: [later.broker].into(),
+        ..segment(&[1, 2])
+    };
+    leader.image(&restarted, ms(3));
+    assert!(leader.ack(later, Offset(3), ms(4)).is_ok());
+    assert_eq!(leader.tick(ms(5), everybody), []);
+    assert!(leader.ack(later, Offset(5), ms(6)).is_ok());
+    leader.tick(ms(7), everybody);
+    assert_eq!(leader.pending().map(|it| &it.isr), Some(&restarted.isr));
 }
 
 #[test]

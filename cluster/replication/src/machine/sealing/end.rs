@@ -1,4 +1,4 @@
-//! Where a segment ends: R25, R26 and R36.
+//! Where a segment ends: R25, R26, R36 and R47.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ impl Sealing {
         view: View<'_>,
         now: Duration,
     ) -> Result<(SealDecision, bool), Wait> {
-        let lossy = self.segment.eligible().is_empty();
-        let end = if lossy {
-            self.recovered_end()?
+        let (end, lossy) = if self.segment.eligible().is_empty() {
+            (self.recovered_end()?, true)
         } else {
-            self.end(view, now)?
+            let end = self.end(view, now)?;
+            (end, self.may_cut_exposed(view, end, now)?)
         };
         let complete: Vec<Member> = self
             .answers
@@ -82,6 +82,35 @@ impl Sealing {
         };
         let mut answers = self.answers.values();
         answers.any(|answer| is_eligible(answer.member) && answer.certificate <= end)
+    }
+
+    /// R47: whether a certified `end` may still be below the high watermark, since no verified member
+    /// certifies it and another member was not heard. That one is waited for first.
+    fn may_cut_exposed(&self, view: View<'_>, end: Offset, now: Duration) -> Result<bool, Wait> {
+        let unverified = &self.segment.unverified;
+        let eligible = self.segment.eligible();
+        let certificate = |member: &Member| Some(self.answers.get(&member.broker)?.certificate);
+        let (certifying, others): (Vec<Member>, Vec<Member>) = eligible
+            .iter()
+            .partition(|member| certificate(member).is_some_and(|it| it <= end));
+        let is_verified = |member: &Member| !unverified.contains(&member.broker);
+        if unverified.is_empty() || certifying.iter().any(is_verified) {
+            return Ok(false);
+        }
+        if others.is_empty() {
+            // Any further one was declared lost.
+            return Ok(unverified.len() > certifying.len());
+        }
+        let has_more =
+            |member: &Member| view.live.contains(member) && certificate(member).is_some();
+        if others.iter().any(has_more) {
+            return Err(Wait::Copies);
+        }
+        let since = self.first_certificate.unwrap_or(now);
+        if now < since.saturating_add(self.timers.unclean_timeout) {
+            return Err(Wait::Unverified);
+        }
+        Ok(true)
     }
 
     /// R36: nobody is left who could certify. Every broker that lost data has to answer; the longest

@@ -1,4 +1,4 @@
-//! The controller's driver of one unplanned seal: R21 to R27, and unclean recovery (R36 to R38).
+//! The controller's driver of one unplanned seal: R21 to R27, and unclean recovery (R36 to R38, R47).
 //!
 //! ```text
 //!   Sealing, in an image
@@ -8,7 +8,7 @@
 //!      │                                                │ copy_wait
 //!      v                                                v
 //!   none eligible left, all lost answered (R36)     E, certified and held          (R25, R26)
-//!      └──> UncleanRecover                              └──> CommitSeal
+//!      └──> UncleanRecover <── unclean_timeout (R47) ───┴──> CommitSeal
 //! ```
 //!
 //! It keeps nothing that another controller could not find out again: any number of them may drive
@@ -91,6 +91,8 @@ pub enum Wait {
     Answers,
     /// For a member of ISR ∪ ELR: all of them are away.
     Eligible,
+    /// For the other members of ISR ∪ ELR: those that have answered may be short (R47).
+    Unverified,
     /// For every broker that lost data (R36).
     Lost,
     /// For copies of the tail.

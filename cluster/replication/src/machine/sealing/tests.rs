@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use mainstem_metadata::{
-    BeginSeal, Command, NewSegment, SealReason, SegmentFlush, TopicOrigin, apply,
+    BeginSeal, Command, FeatureLevel, NewSegment, SealReason, SegmentFlush, TopicOrigin, apply,
 };
 use mainstem_record::{Incarnation, PartitionIndex, TopicId};
 use uuid::Uuid;
@@ -85,10 +85,58 @@ impl Driver {
         }
     }
 
+    fn member(&self, broker: i32) -> Member {
+        self.image.member(BrokerId(broker)).expect("registered")
+    }
+
+    fn apply(&mut self, command: &Command) {
+        let image = Arc::make_mut(&mut self.image);
+        let index = image.version + 1;
+        apply(image, index, command).expect("legal");
+    }
+
+    /// The broker returns with an intact directory, at feature level 3.
+    fn restart(&mut self, broker: i32, is_clean: bool) {
+        let level = FeatureLevel::V3;
+        self.apply(&Command::SetFeatureLevel { level });
+        let known = self.image.brokers.get(&BrokerId(broker));
+        let known = known.expect("registered").clone();
+        let before = Some(known.incarnation);
+        self.apply(&Command::RegisterBroker {
+            broker: known.id,
+            directory_id: known.directory_id,
+            expected: before,
+            listeners: Default::default(),
+            peer: None,
+            roles: Default::default(),
+            intact: before,
+            directory_life: before.filter(|_| !is_clean),
+            request: Uuid::from_u128(known.request.as_u128() + 100),
+        });
+        self.live.insert(self.member(broker));
+    }
+
+    /// Brokers 2 and 3 have restarted after a crash, and hold 95 records. The leader is away.
+    fn after_a_crash() -> Self {
+        let mut driver = Self::new(&[]);
+        for broker in [2, 3] {
+            driver.restart(broker, false);
+            driver.answer(broker, 95, 95, ms(0));
+        }
+        driver
+    }
+
+    fn recovered_end(&mut self, now: Duration) -> Option<i64> {
+        self.tick(now).into_iter().find_map(|effect| match effect {
+            SealingEffect::Recover(decision) => Some(decision.end.0),
+            _ => None,
+        })
+    }
+
     fn answer(&mut self, broker: i32, certificate: i64, leo: i64, now: Duration) {
         let answer = FenceAnswer {
             segment: self.sealing.segment().id,
-            member: member(broker),
+            member: self.member(broker),
             version: self.sealing.segment().version,
             certificate: Offset(certificate),
             leo: Offset(leo),
@@ -165,6 +213,45 @@ fn a_smaller_end_is_taken_after_the_wait_for_copies_but_never_an_uncertified_one
     assert_eq!(driver.end(ms(1)), None);
     assert_eq!(driver.end(ms(1) + timers.copy_wait), None);
     assert_eq!(driver.sealing.wait(), Wait::Copies);
+}
+
+#[test]
+fn replicas_that_may_be_short_hear_the_other_eligible_ones() {
+    let mut driver = Driver::after_a_crash();
+    assert_eq!(driver.tick(ms(1)), []);
+    assert_eq!(driver.sealing.wait(), Wait::Unverified);
+    driver.restart(1, false);
+    driver.answer(1, 100, 100, ms(2));
+    let late = Timers::default().unclean_timeout;
+    assert_eq!(driver.recovered_end(late), None);
+    assert_eq!(driver.sealing.wait(), Wait::Copies);
+    driver.answer(2, 95, 100, late);
+    assert_eq!(driver.end(late).map(|(end, _)| end), Some(100));
+}
+
+#[test]
+fn a_seal_without_the_other_eligible_replicas_is_an_unclean_recovery() {
+    let late = Timers::default().unclean_timeout;
+    assert_eq!(Driver::after_a_crash().recovered_end(late), Some(95));
+
+    let mut driver = Driver::after_a_crash();
+    driver.apply(&Command::FenceBroker { member: member(1) });
+    driver.apply(&Command::DeclareLost { member: member(1) });
+    assert_eq!(driver.recovered_end(ms(1)), Some(95));
+}
+
+#[test]
+fn a_replica_that_never_restarted_or_stopped_cleanly_waits_for_nobody() {
+    for restarts in [false, true] {
+        let mut driver = Driver::new(&[3]);
+        driver.restart(2, false);
+        if restarts {
+            driver.restart(3, true);
+        }
+        driver.answer(2, 98, 98, ms(0));
+        driver.answer(3, 98, 98, ms(0));
+        assert_eq!(driver.end(ms(0)).map(|(end, _)| end), Some(98));
+    }
 }
 
 #[test]

@@ -123,6 +123,7 @@ pub(super) fn segment(index: i32, epoch: i32, base: i64, isr: &[Member]) -> Segm
         isr: isr.iter().copied().collect(),
         elr: BTreeSet::new(),
         lost: BTreeSet::new(),
+        unverified: BTreeSet::new(),
         min_insync: 2,
         flush_always: false,
         end: None,

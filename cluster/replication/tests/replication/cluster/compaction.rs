@@ -647,7 +647,16 @@ impl Walk {
 
     async fn come_back(&mut self) {
         match self.away.take() {
-            Some(Outage::Dead(node, kept)) => self.cluster.restart(node, kept).await,
+            Some(Outage::Dead(node, kept)) => {
+                self.cluster.restart(node, kept).await;
+                // R47: until then a failover may wait for the node that is away next.
+                let is_verified = || {
+                    let image = self.cluster.nodes[&node].metadata.image();
+                    let open = image.partition(id()).and_then(|record| record.active());
+                    open.is_some_and(|open| open.unverified.is_empty())
+                };
+                self.cluster.until("it is verified", is_verified).await;
+            }
             Some(Outage::CutOff(node)) => self.cluster.world.net().rejoin(host(node)),
             None => {}
         }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mainstem_metadata::{Command, EvictReplica, SegmentFlush};
+use mainstem_metadata::{Command, EvictReplica, FeatureLevel, SegmentFlush};
 use mainstem_record::{BrokerId, Member, SegmentId};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
@@ -90,14 +90,24 @@ pub(crate) struct Seen {
     pub(crate) end: String,
 }
 
-/// One walk, and what it has seen.
+/// One walk, and what it has seen. Every other one has R46 and R47, with a timeout that it can reach.
 pub(crate) fn walk(seed: u64) -> Seen {
-    walk_of(seed, None)
+    let mut walk = Walk::new(seed, None);
+    if seed % 2 == 1 {
+        let level = FeatureLevel::V3;
+        let raised = walk.world.apply(&Command::SetFeatureLevel { level });
+        raised.expect("the level rises");
+        walk.world.timers.unclean_timeout = Duration::from_secs(1);
+    }
+    run(walk)
 }
 
-/// The same, with what [`Options::keeps_incarnation`] is to be.
+/// One walk at feature level 1, with what [`Options::keeps_incarnation`] is to be.
 pub(crate) fn walk_of(seed: u64, keeps_incarnation: Option<bool>) -> Seen {
-    let mut walk = Walk::new(seed, keeps_incarnation);
+    run(Walk::new(seed, keeps_incarnation))
+}
+
+fn run(mut walk: Walk) -> Seen {
     for _ in 0..STEPS {
         walk.step();
         walk.world.check();

@@ -1,0 +1,76 @@
+"""A replica whose data directory is put back from a snapshot that was taken while the node ran."""
+
+import shutil
+
+from differential.batches import Record, batch
+from differential.cases.shapes import records
+from harness.kafka_connection import errors, values
+from harness.wait import until
+from test_cluster_elections import LIMIT_S, call, create, described, stored, wait_for
+
+# A node that is paused for a snapshot keeps its session.
+PATIENT = {"broker.session.timeout.ms": "6000", "replica.stall.max.ms": "30000"}
+OLD, NEW = b"before the snapshot", b"after the snapshot"
+
+
+def start(make_cluster, name, settings=None, **configs):
+    """Broker 1 leads `t`, and broker 2 follows."""
+    cluster = make_cluster(name, 3, PATIENT | (settings or {}))
+    create(cluster.nodes[3], "t", [1, 2], **{"min_insync_replicas": "2", "retention_ms": "-1"} | configs)
+    wait_in_sync(cluster.nodes[1])
+    return cluster
+
+
+def wait_in_sync(node):
+    wait_for(node, "t", lambda it: it["leader_id"] > 0 and sorted(it["isr_nodes"]) == [1, 2], "both are in sync")
+
+
+def append(nodes, value, **header):
+    """The offset of a record, at whichever of these brokers leads."""
+    request = records("t", batch(Record(value=value), **header))
+
+    def offsets():
+        responses = (call(node, "Produce v12", **request) for node in nodes)
+        return next((list(values(it, "base_offset")) for it in responses if not errors(it)), None)
+
+    return until(offsets, "t takes a record", LIMIT_S, every_s=0.1)[0]
+
+
+def take_snapshot(node):
+    node.pause()
+    shutil.copytree(node.data_dir, node.directory / "snapshot")
+    node.resume()
+
+
+def put_back(node):
+    node.kill()
+    node.wipe()
+    (node.directory / "snapshot").rename(node.data_dir)
+
+
+def roll_back_the_follower(cluster):
+    """Only the leader, which is paused, has NEW afterwards."""
+    one, two, _ = cluster.brokers()
+    take_snapshot(two)
+    append([one], NEW)
+    one.pause()
+    put_back(two)
+
+
+def test_a_short_replica_waits_for_the_whole_one(make_cluster, end_cluster):
+    cluster = start(make_cluster, "snapshot-waits")
+    one, two, three = cluster.brokers()
+    append([one], OLD)
+    roll_back_the_follower(cluster)
+    one.kill()
+    two.start()
+
+    def waits():
+        return any(node.metric("mainstem_controller_seals_waiting", **{"for": "unverified"}) for node in (two, three))
+
+    until(lambda: waits() or described(three, "t")[0]["leader_id"] > 1, "the seal waits or ends", LIMIT_S, every_s=0.1)
+    one.start()
+    assert append(cluster.brokers(), b"next") == 2
+    wait_in_sync(three)
+    assert NEW in stored(cluster.nodes[described(three, "t")[0]["leader_id"]], "t")
+    end_cluster(cluster)
