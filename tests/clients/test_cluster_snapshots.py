@@ -2,12 +2,15 @@
 
 import shutil
 
+import pytest
+
 from differential.batches import Record, batch
 from differential.cases.shapes import records
 from harness.kafka_connection import errors, values
 from harness.wait import until
 from test_cluster_elections import LIMIT_S, call, create, described, stored, wait_for
 
+GAP = 1 << 32
 # A node that is paused for a snapshot keeps its session.
 PATIENT = {"broker.session.timeout.ms": "6000", "replica.stall.max.ms": "30000"}
 OLD, NEW = b"before the snapshot", b"after the snapshot"
@@ -73,4 +76,31 @@ def test_a_short_replica_waits_for_the_whole_one(make_cluster, end_cluster):
     assert append(cluster.brokers(), b"next") == 2
     wait_in_sync(three)
     assert NEW in stored(cluster.nodes[described(three, "t")[0]["leader_id"]], "t")
+    end_cluster(cluster)
+
+
+@pytest.mark.parametrize(
+    ("is_killed", "keeps_some"),
+    [(True, True), (False, True), *(pytest.param(it, False, marks=pytest.mark.long) for it in (True, False))],
+    ids=["killed", "paused", "killed-nothing-kept", "paused-nothing-kept"],
+)
+def test_a_seal_without_the_whole_replica_reuses_no_offset(make_cluster, end_cluster, is_killed, keeps_some):
+    cluster = start(make_cluster, f"snapshot-gap-{is_killed}-{keeps_some}", {"unclean.recovery.timeout.ms": "1000"})
+    one, two, three = cluster.brokers()
+    if keeps_some:
+        append([one], OLD)
+    roll_back_the_follower(cluster)
+    if is_killed:
+        one.kill()
+    two.start()
+    assert append([two, three], b"next") == GAP
+    cluster.heal()
+    wait_in_sync(three)
+
+    def set_aside():
+        return [path for path in one.data_dir.glob("log/trash/**/*.log") if NEW in path.read_bytes()]
+
+    (path,) = until(set_aside, "the record beyond the end is in the trash", LIMIT_S, every_s=0.1)
+    assert OLD not in path.read_bytes()
+    assert append(cluster.brokers(), b"last") > GAP
     end_cluster(cluster)

@@ -42,6 +42,7 @@ mod reconcile;
 mod register;
 mod replaced;
 mod roll;
+mod set_aside;
 mod spec;
 mod start;
 

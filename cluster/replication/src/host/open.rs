@@ -40,6 +40,7 @@ impl Host {
                     complete.any(|copy| copy.member() == me && !copy.durable)
                 });
                 hosted.state.lock().synced = unreported.map(|it| it.id).collect();
+                self.set_aside_at_open(&hosted, record).await;
                 self.inner.hosted.write().insert(id, hosted.clone());
                 Some(hosted)
             }
@@ -74,6 +75,23 @@ impl Host {
                     );
                 }
             }
+        }
+        self.notify_watchers(id);
+    }
+
+    /// Closes a partition, unless that has happened already, and leaves its files.
+    pub(super) async fn close_partition(&self, hosted: &Arc<Hosted>) {
+        let id = hosted.id();
+        let _door = self.door(id).lock().await;
+        if !self.hosted(id).is_some_and(|it| Arc::ptr_eq(&it, hosted)) {
+            return;
+        }
+        self.inner.hosted.write().remove(&id);
+        hosted.set_led(None);
+        let _turn = hosted.turn.lock().await;
+        hosted.detach();
+        if let Err(error) = self.inner.log.close_partition(id).await {
+            tracing::warn!(partition = %self.partition_name(id), %error, "failed to close partition");
         }
         self.notify_watchers(id);
     }

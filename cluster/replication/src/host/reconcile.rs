@@ -165,6 +165,9 @@ impl Host {
             return Ok(());
         }
         let record = image.partition(id);
+        if let Some(record) = record {
+            self.set_aside_while_open(id, record).await;
+        }
         let Some(record) = record.filter(|record| self.is_wanted(id, record)) else {
             self.remove(id).await;
             return Ok(());

@@ -23,11 +23,22 @@ impl Log {
     /// [`Log::remove_unknown`] will remove what is left.
     pub async fn remove_partition(&self, id: PartitionId) -> Result<(), LogError> {
         let log = self.clone();
-        self.to_its_end("log-remove", async move { log.remove(id).await })
+        self.to_its_end("log-remove", async move { log.remove(id, true).await })
             .await
     }
 
-    async fn remove(&self, id: PartitionId) -> Result<(), LogError> {
+    /// Closes a partition whose active segment metadata has sealed, and leaves its files for the next
+    /// [`Log::open_partition`]. What waits in it fails.
+    ///
+    /// # Errors
+    /// [`LogError::NotOpen`], [`LogError::Closed`].
+    pub async fn close_partition(&self, id: PartitionId) -> Result<(), LogError> {
+        let log = self.clone();
+        self.to_its_end("log-remove", async move { log.remove(id, false).await })
+            .await
+    }
+
+    async fn remove(&self, id: PartitionId, deletes: bool) -> Result<(), LogError> {
         let inner = &*self.inner;
         let partition = {
             let mut partitions = inner.partitions.write();
@@ -64,7 +75,10 @@ impl Log {
             for segment in &segments {
                 tools.files.evict(segment);
             }
-            let removed = remove_dir(&*tools.env.fs, &dir);
+            let removed = match deletes {
+                true => remove_dir(&*tools.env.fs, &dir),
+                false => Ok(()),
+            };
             // Who closes a removed file last waits until the file system has given its space back: that
             // must not be a shard, which may hold the partition for as long as it caches something of it.
             for segment in &segments {

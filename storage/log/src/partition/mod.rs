@@ -18,6 +18,7 @@ pub(crate) mod reader;
 mod rebuild_index;
 mod replace;
 mod replica;
+mod set_aside;
 pub(crate) mod shared;
 pub(crate) mod spec;
 pub(crate) mod subscribers;

@@ -28,7 +28,7 @@ use std::{
 };
 
 use mainstem_env::{File, Fs};
-use mainstem_record::{Offset, PartitionName};
+use mainstem_record::{Offset, PartitionName, UNCLEAN_GAP};
 use parking_lot::RwLock;
 
 pub(crate) use active::create_active;
@@ -320,7 +320,12 @@ fn tidy(
             }
             continue;
         }
-        if first.is_some_and(|first| base < first) || is_replaced(fs, dir, spec, base)? {
+        // An unclean recovery that kept nothing of it has left no record of it (R48).
+        let is_left_out = |first: Offset| {
+            first.0 - base.0 == UNCLEAN_GAP && spec.log_start < first && spec.tier_end <= base
+        };
+        let is_dropped = first.is_some_and(|first| base < first && !is_left_out(first));
+        if is_dropped || is_replaced(fs, dir, spec, base)? {
             gone.insert(paths::segment(dir, base, id));
             continue;
         }

@@ -1,0 +1,67 @@
+//! Records that this node holds beyond the end of an unclean recovery (R48). They may have been
+//! acknowledged, so they go to the trash before the log is truncated, repaired or removed.
+
+use mainstem_metadata::PartitionRecord;
+use mainstem_record::{Offset, PartitionId, SegmentId, UNCLEAN_GAP};
+
+use super::{Host, Hosted};
+
+// === impl Host ===
+
+impl Host {
+    /// For a log that has just been opened: its files may be longer than the sealed segments.
+    pub(super) async fn set_aside_at_open(&self, hosted: &Hosted, record: &PartitionRecord) {
+        for sealed in record.segments.iter().filter(|segment| segment.lossy) {
+            if let Some(end) = sealed.end {
+                self.set_aside(hosted, sealed.id, (end, sealed.bytes)).await;
+            }
+        }
+    }
+
+    /// For an open log, before it follows `record`. One that has made those records readable cannot be
+    /// truncated: it is closed, and sets them aside when it is opened again.
+    pub(super) async fn set_aside_while_open(&self, id: PartitionId, record: &PartitionRecord) {
+        let Some(hosted) = self.hosted(id) else {
+            return;
+        };
+        let turn = hosted.turn.lock().await;
+        let last = hosted.log().segments().pop();
+        let Some(last) = last.filter(|last| last.held && last.end.is_none()) else {
+            return;
+        };
+        let mut newer = record.segments.iter().rev();
+        let next = newer.find(|it| it.base <= last.base.plus(UNCLEAN_GAP));
+        if next.is_none_or(|next| next.base != last.base.plus(UNCLEAN_GAP)) {
+            return;
+        }
+        let sealed = record.segments.iter().find(|sealed| sealed.id == last.id);
+        let (end, bytes) = match sealed.and_then(|it| Some((it.end?, it.bytes))) {
+            Some(kept) => kept,
+            // Nothing was kept of it, or it has been deleted, tiered or compacted since.
+            None => (last.base, 0),
+        };
+        let ends = hosted.log().ends();
+        if ends.committed_end > end && self.is_wanted(id, record) {
+            drop(turn);
+            self.close_partition(&hosted).await;
+        } else if ends.log_end > end {
+            self.set_aside(&hosted, last.id, (end, bytes)).await;
+        }
+    }
+
+    async fn set_aside(&self, hosted: &Hosted, segment: SegmentId, (end, bytes): (Offset, u64)) {
+        let partition = self.partition_name(hosted.id());
+        match hosted.log().set_aside(segment, (end, bytes)).await {
+            Ok(None) => {}
+            Ok(Some(place)) => tracing::error!(
+                %partition, %end, moved_to = %place.display(),
+                "records beyond the end of an unclean recovery were moved to the trash, to be \
+                 deleted in one day"
+            ),
+            Err(error) => tracing::error!(
+                %partition, %end, %error,
+                "failed to set aside the records beyond the end of an unclean recovery"
+            ),
+        }
+    }
+}
