@@ -104,3 +104,23 @@ def test_a_seal_without_the_whole_replica_reuses_no_offset(make_cluster, end_clu
     assert OLD not in path.read_bytes()
     assert append(cluster.brokers(), b"last") > GAP
     end_cluster(cluster)
+
+
+def test_a_follower_without_its_last_sealed_segment_still_knows_the_producers(make_cluster, end_cluster):
+    cluster = start(make_cluster, "snapshot-sealed", min_insync_replicas="1", segment_ms="1")
+    one, two, three = cluster.brokers()
+    producer = {"producer_id": 7, "producer_epoch": 0}
+    append([one], OLD, base_sequence=0, **producer)
+    take_snapshot(two)
+    offset = append([one], NEW, base_sequence=1, **producer)
+    epoch = described(one, "t")[0]["leader_epoch"]
+    until(lambda: append([one], b"filler") and described(one, "t")[0]["leader_epoch"] > epoch + 1, "it rolls", LIMIT_S)
+    wait_in_sync(one)
+    put_back(two)
+    wait_for(one, "t", lambda it: it["isr_nodes"] == [1], "broker 2 has left the ISR")
+    two.start()
+    wait_in_sync(one)
+    one.kill()
+    assert append([two, three], NEW, base_sequence=1, **producer) == offset
+    assert OLD in stored(cluster.nodes[described(two, "t")[0]["leader_id"]], "t")
+    end_cluster(cluster)

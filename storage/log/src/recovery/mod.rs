@@ -120,6 +120,15 @@ pub(crate) fn recover(
     let mut end = last_end.unwrap_or(first);
     let (mut active, mut failure) = (None, None);
     let mut needs_producer_state = saved.is_none() && !is_producer_state_known(spec, &sealed, end);
+    // The leader knows what a segment that is short here, and has no index file, cannot tell.
+    needs_producer_state |= spec.role == Role::Follower
+        && saved.is_none()
+        && sealed
+            .last()
+            .zip(damaged.last())
+            .is_some_and(|(last, (it, _))| {
+                it.id == last.id && good_header(&*options.fs, &it.path, last).is_none()
+            });
     let mut dedupe;
     let last = spec.segments.last().filter(|s| s.end.is_none());
     if let Some(last) = last.filter(|last| last.held) {
