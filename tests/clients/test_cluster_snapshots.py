@@ -124,3 +124,16 @@ def test_a_follower_without_its_last_sealed_segment_still_knows_the_producers(ma
     assert append([two, three], NEW, base_sequence=1, **producer) == offset
     assert OLD in stored(cluster.nodes[described(two, "t")[0]["leader_id"]], "t")
     end_cluster(cluster)
+
+
+def test_the_metadata_leader_sends_again_what_a_node_had_acknowledged(make_cluster, end_cluster):
+    cluster = make_cluster("snapshot-metadata", 3, PATIENT)
+    controller = cluster.nodes[cluster.controller()]
+    node = next(node for node in cluster.brokers() if node is not controller)
+    take_snapshot(node)
+    create(node, "t", [controller.number])
+    wait_for(node, "t", lambda it: it["leader_id"] == controller.number, "the node knows the topic")
+    put_back(node)
+    node.start()
+    assert described(node, "t")
+    end_cluster(cluster)
