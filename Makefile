@@ -96,9 +96,10 @@ suites: build clients-install ## librdkafka's and Mosquitto's tests, Streams, Co
 CHAOS_ = test_cluster_chaos.py
 CHAOS_transactions = test_transactions_chaos.py -m chaos
 CHAOS_qos2 = test_mqtt_qos2_chaos.py -m chaos
-chaos: build clients-install ## faults in a cluster under load, everything checked: CHAOS_FAULTS (300), BROKER_SEED (an hour); CASE=transactions or qos2
+CHAOS_upgrade = test_cluster_rolling.py -m chaos
+chaos: build clients-install ## faults in a cluster under load, everything checked: CHAOS_FAULTS (300), BROKER_SEED (an hour); CASE=transactions, qos2 or upgrade
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests \
-		$(or $(CHAOS_$(CASE)),$(error CASE must be empty or transactions or qos2)) -s
+		$(or $(CHAOS_$(CASE)),$(error CASE must be empty or transactions or qos2 or upgrade)) -s
 
 chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under load, everything checked (long)
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_chaos_log.py -m chaos -s
@@ -113,7 +114,7 @@ sim: tools ## whole clusters under random faults in virtual time, everything che
 sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture
 
-fuzz: tools ## hostile bytes for everything that reads the log's formats, FUZZ_SECONDS (60) for each target
+fuzz: tools ## hostile bytes for everything that reads the log's formats, clients or other nodes, FUZZ_SECONDS (60) for each target
 	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
 bench: build clients-install ## docs/benchmarks.md: the table beside Kafka and Mosquitto; CASE=one row, or footprint, security, kafka, mqtt, tier or scale for other tables
