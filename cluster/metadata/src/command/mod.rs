@@ -87,7 +87,7 @@ pub enum Command {
         intact: Option<Incarnation>,
         /// The life that the data directory last registered under, synced before that life
         /// acknowledged anything. If it is the expected one, what was synced is there (R2, `always`).
-        /// `None` beside `intact` says that this life ended cleanly, so that no copy of the directory
+        /// `None` beside `intact` says that this incarnation ended cleanly, so no copy of the directory
         /// from the middle of it can have taken its place (R46).
         #[serde(default)]
         directory_life: Option<Incarnation>,
