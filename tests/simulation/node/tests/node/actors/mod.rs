@@ -10,13 +10,15 @@ mod idempotent;
 mod plain;
 mod publisher;
 mod retained;
+mod roamer;
 mod subscriber;
 
 use std::collections::BTreeMap;
 
 pub(crate) use self::{
     committer::Committer, consumer::Consumer, idempotent::Idempotent, plain::Plain,
-    publisher::Publisher, retained::Retained, retained::TOPIC as RETAINED, subscriber::Subscriber,
+    publisher::Publisher, retained::Retained, retained::TOPIC as RETAINED, roamer::Roamer,
+    subscriber::Subscriber,
 };
 use mainstem_simulation::Dice;
 

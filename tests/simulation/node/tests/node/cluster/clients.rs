@@ -182,7 +182,7 @@ async fn check_share_group([gone, last]: &mut [Subscriber; 2], door: &Door, sent
 }
 
 /// All records of a topic, by its leader.
-async fn read(door: &Door, topic: &str) -> Records {
+pub(super) async fn read(door: &Door, topic: &str) -> Records {
     let read = async {
         loop {
             if let Ok(mut leader) = Kafka::leading(door, topic, &[]).await

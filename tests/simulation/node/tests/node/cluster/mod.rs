@@ -4,6 +4,7 @@
 
 mod clients;
 mod hints;
+mod mishaps;
 mod operator;
 mod placement;
 mod scenes;
@@ -388,6 +389,17 @@ fn clusters_keep_what_they_acknowledged_and_become_well() {
     });
     let took = real.now() - began;
     println!("{seeds} seeds in {took:.0?}: {:#?}", total.into_inner());
+}
+
+#[test]
+fn clusters_keep_records_and_order_through_mishaps() {
+    let total = Mutex::new(Report::default());
+    let seeds = seeds::all("mishaps", mishaps::SEEDS.count(), |seed| {
+        let report = mishaps::run(seed);
+        total.lock().add(report);
+    });
+    let total = total.into_inner();
+    println!("{seeds} seeds: {total:#?}");
 }
 
 /// Without moves, segments stay where the faults have left them. The seeds are as good as any others.
