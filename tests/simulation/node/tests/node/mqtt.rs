@@ -1,6 +1,8 @@
 //! An MQTT 3.1.1 client that speaks in bytes.
 
-use mainstem_env::Stream;
+use std::time::Duration;
+
+use mainstem_env::{Env, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{kafka::Gone, node::Door};
@@ -22,6 +24,7 @@ pub(crate) enum Packet {
     PubRel(u16),
     PubComp(u16),
     SubAck(u16, u8),
+    PingResp,
 }
 
 /// A connection.
@@ -122,6 +125,29 @@ impl Mqtt {
     /// The next packet. Not to be cancelled and called again.
     pub(crate) async fn receive(&mut self) -> Result<Packet, Gone> {
         let first = self.stream.read_u8().await.map_err(|_| Gone)?;
+        self.receive_rest(first).await
+    }
+
+    /// The same with a keep-alive: it pings after `silence`, and gives the connection up after as long again.
+    pub(crate) async fn receive_or_ping(
+        &mut self,
+        env: &Env,
+        silence: Duration,
+    ) -> Result<Packet, Gone> {
+        let first = env.timeout(silence, self.stream.read_u8()).await;
+        let packet = async {
+            match first {
+                Ok(first) => self.receive_rest(first.map_err(|_| Gone)?).await,
+                Err(_) => {
+                    self.send(0xc0, &[]).await?;
+                    self.receive().await
+                }
+            }
+        };
+        env.timeout(silence, packet).await.map_err(|_| Gone)?
+    }
+
+    async fn receive_rest(&mut self, first: u8) -> Result<Packet, Gone> {
         let (mut length, mut shift) = (0, 0);
         loop {
             let digit = self.stream.read_u8().await.map_err(|_| Gone)?;
@@ -164,6 +190,7 @@ fn decode(first: u8, body: &[u8]) -> Result<Packet, Gone> {
         6 => Packet::PubRel(id(0)),
         7 => Packet::PubComp(id(0)),
         9 => Packet::SubAck(id(0), body[2]),
+        13 => Packet::PingResp,
         kind => panic!("packet type {kind} from a server"),
     })
 }

@@ -7,6 +7,7 @@
 mod committer;
 mod consumer;
 mod idempotent;
+mod mirror;
 mod plain;
 mod publisher;
 mod retained;
@@ -16,9 +17,9 @@ mod subscriber;
 use std::collections::BTreeMap;
 
 pub(crate) use self::{
-    committer::Committer, consumer::Consumer, idempotent::Idempotent, plain::Plain,
-    publisher::Publisher, retained::Retained, retained::TOPIC as RETAINED, roamer::Roamer,
-    subscriber::Subscriber,
+    committer::Committer, consumer::Consumer, idempotent::Idempotent, mirror::Mirror, plain::Plain,
+    publisher::Publisher, retained::Retained, retained::TOPIC as RETAINED, roamer::NAME as ROAMER,
+    roamer::Roamer, subscriber::Subscriber,
 };
 use mainstem_simulation::Dice;
 

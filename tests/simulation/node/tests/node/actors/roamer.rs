@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Its client id, the last level of its topic, and the start of its values.
-const NAME: &str = "roamer";
+pub(crate) const NAME: &str = "roamer";
 
 /// It replaces one retained message. It never repeats a publish, so whatever arrives late is out of order.
 pub(crate) struct Roamer {

@@ -1,4 +1,7 @@
-//! The faults and clients of the cluster test, with a client that moves between the nodes.
+//! The faults and clients of the cluster test, with a client that moves between the nodes, and
+//! subscribers of retained messages.
+
+mod retained;
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use super::{
     watch::compare_copies,
 };
 use crate::{
-    actors::{RETAINED, Roamer},
+    actors::{Mirror, RETAINED, Roamer},
     world::CLIENTS,
 };
 
@@ -31,6 +34,8 @@ pub(super) fn run(seed: u64) -> Report {
         let steps = steps(&world, &hosts, FAULTS, always);
         let mut clients = Clients::new(&world);
         let roamer = Mutex::new(Roamer::new(world.dice(9000)));
+        let mirrors = [("clean", true), ("persistent", false)]
+            .map(|(name, is_clean)| Mirror::new(name, "#", is_clean));
         let happen = async {
             Box::pin(run.inject(steps)).await;
             let took = until_well(&run.nodes, HEALS).await;
@@ -46,9 +51,15 @@ pub(super) fn run(seed: u64) -> Report {
                 go_on(&env, &run.stops, roam),
             );
             Box::pin(clients.check(&door)).await;
+            Box::pin(retained::check(&door, &mirrors)).await;
         });
-        work.await;
-        let roamer = roamer.into_inner();
+        tokio::select! {
+            biased;
+            () = work => {}
+            _ = Box::pin(async { tokio::join!(mirrors[0].live(&door), mirrors[1].live(&door)) }) => {}
+        }
+        let mut roamer = roamer.into_inner();
+        Box::pin(retained::race(&door, &mut roamer, world.dice(9001))).await;
         roamer.check(&read(&door, RETAINED).await);
         let mut report = run.report.take();
         report.copies = compare_copies(&run.nodes.borrow());
