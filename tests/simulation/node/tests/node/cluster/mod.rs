@@ -400,6 +400,12 @@ fn clusters_keep_records_and_order_through_mishaps() {
     });
     let total = total.into_inner();
     println!("{seeds} seeds: {total:#?}");
+    for what in mishaps::EFFECTS {
+        assert!(
+            total.faults.get(what) > Some(&0) || seeds < mishaps::SEEDS.long,
+            "no {what}"
+        );
+    }
 }
 
 /// Without moves, segments stay where the faults have left them. The seeds are as good as any others.

@@ -1,27 +1,92 @@
 //! The faults and clients of the cluster test, with a client that moves between the nodes, and
-//! subscribers of retained messages.
+//! subscribers of retained messages. Meanwhile each mishap happens once, one after another.
 
 mod retained;
+mod stall;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use mainstem_simulation::{Seeds, SimFs};
+use mainstem_env::Clock as _;
+use mainstem_simulation::{Dice, HostId, Seeds, SimFs};
 use tokio::sync::Mutex;
 
 use super::{
-    HEALS, Report, Run,
+    HEALS, LOOK, Report, Run,
     clients::{Clients, go_on, read},
     is_always, steps, until_well,
     watch::compare_copies,
 };
 use crate::{
     actors::{Mirror, RETAINED, Roamer},
+    node::{Door, Node},
     world::CLIENTS,
 };
 
 pub(super) const SEEDS: Seeds = Seeds { short: 1, long: 8 };
 /// How long the faults of the schedule happen.
 const FAULTS: Duration = Duration::from_secs(35);
+/// The clients have begun by then.
+const WARM_UP: Duration = Duration::from_secs(2);
+
+const FENCED: &str = "publishes fenced after a stall";
+/// What the mishaps cause in most seeds, and so in any [`SEEDS`]`.long` of them.
+pub(super) const EFFECTS: &[&str] = &[FENCED];
+
+#[derive(Debug, Clone, Copy)]
+enum Mishap {
+    Stall,
+}
+
+/// The mishaps of one run.
+struct Mishaps<'a> {
+    run: &'a Run,
+    door: &'a Door,
+    roamer: &'a Mutex<Roamer>,
+    dice: Dice,
+    /// The current mishap has happened by then.
+    deadline: Duration,
+}
+
+// === impl Mishaps ===
+
+impl Mishaps<'_> {
+    /// Each waits until it has taken effect, so a seed in which one does not happen fails.
+    async fn happen(&mut self) {
+        let mut left = vec![Mishap::Stall];
+        self.door.clients.sleep(WARM_UP).await;
+        while !left.is_empty() {
+            let mishap = left.swap_remove(self.dice.index(left.len()));
+            tracing::warn!(at = ?self.now(), ?mishap, "a mishap begins");
+            self.deadline = self.now().max(FAULTS) + HEALS;
+            match mishap {
+                Mishap::Stall => self.stall().await,
+            }
+        }
+    }
+
+    fn now(&self) -> Duration {
+        self.run.nodes.borrow().world.clock().now()
+    }
+
+    /// The node of a host, if it has started.
+    fn node(&self, host: HostId) -> Option<Arc<Node>> {
+        let mut living = self.run.nodes.borrow().living().into_iter();
+        living.find(|it| it.0 == host).map(|(.., node)| node)
+    }
+
+    /// Pauses before the next attempt.
+    ///
+    /// # Panics
+    /// After the deadline.
+    async fn wait(&self, what: &str) {
+        assert!(self.now() < self.deadline, "{what}");
+        self.door.clients.sleep(LOOK / 5).await;
+    }
+
+    fn count(&self, kind: &'static str, more: u64) {
+        *self.run.report.borrow_mut().faults.entry(kind).or_default() += more;
+    }
+}
 
 /// One seed.
 pub(super) fn run(seed: u64) -> Report {
@@ -36,8 +101,15 @@ pub(super) fn run(seed: u64) -> Report {
         let roamer = Mutex::new(Roamer::new(world.dice(9000)));
         let mirrors = [("clean", true), ("persistent", false)]
             .map(|(name, is_clean)| Mirror::new(name, "#", is_clean));
+        let mut mishaps = Mishaps {
+            run: &run,
+            door: &door,
+            roamer: &roamer,
+            dice: world.dice(9002),
+            deadline: Duration::ZERO,
+        };
         let happen = async {
-            Box::pin(run.inject(steps)).await;
+            tokio::join!(Box::pin(run.inject(steps)), Box::pin(mishaps.happen()));
             let took = until_well(&run.nodes, HEALS).await;
             run.report.borrow_mut().heals_ms_max = took.as_millis();
             run.stops.set(true);
