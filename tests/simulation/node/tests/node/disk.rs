@@ -41,6 +41,8 @@ struct State {
     syncs: Syncs,
     /// What is free and how large the disk is, if a test has set it.
     space: Option<Space>,
+    /// Writes that have failed because nothing was free.
+    rejected_writes: u64,
 }
 
 /// A disk that a node writes on until its end. Clones share it.
@@ -89,9 +91,14 @@ impl Disk {
         self.state.lock().syncs = syncs;
     }
 
-    /// What the disk says of its space.
+    /// What the disk says of its space. With nothing available, no write makes a file longer.
     pub(crate) fn set_space(&self, available: u64, total: u64) {
         self.state.lock().space = Some(Space { available, total });
+    }
+
+    /// How many writes have failed for lack of space.
+    pub(crate) fn rejected_writes(&self) -> u64 {
+        self.state.lock().rejected_writes
     }
 
     /// How the next sync of data will go.
@@ -261,6 +268,17 @@ impl File for DiskFile {
 
     fn write_all_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         self.disk.change()?;
+        let is_full = self
+            .disk
+            .state
+            .lock()
+            .space
+            .is_some_and(|it| it.available == 0);
+        let bytes: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
+        if is_full && offset + bytes > self.file.len()? {
+            self.disk.state.lock().rejected_writes += 1;
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         self.file.write_all_vectored_at(slices, offset)
     }
 

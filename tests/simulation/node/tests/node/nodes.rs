@@ -24,6 +24,9 @@ const LOOK: Duration = Duration::from_millis(1);
 /// a log is not closed before its bytes are durable.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
+/// The size of a disk whose free space is set.
+pub(crate) const DISK_BYTES: u64 = 1 << 40;
+
 /// A node, or why it does not start.
 type Started = Result<Arc<Node>, String>;
 
@@ -58,6 +61,8 @@ struct Member {
     /// What the last life has left.
     fs: SimFs,
     metadata: MemoryDisk,
+    /// The free bytes of its disk, if they are set.
+    available: Option<u64>,
     door: Option<Door>,
     running: Option<Running>,
 }
@@ -90,6 +95,7 @@ impl Nodes {
             lives: 0,
             fs: world.disk(),
             metadata: MemoryDisk::default(),
+            available: None,
             door: None,
             running: None,
         };
@@ -163,6 +169,9 @@ impl Nodes {
         }
         let config = node.config.clone();
         let disk = Disk::new(node.fs.clone());
+        if let Some(available) = node.available {
+            disk.set_space(available, DISK_BYTES);
+        }
         let mut place = Place::new(&world, node.number, node.lives, Arc::new(disk.clone()));
         place.store = store.map(|store| store.client(host));
         node.lives += 1;
@@ -229,6 +238,15 @@ impl Nodes {
     pub(crate) fn disk(&self, host: HostId) -> Option<SimFs> {
         let running = self.nodes[usize::from(host.0 - 1)].running.as_ref()?;
         Some(running.disk.present())
+    }
+
+    /// Sets the free bytes of a node's disk, also for its later incarnations. Returns that disk, if the node runs.
+    pub(crate) fn set_available(&mut self, host: HostId, available: u64) -> Option<Disk> {
+        let node = self.member(host);
+        node.available = Some(available);
+        let disk = node.running.as_ref()?.disk.clone();
+        disk.set_space(available, DISK_BYTES);
+        Some(disk)
     }
 
     /// The commands in the Raft log of the first node.

@@ -1,6 +1,7 @@
 //! The faults and clients of the cluster test, with a client that moves between the nodes, and
 //! subscribers of retained messages. Meanwhile each mishap happens once, one after another.
 
+mod disks;
 mod retained;
 mod stall;
 
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     actors::{Mirror, RETAINED, Roamer},
-    node::{Door, Node},
+    node::{self, Door, Node},
     world::CLIENTS,
 };
 
@@ -29,12 +30,14 @@ const FAULTS: Duration = Duration::from_secs(35);
 const WARM_UP: Duration = Duration::from_secs(2);
 
 const FENCED: &str = "publishes fenced after a stall";
+const REJECTED: &str = "writes rejected by a full disk";
 /// What the mishaps cause in most seeds, and so in any [`SEEDS`]`.long` of them.
-pub(super) const EFFECTS: &[&str] = &[FENCED];
+pub(super) const EFFECTS: &[&str] = &[FENCED, REJECTED];
 
 #[derive(Debug, Clone, Copy)]
 enum Mishap {
     Stall,
+    FullDisk,
 }
 
 /// The mishaps of one run.
@@ -52,7 +55,7 @@ struct Mishaps<'a> {
 impl Mishaps<'_> {
     /// Each waits until it has taken effect, so a seed in which one does not happen fails.
     async fn happen(&mut self) {
-        let mut left = vec![Mishap::Stall];
+        let mut left = vec![Mishap::Stall, Mishap::FullDisk];
         self.door.clients.sleep(WARM_UP).await;
         while !left.is_empty() {
             let mishap = left.swap_remove(self.dice.index(left.len()));
@@ -60,6 +63,7 @@ impl Mishaps<'_> {
             self.deadline = self.now().max(FAULTS) + HEALS;
             match mishap {
                 Mishap::Stall => self.stall().await,
+                Mishap::FullDisk => self.fill_disk().await,
             }
         }
     }
@@ -91,7 +95,13 @@ impl Mishaps<'_> {
 /// One seed.
 pub(super) fn run(seed: u64) -> Report {
     mainstem_simulation::run(seed, |world| async move {
-        let run = Run::new(&world, seed);
+        let run = Run::with_configs(&world, seed, |count, flags| {
+            let low = disks::LOW_SPACE_BYTES.to_string();
+            node::configs(
+                count,
+                &[flags, &[("mainstem.low.space.bytes", &low)]].concat(),
+            )
+        });
         run.begin().await;
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
         let door = run.nodes.borrow().cluster_door(env.clone());
