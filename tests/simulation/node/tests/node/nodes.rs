@@ -140,7 +140,7 @@ impl Nodes {
         self.start(host);
     }
 
-    /// Ends a node for good.
+    /// Ends a node, and keeps it out of service.
     pub(crate) fn retire(&mut self, host: HostId) {
         self.kill(host);
         self.take_out(host, Service::Retired);
@@ -150,6 +150,14 @@ impl Nodes {
     pub(crate) fn destroy(&mut self, host: HostId) {
         self.destroyed += 1;
         self.retire(host);
+    }
+
+    /// Starts a retired node again, on an empty disk.
+    pub(crate) fn replace(&mut self, host: HostId) {
+        let empty = self.world.disk();
+        let node = self.member(host);
+        (node.fs, node.metadata) = (empty, MemoryDisk::default());
+        self.join(host);
     }
 
     /// Puts a synced file on every disk, before the nodes are started.

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use mainstem_record::UNCLEAN_GAP;
+
 use super::{PAUSE, Records, short};
 use crate::{
     kafka::{Gone, Kafka, is_retriable, records_of},
@@ -24,6 +26,8 @@ pub(crate) struct Consumer {
     sent: i64,
     answered: i64,
     pub(crate) commits: usize,
+    /// How often it has read across the gap of an unclean recovery.
+    pub(crate) gaps: usize,
 }
 
 // === impl Consumer ===
@@ -40,6 +44,7 @@ impl Consumer {
             sent: -1,
             answered: -1,
             commits: 0,
+            gaps: 0,
         }
     }
 
@@ -69,11 +74,18 @@ impl Consumer {
                 if offset < next {
                     continue;
                 }
-                assert_eq!(offset, next, "{}: a hole", self.group);
+                // The check at the end shows that a gap has no record.
+                let is_gap = offset - next > UNCLEAN_GAP / 2;
+                assert!(
+                    offset == next || is_gap,
+                    "{}: a hole from {next} to {offset}",
+                    self.group
+                );
+                self.gaps += usize::from(is_gap);
                 let before = self.read.entry(offset).or_insert_with(|| value.clone());
                 let (before, now) = (short(before), short(&value));
                 assert_eq!(before, now, "{}: {offset} has changed", self.group);
-                next += 1;
+                next = offset + 1;
             }
             if next > self.answered.max(0) {
                 self.sent = self.sent.max(next);

@@ -37,6 +37,8 @@ pub(super) struct Clients {
     workers: [Subscriber; 2],
     consumer: Consumer,
     retained: Vec<Retained>,
+    /// R47: a partition continues behind a gap if one replica is removed and the others have crashed.
+    pub(super) may_meet_gaps: bool,
 }
 
 /// Lets a client do something again and again.
@@ -69,6 +71,7 @@ impl Clients {
             workers: ["first", "second"].map(|name| Subscriber::new(name, &[(SHARED_GAUGES, 1)])),
             consumer: Consumer::new("readers", "shared", &[SAFE]),
             retained: LAMPS.map(Retained::new).into(),
+            may_meet_gaps: false,
         }
     }
 
@@ -83,6 +86,7 @@ impl Clients {
             workers: [first, second],
             consumer,
             retained,
+            may_meet_gaps: _,
         } = self;
         let [one, two, three] = producers.as_mut_slice() else {
             unreachable!("three producers");
@@ -140,6 +144,10 @@ impl Clients {
         let read_all = env.timeout(FINISHES, self.consumer.live(door, end)).await;
         assert!(read_all.is_ok(), "the consumer does not come to {end}");
         self.consumer.check(&shared);
+        assert!(
+            self.consumer.gaps == 0 || self.may_meet_gaps,
+            "the consumer has met a gap"
+        );
 
         let (gauges, meters) = (&self.at_least_once, &self.exactly_once);
         gauges.check(&read(door, "gauges").await);

@@ -365,6 +365,7 @@ fn run(seed: u64, scenario: Scenario) -> (Report, String, (u64, u64)) {
         );
         // Without the nodes that were removed.
         let door = run.nodes.borrow().cluster_door(env);
+        clients.may_meet_gaps = run.nodes.borrow().destroyed > 0;
         clients.check(&door).await;
         let mut report = run.report.take();
         report.copies = compare_copies(&run.nodes.borrow());

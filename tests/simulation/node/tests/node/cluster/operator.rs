@@ -121,6 +121,25 @@ impl<'a> Operator<'a> {
         }
     }
 
+    /// Replaces a node whose disk is lost by an empty one with the same id, as the manual says.
+    pub(super) async fn replace(&mut self, host: HostId, deadline: Duration) {
+        self.deadline = deadline;
+        self.run.nodes.borrow_mut().destroy(host);
+        self.remove(host).await;
+        self.run.nodes.borrow_mut().replace(host);
+        let has_started = || {
+            self.run
+                .nodes
+                .borrow()
+                .living()
+                .iter()
+                .any(|it| it.0 == host)
+        };
+        while !has_started() {
+            self.wait(&format!("the new {host:?} does not start")).await;
+        }
+    }
+
     /// Starts the spare node, if it has not joined yet, and waits until it is registered.
     async fn join(&mut self) {
         let Some(host) = self.run.nodes.borrow().spare() else {
@@ -166,7 +185,7 @@ impl<'a> Operator<'a> {
         self.count("drain");
     }
 
-    /// Removes a node that is drained or dead; it never starts again.
+    /// Removes a node that is drained or dead, and retires it.
     async fn remove(&mut self, host: HostId) {
         let request = move |node: Arc<Node>| async move {
             node.broker.core().remove_node(broker_of(host), false).await

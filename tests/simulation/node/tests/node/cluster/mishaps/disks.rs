@@ -6,7 +6,10 @@ use mainstem_metadata::DiskFault;
 use mainstem_simulation::HostId;
 
 use super::Mishaps;
-use crate::{cluster::placement::broker_of, nodes::DISK_BYTES};
+use crate::{
+    cluster::{operator::Operator, placement::broker_of},
+    nodes::DISK_BYTES,
+};
 
 /// `mainstem.low.space.bytes`.
 pub(super) const LOW_SPACE_BYTES: u64 = 1 << 20;
@@ -32,6 +35,13 @@ impl Mishaps<'_> {
         self.door.clients.sleep(lasts / 2).await;
         set(DISK_BYTES);
         self.count("full disk", 1);
+    }
+
+    /// The victim loses its disk, and an operator replaces the node.
+    pub(super) async fn lose_disk(&self) {
+        let mut operator = Operator::new(self.run, self.door.clients.clone(), None);
+        Box::pin(operator.replace(self.victim, self.deadline)).await;
+        self.count("lost disk", 1);
     }
 
     fn any_host(&mut self) -> HostId {

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use super::{
     HEALS, LOOK, Report, Run,
     clients::{Clients, go_on, read},
-    is_always, steps, until_well,
+    is_always, steps, until_well, victim,
     watch::compare_copies,
 };
 use crate::{
@@ -38,6 +38,7 @@ pub(super) const EFFECTS: &[&str] = &[FENCED, REJECTED];
 enum Mishap {
     Stall,
     FullDisk,
+    LostDisk,
 }
 
 /// The mishaps of one run.
@@ -46,6 +47,8 @@ struct Mishaps<'a> {
     door: &'a Door,
     roamer: &'a Mutex<Roamer>,
     dice: Dice,
+    /// The only node that ever loses acknowledged data, so another replica always has it.
+    victim: HostId,
     /// The current mishap has happened by then.
     deadline: Duration,
 }
@@ -55,7 +58,7 @@ struct Mishaps<'a> {
 impl Mishaps<'_> {
     /// Each waits until it has taken effect, so a seed in which one does not happen fails.
     async fn happen(&mut self) {
-        let mut left = vec![Mishap::Stall, Mishap::FullDisk];
+        let mut left = vec![Mishap::Stall, Mishap::FullDisk, Mishap::LostDisk];
         self.door.clients.sleep(WARM_UP).await;
         while !left.is_empty() {
             let mishap = left.swap_remove(self.dice.index(left.len()));
@@ -64,6 +67,7 @@ impl Mishaps<'_> {
             match mishap {
                 Mishap::Stall => self.stall().await,
                 Mishap::FullDisk => self.fill_disk().await,
+                Mishap::LostDisk => self.lose_disk().await,
             }
         }
     }
@@ -116,6 +120,10 @@ pub(super) fn run(seed: u64) -> Report {
             door: &door,
             roamer: &roamer,
             dice: world.dice(9002),
+            victim: match always {
+                true => hosts[world.dice(9003).index(hosts.len())],
+                false => victim(&steps),
+            },
             deadline: Duration::ZERO,
         };
         let happen = async {
@@ -132,6 +140,7 @@ pub(super) fn run(seed: u64) -> Report {
                 Box::pin(clients.live(&door, &run.stops)),
                 go_on(&env, &run.stops, roam),
             );
+            clients.may_meet_gaps = true;
             Box::pin(clients.check(&door)).await;
             Box::pin(retained::check(&door, &mirrors)).await;
         });
