@@ -39,7 +39,7 @@ pub(crate) struct Nodes {
     pub(crate) failed_starts: u64,
     /// How often a node lost its power, and with it what it had not synced.
     pub(crate) power_cuts: usize,
-    /// How many nodes were destroyed with their data.
+    /// How many disks were destroyed or rolled back.
     pub(crate) destroyed: usize,
     /// The object store that they share, if any.
     pub(crate) store: Option<SimStore>,
@@ -73,6 +73,12 @@ struct Running {
     place: Place,
     disk: Disk,
     started: Arc<Mutex<Option<Started>>>,
+}
+
+/// A copy of a node's volume.
+pub(crate) struct Snapshot {
+    fs: SimFs,
+    metadata: MemoryDisk,
 }
 
 // === impl Member ===
@@ -158,6 +164,25 @@ impl Nodes {
         let node = self.member(host);
         (node.fs, node.metadata) = (empty, MemoryDisk::default());
         self.join(host);
+    }
+
+    /// A snapshot of a node that runs, with or without what is only in the page cache.
+    pub(crate) fn snapshot(&mut self, host: HostId) -> Option<Snapshot> {
+        let disk = self.disk(host)?;
+        let fs = match self.dice.one_in(2) {
+            true => disk.copy(),
+            false => disk.power_cut(self.dice.next_u64()),
+        };
+        let metadata = self.member(host).metadata.copy();
+        Some(Snapshot { fs, metadata })
+    }
+
+    /// Kills a node, and puts a snapshot in the place of its disk.
+    pub(crate) fn roll_back(&mut self, host: HostId, snapshot: Snapshot) {
+        self.destroyed += 1;
+        self.kill(host);
+        let node = self.member(host);
+        (node.fs, node.metadata) = (snapshot.fs, snapshot.metadata);
     }
 
     /// Puts a synced file on every disk, before the nodes are started.

@@ -115,6 +115,14 @@ struct Run {
     /// Faults are over and all is well.
     stops: Cell<bool>,
     report: RefCell<Report>,
+    rollback: RefCell<Option<Rollback>>,
+}
+
+/// A disk that was rolled back. The metadata cannot know at once what its node lacks.
+struct Rollback {
+    host: HostId,
+    /// The segments that had a file on it before.
+    segments: Vec<String>,
 }
 
 // === impl Report ===
@@ -234,6 +242,7 @@ impl Run {
             nodes: RefCell::new(Nodes::new(world, configs(count, &flags))),
             stops: Cell::new(false),
             report: RefCell::default(),
+            rollback: RefCell::default(),
         }
     }
 
@@ -308,8 +317,10 @@ impl Run {
             {
                 let nodes = self.nodes.borrow();
                 let cuts = if always { 0 } else { nodes.power_cuts };
+                let rollback = self.rollback.borrow();
+                watch.rolled_back = rollback.as_ref().map(|it| placement::broker_of(it.host));
                 watch.look(&nodes.living(), cuts + nodes.destroyed);
-                placement::check_complete_replicas(&nodes);
+                placement::check_complete_replicas(&nodes, rollback.as_ref());
             }
             clock.sleep(LOOK).await;
         }

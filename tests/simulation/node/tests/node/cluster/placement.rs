@@ -7,7 +7,7 @@ use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, PartitionId};
 use mainstem_simulation::{HostId, SimFs};
 
-use super::watch::newest_image;
+use super::{Rollback, watch::newest_image};
 use crate::nodes::Nodes;
 
 pub(super) fn broker_of(host: HostId) -> BrokerId {
@@ -27,14 +27,18 @@ pub(super) fn segment_files(disk: &SimFs) -> Vec<String> {
     ids.map(str::to_owned).collect()
 }
 
-/// R34 and R44: a running node has the file of every segment that it is a complete replica of.
-pub(super) fn check_complete_replicas(nodes: &Nodes) {
+/// R34 and R44: a running node has the file of every segment that it is a complete replica of. Files that a
+/// rollback has taken are checked only at the end, with all copies.
+pub(super) fn check_complete_replicas(nodes: &Nodes, rollback: Option<&Rollback>) {
     let living = nodes.living();
     let Some(image) = newest_image(&living) else {
         return;
     };
     for (host, ..) in &living {
-        let files = segment_files(&nodes.disk(*host).expect("it runs"));
+        let mut files = segment_files(&nodes.disk(*host).expect("it runs"));
+        if let Some(rollback) = rollback.filter(|it| it.host == *host) {
+            files.extend_from_slice(&rollback.segments);
+        }
         let member = image.member(broker_of(*host));
         for (id, _, record) in image.partitions() {
             for segment in &record.segments {

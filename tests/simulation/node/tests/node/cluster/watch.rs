@@ -47,6 +47,8 @@ pub(super) struct Watch {
     /// The same where each segment began.
     before: BTreeMap<SegmentId, usize>,
     image: u64,
+    /// The broker whose disk was rolled back, if any.
+    pub(super) rolled_back: Option<BrokerId>,
 }
 
 /// All partitions of an image.
@@ -147,6 +149,10 @@ impl Watch {
         }
         let members = image.current(&open.isr).chain(image.current(&open.elr));
         for Member { broker, .. } in members {
+            // R46: such a member may be short, and ends no segment alone.
+            if self.rolled_back == Some(broker) && open.unverified.contains(&broker) {
+                continue;
+            }
             let node = nodes
                 .iter()
                 .find(|(host, _, _)| i32::from(host.0) == broker.0);

@@ -39,6 +39,7 @@ enum Mishap {
     Stall,
     FullDisk,
     LostDisk,
+    RolledBackDisk,
 }
 
 /// The mishaps of one run.
@@ -58,7 +59,12 @@ struct Mishaps<'a> {
 impl Mishaps<'_> {
     /// Each waits until it has taken effect, so a seed in which one does not happen fails.
     async fn happen(&mut self) {
-        let mut left = vec![Mishap::Stall, Mishap::FullDisk, Mishap::LostDisk];
+        let mut left = vec![
+            Mishap::Stall,
+            Mishap::FullDisk,
+            Mishap::LostDisk,
+            Mishap::RolledBackDisk,
+        ];
         self.door.clients.sleep(WARM_UP).await;
         while !left.is_empty() {
             let mishap = left.swap_remove(self.dice.index(left.len()));
@@ -68,6 +74,7 @@ impl Mishaps<'_> {
                 Mishap::Stall => self.stall().await,
                 Mishap::FullDisk => self.fill_disk().await,
                 Mishap::LostDisk => self.lose_disk().await,
+                Mishap::RolledBackDisk => self.roll_back_disk().await,
             }
         }
     }
@@ -101,10 +108,12 @@ pub(super) fn run(seed: u64) -> Report {
     mainstem_simulation::run(seed, |world| async move {
         let run = Run::with_configs(&world, seed, |count, flags| {
             let low = disks::LOW_SPACE_BYTES.to_string();
-            node::configs(
-                count,
-                &[flags, &[("mainstem.low.space.bytes", &low)]].concat(),
-            )
+            let own = [
+                ("mainstem.low.space.bytes", low.as_str()),
+                // A short file that compaction has replaced is reported as corrupt until it is deleted.
+                ("log.segment.delete.delay.ms", "10000"),
+            ];
+            node::configs(count, &[flags, &own].concat())
         });
         run.begin().await;
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;

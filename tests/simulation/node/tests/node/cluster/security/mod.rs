@@ -74,6 +74,7 @@ impl Secured {
                 nodes: RefCell::new(nodes),
                 stops: Cell::new(false),
                 report: RefCell::default(),
+                rollback: RefCell::default(),
             },
             entries: RefCell::default(),
             acknowledged: Cell::new(0),
