@@ -71,7 +71,7 @@ pub(crate) struct Stored {
     pub(crate) bytes: Bytes,
     /// When it appeared.
     pub(crate) since: Duration,
-    /// It differs from what was written.
+    /// The write has stored other bytes than were sent.
     pub(crate) is_corrupt: bool,
 }
 
@@ -168,6 +168,18 @@ impl SimStore {
 
     pub(crate) fn object(&self, key: &str) -> Option<Stored> {
         self.state().objects.get(key).cloned()
+    }
+
+    /// Flips a bit of an object that was stored intact: bit rot.
+    pub(crate) fn rot(&self, key: &str, at: u64) {
+        self.trace(format_args!("{key} rots at {at}"));
+        let mut state = self.state();
+        let stored = state.objects.get_mut(key).expect("the object exists");
+        let mut bytes = stored.bytes.to_vec();
+        bytes[at as usize] ^= 1 << (at % 8);
+        stored.bytes = bytes.into();
+        state.version += 1;
+        state.count("bit rot");
     }
 
     pub(crate) fn keys(&self) -> Vec<String> {

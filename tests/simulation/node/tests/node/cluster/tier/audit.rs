@@ -74,6 +74,8 @@ struct State {
     /// The metrics of every incarnation.
     registries: BTreeMap<(HostId, u64), Registry>,
     counts: Counts,
+    /// The segment whose copy in the store has rotted.
+    rotten: Option<Entry>,
 }
 
 /// Loads a committed manifest and its pages.
@@ -151,6 +153,25 @@ impl<'a> Audit<'a> {
             local_start: record.local_start().0,
             sealed_end: record.segments.last().expect("a segment").base.0,
         }
+    }
+
+    /// Whether a topic exists, and has a sealed segment.
+    pub(super) fn has_sealed(&self, topic: &str) -> bool {
+        self.image().topic(topic).is_some() && self.bounds(topic).sealed_end > 0
+    }
+
+    /// The first segment that the manifest of a topic names.
+    pub(super) fn first_entry(&self, topic: &str) -> Option<Entry> {
+        let topic = self.topic_id(topic);
+        let state = self.state.borrow();
+        let (_, (_, listed)) = state.partitions.iter().find(|(id, _)| id.topic == topic)?;
+        listed.as_ref()?.entries.first().copied()
+    }
+
+    /// Flips a bit so far into a segment's copy in the store.
+    pub(super) fn rot(&self, entry: Entry, at: u64) {
+        self.store.rot(&entry.pack.to_string(), entry.position + at);
+        self.state.borrow_mut().rotten = Some(entry);
     }
 
     /// Looks at every change of any node's metadata and at every request that changes the store.
@@ -239,6 +260,12 @@ impl<'a> Audit<'a> {
     fn check_history(&self, name: &str, record: &PartitionRecord, listed: Option<&Listed>) {
         let mut next = record.log_start;
         for entry in listed.iter().flat_map(|listed| &listed.entries) {
+            let is_last_copy = entry.base < record.local_start();
+            let is_rotten = self.state.borrow().rotten == Some(*entry);
+            assert!(
+                !(is_rotten && is_last_copy),
+                "{name}: the corrupt {entry:?} {LOST}"
+            );
             if entry.base <= next {
                 next = next.max(entry.end);
             }
@@ -323,7 +350,7 @@ impl<'a> Audit<'a> {
         deleted.is_some_and(|deleted| since > Some(deleted + SWEEP_INTERVAL * 9 / 10))
     }
 
-    /// `tier verify` finds nothing, and no node has reported damage. Returns what was counted.
+    /// `tier verify` finds nothing, and nodes have reported damage only after bit rot. Returns what was counted.
     pub(super) async fn finish(&self, env: &Env) -> Counts {
         let mut report = verify_store(env, &*self.store.inspector(), |_| {}).await;
         let report = report.as_mut().expect("the store answers");
@@ -356,10 +383,19 @@ impl<'a> Audit<'a> {
             ("pages", pages.count() as u64),
             ("objects abandoned with their topic", abandoned.len() as u64),
         ]);
+        let mut reports = 0;
         for (incarnation, registry) in &state.registries {
             let damaged = node::metric(registry, "mainstem_tier_damaged_total");
-            assert!(damaged == 0.0, "{incarnation:?} has reported damage");
+            assert!(
+                damaged == 0.0 || state.rotten.is_some(),
+                "{incarnation:?} has reported damage"
+            );
+            reports += damaged as u64;
         }
+        assert!(
+            reports > 0 || state.rotten.is_none(),
+            "no node has reported the bit rot"
+        );
         counts.extend(state.counts);
         counts
     }

@@ -7,6 +7,7 @@ mod deleters;
 mod faults;
 mod power_cuts;
 mod replayer;
+mod rot;
 
 use std::{cell::Cell, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -74,6 +75,11 @@ fn has_transactions(seed: u64) -> bool {
     (seed ^ seed >> 3) % 2 == 1
 }
 
+/// The other seeds show that no fault of a request is taken for damage.
+fn has_rot(seed: u64) -> bool {
+    seed % 2 == 1
+}
+
 /// The nodes of the cluster test with a store, and in every third seed with two gateways.
 fn cluster(world: &World, store: &SimStore) -> Run {
     let run = Run::with_configs(world, world.seed(), |count, flags| {
@@ -124,8 +130,14 @@ fn run(seed: u64, faults: Duration, keep: bool) -> (Counts, String) {
                 faults::write_through_outage(&world, &store, &written).await;
                 Box::pin(happen(&world, &run, &store, faults)).await;
             };
+            let rot = async {
+                if has_rot(seed) {
+                    Box::pin(rot::survive(&door, &audit, world.dice(8300))).await;
+                }
+            };
             tokio::join!(
                 faults,
+                rot,
                 run.watch(is_always(seed)),
                 Box::pin(clients.live(&door, &audit, &run.stops, &written)),
             );
