@@ -16,7 +16,7 @@ use openraft::{
 };
 use tokio::sync::watch;
 
-use super::{Entry, LogId, StorageResult, Types, Use, Vote, from_bytes, to_bytes};
+use super::{Entry, LogId, NodeId, StorageResult, Types, Use, Vote, from_bytes, to_bytes};
 use crate::{
     error::StoreError,
     store::{Durability, Key, Store, on_store},
@@ -50,6 +50,17 @@ impl LogStore {
             store,
             committed,
             snapshot_covers,
+        }
+    }
+
+    /// Keeps openraft from resuming a term that `node` has led. The log may be from a volume snapshot, and a
+    /// leader that writes an index of its term twice splits the metadata unnoticed.
+    pub(super) async fn resign(&mut self, node: NodeId) -> StorageResult<()> {
+        match self.read_vote().await? {
+            Some(vote) if vote.committed && vote.leader_id.node_id == node => {
+                self.save_vote(&Vote::new(vote.leader_id.term, node)).await
+            }
+            _ => Ok(()),
         }
     }
 

@@ -173,12 +173,15 @@ impl RaftLog {
             Arc::clone(&published),
             state,
         );
-        let log = LogStore::new(
+        let mut log = LogStore::new(
             env.clone(),
             Arc::clone(&store),
             Arc::clone(&committed),
             machine.snapshot_covers(),
         );
+        if links.transport().is_some() {
+            log.resign(node).await.map_err(raft_failed)?;
+        }
         let config = Arc::new(config());
         let making = Raft::new(node, config, links.clone(), log.clone(), machine);
         let raft = EnvRaft::start(&env, making).await.map_err(raft_failed)?;
@@ -256,8 +259,7 @@ impl RaftLog {
         self.closing.load(Ordering::Acquire)
     }
 
-    /// Whether this node leads and a majority has answered it lately. One that led before it was
-    /// started again believes at first that it still does.
+    /// Whether this node leads and a majority has answered it lately.
     pub(super) fn is_heard(&self, metrics: &Metrics) -> bool {
         metrics.state == ServerState::Leader
             && (is_sole_voter(metrics, self.node)

@@ -83,3 +83,26 @@ fn gateway_reports_no_high_watermark_below_the_records_that_it_returns() {
         }
     });
 }
+
+/// In its old term it would write other entries at indexes that the followers have, and Raft would take them
+/// for the same.
+#[test]
+fn metadata_leader_that_returns_on_a_snapshot_does_not_resume_its_term() {
+    mainstem_simulation::run(1, |world| async move {
+        let (mut nodes, clients) = Box::pin(start(&world, node::configs(3, FLAGS))).await;
+        let before = nodes.started(HostId(1)).await.metadata().status();
+        let host = host_of(before.leader.unwrap());
+        let snapshot = nodes.snapshot(host).unwrap();
+        let mut kafka = Kafka::connect(&nodes.door(host)).await.unwrap();
+        assert_eq!(kafka.create("later", &[]).await, Ok(NONE));
+        clients.sleep(LOOK).await;
+        nodes.roll_back(host, snapshot);
+        nodes.start(host);
+        let nodes = RefCell::new(nodes);
+        until_well(&nodes, STARTS).await;
+        for (host, _, node) in nodes.borrow().living() {
+            assert!(node.broker.image().topic("later").is_some(), "{host:?}");
+            assert!(node.metadata().status().term > before.term, "{host:?}");
+        }
+    });
+}
