@@ -59,7 +59,7 @@ pub struct MetadataHealth {
     pub committed: u64,
     /// The Raft term.
     pub term: u64,
-    /// Whether the log has failed for good, so that only a restart helps.
+    /// Whether the log has failed for good, or contradicts the leader's. The node's error says what helps.
     pub failed: bool,
 }
 

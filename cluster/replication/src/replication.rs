@@ -483,7 +483,9 @@ impl Replication {
                         other nodes, or if most voters are gone for good, see `mainstem cluster recover`";
             reasons.push(text.to_owned());
         } else if self.host.metadata().health().failed {
-            reasons.push("metadata: no leader; the metadata log has failed".to_owned());
+            let text =
+                "metadata: no leader; the metadata log has failed or contradicts the quorum's";
+            reasons.push(text.to_owned());
         }
         for shard in self.host.log().health() {
             if let Some(failure) = shard.failure {

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{ServerState, error::Fatal, storage::RaftLogStorage};
+use openraft::{ServerState, error::Fatal, raft::VoteRequest, storage::RaftLogStorage};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::{
-    LogId, Metrics, NodeId, RaftLog,
+    LogId, Metrics, NodeId, RaftLog, Vote,
     election::{WORD, would_vote},
     heartbeat::Pacemaker,
     network::broker,
@@ -58,6 +58,8 @@ impl RaftLog {
             self.beat(&now, &mut pacemaker).await;
             if may_seek_votes(&now, self.node) {
                 self.seek_votes(&now).await;
+            } else if now.state == ServerState::Leader {
+                *self.doubt.lock() = None;
             }
             let quiet = is_alone(&now, self.node) && now.state == ServerState::Leader;
             let changed = metrics.changed();
@@ -121,7 +123,7 @@ impl RaftLog {
             let random = self.env.random_u64();
             self.election.lock().sought(self.env.now(), random);
         }
-        if !self.would_win(voters) {
+        if !self.would_win(voters) || !self.overcomes_doubt(metrics).await {
             return;
         }
         tracing::info!(
@@ -133,6 +135,29 @@ impl RaftLog {
         if let Err(error) = self.raft.elect().await {
             tracing::debug!(%error, "raft has stopped");
         }
+    }
+
+    /// Whether this node may stand although it has restarted; moves it to the term after which it may.
+    async fn overcomes_doubt(&self, metrics: &Metrics) -> bool {
+        let Some(doubt) = self.doubt.lock().clone() else {
+            return true;
+        };
+        let voters = metrics.membership_config.membership().get_joint_config();
+        let last = self.last_log_id().await;
+        // While it read its log, it may have voted for another.
+        let stands =
+            |last: &_| self.would_win(voters) && doubt.backs(*last, voters, self.env.now());
+        let Some(last) = last.filter(stands) else {
+            return false;
+        };
+        let Some(leap) = doubt.leap(voters, self.env.random_u64()) else {
+            return true;
+        };
+        let vote = Vote::new(metrics.current_term + leap, self.node);
+        let voted = self
+            .raft
+            .call(|raft| raft.vote(VoteRequest::new(vote, last)));
+        voted.await.is_ok_and(|answer| answer.vote_granted)
     }
 
     fn would_win(&self, voters: &[BTreeSet<NodeId>]) -> bool {
@@ -176,13 +201,14 @@ impl RaftLog {
 
     /// Whether this node will vote for a log that ends at `last`; it does not seek votes itself for
     /// a while then.
-    pub(super) async fn grants(&self, last: Option<LogId>) -> bool {
-        let leads = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow();
-            metrics.state == ServerState::Leader && self.is_heard(&metrics)
-        };
-        if leads || self.election.lock().hears(self.env.now()) {
+    pub(super) async fn grants(&self, asker: NodeId, last: Option<LogId>) -> bool {
+        let metrics = self.raft.metrics().borrow().clone();
+        let voters = metrics.membership_config.membership().get_joint_config();
+        let is_backed = self.doubt.lock().as_mut().is_none_or(|doubt| {
+            doubt.told(asker, last, self.env.now());
+            doubt.backs(last, voters, self.env.now())
+        });
+        if !is_backed || self.is_heard(&metrics) || self.election.lock().hears(self.env.now()) {
             return false;
         }
         let ours = self.last_log_id().await;

@@ -54,14 +54,22 @@ impl LogStore {
     }
 
     /// Keeps openraft from resuming a term that `node` has led. The log may be from a volume snapshot, and a
-    /// leader that writes an index of its term twice splits the metadata unnoticed.
-    pub(super) async fn resign(&mut self, node: NodeId) -> StorageResult<()> {
-        match self.read_vote().await? {
-            Some(vote) if vote.committed && vote.leader_id.node_id == node => {
-                self.save_vote(&Vote::new(vote.leader_id.term, node)).await
-            }
-            _ => Ok(()),
+    /// leader that writes an index of its term twice splits the metadata unnoticed. Returns whether the node has run before.
+    pub(super) async fn resign(&mut self, node: NodeId) -> StorageResult<bool> {
+        let Some(vote) = self.read_vote().await? else {
+            return Ok(false);
+        };
+        if vote.committed && vote.leader_id.node_id == node {
+            self.save_vote(&Vote::new(vote.leader_id.term, node))
+                .await?;
         }
+        Ok(true)
+    }
+
+    /// Whether another entry than `id` is stored at its index.
+    pub(super) async fn has_other(&self, id: LogId) -> StorageResult<bool> {
+        let stored = self.read(id.index, id.index + 1, usize::MAX).await?;
+        Ok(stored.first().is_some_and(|entry| entry.log_id != id))
     }
 
     async fn on_store<T: Send + 'static>(

@@ -6,6 +6,7 @@
 //! environment.
 
 mod check;
+mod doubt;
 mod driver;
 mod election;
 mod gateways;

@@ -20,7 +20,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::{
-    Metrics, NodeId, Published, QuorumNode,
+    LogId, Metrics, NodeId, Published, QuorumNode,
+    doubt::Doubt,
     election::{Election, LEASE_MS, RAFT_LEASE_MS},
     heartbeat::Contacts,
     log_store::LogStore,
@@ -98,6 +99,10 @@ pub(crate) struct RaftLog {
     pub(super) me: QuorumNode,
     pub(super) voters_wanted: usize,
     pub(super) election: Arc<Mutex<Election>>,
+    /// From a restart until this node leads or has caught up with a leader.
+    pub(super) doubt: Mutex<Option<Doubt>>,
+    /// The last applied entry when a leader's log was found to contradict it.
+    pub(super) diverged_at: Mutex<Option<LogId>>,
     /// Where nodes are that have moved and cannot tell the quorum, by their seed addresses.
     pub(super) found_at: Mutex<BTreeMap<NodeId, String>>,
     /// When the other members last answered a heartbeat.
@@ -179,15 +184,15 @@ impl RaftLog {
             Arc::clone(&committed),
             machine.snapshot_covers(),
         );
-        if links.transport().is_some() {
-            log.resign(node).await.map_err(raft_failed)?;
-        }
+        let returns = links.transport().is_some() && log.resign(node).await.map_err(raft_failed)?;
         let config = Arc::new(config());
         let making = Raft::new(node, config, links.clone(), log.clone(), machine);
         let raft = EnvRaft::start(&env, making).await.map_err(raft_failed)?;
         let election = Election::new(env.now(), env.random_u64());
         let election = Arc::new(Mutex::new(election));
         Ok(Arc::new(Self {
+            doubt: Mutex::new(returns.then(|| Doubt::new(node, env.now()))),
+            diverged_at: Mutex::default(),
             env,
             node,
             raft,
@@ -493,12 +498,15 @@ impl MetadataLog for RaftLog {
         let metrics = metrics.borrow();
         let applied = metrics.last_applied.map_or(0, |id| id.index);
         let running = metrics.running_state.is_ok() && !self.is_closing();
+        let diverged =
+            metrics.last_applied.is_some() && *self.diverged_at.lock() == metrics.last_applied;
         MetadataHealth {
             leader: running && metrics.state == ServerState::Leader,
             applied,
             committed: self.committed.load(Ordering::Relaxed).max(applied),
             term: metrics.current_term,
-            failed: matches!(&metrics.running_state, Err(error) if *error != Fatal::Stopped),
+            failed: diverged
+                || matches!(&metrics.running_state, Err(error) if *error != Fatal::Stopped),
         }
     }
 

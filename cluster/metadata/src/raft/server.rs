@@ -91,7 +91,8 @@ impl RaftLog {
             }
             Kind::PreVote => {
                 let PreVote { last } = request.value()?;
-                wire::answer(&self.grants(last).await)
+                let asker = NodeId::try_from(from.0).map_err(raft)?;
+                wire::answer(&self.grants(asker, last).await)
             }
             Kind::Propose => wire::answer(&self.propose_for(request.value()?).await),
             Kind::ReadIndex => wire::answer(&self.read_index().await),
@@ -116,26 +117,49 @@ impl RaftLog {
         })
     }
 
-    /// A leader has no entries of later leaders, and none that came after what is applied here in its place.
+    /// A leader has no entries of later leaders, and none in the place of what is applied here.
     /// openraft takes both for granted.
-    fn check_leader(
+    async fn check_leader(
         &self,
         from: BrokerId,
         vote: &Vote,
-        named: impl IntoIterator<Item = LogId>,
+        named: &[LogId],
     ) -> Result<(), ServeError> {
         self.check_vote(from, vote)?;
         if !vote.committed {
             return Err(ServeError::NotElected(from));
         }
-        let applied = self.raft().metrics().borrow().last_applied;
-        for id in named {
-            let rewrites = applied.is_some_and(|applied| id.index <= applied.index && id > applied);
-            if id.leader_id > vote.leader_id || id.index > INDEX_MAX || rewrites {
+        let (ours, applied) = {
+            let metrics = self.raft().metrics();
+            let metrics = metrics.borrow();
+            (metrics.vote, metrics.last_applied)
+        };
+        let mut last_known = None;
+        for &id in named {
+            if id.leader_id > vote.leader_id || id.index > INDEX_MAX {
                 return Err(ServeError::NoSuchEntry(id));
             }
+            if applied.is_some_and(|applied| id.index <= applied.index) {
+                last_known = last_known.max(Some(id));
+            }
         }
-        Ok(())
+        let Some(id) = last_known.filter(|id| Some(*id) != applied) else {
+            return Ok(());
+        };
+        // A former leader may have entries that were replaced. openraft answers it with the present vote.
+        let is_present = *vote >= ours;
+        if Some(id) < applied && !(is_present && self.log.has_other(id).await.map_err(raft)?) {
+            return Ok(());
+        }
+        if is_present && std::mem::replace(&mut *self.diverged_at.lock(), applied) != applied {
+            tracing::error!(
+                leader = %from,
+                index = id.index,
+                "the metadata leader lacks changes that this node has applied, as after other voters \
+                 returned on volume snapshots; see \"A data directory that is put back\" in the manual"
+            );
+        }
+        Err(ServeError::NoSuchEntry(id))
     }
 
     async fn append(
@@ -144,13 +168,18 @@ impl RaftLog {
         request: AppendEntriesRequest<Types>,
     ) -> Result<AppendEntriesResponse<NodeId>, ServeError> {
         let ids = request.entries.iter().map(|entry| entry.log_id);
-        self.check_leader(from, &request.vote, ids.clone().chain(request.prev_log_id))?;
+        let named: Vec<LogId> = request.prev_log_id.into_iter().chain(ids.clone()).collect();
+        self.check_leader(from, &request.vote, &named).await?;
         check_order(request.prev_log_id, ids)?;
+        let catches_up = named.last().copied() >= request.leader_commit;
         self.hear_from(request.vote);
         let answer = self.raft().call(|raft| raft.append_entries(request)).await;
         let answer = answer.map_err(raft)?;
         if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
             self.hear();
+        }
+        if catches_up && matches!(answer, AppendEntriesResponse::Success) {
+            *self.doubt.lock() = None;
         }
         Ok(answer)
     }
@@ -169,7 +198,8 @@ impl RaftLog {
         request: &Request,
     ) -> Result<Result<InstallSnapshotResponse<NodeId>, InstallSnapshotError>, ServeError> {
         let head: SnapshotHead = request.value()?;
-        self.check_leader(from, &head.vote, head.meta.last_log_id)?;
+        let named = head.meta.last_log_id.as_slice();
+        self.check_leader(from, &head.vote, named).await?;
         let len = u64::try_from(request.raw.len()).unwrap_or(u64::MAX);
         if head.offset.saturating_add(len) > SNAPSHOT_BYTES_MAX {
             return Err(ServeError::SnapshotTooLarge);

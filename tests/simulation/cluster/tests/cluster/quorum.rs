@@ -119,6 +119,17 @@ impl Quorum {
         }
     }
 
+    /// A node's disk as it is now.
+    pub(crate) fn snapshot(&self, host: HostId) -> MemoryDisk {
+        self.node(host).disk.copy()
+    }
+
+    /// Kills a node and gives it a snapshot of its disk.
+    pub(crate) fn roll_back(&mut self, host: HostId, snapshot: MemoryDisk) {
+        self.kill(host);
+        self.node_mut(host).disk = snapshot;
+    }
+
     fn power_cut(&mut self, host: HostId) {
         self.world.net().power_off(host);
         self.kill(host);

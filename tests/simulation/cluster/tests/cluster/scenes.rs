@@ -165,3 +165,65 @@ fn a_leader_that_hears_the_others_but_is_not_heard_is_replaced() {
         well(&quorum).await;
     });
 }
+
+/// Commits something in a new term, then kills a majority and puts back what it had before. Returns that majority,
+/// and the others.
+async fn roll_back_a_majority(quorum: &mut Quorum) -> (Vec<HostId>, Vec<HostId>) {
+    pass(quorum, SILENCE).await;
+    let hosts = quorum.hosts();
+    let snapshots: Vec<_> = hosts.iter().map(|host| quorum.snapshot(*host)).collect();
+    let (leader, ..) = roles(quorum);
+    quorum.kill(leader);
+    quorum.start(leader);
+    well(quorum).await;
+    for (_, _, metadata) in quorum.living() {
+        assert!(proposes(quorum, &metadata, PATIENCE).await);
+    }
+    pass(quorum, SILENCE).await;
+    let (back, intact) = hosts.split_at(hosts.len() / 2 + 1);
+    for (host, snapshot) in back.iter().zip(snapshots) {
+        quorum.roll_back(*host, snapshot);
+    }
+    (back.to_vec(), intact.to_vec())
+}
+
+#[test]
+fn voters_that_return_on_snapshots_elect_one_that_is_intact() {
+    each("majority rolled back", |mut quorum| async move {
+        let (back, intact) = roll_back_a_majority(&mut quorum).await;
+        for host in &intact {
+            quorum.kill(*host);
+        }
+        for host in back {
+            quorum.start(host);
+        }
+        pass(&quorum, Duration::from_secs(1)).await;
+        quorum.start(intact[0]);
+        let (leader, _) = quorum
+            .until("one leads", PATIENCE, || quorum.leader())
+            .await;
+        assert_eq!(leader.0, intact[0]);
+    });
+}
+
+#[test]
+fn a_voter_that_has_more_than_a_majority_on_snapshots_says_so() {
+    each("majority rolled back alone", |mut quorum| async move {
+        let (back, intact) = roll_back_a_majority(&mut quorum).await;
+        for host in &intact {
+            quorum.world.net().isolate(*host);
+        }
+        quorum.start_all();
+        let started = || quorum.metadata(back[0]);
+        let ((_, metadata), _) = quorum.until("one has started", PATIENCE, started).await;
+        for _ in 0..10 {
+            assert!(proposes(&quorum, &metadata, PATIENCE).await);
+        }
+        for host in &intact {
+            quorum.world.net().rejoin(*host);
+        }
+        let failed = |host| quorum.metadata(host).is_some_and(|it| it.1.health().failed);
+        let say = || intact.iter().all(|host| failed(*host)).then_some(());
+        quorum.until("they say so", PATIENCE, say).await;
+    });
+}
