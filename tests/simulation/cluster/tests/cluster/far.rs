@@ -12,7 +12,9 @@ use crate::quorum::Quorum;
 /// Seeds of `make test`, for each size.
 const SEEDS: u64 = 4;
 const SIZES: [u16; 2] = [3, 5];
-/// Nothing takes longer.
+/// The founder asks and binds the others in turn, which takes five nodes 15 s over the longest links.
+const FOUNDING: Duration = Duration::from_secs(30);
+/// Nothing else takes longer.
 const PATIENCE: Duration = Duration::from_secs(15);
 /// A leader that is gone is replaced within this time, also if two sought votes at once and again.
 const FAIL_OVER: Duration = Duration::from_secs(3);
@@ -44,7 +46,7 @@ async fn healthy(world: &World, size: u16, links: LinkOptions) -> Quorum {
     let mut quorum = Quorum::new(world, size);
     quorum.start_all();
     let look = || quorum.is_healthy().then_some(());
-    quorum.until("all is well", PATIENCE, look).await;
+    quorum.until("the cluster is founded", FOUNDING, look).await;
     quorum
 }
 
