@@ -242,6 +242,8 @@ async fn retained_messages_and_their_marks_go_with_their_topic() {
     };
     let stored = publisher.publish(retained).await.expect("published");
     stored.await.expect("stored");
+    // The entry is durable now, but a sweep removes only what the index has.
+    node.mqtt().hub.retained.catch_up(&["#"]).await;
     node.mqtt()
         .hub
         .retained
@@ -249,6 +251,7 @@ async fn retained_messages_and_their_marks_go_with_their_topic() {
         .await
         .expect("swept");
     assert_eq!(node.mqtt().hub.retained.source_count(), 1);
+    assert_eq!(node.mqtt().stats().retained, 1);
     let image = node.metadata.image();
     let mut topics = image.topics_by_id.values();
     let topic = topics.find(|topic| !topic.internal).expect("made");
