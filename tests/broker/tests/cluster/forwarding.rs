@@ -3,16 +3,14 @@
 use std::{io, ops::Range, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker::{
-    Follower, MessageProperties, NewTopicRequest, Publish, PublishTicket, QoS, Session,
-};
-use mainstem_record::{BrokerId, Offset};
+use mainstem_broker::{Follower, MessageProperties, Publish, PublishTicket, QoS, Session};
+use mainstem_record::Offset;
 use mainstem_simulation::{FaultKind, Faults, LinkOptions, World, run};
 
 use crate::{
     create_topic,
-    node::{Cluster, INDEX, caller, host},
-    publishes::{connect, leader, payload},
+    node::{Cluster, host},
+    publishes::{connect, create_beside_the_controller, leader, payload},
     remote_read::{fetch_partition, read_all},
 };
 
@@ -55,18 +53,7 @@ impl Scene {
     /// and keeps the session, when it loses the leader.
     async fn beside_the_controller(world: World) -> Self {
         let cluster = Cluster::start(world.clone()).await;
-        let controller = cluster.nodes[&1].metadata.leader().expect("elected").0;
-        let replicas = [0, 1, 2].map(|step| BrokerId((controller + step) % 3 + 1));
-        let new = NewTopicRequest {
-            name: "t".to_owned(),
-            partitions: -1,
-            replication_factor: -1,
-            assignments: vec![(INDEX, replicas.to_vec())],
-            configs: vec![("min.insync.replicas".to_owned(), Some("2".to_owned()))],
-        };
-        let broker = &cluster.nodes[&1].broker;
-        let created = broker.create_topics(&caller(), vec![new], false).await;
-        created.into_iter().next().expect("one").expect("created");
+        create_beside_the_controller(&cluster).await;
         Self::on(world, cluster, Place::Follower).await
     }
 

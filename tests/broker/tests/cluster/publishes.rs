@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstem_broker::{
-    Broker, Caller, ConnectError, ConnectRequest, MessageProperties, Publish, PublishError,
-    PublishTicket, QoS, Session, leader_of,
+    Broker, Caller, ConnectError, ConnectRequest, MessageProperties, NewTopicRequest, Publish,
+    PublishError, PublishTicket, QoS, Session, leader_of,
 };
 use mainstem_record::{BrokerId, Offset};
-use mainstem_simulation::run;
+use mainstem_simulation::{World, run};
 
 use crate::{
     create_topic,
-    node::{Cluster, host},
-    remote_read::{fetch_partition, read_all},
+    node::{Cluster, INDEX, caller, host},
+    remote_read::{fetch_partition, move_away_at, read_all},
 };
 
 pub(crate) async fn connect(broker: &Broker, client: &str) -> Session {
@@ -69,64 +69,108 @@ pub(crate) fn leader(broker: &Broker) -> Option<BrokerId> {
     leader_of(&image, topic.partitions.front()?)
 }
 
+/// Creates `t`, led by the node after the controller and followed by the other two. Returns the controller.
+pub(crate) async fn create_beside_the_controller(cluster: &Cluster) -> i32 {
+    let controller = cluster.nodes[&1].metadata.leader().expect("elected").0;
+    let replicas = [0, 1, 2].map(|step| BrokerId((controller + step) % 3 + 1));
+    let new = NewTopicRequest {
+        name: "t".to_owned(),
+        partitions: -1,
+        replication_factor: -1,
+        assignments: vec![(INDEX, replicas.to_vec())],
+        configs: vec![("min.insync.replicas".to_owned(), Some("2".to_owned()))],
+    };
+    let broker = &cluster.nodes[&1].broker;
+    let created = broker.create_topics(&caller(), vec![new], false).await;
+    created.into_iter().next().expect("one").expect("created");
+    controller
+}
+
 /// A leader that is cut off takes a publish and cannot keep it. Its client has sent more meanwhile: what
-/// comes later must not be stored before that. If the session has gone to another node, both are rejected.
+/// comes later must not be stored before that. The node is not fenced, so it keeps the session.
 #[test]
 fn publish_of_a_replaced_leader_is_not_overtaken_by_the_next_one() {
-    (0..20).for_each(publish_behind_a_kept_one);
+    for seed in 0..10 {
+        run(seed, |world| async move {
+            let flags = &[("broker.session.timeout.ms", "60000")];
+            let cluster = Cluster::start_with(world.clone(), flags).await;
+            let controller = create_beside_the_controller(&cluster).await;
+            let cut = CutOff::new(&world, &cluster).await;
+            move_away_at(&cluster, cut.former.0, controller).await;
+            assert_eq!(cut.rejoin(&world, &cluster).await, [Ok(()), Ok(())]);
+            let stored = places(&cluster).await;
+            assert!(stored[0].is_some() && stored.is_sorted(), "{stored:?}");
+        });
+    }
 }
 
-fn publish_behind_a_kept_one(seed: u64) {
-    run(seed, |world| async move {
-        let cluster = Cluster::start(world.clone()).await;
-        let any = &cluster.nodes[&1].broker;
-        create_topic(any, "2").await;
-        let first = cluster.ask("led", |broker| async move { leader(&broker) });
-        let first = first.await.1;
-        let former = &cluster.nodes[&first.0].broker;
-        let session = connect(former, "device").await;
-        let stored = publish(&session, 1).await.expect("taken").await;
-        assert_eq!(stored, Ok(()));
-
-        world.net().isolate(host(first.0));
-        let kept = publish(&session, 2)
-            .await
-            .expect("it believes that it leads");
-        let others = cluster.ask("another one leads", |broker| async move {
-            leader(&broker).filter(|leader| *leader != first)
+/// The node is fenced, and another one adopts its session.
+#[test]
+fn publishes_of_a_replaced_leader_that_has_lost_the_session_are_not_stored() {
+    for seed in 0..4 {
+        run(seed, |world| async move {
+            let cluster = Cluster::start(world.clone()).await;
+            create_topic(&cluster.nodes[&1].broker, "2").await;
+            let cut = CutOff::new(&world, &cluster).await;
+            let former = cut.former;
+            let others = cluster.ask("another one leads", |broker| async move {
+                leader(&broker).filter(|leader| *leader != former)
+            });
+            others.await;
+            cluster.env.sleep(Duration::from_secs(3)).await;
+            let outcomes = cut.rejoin(&world, &cluster).await;
+            assert_eq!(outcomes, [(); 2].map(|()| Err(PublishError::Fenced)));
+            let is_stored = places(&cluster).await.map(|place| place.is_some());
+            assert_eq!(is_stored, [true, false, false]);
         });
-        others.await;
-        world.net().rejoin(host(first.0));
-        while leader(former).is_none_or(|leader| leader == first) {
+    }
+}
+
+/// A session at an isolated leader, which has stored publish 1 and taken publish 2.
+struct CutOff {
+    former: BrokerId,
+    session: Session,
+    kept: PublishTicket,
+}
+
+impl CutOff {
+    async fn new(world: &World, cluster: &Cluster) -> Self {
+        let led = cluster.ask("led", |broker| async move {
+            fetch_partition(&broker).ok().and(leader(&broker))
+        });
+        let former = led.await.1;
+        let session = connect(&cluster.nodes[&former.0].broker, "device").await;
+        assert_eq!(publish(&session, 1).await.expect("taken").await, Ok(()));
+        world.net().isolate(host(former.0));
+        let kept = publish(&session, 2).await;
+        Self {
+            former,
+            session,
+            kept: kept.expect("it believes that it leads"),
+        }
+    }
+
+    /// Sends publish 3 as soon as the node knows its successor. Returns the outcomes of 2 and 3.
+    async fn rejoin(self, world: &World, cluster: &Cluster) -> [Result<(), PublishError>; 2] {
+        world.net().rejoin(host(self.former.0));
+        let broker = &cluster.nodes[&self.former.0].broker;
+        while leader(broker).is_none_or(|leader| leader == self.former) {
             cluster.env.sleep(Duration::from_millis(1)).await;
         }
-        let next = publish(&session, 3).await;
-        let kept = kept.await;
-        let next = async { next?.await }.await;
-        let is_acknowledged = [Ok(()), kept, next].map(|outcome| match outcome {
-            Ok(()) => true,
-            Err(error) => {
-                assert_eq!(error, PublishError::Fenced);
-                false
-            }
-        });
-        let count = is_acknowledged.iter().take_while(|it| **it).count();
-        assert!(!is_acknowledged[count..].contains(&true));
-        let text = stored_text(&cluster).await;
-        let places = [1, 2, 3].map(|number| text.find(&payload(number)));
-        assert!(
-            places[0].is_some() && places[..count].is_sorted(),
-            "{places:?}"
-        );
-    });
+        let next = publish(&self.session, 3).await;
+        [self.kept.await, async { next?.await }.await]
+    }
 }
 
-async fn stored_text(cluster: &Cluster) -> String {
+/// Where publishes 1 to 3 are in the log.
+async fn places(cluster: &Cluster) -> [Option<usize>; 3] {
     let readable = cluster.ask(
         "readable",
         |broker| async move { fetch_partition(&broker).ok() },
     );
     let (_, part) = readable.await;
     let (batches, _) = read_all(&part, Offset::ZERO, part.high_watermark()).await;
-    String::from_utf8_lossy(&batches.concat()).into_owned()
+    let all = batches.concat();
+    let text = String::from_utf8_lossy(&all);
+    [1, 2, 3].map(|number| text.find(&payload(number)))
 }

@@ -124,7 +124,12 @@ impl Written {
 
 /// Makes others lead the partition: nothing is placed on `leader` any more, and its segment is sealed.
 pub(crate) async fn move_away(cluster: &Cluster, leader: i32) -> SegmentRecord {
-    let node = &cluster.nodes[&leader];
+    move_away_at(cluster, leader, leader).await
+}
+
+/// As [`move_away`], with the commands proposed at the node `asked`.
+pub(crate) async fn move_away_at(cluster: &Cluster, leader: i32, asked: i32) -> SegmentRecord {
+    let node = &cluster.nodes[&asked];
     let image = node.broker.image();
     let topic = image.topic("t").expect("known");
     let open = topic.partitions[0].active().expect("open").clone();
