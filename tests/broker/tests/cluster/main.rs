@@ -4,6 +4,7 @@
 mod compaction;
 mod consumers;
 mod forwarding;
+mod gaps;
 mod min_insync;
 mod node;
 mod publishes;

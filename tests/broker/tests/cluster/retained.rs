@@ -30,7 +30,7 @@ async fn retain(session: &Session, topic: &str, payload: &str) -> PublishTicket 
     session.publish(publish).await.expect("taken")
 }
 
-async fn subscribe(session: &Session, topic: &str) {
+pub(crate) async fn subscribe(session: &Session, topic: &str) {
     let filter = SubscribeFilter {
         filter: topic.into(),
         qos: QoS::AtLeastOnce,
@@ -44,7 +44,7 @@ async fn subscribe(session: &Session, topic: &str) {
 }
 
 /// All that comes, each with its RETAIN flag.
-async fn received(env: &Env, session: &Session) -> Vec<(String, bool)> {
+pub(crate) async fn received(env: &Env, session: &Session) -> Vec<(String, bool)> {
     let mut all = Vec::new();
     while let Ok(event) = env.timeout(QUIET, session.next(100)).await {
         let SessionEvent::Deliveries(deliveries) = event else {
