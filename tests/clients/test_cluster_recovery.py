@@ -12,6 +12,8 @@ from harness.kafka_connection import values
 from harness.operations import LIMIT_S, ask
 from harness.wait import until
 
+# The gap begins at the base of the open segment, so no busy node may be replaced and no leader moved.
+STEADY = {"broker.session.timeout.ms": 15_000, "replica.stall.max.ms": 30_000, "auto.leader.rebalance.enable": "false"}
 HISTORY = range(300)
 GAP = 1 << 32
 
@@ -96,7 +98,7 @@ def test_one_survivor_keeps_everything_that_was_not_announced_as_lost(make_clust
 
 @pytest.mark.timeout(300)
 def test_survivor_that_missed_records_gives_no_offset_twice(make_cluster, end_cluster):
-    cluster = make_cluster("recovery-behind", 3)
+    cluster = make_cluster("recovery-behind", 3, STEADY)
     one, two, three = cluster.brokers()
     topics = {"events": 10, "unseen": 0}
     for topic, count in topics.items():
@@ -129,12 +131,15 @@ def test_survivor_that_missed_records_gives_no_offset_twice(make_cluster, end_cl
 
 @pytest.mark.timeout(300)
 def test_second_survivor_adds_the_records_that_only_it_has(make_cluster, end_cluster):
-    cluster = make_cluster("recovery-two", 3)
+    cluster = make_cluster("recovery-two", 3, STEADY)
     one, two, three = cluster.brokers()
-    learner = cluster.add().start()
+    learner = cluster.add(STEADY).start()
     cluster.wait_formed()
     ops.create(one, "events", [4, 2])
     ops.write_history(cluster, "events", range(5))
+    # A refused connection ends a session at once, and the others would seal the segment before they die.
+    for node in (learner, two, three, one):
+        node.pause()
     for node in (learner, two, three, one):
         node.kill()
     recover(one, "--survivors", 4, "--yes", code=0)

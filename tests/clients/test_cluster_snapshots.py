@@ -11,8 +11,8 @@ from harness.wait import until
 from test_cluster_elections import LIMIT_S, call, create, described, stored, wait_for
 
 GAP = 1 << 32
-# A node that is paused for a snapshot keeps its session.
-PATIENT = {"broker.session.timeout.ms": "6000", "replica.stall.max.ms": "30000"}
+# A node that is paused for a snapshot keeps its session, which a small journal makes quick to copy.
+PATIENT = {"broker.session.timeout.ms": "6000", "replica.stall.max.ms": "30000", "mainstem.journal.bytes": "1048576"}
 OLD, NEW = b"before the snapshot", b"after the snapshot"
 
 

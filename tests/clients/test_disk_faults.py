@@ -73,7 +73,7 @@ def test_a_broker_with_a_full_disk_hands_over_and_returns(cluster):
         wait_fault(node, "full")
         for topic in ("shared", "alone"):
             write_and_read(cluster, topic, 1)
-            assert not cluster.led_by(topic, 1)
+            until(lambda topic=topic: not cluster.led_by(topic, 1), "others lead", LIMIT_S, every_s=0.2)
         cluster.create_topic("new", 6, replicas=2)
         assert all(1 not in partition.replicas for partition in cluster.topic("new").values())
     wait_returned(cluster, node, "shared")
@@ -90,7 +90,7 @@ def test_a_broker_with_a_stalled_disk_hands_over_and_returns(cluster):
     with frozen(node):
         produce(cluster, "stalling", numbered(5, 5), led)
         wait_fault(node, "stalled")
-        assert not node.ready()
+        until(lambda: not node.ready(), "it is not ready", LIMIT_S)
     wait_returned(cluster, node, "stalling")
     assert consume(cluster, "stalling", 10, partition=led) == numbered(10)
 
@@ -100,7 +100,7 @@ def test_new_segments_avoid_a_broker_that_is_short_of_space(cluster):
         return any(2 in partition.replicas for partition in cluster.topic(topic).values())
 
     cluster.create_topic("before", 3, replicas=2)
-    assert is_on_second("before")
+    until(lambda: is_on_second("before"), "it has its share", LIMIT_S, every_s=0.2)
     with filled(cluster.nodes[2], 400 * MIB):
         until(lambda: not is_on_second("before"), "balancing moves its replicas", LIMIT_S, every_s=0.2)
         cluster.create_topic("after", 6, replicas=2)

@@ -98,6 +98,9 @@ def test_the_leader_rejects_what_a_stalled_node_had_taken(cluster, restarts):
     cluster.wait_formed()
     # It waits in the same queue, behind the old values.
     until(partial(report, old_node, "marker", b"new"), "the old node publishes again", 60)
+    for name in ("__mqtt_sessions", "__mqtt_retained"):
+        cluster.replicas[name] = 3
+        cluster.wait_whole(name)
     reader = SocketDevice(new_node, "reader").accepted().subscribe("valves/#")
     assert dict(reader.messages(len(names) + 1)) == {f"valves/{name}": b"new" for name in [*names, "marker"]}
 

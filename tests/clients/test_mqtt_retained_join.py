@@ -68,12 +68,17 @@ def test_a_subscriber_ends_with_the_value_that_replaces_the_retained_one(three, 
         assert readers[number % 3].subscribe(topic + suffix) == [1]
         device.expect_answers(PUBACK, [1])
     last = {}
+    device.publish(f"{root}/other", b"end")
     for at, reader in enumerate(readers):
-        # Retained messages come in the order of their subscriptions.
+        # Live messages come in the order of the partition, and retained ones in that of their subscriptions.
         device.publish(f"{root}/end{at}", b"end", retain=True)
         reader.subscribe(f"{root}/end{at}")
-        while (message := reader.message()).payload != b"end":
-            last[message.topic] = message.payload
+        ends = {f"{root}/other", f"{root}/end{at}"}
+        while ends:
+            if (message := reader.message()).payload == b"end":
+                ends.discard(message.topic)
+            else:
+                last[message.topic] = message.payload
     assert last == dict.fromkeys(topics, b"online")
 
 

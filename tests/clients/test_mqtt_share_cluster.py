@@ -300,7 +300,7 @@ def test_a_group_that_is_resumed_after_a_crash_is_reported(make_broker, join):
     node.kill()
     join(node.start(), "t", qos=2, clean=False, **session)
     node.wait_metric(1, METRIC + "failovers_total")
-    assert "messages may repeat" in node.log_path.read_text()
+    until(lambda: "messages may repeat" in node.log_path.read_text(), "the warning")
     node.stop()
 
 

@@ -12,6 +12,8 @@ from harness.wait import until
 
 VALUES = numbered(60)
 DROP_ALL = {"local.retention.bytes": "0"}
+# The scrub of the log begins 10 s after a start, and would be the first to find what a test corrupts.
+NO_LOG_SCRUB = {"mainstem.scrub.bytes.per.second": "0"}
 
 
 def flipped(data, value):
@@ -32,7 +34,8 @@ class Tiered:
         tier.wait_tiered(node.restart(), "t", len(VALUES))
         self.objects = Objects(node, store, "t")
         (self.pack,) = self.objects.keys(".pack")
-        (self.file,) = (path for path in node.data_dir.rglob("*.log") if VALUES[0] in path.read_bytes())
+        files = node.data_dir.glob("log/partitions/*/*/*.log")
+        (self.file,) = (path for path in files if VALUES[0] in path.read_bytes())
         self.intact = self.file.read_bytes()
 
     def corrupt_file(self, offset):
@@ -58,7 +61,7 @@ def start(request, make_broker, make_store):
     def make(more=None):
         name = request.node.name[5:45]
         store = make_store(name)
-        nodes.append(make_broker(name, store.settings(more), restartable=True))
+        nodes.append(make_broker(name, store.settings(NO_LOG_SCRUB | (more or {})), restartable=True))
         return Tiered(nodes[-1], store)
 
     yield make
@@ -116,7 +119,7 @@ def test_a_corrupt_segment_and_its_corrupt_pack_repair_each_other(start):
 
 def test_only_a_batch_that_is_corrupt_in_every_copy_is_skipped(make_cluster, end_cluster, make_store):
     store = make_store("corrupt-everywhere")
-    cluster = make_cluster("corrupt-everywhere", 3, store.settings({"mainstem.tail.cache.bytes": "0"}))
+    cluster = make_cluster("corrupt-everywhere", 3, store.settings(NO_LOG_SCRUB | {"mainstem.tail.cache.bytes": "0"}))
     cluster.create_topic("t", 1, 3, tier.KEPT_TOPIC)
     cluster.wait_whole("t")
     produce(cluster, "t", VALUES, **{"batch.num.messages": 2, "linger.ms": 100})
@@ -150,6 +153,8 @@ def test_a_pack_that_was_taken_back_still_repairs_its_segment(start):
 
 def test_local_retention_waits_until_a_corrupt_pack_is_replaced(start):
     it = start()
+    # The pack counts as verified until the uploader's next pass, which also deletes the former manifest.
+    it.objects.wait_one_manifest()
     it.corrupt_pack(40)
     it.assert_only_the_store_serves_all()
     it.objects.wait_gone(it.pack)

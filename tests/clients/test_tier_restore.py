@@ -234,6 +234,8 @@ def test_a_lost_marker_is_written_again_but_not_into_an_empty_store(store, start
     node = start(store)
     restore(node, "--topic", "orders")
     store.stop()
+    # Until then the node may commit a manifest in the empty directory, which would make that its store.
+    until(lambda: not node.metric("mainstem_tier_up"), "the store is down", LIMIT_S)
     store.root.mkdir(exist_ok=True)
     assert "check mainstem.tier.url" in restore(node, code=1).stderr
     assert "store.json" not in store.objects()

@@ -35,6 +35,7 @@ def test_nothing_is_deleted_from_a_store_that_is_one_upload_ahead(make_broker, m
     create_topic(node, "t", config={**tier.KEPT_TOPIC, "local.retention.ms": "1"})
     objects = Objects(node, store, "t")
     first = objects.wait_one_manifest()
+    until(lambda: node.metric("mainstem_tier_commits_total"), "the metadata has the manifest too", LIMIT_S)
     take_snapshot(node, tmp_path / "snapshot")
     produce(node.start(), "t", numbered(1))
     tier.wait_dropped(node, "t", 1)
