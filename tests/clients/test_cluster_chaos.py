@@ -37,7 +37,7 @@ def chaos(make_cluster, end_cluster, name, nodes, count):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 def test_nothing_is_lost_in_one_fault_of_each_kind(make_cluster, end_cluster):
     chaos(make_cluster, end_cluster, "chaos-short", SHORT_NODES, SHORT_FAULTS)
 

@@ -12,7 +12,8 @@ from harness.wait import until
 
 RESTARTABLE = True
 PARTITIONS = 12
-LIMIT_S = 20
+# Some waits include the start of a JVM.
+LIMIT_S = 60
 pytestmark = pytest.mark.timeout(240)
 
 

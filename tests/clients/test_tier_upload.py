@@ -273,6 +273,7 @@ def test_a_leader_with_a_corrupt_segment_uploads_it_once_it_is_repaired(three):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(400)
 def test_an_uploader_that_wakes_after_a_failover_harms_nothing(three):
     cluster, store = three
     cluster.create_topic("moved", 1, config=tier.TOPIC)

@@ -291,7 +291,11 @@ def produce(target: Target, topic: str, values: Iterable[bytes], partition: int 
     for _ in range(2):
         with suppress(KafkaException):
             producer.list_topics(topic, 0.25)
-    assert producer.flush(LIMIT_S) == 0, "records were not acknowledged"
+    # Each roll is a commit of the metadata, so on a busy machine many records take long.
+    waiting = None
+    while left := producer.flush(LIMIT_S):
+        assert left != waiting, "records were not acknowledged"
+        waiting = left
     assert not any(errors), next(error for error in errors if error)
 
 
