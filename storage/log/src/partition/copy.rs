@@ -37,7 +37,7 @@ use crate::{
         index::SEGMENT_BYTES_MAX,
         index_file::{self, Contents, Header, Labelled},
         open_files::{delete_file, delete_segments},
-        scan::{BatchRule, Scan, ScanOptions, read_range, scan},
+        scan::{BatchRule, Scan, ScanOptions, read_range, rewrite, scan},
     },
 };
 
@@ -67,6 +67,9 @@ pub struct SegmentCopy {
     created_wall_ms: i64,
     missing: BTreeSet<u32>,
     unsynced: u64,
+    /// The first bytes of the file that were found here, without an index file to prove that they were
+    /// synced. A failed sync may have left them only in the page cache, so they are written again.
+    doubtful_bytes: u64,
 }
 
 /// A copy whose every batch was checked, on stable storage under the name of a copy.
@@ -201,6 +204,7 @@ impl SegmentCopy {
             chunks,
             producer_state: Some(contents.dedupe),
             created_wall_ms: contents.header.created_wall_ms,
+            doubtful_bytes: 0,
             unsynced: 0,
         }))
     }
@@ -208,6 +212,9 @@ impl SegmentCopy {
     /// Finds out which chunks need not be copied. Blocks.
     pub(super) fn look_at_what_is_there(mut self) -> io::Result<Self> {
         let there = self.file.len()?;
+        if there > 0 && own_index(&self.tools, &self.path, &self.spec).is_none() {
+            self.doubtful_bytes = there;
+        }
         self.file.read_once();
         for (at, digest) in self.chunks.iter().enumerate() {
             let number = u32::try_from(at).unwrap_or(u32::MAX);
@@ -255,6 +262,7 @@ impl SegmentCopy {
         };
         let own = own_index(tools, &path, &spec);
         let created_wall_ms = own.as_ref().map(|own| own.header.created_wall_ms);
+        let doubtful_bytes = if own.is_some() { 0 } else { bytes };
         let producer_state = own.map(|own| own.dedupe);
         let whole = Self {
             tools: tools.clone(),
@@ -267,6 +275,7 @@ impl SegmentCopy {
             chunks,
             producer_state,
             created_wall_ms: created_wall_ms.unwrap_or_else(|| tools.env.wall_ms()),
+            doubtful_bytes,
             missing: BTreeSet::new(),
             unsynced: 0,
         };
@@ -321,6 +330,7 @@ impl SegmentCopy {
             discard(fs, named)?;
             return Ok(None);
         }
+        rewrite(&*self.file, 0, std::mem::take(&mut self.doubtful_bytes))?;
         if !planted(Bug::NoSyncOfCopy) {
             sync(fs, &*self.file, named)?;
         }

@@ -11,12 +11,13 @@ use crate::{
     error::LogError,
     integrity::{bad_sectors, damage::DamageKind, digest::digest_of_chunks},
     partition::spec::SegmentSpec,
+    planted::{Bug, planted},
     producer_state::ProducerState,
     segment::{
         Segment, SegmentState,
         index_file::{self, Contents, HEADER_PREFIX_BYTES, Header, INDEX_FILE_BYTES_MAX, Labelled},
         open_files::is_lost,
-        scan::{BatchRule, Scan, ScanOptions, read_range, scan},
+        scan::{BatchRule, Scan, ScanOptions, read_range, rewrite, scan},
     },
 };
 
@@ -266,6 +267,7 @@ fn rebuild(
         Err(error) => return Err(LogError::io(path)(error)),
     };
     let point = last_point(options, dir, spec)?;
+    let synced_bytes = point.as_ref().map_or(0, |point| point.header.bytes);
     let whole_point = point.as_ref().map(|point| point.header);
     let whole_point = whole_point.filter(|header| Some(header.end) == spec.end);
     let created_wall_ms = sealed
@@ -295,6 +297,10 @@ fn rebuild(
     state.bytes = scan.position;
     if file.len().map_err(LogError::io(&path))? > scan.position {
         file.set_len(scan.position).map_err(LogError::io(&path))?;
+    }
+    // Other replicas may have sealed it after a sync had failed here.
+    if sealed.is_none() && !planted(Bug::NoRewrite) {
+        rewrite(&*file, synced_bytes, scan.position).map_err(LogError::io(&path))?;
     }
     file.give_back();
     file.sync_all().map_err(LogError::io(&path))?;

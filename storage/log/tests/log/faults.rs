@@ -5,7 +5,7 @@ use std::{future::Future, io, pin::Pin, sync::Arc, task::Poll};
 use mainstem_env::Fs;
 use mainstem_log::{
     Ack, Append, AppendError, Flush, Log, LogError, LogEvent, LogOptions, Partition,
-    PartitionError, PartitionFailure, Read, ReadError,
+    PartitionError, PartitionFailure, PartitionSpec, Read, ReadError, SegmentSpec,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
 use mainstem_simulation::{Faults, SimFs};
@@ -441,6 +441,55 @@ fn what_a_failed_sync_has_lost_is_written_again_before_a_repeat_is_acknowledged(
             assert_eq!(values(&partition).await, ["a", "b"]);
         });
     }
+}
+
+/// A sync fails, other replicas seal the segment, and the process starts anew on the same page cache. It
+/// opens the segment as one that it `held`, or finds it in its own file. Then the power is cut.
+async fn values_sealed_after_a_failed_sync(held: bool) -> Vec<String> {
+    let fs = SimFs::new();
+    let (_log, partition, _events) = open(&fs, Flush::Os).await;
+    assert_eq!(put(&partition, "a").await, Ok(0));
+    fs.set_faults(Faults {
+        sync: true,
+        ..Faults::default()
+    });
+    assert!(partition.seal_begin().await.is_err());
+    let bytes = partition.segments()[0].bytes;
+    let reopen = async |fs: &SimFs, held| {
+        let fs: Arc<dyn Fs> = Arc::new(fs.clone());
+        let (log, _events) = start(&fs, options()).await;
+        let sealed = SegmentSpec {
+            end: Some(Offset(1)),
+            held,
+            ..segment_spec(0, 0)
+        };
+        let spec = PartitionSpec {
+            segments: vec![sealed, segment_spec(1, 1)],
+            ..spec(Flush::Os)
+        };
+        let partition = log.open_partition(spec).await.unwrap();
+        (log, partition)
+    };
+
+    let fs = fs.process_death();
+    let (_log, partition) = reopen(&fs, held).await;
+    if !held {
+        let found = partition.check_copy(segment_spec(0, 0).id, (bytes, None));
+        let copy = found.await.unwrap().expect("the page cache has it");
+        partition.add_copy(copy).await.unwrap();
+    }
+    let (_log, partition) = reopen(&fs.power_cut(0), true).await;
+    values(&partition).await
+}
+
+#[test]
+fn what_a_failed_sync_has_lost_is_written_again_in_a_sealed_segment() {
+    assert_eq!(run(values_sealed_after_a_failed_sync(true)), ["a"]);
+}
+
+#[test]
+fn what_a_failed_sync_has_lost_is_written_again_before_it_counts_as_a_copy() {
+    assert_eq!(run(values_sealed_after_a_failed_sync(false)), ["a"]);
 }
 
 #[test]
