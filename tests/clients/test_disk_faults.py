@@ -95,6 +95,19 @@ def test_a_broker_with_a_stalled_disk_hands_over_and_returns(cluster):
     assert consume(cluster, "stalling", 10, partition=led) == numbered(10)
 
 
+@pytest.mark.long
+def test_a_spare_broker_replaces_a_stalled_leader_and_a_stalled_follower_of_two_replicas(cluster):
+    node = cluster.nodes[2 if cluster.controller() == 3 else 3]
+    cluster.create_topic("pairs", 3, replicas=2, config=FLUSHED)
+    write_and_read(cluster, "pairs", 0)
+    until(lambda: cluster.led_by("pairs", node.number), "it leads", LIMIT_S, every_s=0.2)
+    with frozen(node):
+        for partition in range(3):
+            produce(cluster, "pairs", numbered(5, 5), partition)
+    wait_returned(cluster, node, "pairs")
+    write_and_read(cluster, "pairs", 2)
+
+
 def test_new_segments_avoid_a_broker_that_is_short_of_space(cluster):
     def is_on_second(topic):
         return any(2 in partition.replicas for partition in cluster.topic(topic).values())

@@ -101,7 +101,7 @@ impl Moves {
             is_open && !is_late
         });
         let mut seals = stranded(image, brokers.healthy);
-        seals.extend(led_on_faulty_disks(image, brokers.healthy, &not_rolled));
+        seals.extend(held_up_by_disks(image, brokers.healthy, &not_rolled));
         let seals = seals.chunks(CHANGES_PER_COMMAND);
         let mut commands: Vec<Command> = seals
             .map(|seals| Command::BeginSeal {
@@ -262,9 +262,10 @@ fn stranded(image: &Image, healthy: &Healthy) -> Vec<BeginSeal> {
     seals.collect()
 }
 
-/// The segments whose leaders cannot roll them because of a disk fault, and whose other replicas can
-/// seal them alone. A leader with a full disk can roll, so it is sealed over only if it has `not_rolled`.
-fn led_on_faulty_disks(
+/// The segments that cannot be rolled because of a disk fault, and that the brokers without one can seal
+/// alone, if need be with recruits (R23). Unless the leader has failed or stalled, a roll is tried first: the
+/// segment is sealed only if it has `not_rolled`.
+fn held_up_by_disks(
     image: &Image,
     healthy: &Healthy,
     not_rolled: &BTreeSet<PartitionId>,
@@ -272,15 +273,26 @@ fn led_on_faulty_disks(
     if healthy.values().all(|it| !it.has_disk_fault) {
         return Vec::new();
     }
+    let is_sound = |it: &&Member| healthy.get(*it).is_some_and(|it| !it.has_disk_fault);
     let seals = image.partitions().filter_map(|(partition, _, record)| {
         let open = record.active()?;
-        let fault = image.disk_fault(open.leader)?;
-        let is_sound = |it: &Member| healthy.get(it).is_some_and(|it| !it.has_disk_fault);
-        let replicas = sound(healthy).filter(|it| open.replicas.contains(it));
-        let is_due = open.state == SegmentState::Active
-            && (fault != DiskFault::Full || not_rolled.contains(&partition))
-            && open.isr.iter().any(is_sound)
-            && replicas.count() >= open.min_insync_count();
+        let is_held_up = match image.disk_fault(open.leader) {
+            Some(DiskFault::Failed | DiskFault::Stalled) => true,
+            Some(DiskFault::Full) => not_rolled.contains(&partition),
+            // A roll waits for a follower that the ISR cannot do without.
+            None => {
+                not_rolled.contains(&partition)
+                    && open
+                        .replicas
+                        .iter()
+                        .any(|it| image.disk_fault(*it).is_some())
+                    && open.isr.iter().filter(is_sound).count() < open.min_insync_count()
+            }
+        };
+        let is_due = is_held_up
+            && open.state == SegmentState::Active
+            && open.isr.iter().chain(&open.elr).any(|it| is_sound(&it))
+            && has_enough_sound(healthy, open.min_insync_count());
         is_due.then_some(BeginSeal {
             partition,
             segment: open.id,

@@ -97,6 +97,30 @@ fn a_leader_with_a_disk_fault_is_replaced_where_other_replicas_suffice() {
 }
 
 #[test]
+fn a_spare_broker_takes_the_place_of_either_of_two_replicas_with_a_disk_fault() {
+    for (fault, faulty) in DiskFault::ALL.into_iter().flat_map(|it| [(it, 1), (it, 2)]) {
+        let (mut world, id) = (World::new(4), partition(1, 0));
+        world.create(1, 1, &[1, 2], 2);
+        let open = world.image.partition(id).and_then(|it| it.active());
+        let segment = open.expect("open").id;
+        world.leos.insert((BrokerId(4), segment), 0);
+        world.run(ms(3_000));
+        // The first spare one is of no use either.
+        for broker in [faulty, 3] {
+            report_fault(&mut world, broker, fault);
+            world.mute.insert(member(broker));
+        }
+        world.run(ms(10_000));
+        let record = world.image.partition(id).expect("known");
+        let mut replicas = record.active().expect("open").replicas.clone();
+        replicas.sort_unstable();
+        assert_eq!(replicas, [3 - faulty, 4].map(BrokerId), "{fault:?}");
+        let sealed = record.segments.front().expect("sealed");
+        assert_eq!((sealed.end, sealed.lossy), (Some(Offset(10)), false));
+    }
+}
+
+#[test]
 fn nothing_moves_while_every_disk_has_a_fault() {
     let mut world = World::new(3);
     world.create(1, 3, &[1, 2, 3], 1);

@@ -52,6 +52,8 @@ pub(super) struct World {
     pub(super) term: Term,
     /// Brokers that send heartbeats and answer.
     pub(super) alive: BTreeSet<Member>,
+    /// Those of them whose disks do not work, so that they answer no question of a seal.
+    pub(super) mute: BTreeSet<Member>,
     /// Log ends, by broker and segment; 10 where nothing else is said.
     pub(super) leos: BTreeMap<(BrokerId, SegmentId), i64>,
     /// Brokers whose bytes differ.
@@ -81,6 +83,7 @@ impl World {
             term: Term::new(Timers::default(), INTERVAL, &image, ms(100_000)),
             image,
             alive: (1..=brokers).map(member).collect(),
+            mute: BTreeSet::new(),
             leos: BTreeMap::new(),
             differs: BTreeSet::new(),
             rolls: Vec::new(),
@@ -185,7 +188,7 @@ impl World {
                 self.term.settled(&command);
             }
             Effect::Ask(to, question) => {
-                if self.alive.contains(&to) {
+                if self.alive.contains(&to) && !self.mute.contains(&to) {
                     let answer = self.answer(to, question);
                     self.term.answered(answer, self.now);
                 }

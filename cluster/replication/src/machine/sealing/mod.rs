@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Sealing, in an image
-//!      │ Fence: every live replica, and who led; recruits where too few live      (R22, R23)
+//!      │ Fence: every live replica, and who led; recruits where too few work      (R22, R23)
 //!      v
 //!   certificates ── the first, then answer_wait ──> CopyTail from the longest     (R24)
 //!      │                                                │ copy_wait
@@ -242,13 +242,15 @@ impl Sealing {
                 .collect()
         };
         let mut targets = asked(&brokers);
-        // Recruits copy the whole segment, so only where too few replicas live.
-        if targets.len() < self.segment.min_insync && Rule::R23Outside.holds() {
-            let missing = self.segment.min_insync - targets.len();
-            let spare = view.healthy.keys();
-            let spare = spare.filter(|member| !self.segment.replicas.contains(&member.broker));
-            let fresh: Vec<_> = spare.map(|member| member.broker).take(missing).collect();
-            self.recruited.extend(fresh);
+        let has_fault = |broker: BrokerId| view.image.disk_fault(broker).is_some();
+        let sound = targets.iter().filter(|it| !has_fault(it.broker)).count();
+        // Recruits copy the whole segment, so only where too few replicas live and have a working disk.
+        if sound < self.segment.min_insync && Rule::R23Outside.holds() {
+            let mut spare: Vec<BrokerId> = view.healthy.keys().map(|it| it.broker).collect();
+            spare.retain(|broker| !self.segment.replicas.contains(broker));
+            spare.sort_by_key(|broker| has_fault(*broker));
+            spare.truncate(self.segment.min_insync - sound);
+            self.recruited.extend(spare);
         }
         targets.extend(asked(&self.recruited));
         targets
@@ -295,11 +297,14 @@ impl Sealing {
             .is_none_or(|last| now >= last.saturating_add(retry))
     }
 
-    /// R24: who is short copies from who is longest.
+    /// R24: who is short copies from who is longest. A disk with a fault may never deliver, so it is asked
+    /// only for what no other one has.
     fn copy(&mut self, view: View<'_>, now: Duration) -> Vec<SealingEffect> {
-        let Some(longest) = self.longest(view.live) else {
+        let Some(longest) = self.longest(|it| view.live.contains(&it)) else {
             return Vec::new();
         };
+        let sound = self
+            .longest(|it| view.live.contains(&it) && view.image.disk_fault(it.broker).is_none());
         let short: Vec<(Member, Offset)> = self
             .answers
             .values()
@@ -309,17 +314,17 @@ impl Sealing {
         let mut effects = Vec::new();
         for (to, at) in short {
             if self.may_ask(to, now) {
-                let from = longest.member;
+                let from = sound.filter(|it| it.leo > at).unwrap_or(longest).member;
                 effects.push(SealingEffect::CopyTail { from, to, at });
             }
         }
         effects
     }
 
-    /// The answer with the largest leo of a broker that lives.
-    fn longest(&self, live: &BTreeSet<Member>) -> Option<FenceAnswer> {
+    /// The answer with the largest leo, of the members that count.
+    fn longest(&self, counts: impl Fn(Member) -> bool) -> Option<FenceAnswer> {
         let answers = self.answers.values().copied();
-        let answers = answers.filter(|answer| live.contains(&answer.member));
+        let answers = answers.filter(|answer| counts(answer.member));
         answers.max_by_key(|answer| answer.leo)
     }
 
