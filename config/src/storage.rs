@@ -51,8 +51,8 @@ section! {
         /// Appends are rejected while free disk space is below this many bytes, which leaves room
         /// for metadata and recovery.
         "mainstem.low.space.bytes" => low_space_bytes: u64 = 67_108_864, Long, long_from(0);
-        /// Milliseconds that an I/O shard may wait for writes or fsyncs, with none returning, before
-        /// the disk counts as stalled and the broker hands over its partitions.
+        /// Milliseconds that an I/O shard or the metadata store may wait for writes or fsyncs, with
+        /// none returning, before the disk counts as stalled and the broker hands over its partitions.
         "mainstem.disk.stall.ms" => disk_stall_ms: u64 = 15_000, Long, ints(1000, 3_600_000);
         /// Bytes per second at which the scrub verifies sealed segments against their digests, to
         /// detect corruption (bit rot) before the data is needed; 0 disables the scrub.

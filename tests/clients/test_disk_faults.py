@@ -1,13 +1,15 @@
 """A broker whose disk is full or stalled says so, hands over its partitions, and returns by itself."""
 
-import os
 import shutil
 from contextlib import contextmanager
 
 import pytest
+from confluent_kafka.admin import NewTopic
 
 from harness import disk
+from harness.disk import filled
 from harness.tier import consume, numbered, produce
+from harness.tier_objects import admin_of
 from harness.wait import until
 
 LIMIT_S = 90
@@ -106,6 +108,37 @@ def test_a_spare_broker_replaces_a_stalled_leader_and_a_stalled_follower_of_two_
             produce(cluster, "pairs", numbered(5, 5), partition)
     wait_returned(cluster, node, "pairs")
     write_and_read(cluster, "pairs", 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_controller", [False, True])
+def test_a_broker_whose_metadata_disk_alone_stalls_hands_over_and_returns(make_cluster, end_cluster, is_controller):
+    if why := disk.unavailable():
+        pytest.skip(why)
+    cluster = make_cluster(f"metadata-disks-{is_controller}", 3, {**SETTINGS, "mainstem.disk.stall.ms": 4000})
+    for node in cluster.nodes.values():
+        node.disk = disk.Disk(node.directory)
+        node.stop()
+        shutil.move(node.data_dir / "metadata", node.disk.root)
+        (node.data_dir / "metadata").symlink_to(node.disk.root / "metadata")
+        node.start()
+    cluster.wait_formed()
+    cluster.create_topic("t", 3, config=FLUSHED)
+    write_and_read(cluster, "t", 0)
+    controller = cluster.controller()
+    node = cluster.nodes[controller if is_controller else controller % 3 + 1]
+    other = cluster.nodes[node.number % 3 + 1]
+    with frozen(node):
+        # Any change of the metadata, whatever its outcome.
+        admin = admin_of(other)
+        admin.create_topics([NewTopic("new", 1, 1)])
+        wait_fault(node, "stalled")
+        until(lambda: not node.ready(), "it is not ready", LIMIT_S)
+        write_and_read(cluster, "t", 1)
+        until(lambda: not cluster.led_by("t", node.number), "it leads nothing", LIMIT_S, every_s=0.2)
+    wait_returned(cluster, node, "t")
+    write_and_read(cluster, "t", 2)
+    end_cluster(cluster)
 
 
 def test_new_segments_avoid_a_broker_that_is_short_of_space(cluster):

@@ -55,6 +55,12 @@ pub struct MetadataHealth {
     pub leader: bool,
     /// Raft log index of the last applied entry; 0 if none.
     pub applied: u64,
+    /// Writes of the Raft log that have begun since the start.
+    pub writes_begun: u64,
+    /// Those of them that have returned, with or without an error.
+    pub writes_ended: u64,
+    /// Whether the log has stopped because its store has failed.
+    pub store_failed: bool,
     /// Raft log index of the last entry known to be committed; at least `applied`.
     pub committed: u64,
     /// The Raft term.

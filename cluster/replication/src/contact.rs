@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use mainstem_env::Env;
-use mainstem_metadata::{DiskFault, DiskState, SegmentState};
+use mainstem_metadata::{DiskFault, SegmentState};
 use mainstem_peers::Peers;
 use tokio::sync::watch;
 
-use crate::{controller::Controller, host::Host};
+use crate::{
+    controller::Controller,
+    host::{Disk, Host},
+};
 
 /// This node's contact with the others. Cheap to clone.
 #[derive(Clone)]
@@ -16,7 +19,7 @@ pub(crate) struct Contact {
     pub(crate) host: Host,
     pub(crate) controller: Controller,
     pub(crate) peers: Option<Peers>,
-    pub(crate) disk: watch::Receiver<DiskState>,
+    pub(crate) disk: watch::Receiver<Disk>,
     /// When this node registered, which a controller has answered.
     pub(crate) registered_at: Duration,
 }
@@ -33,8 +36,30 @@ impl Contact {
     /// Whether a stalled disk keeps its metadata behind the cluster's. It then cannot learn that others
     /// have taken over, and would go on telling clients that it leads.
     pub(crate) fn has_stalled_metadata(&self) -> bool {
-        let fault = self.disk.borrow().fault;
-        fault == Some(DiskFault::Stalled) && self.host.image().version < self.controller.due_image()
+        let disk = *self.disk.borrow();
+        let is_behind = || self.host.image().version < self.controller.due_image();
+        (disk.state.fault == Some(DiskFault::Stalled) && is_behind())
+            || (disk.is_metadata_stalled && self.is_replaceable_leader())
+    }
+
+    /// Whether it takes itself for the metadata leader, and the other voters can elect one without it. They
+    /// do when its store stalls, and no controller tells it so.
+    fn is_replaceable_leader(&self) -> bool {
+        let metadata = self.host.metadata();
+        let voters = || {
+            metadata
+                .status()
+                .members
+                .iter()
+                .filter(|it| it.voter)
+                .count()
+        };
+        metadata.health().leader && voters() > 2
+    }
+
+    /// Whether its metadata store has failed, so that it cannot learn what the other nodes decide.
+    pub(crate) fn has_failed_metadata(&self) -> bool {
+        self.host.metadata().health().store_failed && self.has_others()
     }
 
     fn has_others(&self) -> bool {

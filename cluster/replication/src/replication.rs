@@ -448,7 +448,7 @@ impl Replication {
 
     /// The fault of this node's disk, if it has one.
     pub fn disk_fault(&self) -> Option<DiskFault> {
-        self.contact.disk.borrow().fault
+        self.contact.disk.borrow().state.fault
     }
 
     /// How many partitions do not work here.
@@ -467,9 +467,11 @@ impl Replication {
     }
 
     /// Whether it also reaches no other node, and leads nothing that can commit without one; or whether
-    /// a stalled disk keeps it from following the metadata.
+    /// a stalled or failed disk keeps it from following the metadata.
     pub fn is_isolated(&self) -> bool {
-        self.contact.is_isolated() || self.contact.has_stalled_metadata()
+        self.contact.is_isolated()
+            || self.contact.has_stalled_metadata()
+            || self.contact.has_failed_metadata()
     }
 
     /// Why this node is not ready to serve; empty when it is.

@@ -288,7 +288,7 @@ impl Core {
     }
 
     /// Whether it also reaches no other node, and leads nothing that can commit without one; or whether
-    /// a stalled disk keeps it from following the metadata.
+    /// a stalled or failed disk keeps it from following the metadata.
     pub fn is_isolated(&self) -> bool {
         self.replication.is_isolated()
     }

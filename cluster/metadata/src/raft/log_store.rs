@@ -32,8 +32,16 @@ pub(crate) struct LogStore {
     store: Arc<dyn Store>,
     /// Index of the last entry known to be committed, for health.
     committed: Arc<AtomicU64>,
+    writes: Arc<Writes>,
     /// The last entry of the stored snapshot.
     snapshot_covers: watch::Receiver<Option<LogId>>,
+}
+
+/// How many writes of the log and the vote have begun, and how many have returned.
+#[derive(Default)]
+struct Writes {
+    begun: AtomicU64,
+    ended: AtomicU64,
 }
 
 // === impl LogStore ===
@@ -49,8 +57,17 @@ impl LogStore {
             env,
             store,
             committed,
+            writes: Arc::default(),
             snapshot_covers,
         }
+    }
+
+    pub(super) fn writes_begun(&self) -> u64 {
+        self.writes.begun.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn writes_ended(&self) -> u64 {
+        self.writes.ended.load(Ordering::Relaxed)
     }
 
     /// Keeps openraft from resuming a term that `node` has led. The log may be from a volume snapshot, and a
@@ -77,7 +94,16 @@ impl LogStore {
         doing: Use,
         work: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> StorageResult<T> {
-        let done = on_store(&self.env, &self.store, work).await;
+        // Reads are served from memory while the disk is stalled, so they do not count.
+        let count = u64::from(matches!(doing, Use::WriteLog | Use::WriteVote));
+        let writes = Arc::clone(&self.writes);
+        let done = on_store(&self.env, &self.store, move |store| {
+            writes.begun.fetch_add(count, Ordering::Relaxed);
+            let result = work(store);
+            writes.ended.fetch_add(count, Ordering::Relaxed);
+            result
+        });
+        let done = done.await;
         done.map_err(|error| doing.failed(error))
     }
 

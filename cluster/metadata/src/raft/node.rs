@@ -503,6 +503,9 @@ impl MetadataLog for RaftLog {
         MetadataHealth {
             leader: running && metrics.state == ServerState::Leader,
             applied,
+            writes_begun: self.log.writes_begun(),
+            writes_ended: self.log.writes_ended(),
+            store_failed: matches!(metrics.running_state, Err(Fatal::StorageError(_))),
             committed: self.committed.load(Ordering::Relaxed).max(applied),
             term: metrics.current_term,
             failed: diverged

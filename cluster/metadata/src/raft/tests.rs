@@ -214,6 +214,7 @@ async fn a_failed_store_stops_the_log_for_good() {
         assert_eq!(answer, Err(crate::error::ProposeError::Fatal));
     }
     assert!(log.health().failed && !log.health().leader);
+    assert!(log.health().store_failed);
     assert_eq!(published.image().next_producer_id, 1);
 }
 

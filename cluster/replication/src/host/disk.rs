@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_config::Config;
+use mainstem_log::IoCounts;
 use mainstem_metadata::{Command, DiskFault, DiskState, FeatureLevel};
 use prometheus::{IntGaugeVec, Opts, Registry};
 use tokio::sync::watch;
@@ -11,15 +12,22 @@ use tokio::sync::watch;
 use super::Host;
 use crate::machine::disk::{DiskMonitor, SAMPLE_INTERVAL, Sample};
 
+/// What the last sample has found.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Disk {
+    pub(crate) state: DiskState,
+    pub(crate) is_metadata_stalled: bool,
+}
+
 // === impl Host ===
 
 impl Host {
-    /// Starts to watch the disk, if this node holds segments. The receiver has its present state.
+    /// Starts to watch the disk, unless this node is a gateway. The receiver has its present state.
     pub(crate) fn watch_disk(
         &self,
         config: &Arc<Config>,
         registry: &Registry,
-    ) -> Result<watch::Receiver<DiskState>, prometheus::Error> {
+    ) -> Result<watch::Receiver<Disk>, prometheus::Error> {
         let opts = Opts::new(
             "mainstem_log_disk_fault",
             "1 while the disk is `full`, `failed` or `stalled`, so that the broker hands over its \
@@ -28,10 +36,12 @@ impl Host {
         let gauges = IntGaugeVec::new(opts, &["fault"])?;
         registry.register(Box::new(gauges.clone()))?;
         show(&gauges, None);
-        let (sender, state) = watch::channel(DiskState::default());
-        if config.cluster.roles.is_broker() {
+        let (sender, state) = watch::channel(Disk::default());
+        if !config.cluster.roles.is_gateway() {
             let sampling = self.clone().sample_disk(config.clone(), gauges, sender);
             self.spawn("disk samples", sampling);
+        }
+        if config.cluster.roles.is_broker() {
             // A task of its own: on a stalled disk a proposal waits for the local metadata.
             self.spawn("disk reports", self.clone().report_disk(state.clone()));
         }
@@ -42,26 +52,35 @@ impl Host {
         self,
         config: Arc<Config>,
         gauges: IntGaugeVec,
-        state: watch::Sender<DiskState>,
+        state: watch::Sender<Disk>,
     ) {
         let (env, log) = (&self.inner.env, self.log());
         let stall = Duration::from_millis(config.storage.disk_stall_ms);
         let mut monitor = DiskMonitor::new(config.storage.low_space_bytes, stall);
         loop {
             let space = env.fs.space(&config.data_dir).ok();
+            let metadata = self.metadata().health();
             let sample = Sample {
                 available_bytes: space.map(|space| space.available),
-                has_failed_shard: log.health().iter().any(|it| it.failure.is_some()),
+                has_failed: metadata.store_failed
+                    || log.health().iter().any(|it| it.failure.is_some()),
+                metadata: IoCounts {
+                    begun: metadata.writes_begun,
+                    ended: metadata.writes_ended,
+                },
                 shards: log.activity(),
             };
             let fault = monitor.sample(&sample);
-            let before = *state.borrow();
+            let before = state.borrow().state;
             let mut disk = DiskState { fault, ..before };
             let percent = space.and_then(|it| it.available.checked_div(it.total / 100));
             if let Some(percent) = percent {
                 disk = disk.with_free_percent(u8::try_from(percent).unwrap_or(u8::MAX));
             }
-            state.send_replace(disk);
+            state.send_replace(Disk {
+                state: disk,
+                is_metadata_stalled: monitor.is_metadata_stalled(),
+            });
             if fault != before.fault {
                 show(&gauges, fault);
                 match fault {
@@ -78,12 +97,14 @@ impl Host {
     }
 
     /// After each sample, corrects what the metadata says of this disk.
-    async fn report_disk(self, mut state: watch::Receiver<DiskState>) {
+    async fn report_disk(self, mut state: watch::Receiver<Disk>) {
         while state.changed().await.is_ok() {
-            let disk = *state.borrow_and_update();
+            let disk = state.borrow_and_update().state;
             let (image, member) = (self.image(), self.me());
             let recorded = image.brokers.get(&member.broker);
+            // A failed store would never show the change. Its node sends no heartbeats, and is fenced.
             let is_wanted = image.feature_level >= FeatureLevel::V3
+                && !self.metadata().health().store_failed
                 && image.brokers.len() > 1
                 && image.is_current(member)
                 && recorded.is_some_and(|it| it.disk != disk);

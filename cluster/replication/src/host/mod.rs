@@ -64,6 +64,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::reconcile::Work;
 pub(crate) use self::{
+    disk::Disk,
     follow::{Following, NotAppended},
     hosted::Hosted,
     party::LocalParty,

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mainstem_log::ShardActivity;
+use mainstem_log::{IoCounts, ShardActivity};
 use mainstem_metadata::DiskFault;
 
 /// The time between two samples.
@@ -23,8 +23,10 @@ const RELAPSE_SAMPLES: u32 = 1200;
 pub struct Sample {
     /// Its free bytes; `None` if they cannot be read.
     pub available_bytes: Option<u64>,
-    /// Whether a shard has failed, which lasts until a restart.
-    pub has_failed_shard: bool,
+    /// Whether a shard or the metadata store has failed, which lasts until a restart.
+    pub has_failed: bool,
+    /// The writes of the metadata store.
+    pub metadata: IoCounts,
     /// The I/O of each shard.
     pub shards: Vec<ShardActivity>,
 }
@@ -35,6 +37,7 @@ pub struct DiskMonitor {
     low_space_bytes: u64,
     stall_samples: u32,
     shards: Vec<ShardHistory>,
+    metadata: IoHistory,
     fault: Option<DiskFault>,
     /// Samples since the last symptom, and how many end a fault.
     quiet: u32,
@@ -43,11 +46,18 @@ pub struct DiskMonitor {
 
 #[derive(Clone, Debug, Default)]
 struct ShardHistory {
-    last: ShardActivity,
-    /// For each kind of I/O, the samples for which some has been in flight and none has returned.
-    waiting: [u32; 3],
+    io: [IoHistory; 3],
+    failed_writes: u64,
     /// Samples with failed writes since the last success.
     failing: u32,
+}
+
+/// One kind of I/O.
+#[derive(Clone, Debug, Default)]
+struct IoHistory {
+    last: IoCounts,
+    /// The samples for which some has been in flight and none has returned.
+    waiting: u32,
 }
 
 // === impl DiskMonitor ===
@@ -60,6 +70,7 @@ impl DiskMonitor {
             low_space_bytes,
             stall_samples: u32::try_from(samples).unwrap_or(u32::MAX).max(1),
             shards: Vec::new(),
+            metadata: IoHistory::default(),
             fault: None,
             quiet: u32::MAX,
             quiet_needed: QUIET_SAMPLES_MIN,
@@ -84,13 +95,19 @@ impl DiskMonitor {
         self.fault
     }
 
+    /// Whether the metadata store was stalled at the last sample.
+    pub fn is_metadata_stalled(&self) -> bool {
+        self.metadata.waiting >= self.stall_samples
+    }
+
     fn symptom(&mut self, sample: &Sample) -> Option<DiskFault> {
         self.shards
             .resize(sample.shards.len(), ShardHistory::default());
-        let (mut is_failing, mut is_stalled) = (sample.has_failed_shard, false);
+        self.metadata.take(sample.metadata);
+        let (mut is_failing, mut is_stalled) = (sample.has_failed, self.is_metadata_stalled());
         for (history, now) in self.shards.iter_mut().zip(&sample.shards) {
             is_failing |= history.take(now);
-            is_stalled |= history.waiting.iter().any(|it| *it >= self.stall_samples);
+            is_stalled |= history.io.iter().any(|it| it.waiting >= self.stall_samples);
         }
         // With no margin, the first records after the return would fill it again.
         let needed = match self.fault {
@@ -115,24 +132,31 @@ impl DiskMonitor {
 impl ShardHistory {
     /// Returns whether the shard's writes keep failing.
     fn take(&mut self, now: &ShardActivity) -> bool {
-        let last = std::mem::replace(&mut self.last, *now);
-        for ((waiting, last), now) in self.waiting.iter_mut().zip(last.io).zip(now.io) {
-            let is_waiting = last.begun > last.ended && now.ended == last.ended;
-            *waiting = u32::from(is_waiting) * waiting.saturating_add(1);
+        for (history, now) in self.io.iter_mut().zip(now.io) {
+            history.take(now);
         }
-        if now.failed_writes < last.failed_writes {
+        let before = std::mem::replace(&mut self.failed_writes, now.failed_writes);
+        if now.failed_writes < before {
             self.failing = 0;
         }
-        let has_failed = now.failed_writes > last.failed_writes;
+        let has_failed = now.failed_writes > before;
         self.failing = self.failing.saturating_add(u32::from(has_failed));
         has_failed && self.failing >= FAILING_SAMPLES
     }
 }
 
+// === impl IoHistory ===
+
+impl IoHistory {
+    fn take(&mut self, now: IoCounts) {
+        let last = std::mem::replace(&mut self.last, now);
+        let is_waiting = last.begun > last.ended && now.ended == last.ended;
+        self.waiting = u32::from(is_waiting) * self.waiting.saturating_add(1);
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use mainstem_log::IoCounts;
-
     use super::*;
 
     fn monitor() -> DiskMonitor {
@@ -185,6 +209,20 @@ mod tests {
     }
 
     #[test]
+    fn metadata_store_stalls_without_any_shard() {
+        let mut monitor = monitor();
+        let writes = |begun, ended| Sample {
+            metadata: IoCounts { begun, ended },
+            ..Sample::default()
+        };
+        let faults = [(); 4].map(|()| monitor.sample(&writes(8, 7)));
+        assert_eq!(faults, [None, None, None, Some(DiskFault::Stalled)]);
+        assert!(monitor.is_metadata_stalled());
+        assert_eq!(lasts(&mut monitor, &writes(8, 8)), 9);
+        assert!(!monitor.is_metadata_stalled());
+    }
+
+    #[test]
     fn only_writes_that_keep_failing_are_a_fault() {
         let mut monitor = monitor();
         for failed in [50, 50, 50, 50, 0, 1, 2, 3] {
@@ -193,7 +231,7 @@ mod tests {
         assert_eq!(monitor.sample(&shard(0, 0, 4)), Some(DiskFault::Failed));
         assert_eq!(lasts(&mut monitor, &shard(0, 0, 4)), 9);
         let failed = Sample {
-            has_failed_shard: true,
+            has_failed: true,
             ..Sample::default()
         };
         assert_eq!(lasts(&mut monitor, &failed), 2000);
