@@ -15,6 +15,7 @@ mod manual;
 mod openmetrics;
 mod process;
 mod remote_command;
+mod restart;
 mod serve;
 mod watchdog;
 

@@ -14,7 +14,9 @@ use crate::{
     banner::{self, Addresses},
     data_dir::{self, DataDirError},
     http_api::{self, Admin, Started},
+    logging,
     process::{self, ProcessMetrics},
+    restart::Restart,
 };
 
 /// Why a node does not start, or cannot go on.
@@ -30,6 +32,8 @@ pub(crate) enum ServeError {
     Admin(StartError),
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
+    #[error("failed to restart after a disk failure: {0}")]
+    Restart(std::io::Error),
 }
 
 /// The signals that stop a node, and the one that reloads its TLS files.
@@ -49,7 +53,7 @@ impl Signals {
     }
 }
 
-/// Runs a node until SIGTERM or SIGINT, then drains it.
+/// Runs a node until SIGTERM or SIGINT, then drains it. After a disk failure it drains and starts anew.
 pub(crate) async fn serve(env: Env, config: Config, signals: Signals) -> Result<(), ServeError> {
     let Signals {
         mut terminate,
@@ -62,13 +66,19 @@ pub(crate) async fn serve(env: Env, config: Config, signals: Signals) -> Result<
         data_dir::restrict(&config.data_dir, is_new);
     }
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
+    let mut restart = Restart::new(&deps.registry)?;
     let (node, admin) = tokio::select! {
         started = start(deps, hangup) => started?,
         // Nothing is served yet, and every file can be recovered: ending at once is safe.
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
+    let mut is_restarting = false;
     tokio::select! {
+        () = restart.due(&node) => {
+            tracing::warn!("the disk works again: draining, and restarting the node");
+            is_restarting = true;
+        }
         _ = terminate.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
         () = node.core.removed() => tracing::info!("removed from the cluster: stopping"),
@@ -85,6 +95,16 @@ pub(crate) async fn serve(env: Env, config: Config, signals: Signals) -> Result<
         admin.begin_drain();
     }
     tracing::info!("drained");
+    if is_restarting {
+        logging::flush();
+        // A signal during the drain asks for the end.
+        tokio::select! {
+            biased;
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            () = std::future::ready(()) => return Err(ServeError::Restart(restart.exec())),
+        }
+    }
     drop(data_dir);
     Ok(())
 }

@@ -251,6 +251,25 @@ tests:
               description: See "Failed fsync" in Mainstem's docs/operations.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
 
+  - name: A node restarts itself after a disk failure
+    interval: 1m
+    input_series:
+      - series: mainstem_process_disk_restarts{job="mainstem", instance="a"}
+        values: 0x4 1x20
+      - series: mainstem_uptime_seconds{job="mainstem", instance="a"}
+        values: 0+60x4 0+60x20
+    alert_rule_test:
+      - {eval_time: 4m, alertname: MainstemDiskRestart, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MainstemDiskRestart
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a has restarted itself after a disk failure.
+              description: See "Failed fsync" in Mainstem's docs/operations.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
+      - {eval_time: 21m, alertname: MainstemDiskRestart, exp_alerts: []}
+
   - name: A repaired segment is quiet, and one that stays corrupt fires
     interval: 1m
     input_series:

@@ -139,6 +139,16 @@ groups:
           description: See "Failed fsync" in Mainstem's docs/operations.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
 
+      # The restart can come before the failure was scraped.
+      - alert: MainstemDiskRestart
+        expr: mainstem_process_disk_restarts > 0 and mainstem_uptime_seconds < 900
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} has restarted itself after a disk failure."
+          description: See "Failed fsync" in Mainstem's docs/operations.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#failed-fsync
+
       # The wait gives repair the time to copy a segment from another replica.
       - alert: MainstemCorruptData
         expr: mainstem_log_damaged_segments + mainstem_partitions_failed > 0

@@ -287,6 +287,9 @@ impl Node {
             Ok(()) => self.core.note_clean_stop().await,
             Err(error) => {
                 tracing::error!(%error, "failed to close the log cleanly; the next start recovers it");
+                if let Err(error) = self.core.note_disk_failure().await {
+                    tracing::error!(%error, "failed to record the disk failure in the incarnation file");
+                }
             }
         }
         if let Err(error) = self.metadata.close().await {

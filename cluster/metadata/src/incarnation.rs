@@ -172,9 +172,6 @@ impl IncarnationFile {
     /// # Errors
     /// The file cannot be written, or the runtime stops.
     pub async fn doubt(&self) -> Result<(), MetadataError> {
-        if self.note.lock().doubtful {
-            return Ok(());
-        }
         self.store(|note, _| note.doubtful = true).await
     }
 

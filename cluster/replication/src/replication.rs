@@ -546,6 +546,19 @@ impl Replication {
         })
     }
 
+    /// Notes durably that a shard has failed, if one has (R2). The disk may not have taken the note when
+    /// that happened.
+    ///
+    /// # Errors
+    /// The incarnation file cannot be written.
+    pub async fn note_disk_failure(&self) -> Result<(), MetadataError> {
+        let shards = self.host.log().health();
+        if shards.iter().all(|it| it.failure.is_none()) {
+            return Ok(());
+        }
+        self.host.incarnation_file().doubt().await
+    }
+
     /// Notes that this life ends with everything synced: after the log was closed cleanly.
     pub async fn note_clean_stop(&self) {
         if self.gateway.is_none()

@@ -269,6 +269,14 @@ impl Core {
         self.replication.note_clean_stop().await;
     }
 
+    /// Notes durably that a sync of the log has failed, if one has, so that the next start doubts the log.
+    ///
+    /// # Errors
+    /// The note cannot be written.
+    pub async fn note_disk_failure(&self) -> Result<(), mainstem_metadata::MetadataError> {
+        self.replication.note_disk_failure().await
+    }
+
     /// Whether this node is a gateway.
     pub fn is_gateway(&self) -> bool {
         self.config.cluster.roles.is_gateway()

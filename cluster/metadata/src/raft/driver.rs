@@ -40,7 +40,7 @@ impl RaftLog {
             if let Err(error) = &now.running_state
                 && *error != Fatal::Stopped
             {
-                tracing::error!(%error, "the metadata log has failed; restart the node");
+                tracing::error!(%error, "the metadata log has failed");
             }
             if now.running_state.is_err() || self.is_closing() {
                 self.tell(Leadership {
