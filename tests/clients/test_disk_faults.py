@@ -1,12 +1,12 @@
 """A broker whose disk is full or stalled says so, hands over its partitions, and returns by itself."""
 
-import shutil
 from contextlib import contextmanager
 
 import pytest
 from confluent_kafka.admin import NewTopic
 
 from harness import disk
+from harness.cluster import Cluster
 from harness.disk import filled
 from harness.tier import consume, numbered, produce
 from harness.tier_objects import admin_of
@@ -24,17 +24,6 @@ def cluster(request, make_cluster):
     yield cluster
     cluster.stop()
     request.session.clusters.remove(cluster)
-
-
-@contextmanager
-def filled(node, free_bytes):
-    ballast = node.disk.root / "ballast"
-    with ballast.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.disk.root).free - free_bytes)
-    try:
-        yield
-    finally:
-        ballast.unlink()
 
 
 @contextmanager

@@ -342,6 +342,11 @@ impl Replication {
         self.repair.compactable(id)
     }
 
+    /// Has a sealed segment that only other brokers hold copied here. To be repeated until it is here.
+    pub fn request_copy(&self, id: PartitionId, segment: SegmentId) {
+        self.repair.request(id, segment);
+    }
+
     /// Has the other replicas copy a compacted segment that was written here, and waits until enough
     /// have, and a little for the rest. Who has it then is to be named by [`mainstem_metadata::Command::ReplaceSegments`].
     ///

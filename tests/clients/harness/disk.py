@@ -90,3 +90,15 @@ class Disk:
         atexit.unregister(self.close)
         with contextlib.suppress(OSError):
             run("umount", "--recursive", str(self.place))
+
+
+@contextlib.contextmanager
+def filled(node, free_bytes):
+    """Another program takes all but `free_bytes` of the node's disk."""
+    ballast = node.disk.root / "ballast"
+    with ballast.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(node.disk.root).free - free_bytes)
+    try:
+        yield
+    finally:
+        ballast.unlink()

@@ -125,6 +125,8 @@ struct Inner<H> {
     turns: Mutex<BTreeSet<SegmentId>>,
     /// Compacted segments that metadata has not named when they were asked for.
     staged: Mutex<BTreeMap<SegmentId, Staged>>,
+    /// What [`Repair::request`] has named since the worker last looked.
+    requested: Mutex<BTreeMap<PartitionId, SegmentId>>,
     /// The last source of producer state; unset while tiering is off.
     tiered: OnceLock<Box<dyn TieredIndexes>>,
     /// The last source of rebuilds; unset while tiering is off.
@@ -161,6 +163,7 @@ impl<H: Copies> Repair<H> {
             offline_max: options.offline_max,
             turns: Mutex::default(),
             staged: Mutex::default(),
+            requested: Mutex::default(),
             tiered: OnceLock::new(),
             tiered_copies: OnceLock::new(),
             not_rebuilt: Mutex::default(),
@@ -180,6 +183,11 @@ impl<H: Copies> Repair<H> {
         let worker = Worker::new(repair.clone());
         repair.spawn("repair", worker.run());
         Ok(repair)
+    }
+
+    /// Has a sealed segment copied here, although it has enough copies. To be repeated until it is here.
+    pub(crate) fn request(&self, id: PartitionId, segment: SegmentId) {
+        self.inner.requested.lock().insert(id, segment);
     }
 
     /// Makes no more copies.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mainstem_log::{DamageKind, SegmentInfo};
 use mainstem_metadata::{
-    FeatureLevel, Image, PartitionRecord, RemoveCopy, SegmentRecord, SegmentState, Topic,
+    DiskFault, FeatureLevel, Image, PartitionRecord, RemoveCopy, SegmentRecord, SegmentState, Topic,
 };
 use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId};
 
@@ -53,6 +53,8 @@ pub(super) struct View<'a> {
     pub(super) record: &'a PartitionRecord,
     /// Whether the replicas of the open segment need the sealed ones: to compact or to upload them.
     pub(super) needs_history: bool,
+    /// A segment that this node, as the leader, needs in order to trim it.
+    pub(super) requested: Option<SegmentId>,
     /// What the log has, read after the image.
     pub(super) segments: &'a [SegmentInfo],
     /// What is corrupt of it.
@@ -96,6 +98,7 @@ impl View<'_> {
         let is_tiered = self.record.is_tiered(segment);
         let is_replica = segment.replicas.contains(&me.broker);
         let is_last = others.is_empty() && !is_tiered;
+        let is_wanted = is_replica || self.requested == Some(segment.id);
         let damage = self.damaged.get(&segment.id);
         let has_sound_parts = matches!(damage, Some(DamageKind::Short | DamageKind::Damaged));
         let copy = || {
@@ -107,7 +110,7 @@ impl View<'_> {
                 digest: segment.digest,
                 sources: sources(image, &others),
                 copies: complete.len(),
-                is_spare: !held && !is_replica && self.has_holders(segment),
+                is_spare: !held && !is_wanted && self.has_holders(segment),
                 is_corrupt: held,
                 not_before: Duration::ZERO,
             })
@@ -127,7 +130,7 @@ impl View<'_> {
             (true, false) => Some(Step::Discard(removal)),
             // R40: the store has it.
             (false, false) if is_tiered => None,
-            (false, false) if !is_replica && !self.is_to_replace(segment) => None,
+            (false, false) if !is_wanted && !self.is_to_replace(segment) => None,
             (false, false) => Some(copy()),
         }
     }
@@ -159,11 +162,12 @@ impl View<'_> {
     }
 
     /// Whether as many brokers have a segment as its partition wants, one of them maybe only when it is
-    /// back: it is offline, or lacks the end of it.
+    /// back: it is offline, or lacks the end of it. A full disk is waiting to be rid of it, and does not count.
     fn has_holders(&self, segment: &SegmentRecord) -> bool {
         let (image, record) = (self.image, self.record);
         let wanted = record.replication_factor(self.topic);
-        let holders = segment.replicas.iter();
+        let has_room = |it: &&BrokerId| image.disk_fault(**it) != Some(DiskFault::Full);
+        let holders = segment.replicas.iter().filter(has_room);
         holders.filter(|it| image.keeps(record, **it)).count() >= wanted
             && image.live_copies(record, segment).count() + 1 >= wanted
     }

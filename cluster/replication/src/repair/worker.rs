@@ -41,6 +41,8 @@ pub(super) struct Worker<H: Copies> {
     /// What is whole and synced here, until metadata says so too.
     synced: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
     damaged: BTreeMap<PartitionId, BTreeMap<SegmentId, DamageKind>>,
+    /// What [`Repair::request`] has named between the last two looks.
+    requested: BTreeMap<PartitionId, SegmentId>,
     /// The image whose brokers all partitions were last planned with.
     brokers_of: Arc<Image>,
     done: (mpsc::Sender<Done>, mpsc::Receiver<Done>),
@@ -75,6 +77,7 @@ impl<H: Copies> Worker<H> {
             looked_at: BTreeSet::new(),
             synced: BTreeMap::new(),
             damaged: BTreeMap::new(),
+            requested: BTreeMap::new(),
             done: mpsc::channel(COPIES_MAX),
         }
     }
@@ -97,6 +100,8 @@ impl<H: Copies> Worker<H> {
                     self.repair.inner.sweep_staged().await;
                     let mut ids = self.look_for_damage();
                     ids.extend(self.look_at_brokers());
+                    self.requested = std::mem::take(&mut *self.repair.inner.requested.lock());
+                    ids.extend(self.requested.keys());
                     ids
                 }
             };
@@ -158,6 +163,7 @@ impl<H: Copies> Worker<H> {
             topic,
             record,
             needs_history: topic.is_tiered() || host.is_compacted(topic),
+            requested: self.requested.get(&id).copied(),
             segments: &log.segments(),
             damaged: self.damaged.get(&id).unwrap_or(&BTreeMap::new()),
         }

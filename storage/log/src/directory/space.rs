@@ -15,8 +15,8 @@ use crate::options::LogOptions;
 /// How long an answer of the file system is believed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Internal topics may go on to this part of the limit.
-const INTERNAL_PART: u64 = 4;
+/// Internal topics, and copies of segments that replace larger ones, may go on to this part of the limit.
+pub(crate) const INTERNAL_PART: u64 = 4;
 
 /// While appends are refused, how long until the next look, should nobody append: the end of it is
 /// noticed even if all producers have given up.

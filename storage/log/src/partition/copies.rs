@@ -112,7 +112,9 @@ impl Partition {
         digest: Option<u128>,
         facts: Bytes,
     ) -> Result<SegmentCopy, PartitionError> {
-        begin(&self.inner, |shared| lacking(shared, id), (digest, facts)).await
+        let find = |shared: &Shared| lacking(shared, id);
+        let reserve_bytes = self.inner.tools.options.low_space_bytes;
+        begin(&self.inner, find, (digest, facts), reserve_bytes).await
     }
 
     /// Takes a whole copy: its batches are checked, it is made durable under its name, and its records
@@ -138,7 +140,8 @@ impl Partition {
         facts: Bytes,
     ) -> Result<SegmentCopy, PartitionError> {
         let find = |shared: &Shared| sealed(shared, id, true);
-        begin(&self.inner, find, (digest, facts)).await
+        let reserve_bytes = self.inner.tools.options.low_space_bytes;
+        begin(&self.inner, find, (digest, facts), reserve_bytes).await
     }
 
     /// As [`Partition::add_copy`], in place of the corrupt file.
@@ -243,11 +246,12 @@ async fn read_chunk(tools: &Tools, segment: Arc<Segment>, number: u32) -> Result
     .await
 }
 
-/// Begins a copy of the segment that `find` finds.
+/// Begins a copy of the segment that `find` finds, if that leaves `reserve_bytes` free.
 pub(super) async fn begin(
     inner: &Inner,
     find: impl FnOnce(&Shared) -> Result<Arc<Segment>, PartitionError>,
     (digest, facts): (Option<u128>, Bytes),
+    reserve_bytes: u64,
 ) -> Result<SegmentCopy, PartitionError> {
     let opened = {
         // A segment that is dropped meanwhile must not leave a file.
@@ -255,7 +259,7 @@ pub(super) async fn begin(
         let segment = find(&inner.shared)?;
         let (tools, id) = (inner.tools.clone(), segment.id);
         chain::blocking(inner, move || {
-            SegmentCopy::open(&tools, segment, digest, &facts)
+            SegmentCopy::open(&tools, segment, digest, &facts, reserve_bytes)
         })
         .await?
         .ok_or(PartitionError::BadCopy(id))?

@@ -163,12 +163,14 @@ impl SegmentCopy {
         self.put(number, merged.into()).await
     }
 
-    /// Opens the file of a copy of `segment`; `None` if the facts are not its facts. Blocks.
+    /// Opens the file of a copy of `segment`, which must leave `reserve_bytes` free; `None` if the facts are
+    /// not its facts. Blocks.
     pub(super) fn open(
         tools: &Tools,
         segment: Arc<Segment>,
         digest: Option<u128>,
         facts: &[u8],
+        reserve_bytes: u64,
     ) -> io::Result<Option<Self>> {
         let spec = segment.spec();
         let Some(contents) = decode_facts(tools, &spec, digest, facts) else {
@@ -185,7 +187,7 @@ impl SegmentCopy {
         let bytes = contents.header.bytes;
         let room = fs.space(&tools.options.dir)?.available;
         let wanted = bytes.saturating_sub(there);
-        if room < wanted.saturating_add(tools.options.low_space_bytes) {
+        if room < wanted.saturating_add(reserve_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if there > bytes {

@@ -14,6 +14,7 @@ use super::{
     to_its_end,
 };
 use crate::{
+    directory::space::INTERNAL_PART,
     error::PartitionError,
     partition::{
         shared::{Shared, Status},
@@ -65,7 +66,9 @@ impl Partition {
             may_wait(shared, new.id)?;
             Ok(Arc::new(Segment::not_held(&shared.name, &shared.dir, &new)))
         };
-        copies::begin(&self.inner, unknown, (Some(digest), facts)).await
+        // It frees space, which a full disk needs most.
+        let reserve_bytes = self.inner.tools.options.low_space_bytes / INTERNAL_PART;
+        copies::begin(&self.inner, unknown, (Some(digest), facts), reserve_bytes).await
     }
 
     /// Takes a whole copy of a compacted segment that metadata does not know: its batches are checked,

@@ -125,6 +125,7 @@ impl Cleaner {
             let id = partition.id();
             if let Some(trim) = self.core.due_trim(&partition)
                 && !self.is_postponed(id)
+                && self.core.prepare_trim(id, trim)
             {
                 match self.core.trim(&partition, trim).await {
                     Ok(true) => {

@@ -24,7 +24,7 @@ impl Core {
     /// One round, by time and size.
     pub(crate) async fn apply_retention(&self) {
         for partition in self.led_partitions() {
-            self.seal_if_oversized(&partition).await;
+            self.shrink_if_oversized(&partition).await;
             let mut last = self.last_expired(&partition);
             if let Some(active) = last.filter(|span| span.end.is_none()) {
                 self.seal(&partition, active).await;
@@ -38,11 +38,11 @@ impl Core {
         }
     }
 
-    /// Seals an active segment that is far larger than `retention.bytes` by itself. The cleaner then
-    /// trims it; that of a tiered topic leaves the disk once the store has it.
-    async fn seal_if_oversized(&self, partition: &Partition) {
-        let image = self.image();
-        let Some(topic) = image.topic_by_id(partition.id().topic) else {
+    /// Seals an active segment that is far larger than `retention.bytes` by itself, so that the cleaner can
+    /// trim it. A tiered topic's oversized segment instead leaves the disk once the store has it.
+    async fn shrink_if_oversized(&self, partition: &Partition) {
+        let (image, id) = (self.image(), partition.id());
+        let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
             return;
         };
         let limits = Limits::total(&self.topic_config(topic), Offset::ZERO);
@@ -50,11 +50,19 @@ impl Core {
             return;
         }
         let active = spans::of_log(partition.segments()).pop();
-        if let Some(active) = active.filter(|it| spans::excess(&[*it], limits).is_some())
-            && self.seal(partition, active).await.is_some()
-            && topic.is_tiered()
+        if let Some(active) = active.filter(|it| spans::excess(&[*it], limits).is_some()) {
+            self.seal(partition, active).await;
+        }
+        if !topic.is_tiered() {
+            return;
+        }
+        let all = spans::of_all_replicas(record, partition.segments());
+        // In every round: a release does not outlast the leader.
+        let (_, kept) = all.split_at(spans::expired(&all, limits, self.env.wall_ms()));
+        if let Some(oldest) = kept.first().filter(|it| it.end.is_some())
+            && spans::excess(kept, limits).is_some()
         {
-            self.release_local(partition.id(), active.base);
+            self.release_local(id, oldest.base);
         }
     }
 
@@ -65,7 +73,7 @@ impl Core {
         let (image, id) = (self.image(), partition.id());
         let (topic, record) = (image.topic_by_id(id.topic)?, image.partition(id)?);
         let spans = match record.tier {
-            None => spans::of_log(segments),
+            None => spans::of_all_replicas(record, segments),
             Some(_) => {
                 let mut all = self.spans_only_in_store(id, record);
                 all.extend(spans::of_chain(record, segments));

@@ -43,6 +43,21 @@ pub(crate) fn of_log(segments: Vec<SegmentInfo>) -> Vec<Span> {
     spans.collect()
 }
 
+/// As [`of_log`], with the sizes that `record` has for the segments that only other brokers hold.
+pub(super) fn of_all_replicas(
+    record: &PartitionRecord,
+    mut segments: Vec<SegmentInfo>,
+) -> Vec<Span> {
+    for sealed in record.segments.iter() {
+        let found = segments.binary_search_by_key(&sealed.base, |it| it.base);
+        let here = found.ok().and_then(|index| segments.get_mut(index));
+        if let Some(here) = here.filter(|it| it.id == sealed.id && !it.held) {
+            here.bytes = sealed.bytes;
+        }
+    }
+    of_log(segments)
+}
+
 /// One span for each segment in the chain of `record`. The log's `segments`, which may be behind or ahead
 /// of it, add what the metadata lacks.
 pub(crate) fn of_chain(record: &PartitionRecord, segments: Vec<SegmentInfo>) -> Vec<Span> {

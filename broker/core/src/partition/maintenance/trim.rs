@@ -2,7 +2,8 @@
 //! because a partition's segments are replaced one at a time.
 
 use mainstem_log::{CompactError, Partition, Replacement};
-use mainstem_record::{Offset, SegmentId};
+use mainstem_metadata::DiskFault;
+use mainstem_record::{Offset, PartitionId, SegmentId};
 
 use super::spans::{self, Limits};
 use crate::core::Core;
@@ -14,6 +15,9 @@ pub(super) struct Trim {
     excess: u64,
     /// What stays at least.
     kept: u64,
+    /// The highest offset that may become the log start.
+    start_max: Offset,
+    is_held: bool,
 }
 
 // === impl Core ===
@@ -21,21 +25,51 @@ pub(super) struct Trim {
 impl Core {
     /// What is to be trimmed of a partition now. Whole segments are left to retention.
     pub(super) fn due_trim(&self, partition: &Partition) -> Option<Trim> {
-        let image = self.image();
-        let topic = image.topic_by_id(partition.id().topic)?;
+        let (image, id) = (self.image(), partition.id());
+        let (topic, record) = (image.topic_by_id(id.topic)?, image.partition(id)?);
         let limits = Limits::total(&self.topic_config(topic), Offset::ZERO);
         if limits.bytes < 0 || topic.is_tiered() {
             return None;
         }
         let segments = partition.segments();
         let oldest = *segments.first()?;
-        let excess = spans::excess(&spans::of_log(segments), limits)?;
-        let kept = oldest.bytes.checked_sub(excess).filter(|it| *it > 0)?;
-        (self.replication.compactable(partition.id()) > 0).then_some(Trim {
+        let all = spans::of_all_replicas(record, segments);
+        let excess = spans::excess(&all, limits)?;
+        let kept = all
+            .first()?
+            .bytes
+            .checked_sub(excess)
+            .filter(|it| *it > 0)?;
+        // Nobody could read what follows an open transaction yet, so the trim waits for its end. But on a
+        // full disk no marker can end it.
+        let replicas = record.active()?.replicas.iter();
+        let faults = replicas.map(|it| image.disk_fault(*it));
+        let is_full = faults
+            .chain([self.replication.disk_fault()])
+            .any(|it| it == Some(DiskFault::Full));
+        let ends = partition.ends();
+        let start_max = if is_full {
+            ends.log_end
+        } else {
+            ends.stable_end
+        };
+        let unstable = partition.estimate_bytes(start_max, ends.log_end);
+        (oldest.end.is_some() && unstable <= limits.bytes.unsigned_abs()).then_some(Trim {
             segment: oldest.id,
             excess,
             kept,
+            start_max,
+            is_held: oldest.held,
         })
+    }
+
+    /// Whether enough brokers hold the segment, this one among them. A leader that has taken over from a
+    /// full disk may have to copy it first.
+    pub(super) fn prepare_trim(&self, id: PartitionId, trim: Trim) -> bool {
+        if !trim.is_held {
+            self.replication.request_copy(id, trim.segment);
+        }
+        self.replication.compactable(id) > 0
     }
 
     /// Returns whether the segment was replaced.
@@ -55,7 +89,9 @@ impl Core {
             return Ok(false);
         };
         // The limit may have been raised meanwhile.
-        let is_due = |now: Trim| now.segment == trim.segment && now.excess >= trim.excess;
+        let is_due = |now: Trim| {
+            now.segment == trim.segment && now.excess >= trim.excess && start <= now.start_max
+        };
         let is_deleted = self.due_trim(partition).is_some_and(is_due)
             && (start <= partition.ends().log_start
                 || self.move_log_start(partition, start).await.is_ok());

@@ -53,6 +53,7 @@ fn step(image: &Image, record: &PartitionRecord, held: bool, needs_history: bool
         topic: image.topic("t").expect("created"),
         record,
         needs_history,
+        requested: None,
         segments: &[here],
         damaged: &BTreeMap::new(),
     };
