@@ -205,6 +205,18 @@ def test_a_producer_publishes_only_as_topics_that_route_to_its_kafka_topic(fleet
     assert seen(subscriber, 1) == [(f"{level}/k", b"header")]
 
 
+def test_a_record_that_a_route_hides_is_counted(single):
+    def hidden():
+        return single.outlet.metric("mainstem_mqtt_dropped_total", reason="routed_elsewhere")
+
+    single.create(single.name)
+    single.add(single.name + "/routed/#")
+    subscriber, before = single.subscriber(f"{single.name}/#"), hidden()
+    single.produce(single.name, ("routed/x", b"hidden"), ("k", b"shown"))
+    assert seen(subscriber, 1) == [(f"{single.name}/k", b"shown")]
+    until(lambda: hidden() > before, "the record is counted", LIMIT_S)
+
+
 def test_wills_and_retained_messages_follow_the_route(fleet):
     fleet.add(fleet.name + "/{d}/state", "--key", "{d}", "--partitions", 2)
     state = f"{fleet.name}/pump/state"

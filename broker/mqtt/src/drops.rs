@@ -17,6 +17,8 @@ pub(crate) enum Dropped {
     Lost(Lost),
     /// A batch does not decode.
     Unreadable,
+    /// A Kafka producer's record whose MQTT topic a route sends to another Kafka topic.
+    RoutedElsewhere,
     /// Record headers that MQTT cannot carry.
     Header,
     /// A QoS 0 publish that its partition rejected.
@@ -67,6 +69,11 @@ impl MqttMetrics {
                 &self.dropped_unreadable,
                 "unreadable_batch",
                 "a record batch failed to decode",
+            ),
+            Dropped::RoutedElsewhere => (
+                &self.dropped_routed,
+                "routed_elsewhere",
+                "a route sends the MQTT topic of a produced record to another Kafka topic",
             ),
             Dropped::Header => (
                 &self.dropped_properties,

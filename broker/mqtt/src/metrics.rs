@@ -39,6 +39,8 @@ pub(crate) struct MqttMetrics {
     pub(crate) dropped_slow: IntCounter,
     /// Batches that could not be read.
     pub(crate) dropped_unreadable: IntCounter,
+    /// Produced records whose MQTT topic is routed to another Kafka topic.
+    pub(crate) dropped_routed: IntCounter,
     /// Headers that have no place in an MQTT message.
     pub(crate) dropped_properties: IntCounter,
     /// Retained messages beyond the limits.
@@ -144,6 +146,7 @@ impl MqttMetrics {
             dropped_shed: reason("shed"),
             dropped_slow: reason("slow_consumer"),
             dropped_unreadable: reason("unreadable_batch"),
+            dropped_routed: reason("routed_elsewhere"),
             dropped_properties: reason("header"),
             dropped_retained: reason("retained_limit"),
             dropped_will: reason("will"),

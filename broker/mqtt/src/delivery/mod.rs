@@ -47,7 +47,7 @@ pub(crate) use plan::Wakeup;
 pub(crate) use position::Position;
 pub(crate) use read::{Lost, ReadTurns, Reading};
 pub(crate) use refresh::partitions_of;
-pub(crate) use scan::{Scan, Scanned, scan};
+pub(crate) use scan::{Scan, Scanned, inspect, scan};
 
 /// Reads the log for subscribers, and holds what all deliveries of the node share. Cheap to clone.
 #[derive(Clone)]

@@ -55,15 +55,31 @@ impl Scanned<'_> {
 }
 
 /// Gives each data record of `chunk` at or above `from` to `visit`, in order, until it breaks. Those
-/// of the chunk's aborted transactions are skipped, and so are those without an MQTT topic. A batch that
-/// cannot be read is counted and passed over: it would be unreadable for ever. `topic` is working memory.
+/// of the chunk's aborted transactions are skipped. Those without an MQTT topic are counted and skipped,
+/// and so is a batch that cannot be read: it would be unreadable for ever. `topic` is working memory.
 pub(crate) fn scan(
     scan: &Scan<'_>,
     chunk: &Chunk,
     from: Offset,
     topic: &mut String,
-    mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+    visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) {
+    let skipped = inspect(scan, chunk, from, topic, visit);
+    if skipped > 0 {
+        scan.metrics
+            .record_drop(Dropped::RoutedElsewhere, "", skipped, &scan.kafka_topic);
+    }
+}
+
+/// As [`scan`], for a reader that delivers nothing: it only returns how many records have no MQTT topic.
+pub(crate) fn inspect(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    from: Offset,
+    topic: &mut String,
+    mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) -> u64 {
+    let mut skipped = 0;
     let unreadable = || {
         scan.metrics
             .record_drop(Dropped::Unreadable, "", 1, &scan.kafka_topic)
@@ -84,13 +100,15 @@ pub(crate) fn scan(
             {
                 continue;
             }
-            match scan_batch(scan, (&header, &bytes), shared, from, topic, &mut visit) {
+            let batch = (&header, &bytes);
+            match scan_batch(scan, batch, shared, from, topic, &mut skipped, &mut visit) {
                 Some(ControlFlow::Continue(())) => {}
-                Some(ControlFlow::Break(())) => return,
+                Some(ControlFlow::Break(())) => return skipped,
                 None => unreadable(),
             }
         }
     }
+    skipped
 }
 
 /// `None` if the batch cannot be read to its end. Payloads may share the memory of `shared`.
@@ -100,6 +118,7 @@ fn scan_batch(
     shared: &Bytes,
     from: Offset,
     topic: &mut String,
+    skipped: &mut u64,
     visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> Option<ControlFlow<()>> {
     let is_mqtt = header.attributes.is_mqtt();
@@ -112,7 +131,11 @@ fn scan_batch(
     let opened = records(bytes, scan.decompressed_bytes_max).ok()?;
     for record in opened.iter() {
         let record: RecordView<'_> = record.ok()?;
-        if record.offset < from || !topic_of.write(&record, topic) {
+        if record.offset < from {
+            continue;
+        }
+        if !topic_of.write(&record, topic) {
+            *skipped += 1;
             continue;
         }
         let scanned = Scanned {

@@ -11,7 +11,7 @@ use mainstem_record::PartitionId;
 
 use super::{admin::invalid, boundary::unavailable};
 use crate::{
-    delivery::{Scan, partitions_of, scan},
+    delivery::{Scan, inspect, partitions_of},
     hub::Hub,
     limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
 };
@@ -130,7 +130,7 @@ impl Search<'_> {
                 metrics: &self.hub.metrics,
             };
             let mut moved = None;
-            scan(&how, &chunk, from, &mut String::new(), |scanned| {
+            inspect(&how, &chunk, from, &mut String::new(), |scanned| {
                 if !self.would_move(scanned.topic) {
                     return ControlFlow::Continue(());
                 }
