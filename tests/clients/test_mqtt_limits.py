@@ -277,6 +277,23 @@ def test_levels_past_the_topic_limit_warn_once_and_keep_their_route(make_broker,
     broker.stop()
 
 
+def test_a_level_stays_in_the_overflow_topic_after_a_crash(make_broker, connect):
+    broker = make_broker("lost-routes", {"mqtt.created.topics.max": "0"}, restartable=True)
+    fleet, numbers = connect(broker, "fleet"), range(1, 1001)
+    fleet.send(b"".join(fleet.publish_packet(f"dev{number:04}/t", b"1", 1, number) for number in numbers))
+    fleet.expect_answers(PUBACK, numbers)
+    # The routes are recorded in the order of their levels, so the last ones are lost.
+    broker.kill()
+    broker.settings["mqtt.created.topics.max"] = "100"
+    broker.start()
+    create(broker, "dev0999")
+    fleet = connect(broker, "fleet")
+    for level, overflowed in (("dev0999", 1), ("dev1000", 2), ("dev", 2)):
+        assert fleet.publish(f"{level}/t", b"2") == 0
+        assert broker.metric("mainstem_mqtt_overflow_total") == overflowed, level
+    broker.stop()
+
+
 def test_levels_past_the_route_limit_are_stored(make_broker, connect):
     broker = make_broker("all-routes", {"mqtt.created.topics.max": "0"})
     fleet, numbers = connect(broker, "fleet"), range(1, 10_101)
@@ -287,4 +304,9 @@ def test_levels_past_the_route_limit_are_stored(make_broker, connect):
     writer.join()
     assert broker.metric("mainstem_mqtt_overflow_total") == len(numbers)
     assert len(warnings_of(broker, "fleet")) == 1
+    # Of two new Kafka topics, only the one whose level has never overflowed gets its publishes.
+    for level in ("dev10100", "new"):
+        create(broker, level)
+        assert fleet.publish(f"{level}/t", b"2") == 0
+        assert broker.metric("mainstem_mqtt_overflow_total") == len(numbers) + 1, level
     broker.kill()

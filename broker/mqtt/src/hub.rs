@@ -54,7 +54,7 @@ impl Hub {
         let sessions = Arc::new(Sessions::open(core).await?);
         let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
         let retained = Retained::open(core, metrics.clone()).await?;
-        let router = Router::start(core, security.clone());
+        let router = Router::start(core, metrics.clone(), security.clone());
         let rules = security.map(Rules::new).map(Arc::new);
         let hub = Arc::new(Self {
             core: core.clone(),

@@ -51,7 +51,7 @@ use self::{
     admit::Admitted, cache::Cache, derive::LastValueTopics, index::Index, source::Source,
     store::Store,
 };
-pub(crate) use self::{admit::Candidate, source::Pending, walk::Walk};
+pub(crate) use self::{admit::Candidate, source::Pending, store::advanced, walk::Walk};
 use crate::metrics::MqttMetrics;
 
 /// The internal topic of retained messages.

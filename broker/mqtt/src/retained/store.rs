@@ -59,7 +59,7 @@ pub(super) fn unavailable(core: &Core, id: PartitionId, reason: &dyn Display) ->
 
 /// What a read from `from` on has passed, and whether that is corrupt; `None` if it must be retried.
 /// Offsets that the log no longer has come as an empty chunk.
-pub(super) fn advanced(read: Result<Chunk, ReadError>, from: Offset) -> Option<(Chunk, bool)> {
+pub(crate) fn advanced(read: Result<Chunk, ReadError>, from: Offset) -> Option<(Chunk, bool)> {
     let (chunk, is_corrupt) = match read {
         Ok(chunk) => (chunk, false),
         Err(ReadError::OutOfRange { log_start, .. }) => (Chunk::empty(log_start), false),

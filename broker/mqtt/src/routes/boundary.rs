@@ -149,7 +149,7 @@ impl Router {
     }
 
     /// Waits until every live broker and gateway has applied the metadata up to `version`, or is late.
-    async fn spread(&self, version: u64) {
+    pub(super) async fn spread(&self, version: u64) {
         self.until_applied(version).await;
         let Some(access) = self.core.access() else {
             return;

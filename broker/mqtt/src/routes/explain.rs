@@ -78,6 +78,13 @@ impl Router {
             }
             Some(_) => "",
         };
+        let (level, _) = topic::split_first_level(mqtt_topic);
+        if rule == RouteRule::Default
+            && !image.routes.contains_key(level)
+            && self.may_have_overflowed(&image)
+        {
+            reason += "; but the first level stays in the overflow topic if that has its messages";
+        }
         let partitions = match (&rule, existing) {
             (_, Some(topic)) => topic.partitions.len(),
             (RouteRule::Route(route), None) => usize::try_from(route.partitions).unwrap_or(1),

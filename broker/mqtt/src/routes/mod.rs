@@ -4,17 +4,19 @@
 //! - [`admin`]: adding, removing and listing routes; [`validate`] and [`stored`]: the checks of a new one.
 //! - [`boundary`]: where in the log a route begins and ends.
 //! - [`explain`]: where a topic goes, and why.
+//! - [`unrecorded`]: deciding a first level that may have gone to the overflow topic without a record.
 //!
 //! The Kafka topic of a first level is decided once and recorded in the metadata; nothing moves it afterwards. The decision is
 //! recorded before the level's first record, with one exception: past the limit on created topics a
-//! fleet may bring a new level with every device, so those are recorded in the background. A mark,
-//! recorded before the first of them, tells subscribers that any level decided later may have
+//! fleet may bring a new level with every device, so those are recorded in the background, up to a limit.
+//! A mark, recorded before the first of them, says that any level decided later may have
 //! records in the overflow topic. See `docs/decisions/0051-mqtt-limits-and-overflow-routes.md`.
 
 mod admin;
 mod boundary;
 mod explain;
 mod stored;
+mod unrecorded;
 mod validate;
 
 use std::{
@@ -31,7 +33,8 @@ use mainstem_broker_security::{MqttRights, Security};
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
     ApplyError, Command, FeatureLevel, Image, ProposeError, RouteTarget, Topic, TopicOrigin,
-    apply::ROUTES_MAX, mqtt_routes::MqttRoute,
+    apply::{ROUTES_MAX, has_room_for_route},
+    mqtt_routes::MqttRoute,
 };
 use mainstem_record::PartitionId;
 use parking_lot::Mutex;
@@ -43,6 +46,7 @@ pub use self::{
 use crate::{
     PublishError, Rejection,
     limits::{APPLY_WAIT, RETRY_PAUSE},
+    metrics::MqttMetrics,
     overflow::{OverflowCause, OverflowNotices},
     rules::{check_store, check_write},
 };
@@ -50,9 +54,12 @@ use crate::{
 /// Sends publishes to their Kafka topics.
 pub(crate) struct Router {
     core: Arc<Core>,
+    metrics: Arc<MqttMetrics>,
     security: Option<Security>,
     /// Held while a first level is decided.
     deciding: tokio::sync::Mutex<()>,
+    /// Held while the log is searched for a first level; taken before `deciding`.
+    searching: Arc<tokio::sync::Mutex<()>>,
     /// Held while this node adds or removes a route.
     changing: tokio::sync::Mutex<()>,
     /// First levels that this node sends to the overflow topic, until the metadata says so too. A task
@@ -81,11 +88,17 @@ enum Settled {
 // === impl Router ===
 
 impl Router {
-    pub(super) fn start(core: &Arc<Core>, security: Option<Security>) -> Arc<Self> {
+    pub(super) fn start(
+        core: &Arc<Core>,
+        metrics: Arc<MqttMetrics>,
+        security: Option<Security>,
+    ) -> Arc<Self> {
         let router = Arc::new(Self {
             core: core.clone(),
+            metrics,
             security,
             deciding: tokio::sync::Mutex::default(),
+            searching: Arc::default(),
             changing: tokio::sync::Mutex::default(),
             unrecorded: Mutex::default(),
             overflow_notices: OverflowNotices::default(),
@@ -221,14 +234,23 @@ impl Router {
             (Some(RouteTarget::Overflow), _) => overflow(),
             (Some(RouteTarget::OwnTopic(_)), Some(own)) => by_access(own),
             (None, _) if self.unrecorded.lock().contains(level) => overflow(),
+            (None, _) if !has_room_for_route(image) => own.map_or_else(overflow, by_access),
             // Without a record: a client that invents first levels cannot fill the metadata.
-            (None, _) if self.is_full(image) => own.map_or_else(overflow, by_access),
+            (None, None) if self.is_full(image) && image.routes.contains_key(MARK_LEVEL) => {
+                overflow()
+            }
             _ => Settled::Open,
         }
     }
 
+    /// Whether first levels without a Kafka topic are no longer recorded.
     fn is_full(&self, image: &Image) -> bool {
         image.routes.len() + self.unrecorded.lock().len() >= ROUTES_MAX
+    }
+
+    /// Whether an undecided first level may have records in the overflow topic.
+    fn may_have_overflowed(&self, image: &Image) -> bool {
+        image.routes.contains_key(MARK_LEVEL) || self.is_full(image)
     }
 
     /// The name of the Kafka topic that a publish would go to, without deciding or creating anything.
@@ -265,7 +287,7 @@ impl Router {
         };
         // Also before the turn, which clients without rights must not keep from others.
         check(&self.core.image())?;
-        let _turn = self.deciding.lock().await;
+        let turn = self.deciding.lock().await;
         let image = self.core.image();
         let settled = self.settled(&image, mqtt_topic);
         if !matches!(settled, Settled::Open) {
@@ -279,7 +301,12 @@ impl Router {
             return Ok(self.settled(&self.core.image(), mqtt_topic));
         }
         if let Place::Own { level, .. } = mapping::place(mqtt_topic) {
-            self.decide_level(&image, level).await?;
+            if self.needs_search(&image, level) {
+                drop(turn);
+                self.decide_by_log(level).await?;
+            } else {
+                self.decide_level(&image, level).await?;
+            }
         }
         let settled = self.settled(&self.core.image(), mqtt_topic);
         if matches!(settled, Settled::Open) {
@@ -304,7 +331,9 @@ impl Router {
             }
             (Some(RouteTarget::OwnTopic(_)), None) => return Err(Rejection::Quota.into()),
             (Some(RouteTarget::OwnTopic(_)), Some(_)) => return Ok(()),
-            (None, _) if self.is_full(image) => return Ok(()),
+            (None, _) if !has_room_for_route(image) => return Ok(()),
+            (None, _) if self.unrecorded.lock().contains(level) => RouteTarget::Overflow,
+            (None, None) if self.is_full(image) => return self.record_mark().await,
             (None, Some(topic)) => match self.access(topic) {
                 MqttAccess::None => RouteTarget::Overflow,
                 _ => RouteTarget::OwnTopic(topic.id),
@@ -315,14 +344,19 @@ impl Router {
             // A node of an older level does not know the mark.
             (None, None) if image.feature_level < FeatureLevel::V2 => RouteTarget::Overflow,
             (None, None) => {
-                if !image.routes.contains_key(MARK_LEVEL) {
-                    self.record_route(MARK_LEVEL, RouteTarget::Overflow).await?;
-                }
+                self.record_mark().await?;
                 self.record_later(level);
                 return Ok(());
             }
         };
         self.record_route(level, target).await
+    }
+
+    async fn record_mark(&self) -> Result<(), PublishError> {
+        if self.core.image().routes.contains_key(MARK_LEVEL) {
+            return Ok(());
+        }
+        self.record_route(MARK_LEVEL, RouteTarget::Overflow).await
     }
 
     async fn record_route(&self, level: &str, target: RouteTarget) -> Result<(), PublishError> {

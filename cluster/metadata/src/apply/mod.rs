@@ -69,6 +69,9 @@ pub const ANSWERS_MAX: usize = 128;
 pub const PRODUCER_IDS_MAX: i32 = 1_000_000;
 /// Route decisions. Clients choose first levels, so without a limit they could fill the metadata.
 pub const ROUTES_MAX: usize = 10_000;
+/// Route decisions from feature level 3. Beyond [`ROUTES_MAX`], brokers propose only those of levels that
+/// have a Kafka topic.
+const ROUTES_WITH_TOPICS_MAX: usize = 100_000;
 /// Bytes of a first level that can be decided: a longer one cannot be a topic's name, so it goes to
 /// the overflow topic without a decision.
 pub const LEVEL_BYTES_MAX: usize = TOPIC_NAME_BYTES_MAX;
@@ -257,6 +260,15 @@ fn allocate_producer_ids(image: &mut Image, count: i32) -> Result<Applied, Apply
     Ok(Applied::ProducerIds { first, count })
 }
 
+/// Whether another first level can be decided.
+pub fn has_room_for_route(image: &Image) -> bool {
+    let limit = match image.feature_level >= crate::FeatureLevel::V3 {
+        true => ROUTES_WITH_TOPICS_MAX,
+        false => ROUTES_MAX,
+    };
+    image.routes.len() < limit
+}
+
 fn decide_route(
     image: &mut Image,
     level: &str,
@@ -273,7 +285,7 @@ fn decide_route(
     if let RouteTarget::OwnTopic(id) = target {
         image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
     }
-    if image.routes.len() >= ROUTES_MAX {
+    if !has_room_for_route(image) {
         return Err(ApplyError::TooManyRoutes);
     }
     let route = Route {

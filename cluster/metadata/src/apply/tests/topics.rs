@@ -241,6 +241,8 @@ fn route_decisions_are_bounded() {
         let answer = log.apply(&command);
         assert_eq!(answer.is_ok(), level < ROUTES_MAX, "{answer:?}");
     }
+    log.image.feature_level = crate::FeatureLevel::V3;
+    assert!(has_room_for_route(&log.image));
 }
 
 #[test]
