@@ -67,8 +67,8 @@ pub(crate) const RETAINED_DELETIONS_MAX: usize = 65_536;
 /// Bytes of the topics of those.
 pub(crate) const RETAINED_DELETIONS_BYTES_MAX: usize = 16 << 20;
 
-/// Topics whose live messages a session notes while it gets retained ones. For further topics, a
-/// retained message can follow the live one that replaced it moments before.
+/// Topics whose live messages a session notes while it gets retained ones. If half of them have replaced
+/// a retained message, further live messages wait in the log.
 pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
 
 /// How long a subscription waits for retained messages that are being loaded or derived.

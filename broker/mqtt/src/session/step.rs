@@ -150,6 +150,8 @@ impl Session {
             return Step::Event(SessionEvent::SlowConsumer);
         }
         state.inbox.settle_retained();
+        let retained = &self.hub.retained;
+        let is_held = state.inbox.hold_feeds(|id| retained.is_last_value(id));
         if state.inbox.room() > 0 {
             renew_credit(&mut state.inbox, window);
             if let Some(job) = state.inbox.first_retained().filter(|job| job.is_ready()) {
@@ -158,7 +160,9 @@ impl Session {
         }
         if may_read && state.inbox.room() > 0 && !state.inbox.has_first_batch() {
             // Before the queue is handed out: else one that never runs empty would never catch up.
-            if let Some((partition, from)) = state.inbox.next_behind(|| self.hub.core.image()) {
+            if !is_held
+                && let Some((partition, from)) = state.inbox.next_behind(|| self.hub.core.image())
+            {
                 return Step::CatchUp(partition, from);
             }
             if let Some(job) = state

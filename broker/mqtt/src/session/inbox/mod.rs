@@ -354,6 +354,8 @@ impl Inbox {
         for job in &mut self.retained_jobs {
             job.is_new = false;
         }
+        // The jobs go on in the next connection.
+        self.own.overtakers = (!self.retained_jobs.is_empty()).then(Box::default);
         returned
     }
 }

@@ -14,6 +14,8 @@ pub(super) struct Overtakers {
     latest: HashMap<u64, Latest>,
     /// A SUBSCRIBE has not queued its jobs yet.
     is_expected: bool,
+    /// The feeds wait until the retained messages are queued, so that no more topics have to be noted.
+    is_full: bool,
 }
 
 /// The latest live messages of a topic.
@@ -28,15 +30,24 @@ struct Latest {
 impl Overtakers {
     pub(super) fn note(&mut self, delivery: &Delivery) {
         let (key, token) = (hash(&delivery.message.topic), &delivery.token);
-        let has_room =
-            self.latest.len() < RETAINED_OVERTAKERS_MAX || self.latest.contains_key(&key);
-        if matches!(token.origin, Origin::Feed) && has_room {
+        if matches!(token.origin, Origin::Feed) {
             let latest = self.latest.entry(key).or_default();
             latest.any = Some((token.partition, token.offset));
             if delivery.message.retain {
                 latest.with_retain = latest.any;
             }
         }
+    }
+
+    /// Forgets the topics whose messages have replaced no retained one.
+    fn prune(&mut self, is_last_value: impl Fn(PartitionId) -> bool) {
+        let mut known = HashMap::new();
+        self.latest.retain(|_, latest| {
+            latest.with_retain.is_some()
+                || latest
+                    .any
+                    .is_some_and(|(id, _)| *known.entry(id).or_insert_with(|| is_last_value(id)))
+        });
     }
 }
 
@@ -63,6 +74,23 @@ impl Inbox {
         if self.retained_jobs.is_empty() {
             self.own.overtakers.take_if(|it| !it.is_expected);
         }
+    }
+
+    /// Bounds the notes, to which at most a full queue is added between two calls. Returns whether the feeds
+    /// must not be read. They are behind then.
+    pub(crate) fn hold_feeds(&mut self, is_last_value: impl Fn(PartitionId) -> bool) -> bool {
+        let Some(overtakers) = &mut self.own.overtakers else {
+            return false;
+        };
+        if !overtakers.is_full && overtakers.latest.len() >= RETAINED_OVERTAKERS_MAX {
+            overtakers.prune(is_last_value);
+            overtakers.is_full = overtakers.latest.len() >= RETAINED_OVERTAKERS_MAX / 2;
+        }
+        let is_full = overtakers.is_full;
+        if is_full {
+            self.own.fall_behind();
+        }
+        is_full
     }
 
     /// The record of the latest live message that set or cleared the retained message of `topic`.

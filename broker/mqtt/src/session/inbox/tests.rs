@@ -393,6 +393,41 @@ fn what_is_not_sent_before_the_next_call_is_let_go() {
     assert_eq!(world.inbox.positions()[0].1, Offset(3));
 }
 
+#[test]
+fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
+    let count = crate::limits::RETAINED_OVERTAKERS_MAX as i64 + 1;
+    for retain in [false, true] {
+        let mut inbox = Inbox::new(LIMITS);
+        inbox.expect_retained();
+        let feed = Feed {
+            mode: Mode::Live(Offset(0)),
+            position: Arc::new(Position::new(Offset(0))),
+            online_from: Offset(0),
+            _interest: None,
+        };
+        inbox.add_feed(partition(), feed);
+        for offset in 0..count {
+            let (flags, properties) = ((QoS::AtMostOnce, retain), MessageProperties::default());
+            let message = Message::new(offset.to_string(), Bytes::new(), flags, properties, 0);
+            let live = Delivery {
+                message: Arc::new(message),
+                qos: QoS::AtMostOnce,
+                ..delivery(offset)
+            };
+            inbox.push_live(partition(), &mut vec![live]);
+            assert_eq!(inbox.take(1, usize::MAX, 0).0.len(), 1);
+        }
+        assert_eq!(inbox.hold_feeds(|_| false), retain);
+        assert_eq!(inbox.is_behind((None, partition())), retain);
+        let last = inbox.overtaker(&(count - 1).to_string(), |_| false);
+        assert_eq!(last, retain.then_some((partition(), Offset(count - 1))));
+
+        inbox.queue_retained(std::iter::empty());
+        inbox.settle_retained();
+        assert!(!inbox.hold_feeds(|_| false));
+    }
+}
+
 /// The dispatcher has pushed a record and not yet said that it has passed it.
 #[test]
 fn what_is_in_flight_is_above_no_position_while_the_dispatcher_is_at_it() {
