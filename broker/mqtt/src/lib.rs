@@ -29,7 +29,8 @@
 //! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
 //!   their QoS (`session/inbox/lane.rs`).
 //! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
-//!   retained message, before the live ones (`retained/join.rs`, `session/inbox/overtakers.rs`).
+//!   retained message, before the live ones (`retained/join.rs`, `session/inbox/overtakers.rs`). If the join
+//!   times out, it comes late, unless a live one has replaced it (`session/late_join.rs`).
 
 pub mod backup;
 mod delivery;

@@ -98,24 +98,32 @@ impl Retained {
     }
 
     /// [`Retained::catch_up`] for the filters of a SUBSCRIBE that ask for retained messages.
-    pub(crate) async fn catch_up_for(&self, filters: &[SubscribeFilter]) {
+    pub(crate) async fn catch_up_for(&self, filters: &[SubscribeFilter]) -> bool {
         let asking = filters.iter().filter(|asked| asked.retain_handling < 2);
         let plain = asking.filter_map(|asked| match topic::parse_filter(&asked.filter)? {
             ParsedFilter::Plain(filter) => Some(filter),
             _ => None,
         });
-        self.catch_up(&plain.collect::<Vec<_>>()).await;
+        self.catch_up(&plain.collect::<Vec<_>>()).await
     }
 
     /// Waits, within limits, until this node knows every acknowledged retained message that one of
-    /// `filters` matches.
-    pub(crate) async fn catch_up(&self, filters: &[&str]) {
+    /// `filters` matches. Returns whether it does.
+    pub(crate) async fn catch_up(&self, filters: &[&str]) -> bool {
         let indexes = self.indexes_of(filters);
-        if !indexes.is_empty() {
-            self.confirm_metadata().await;
-            self.store.reach_all(indexes).await;
-            self.find_deleted_topics().await;
+        if indexes.is_empty() {
+            return true;
         }
+        let is_fresh = self.confirm_metadata().await;
+        let is_reached = self.store.reach_all(indexes).await;
+        self.find_deleted_topics().await;
+        is_fresh && is_reached
+    }
+
+    /// [`Retained::catch_up`] after one that has failed.
+    pub(crate) async fn catch_up_again(&self, filters: &[&str]) -> bool {
+        self.store.probe_silent().await;
+        self.catch_up(filters).await
     }
 
     /// The partitions of `__mqtt_retained` that may have entries for `filters`.
@@ -128,17 +136,20 @@ impl Retained {
 
     /// A node that was cut off may still take itself for a leader or an in-sync replica, and so its logs
     /// for complete. One check of the metadata serves all callers for a while.
-    async fn confirm_metadata(&self) {
+    async fn confirm_metadata(&self) -> bool {
         let env = &self.core.env;
         let asked = env.now();
-        let mut next_check = self.next_metadata_check.lock().await;
+        let mut check = self.next_metadata_check.lock().await;
+        let (next_check, is_fresh) = &mut *check;
         if asked >= *next_check {
-            let pause = match self.has_fresh_metadata().await {
+            *is_fresh = self.has_fresh_metadata().await;
+            let pause = match *is_fresh {
                 true => METADATA_CHECK_INTERVAL,
                 false => METADATA_CHECK_BACKOFF,
             };
             *next_check = env.now() + pause;
         }
+        *is_fresh
     }
 
     /// Updates and returns the deleted Kafka topics that still have entries. An entry may arrive
@@ -175,11 +186,11 @@ impl Retained {
         self: &Arc<Self>,
         filters: &[&str],
         is_relevant: impl Fn(&Topic) -> bool,
-    ) {
+    ) -> bool {
         let topics = self.last_value_topics();
         let topics: Vec<_> = topics.iter().filter(|topic| is_relevant(topic)).collect();
         if topics.is_empty() {
-            return;
+            return true;
         }
         let derived = async {
             let mut is_complete = true;
@@ -191,12 +202,13 @@ impl Retained {
             is_complete
         };
         let derived = self.core.env.timeout(RETAINED_WAIT_MAX, derived).await;
-        if !matches!(derived, Ok(true)) {
+        let is_derived = matches!(derived, Ok(true));
+        if !is_derived {
             tracing::warn!(
-                "failed to wait for retained messages to be stored; a new subscription may miss some"
+                "failed to wait for retained messages to be stored; a new subscription may get some late"
             );
         }
-        self.store.reach_all(self.indexes_of(filters)).await;
+        self.store.reach_all(self.indexes_of(filters)).await && is_derived
     }
 
     async fn reach_last_values(self: &Arc<Self>, topic: &Topic, id: PartitionId) -> bool {

@@ -79,16 +79,17 @@ impl Retained {
     }
 
     /// Waits, within limits, until this node knows the retained messages of `filters` among the records
-    /// that `partitions` have committed by now.
+    /// that `partitions` have committed by now. Returns whether it does.
     pub(crate) async fn join(
         self: &Arc<Self>,
         filters: &[&str],
         partitions: BTreeSet<PartitionId>,
-    ) {
+    ) -> bool {
         let mut left: Vec<PartitionId> = {
             let unanswered = self.unanswered.lock();
             partitions.difference(&unanswered).copied().collect()
         };
+        let mut is_complete = left.len() == partitions.len();
         let (env, mut ends) = (&self.core.env, Written::new());
         let began = env.now();
         while !left.is_empty() {
@@ -99,11 +100,13 @@ impl Retained {
             let (marked, unmarked): (Vec<_>, Vec<_>) =
                 unfinished.partition(|id| self.is_marked(*id));
             left = marked;
+            is_complete &= unmarked.is_empty();
             let waited = env.now().saturating_sub(began);
             if waited >= ANSWER_WAIT {
                 self.stop_waiting_for(unmarked);
             }
             if waited >= APPLY_WAIT || self.core.stop.is_cancelled() {
+                is_complete &= left.is_empty();
                 self.stop_waiting_for(std::mem::take(&mut left));
             }
             if !left.is_empty() {
@@ -112,7 +115,33 @@ impl Retained {
         }
         let indexes = self.indexes_of(filters);
         ends.retain(|index, _| indexes.contains(index));
-        self.store.wait_for(ends).await;
+        self.store.wait_for(ends).await && is_complete
+    }
+
+    /// As if the leader of a partition had stopped answering.
+    #[cfg(test)]
+    pub(crate) fn lose_leader(&self, id: PartitionId) {
+        self.unanswered.lock().insert(id);
+    }
+
+    /// As if that leader were back, and stored the entries of `records`: offsets, topics and payloads.
+    #[cfg(test)]
+    pub(crate) async fn regain_leader(&self, id: PartitionId, records: &[(i64, &str, &str)]) {
+        for (offset, topic, payload) in records {
+            let place = super::Place {
+                partition: id,
+                offset: mainstem_record::Offset(*offset),
+                timestamp: mainstem_record::TimestampMs(0),
+            };
+            let entry = super::records::Entry {
+                payload: payload.as_bytes(),
+                ..super::records::Entry::deletion(place)
+            };
+            let index = self.store.index_of(topic);
+            let written = self.store.write_batch(index, entry.records(topic));
+            written.await.expect("stored");
+        }
+        self.unanswered.lock().remove(&id);
     }
 
     fn is_marked(&self, id: PartitionId) -> bool {
@@ -128,7 +157,7 @@ impl Retained {
         if let Some(id) = partitions.iter().find(|id| self.is_marked(**id)) {
             tracing::warn!(
                 partition = %self.core.partition_name(*id),
-                "timed out waiting for retained messages to be stored; a new subscription may miss some"
+                "timed out waiting for retained messages to be stored; a new subscription may get some late"
             );
         }
         let retained = self.clone();

@@ -51,7 +51,12 @@ use self::{
     admit::Admitted, cache::Cache, derive::LastValueTopics, index::Index, source::Source,
     store::Store,
 };
-pub(crate) use self::{admit::Candidate, source::Pending, store::advanced, walk::Walk};
+pub(crate) use self::{
+    admit::Candidate,
+    source::Pending,
+    store::advanced,
+    walk::{Cut, Walk},
+};
 use crate::metrics::MqttMetrics;
 
 /// The internal topic of retained messages.
@@ -71,8 +76,8 @@ pub(crate) struct Retained {
     deleted_topics: Mutex<BTreeSet<TopicId>>,
     /// The partitions for which no leader has answered a join, and for which none waits.
     unanswered: Mutex<BTreeSet<PartitionId>>,
-    /// When a subscription next checks that the metadata is fresh; locked during the check.
-    next_metadata_check: tokio::sync::Mutex<Duration>,
+    /// When a subscription next checks that the metadata is fresh, and whether it was; locked during the check.
+    next_metadata_check: tokio::sync::Mutex<(Duration, bool)>,
     /// Wakes the sweep.
     sweep: Notify,
 }

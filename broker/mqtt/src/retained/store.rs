@@ -28,6 +28,8 @@ pub(super) struct Store {
     written: Mutex<Written>,
     /// Partitions that were waited for in vain, and have not moved since.
     silent: Mutex<BTreeSet<PartitionIndex>>,
+    /// Held while those are tried again.
+    probing: tokio::sync::Mutex<()>,
 }
 
 /// Records to append, in batches by partition.
@@ -121,6 +123,7 @@ impl Store {
             applied: applied.collect(),
             written: Mutex::default(),
             silent: Mutex::default(),
+            probing: tokio::sync::Mutex::default(),
             topic,
         }
     }
@@ -236,13 +239,20 @@ impl Store {
         !self.silent.lock().is_empty()
     }
 
-    /// Waits, within limits, until what was written is applied.
-    pub(super) async fn wait_for(&self, written: Written) {
+    fn is_silent(&self, index: PartitionIndex) -> bool {
+        self.silent.lock().contains(&index)
+    }
+
+    /// Waits, within limits, until what was written is applied. Returns `false` if more is to come.
+    pub(super) async fn wait_for(&self, written: Written) -> bool {
+        let mut is_complete = true;
         for (index, end) in written {
-            if !self.silent.lock().contains(&index) && !self.wait_until(index, end).await {
+            if !self.is_silent(index) && !self.wait_until(index, end).await {
                 self.note_silent(index);
             }
+            is_complete &= self.applied(index) >= end || self.check(index).is_err();
         }
+        is_complete
     }
 
     async fn wait_until(&self, index: PartitionIndex, end: Offset) -> bool {
@@ -275,11 +285,32 @@ impl Store {
     }
 
     /// [`Store::reach`] for several partitions, as far as possible. Once a wait for a partition has
-    /// timed out, no caller waits for it until it moves again.
-    pub(super) async fn reach_all(&self, indexes: impl IntoIterator<Item = PartitionIndex>) {
+    /// timed out, no caller waits for it until it moves again. Returns `false` if more is to come.
+    pub(super) async fn reach_all(
+        &self,
+        indexes: impl IntoIterator<Item = PartitionIndex>,
+    ) -> bool {
+        let mut is_complete = true;
         for index in indexes {
-            if !self.silent.lock().contains(&index) && self.reach(index).await.is_err() {
-                return self.note_silent(index);
+            if self.is_silent(index) {
+                is_complete &= self.check(index).is_err();
+            } else if self.reach(index).await.is_err() {
+                self.note_silent(index);
+                return false;
+            }
+        }
+        is_complete
+    }
+
+    /// Tries the silent partitions again, unless another caller does: one may be back without having moved.
+    pub(super) async fn probe_silent(&self) {
+        let Ok(_turn) = self.probing.try_lock() else {
+            return;
+        };
+        let silent = self.silent.lock().clone();
+        for index in silent {
+            if self.reach(index).await.is_ok() {
+                self.silent.lock().remove(&index);
             }
         }
     }
@@ -303,7 +334,7 @@ impl Store {
         }
         tracing::warn!(
             partition = %self.topic.partition_name(index),
-            "timed out waiting for retained messages to load; a new subscription may miss some"
+            "timed out waiting for retained messages to load; a new subscription may get some late"
         );
         self.silent.lock().insert(index);
     }

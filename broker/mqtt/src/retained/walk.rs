@@ -11,7 +11,7 @@ use mainstem_broker_mapping::topic;
 use mainstem_record::{Offset, PartitionIndex};
 
 use super::{Retained, RetainedEntry, index::Slot, records::Entry};
-use crate::PublishError;
+use crate::{PublishError, limits::RETAINED_SCAN_STEP};
 
 /// A read of a few entries costs about as much as this many bytes of a sequential read.
 const READ_COST_BYTES: u64 = 32 << 10;
@@ -40,6 +40,16 @@ enum Phase {
     },
     /// In the order of topics, for the entries that were written after the scan had started.
     Recent { ends: Arc<[Offset]> },
+    /// The topics that were cleared since a cut, as empty messages; [`Phase::Recent`] follows. The
+    /// location of such a message is the number of its deletion.
+    Cleared(Cut),
+}
+
+/// What the index had at some moment.
+#[derive(Debug, Clone)]
+pub(crate) struct Cut {
+    ends: Arc<[Offset]>,
+    deletions: usize,
 }
 
 /// One step of a walk.
@@ -62,10 +72,19 @@ fn end_of(ends: &[Offset], index: PartitionIndex) -> Option<Offset> {
 // === impl Walk ===
 
 impl Walk {
+    /// A walk over what has changed since `cut`.
+    pub(crate) fn since(cut: Cut) -> Self {
+        Self {
+            after: None,
+            phase: Phase::Cleared(cut),
+        }
+    }
+
     /// Moves past one entry of the next stride, for a caller that cannot take all.
     pub(crate) fn pass(&mut self, entry: &RetainedEntry) {
         match &mut self.phase {
             Phase::Log { from, .. } => *from = entry.location.next(),
+            Phase::Cleared(cut) => cut.deletions = entry.location.0 as usize + 1,
             Phase::Index { .. } | Phase::Recent { .. } => self.after = Some(entry.topic.clone()),
         }
     }
@@ -93,6 +112,7 @@ impl Retained {
             Phase::Recent { ends } => self.select(filter, after, limit, |topic, slot| {
                 Some(slot.location) >= end_of(ends, self.store.index_of(topic))
             }),
+            Phase::Cleared(cut) => return Ok(self.cleared(filter, cut, limit)),
             Phase::Log { ends, index, from } => {
                 let (entries, phase) = self
                     .scan(filter, after, ends, (*index, *from), limit)
@@ -114,6 +134,39 @@ impl Retained {
         Ok(Stride { entries, next })
     }
 
+    pub(crate) fn cut(&self) -> Cut {
+        let ends = self.store.indexes().map(|index| self.store.applied(index));
+        Cut {
+            ends: ends.collect(),
+            deletions: self.index.read().deletions_end(),
+        }
+    }
+
+    /// Whether [`Walk::since`] finds this message.
+    pub(crate) fn is_since(&self, cut: &Cut, entry: &RetainedEntry) -> bool {
+        Some(entry.location) >= end_of(&cut.ends, self.store.index_of(&entry.topic))
+    }
+
+    fn cleared(&self, filter: &str, cut: &Cut, limit: usize) -> Stride {
+        let (index, ends) = (self.index.read(), cut.ends.clone());
+        let (mut entries, mut next) = (Vec::new(), None);
+        for (examined, (number, name, place)) in index.cleared(cut.deletions).enumerate() {
+            if entries.len() >= limit || examined >= RETAINED_SCAN_STEP {
+                next = Some(number);
+                break;
+            }
+            if topic::matches(filter, name) {
+                entries.push(Entry::deletion(place).into_retained(name, Offset(number as i64)));
+            }
+        }
+        let phase = match next {
+            Some(deletions) => Phase::Cleared(Cut { ends, deletions }),
+            None => Phase::Recent { ends },
+        };
+        let next = Some(Walk { after: None, phase });
+        Stride { entries, next }
+    }
+
     fn phase_after(&self, reads: u64) -> Phase {
         let log_bytes = || {
             let stored_bytes = self.index.read().stored_bytes();
@@ -122,9 +175,8 @@ impl Retained {
         if reads <= READS_MIN || reads * READ_COST_BYTES < log_bytes() {
             return Phase::Index { reads };
         }
-        let ends = self.store.indexes().map(|index| self.store.applied(index));
         Phase::Log {
-            ends: ends.collect(),
+            ends: self.cut().ends,
             index: PartitionIndex(0),
             from: Offset::ZERO,
         }

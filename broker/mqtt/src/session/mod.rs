@@ -28,6 +28,7 @@ mod inbound;
 pub(crate) mod inbox;
 mod intents;
 mod keeper;
+mod late_join;
 mod order;
 mod owners;
 mod park;

@@ -29,6 +29,7 @@ impl State {
             && self.will.is_none()
             && self.inbound.is_empty()
             && self.inbox.retained_jobs.is_empty()
+            && self.inbox.late_jobs.is_none()
             && !self.inbox.has_deliverable(1)
     }
 

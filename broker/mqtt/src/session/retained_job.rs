@@ -9,7 +9,10 @@ use std::{
 use mainstem_broker_mapping::{QoS, topic};
 use mainstem_metadata::Topic;
 
-use super::{Session, SessionEntry, State, Subscription};
+use super::{
+    Session, SessionEntry, State, Subscription,
+    late_join::{Unjoined, defer},
+};
 use crate::{
     Delivery,
     delivery::{Origin, Token, partitions_of},
@@ -33,33 +36,44 @@ pub(crate) struct RetainedJob {
     /// Which of the subscription's granted filters is being walked.
     part: usize,
     walk: Walk,
+    /// Present if the subscription's join has timed out.
+    pub(super) unjoined: Option<Arc<Unjoined>>,
+    /// It delivers what has come late for that join, which the first job leaves out.
+    is_late: bool,
     /// A read has failed, or a feed is to go first. Other messages are delivered until it is retried.
     is_paused: bool,
     /// How often in a row it has paused for a feed.
     feed_pauses: u16,
 }
 
-/// Queues the jobs of one SUBSCRIBE, whose subscriptions are live.
+/// Queues the jobs of one SUBSCRIBE, whose subscriptions are live. `is_loaded`: the node knew all
+/// acknowledged retained messages before that.
 pub(super) async fn queue_retained(
     hub: &Arc<Hub>,
     entry: &Arc<SessionEntry>,
     mut jobs: Vec<RetainedJob>,
+    is_loaded: bool,
 ) {
     // The last job of a filter replaces those before it.
     let mut renewed = HashSet::new();
     jobs.reverse();
     jobs.retain(|job| renewed.insert(job.subscription.full.clone()));
+    let mut is_joined = true;
     if !jobs.is_empty() {
         let filters: Vec<&str> = jobs.iter().map(|job| &*job.subscription.filter).collect();
-        hub.join_retained(&filters).await;
+        is_joined = hub.join_retained(&filters).await && is_loaded;
     }
     for job in jobs.iter().rev() {
         hub.broadcasts.send_latest(hub, entry, &job.subscription);
     }
     let mut state = entry.state.lock();
-    let queued = &mut state.inbox.retained_jobs;
     if jobs.iter().any(|job| !job.is_new) {
-        queued.retain(|job| !renewed.contains(&job.subscription.full));
+        state
+            .inbox
+            .retain_jobs(|job| !renewed.contains(&job.subscription.full));
+    }
+    if !is_joined {
+        defer(hub, entry, &mut state, &mut jobs);
     }
     state.inbox.queue_retained(jobs.into_iter().rev());
     drop(state);
@@ -71,7 +85,8 @@ pub(super) async fn queue_retained(
 impl Hub {
     /// Waits, within limits, until this node knows the retained messages of `filters` among the records that
     /// are committed by now (I-MQTT-8). A filter without wildcards needs only the partition of its topic.
-    pub(crate) async fn join_retained(&self, filters: &[&str]) {
+    /// Returns whether the node knows them.
+    pub(crate) async fn join_retained(&self, filters: &[&str]) -> bool {
         let image = self.core.image();
         let (mut partitions, mut levels) = (BTreeSet::new(), BTreeSet::new());
         for filter in filters {
@@ -89,9 +104,9 @@ impl Hub {
                 partitions.extend(partitions_of(topic));
             }
         }
-        Box::pin(self.retained.join(filters, partitions)).await;
+        let is_joined = Box::pin(self.retained.join(filters, partitions)).await;
         let is_asked = |topic: &Topic| filters.iter().any(|it| self.is_relevant(&image, it, topic));
-        self.retained.join_last_values(filters, is_asked).await;
+        self.retained.join_last_values(filters, is_asked).await && is_joined
     }
 }
 
@@ -104,8 +119,37 @@ impl RetainedJob {
             is_new,
             part: 0,
             walk: Walk::default(),
+            unjoined: None,
+            is_late: false,
             is_paused: false,
             feed_pauses: 0,
+        }
+    }
+
+    /// The job for what this one leaves out.
+    pub(super) fn late(&self) -> Self {
+        let mut late = self.clone();
+        late.is_late = true;
+        late.walk = late.first_walk();
+        late
+    }
+
+    fn first_walk(&self) -> Walk {
+        match &self.unjoined {
+            Some(unjoined) if self.is_late => Walk::since(unjoined.cut.clone()),
+            _ => Walk::default(),
+        }
+    }
+
+    /// Whether a message is this job's to deliver, and not that of the subscription's other job.
+    fn is_mine(&self, retained: &Retained, entry: &RetainedEntry) -> bool {
+        let Some(unjoined) = &self.unjoined else {
+            return true;
+        };
+        let is_live = unjoined.is_live(&self.subscription, entry);
+        match self.is_late {
+            true => !is_live,
+            false => is_live || !retained.is_since(&unjoined.cut, entry),
         }
     }
 
@@ -193,7 +237,9 @@ impl Session {
                 && *entry.publisher == *self.entry.client_id;
             // What an earlier filter of the subscription matches has been queued with that.
             let mut earlier = filters[..job.part].iter();
-            !is_own && !earlier.any(|filter| topic::matches(filter, &entry.topic))
+            !is_own
+                && job.is_mine(&self.hub.retained, entry)
+                && !earlier.any(|filter| topic::matches(filter, &entry.topic))
         });
         self.hub.withhold_retained(&mut stride.entries);
         let state = &mut *self.entry.state.lock();
@@ -222,7 +268,7 @@ impl Session {
             }
             Some(next) => queued.walk = next,
             None if job.part + 1 < filters.len() => {
-                (queued.part, queued.walk) = (job.part + 1, Walk::default());
+                (queued.part, queued.walk) = (job.part + 1, job.first_walk());
             }
             None => drop(state.inbox.retained_jobs.pop_front()),
         }

@@ -135,7 +135,7 @@ impl Hub {
         epoch: u32,
         filters: Vec<SubscribeFilter>,
     ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
-        Box::pin(self.retained.catch_up_for(&filters)).await;
+        let is_loaded = Box::pin(self.retained.catch_up_for(&filters)).await;
         let _control = entry.control.lock().await;
         if entry.state.lock().epoch != epoch {
             return Err(PublishError::Fenced);
@@ -179,7 +179,7 @@ impl Hub {
         self.follow_added(entry, &added);
         self.shares.members.subscribed(self, entry, &added).await?;
         self.write_subscriptions(entry, epoch, &added).await?;
-        Box::pin(queue_retained(self, entry, jobs)).await;
+        Box::pin(queue_retained(self, entry, jobs, is_loaded)).await;
         Ok(answers)
     }
 
@@ -402,7 +402,7 @@ impl Hub {
         let mut answers = Vec::with_capacity(filters.len());
         let named: HashSet<&str> = filters.iter().map(String::as_str).collect();
         let is_kept = |job: &RetainedJob| !named.contains(&*job.subscription.full);
-        entry.state.lock().inbox.retained_jobs.retain(is_kept);
+        entry.state.lock().inbox.retain_jobs(is_kept);
         for filter in &filters {
             pace(answers.len()).await;
             let subscription = remove(&entry.client_id, &mut entry.state.lock(), filter);

@@ -1,7 +1,7 @@
 //! What keeps `__mqtt_retained` right: the sweep, and the isolation of a corrupt partition.
 
 use mainstem_broker_core::coordinator::{InternalTopic, KeyValue};
-use mainstem_record::PartitionIndex;
+use mainstem_record::{PartitionId, PartitionIndex};
 
 use super::*;
 
@@ -131,4 +131,36 @@ async fn corrupt_partition_rejects_its_topics_and_the_others_are_served() {
     }
     assert!(0 < served && served < topics.len());
     assert_eq!(sweep(&node).await, vec!["new"; served]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
+    let (node, publisher) = start().await;
+    for topic in ["t/cleared", "t/replaced", "t/same"] {
+        let stored = store(&publisher, retained(topic, "old")).await;
+        stored.expect("stored");
+    }
+    // They stand for retained publishes at the offsets 3 and 4, which are committed and have no entries yet.
+    for _ in 0..2 {
+        put(&publisher, "t/other", "x", QoS::AtLeastOnce).await;
+    }
+    let hub = &node.mqtt().hub;
+    let id = PartitionId {
+        topic: hub.core.image().topic("t").expect("created").id,
+        index: PartitionIndex(0),
+    };
+    hub.retained.lose_leader(id);
+    let subscriber = node.connect("s", 0).await.session;
+    subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
+    assert_eq!(texts(&take(&subscriber, 3).await), ["old"; 3]);
+    let stored = store(&publisher, retained("t/live", "live")).await;
+    stored.expect("stored");
+    assert_eq!(texts(&take(&subscriber, 1).await), ["live"]);
+
+    let missed = [(3, "t/cleared", ""), (4, "t/replaced", "new")];
+    hub.retained.regain_leader(id, &missed).await;
+    let late = take(&subscriber, 2).await;
+    assert_eq!(texts(&late), ["", "new"]);
+    assert_eq!(late[0].message.topic, "t/cleared");
+    assert_drained(&publisher, &subscriber, "t/other").await;
 }

@@ -17,6 +17,8 @@ pub(super) struct Deletions {
     order: VecDeque<(Arc<str>, Place)>,
     /// The bytes of the topics in `order`.
     bytes: usize,
+    /// How many have left `order`, which is the number of its first.
+    forgotten: usize,
 }
 
 // === impl Deletions ===
@@ -38,10 +40,24 @@ impl Deletions {
             && let Some((oldest, place)) = self.order.pop_front()
         {
             self.bytes -= oldest.len();
+            self.forgotten += 1;
             if self.get(&oldest) == Some(place) {
                 self.places.remove(&oldest);
             }
         }
+    }
+
+    /// The number of the next deletion.
+    pub(super) fn end(&self) -> usize {
+        self.forgotten + self.order.len()
+    }
+
+    /// The deletions from the number `from` on that still hold, each with its number.
+    pub(super) fn since(&self, from: usize) -> impl Iterator<Item = (usize, &str, Place)> {
+        let all = self.order.iter().enumerate();
+        all.skip(from.saturating_sub(self.forgotten))
+            .filter(|(_, (topic, place))| self.get(topic) == Some(*place))
+            .map(|(at, (topic, place))| (self.forgotten + at, &**topic, *place))
     }
 
     /// The topic has a message again.

@@ -106,6 +106,17 @@ impl Index {
         place.or_else(|| self.deletions.get(topic))
     }
 
+    /// The number of the next deletion.
+    pub(super) fn deletions_end(&self) -> usize {
+        self.deletions.end()
+    }
+
+    /// The recent deletions by clients from the number `from` on, each with its number.
+    pub(super) fn cleared(&self, from: usize) -> impl Iterator<Item = (usize, &str, Place)> {
+        let since = self.deletions.since(from);
+        since.filter(|(_, _, place)| !place.is_removal())
+    }
+
     /// The Kafka topics that have retained messages, in order.
     pub(super) fn kafka_topics(&self) -> impl Iterator<Item = TopicId> {
         self.origins.topics()

@@ -45,11 +45,11 @@ use self::{
     replays::Replay,
 };
 pub(crate) use self::{backlog::BacklogLimits, flow::StallBudget};
-use super::retained_job::RetainedJob;
 pub(crate) use super::{
     feed::{Feed, Mode, Qos0},
     flight::{Flight, FlightSource},
 };
+use super::{late_join::LateJobs, retained_job::RetainedJob};
 use crate::{
     Delivery,
     delivery::{Origin, Token},
@@ -83,6 +83,8 @@ pub(crate) struct Inbox {
     pub(super) flights: u64,
     /// Retained messages that are still to be queued.
     pub(crate) retained_jobs: VecDeque<RetainedJob>,
+    /// Those that this node does not know yet.
+    pub(super) late_jobs: Option<Box<LateJobs>>,
     /// Memberships of share groups that get new credit when there is room.
     pub(crate) uncredited: Vec<Weak<Member>>,
 }
@@ -115,6 +117,7 @@ impl Inbox {
             inflight: BTreeMap::new(),
             flights: 0,
             retained_jobs: VecDeque::new(),
+            late_jobs: None,
             uncredited: Vec::new(),
         }
     }
@@ -235,6 +238,22 @@ impl Inbox {
         self.own.next_behind(image)
     }
 
+    /// Drops the retained jobs that `keep` rejects.
+    pub(crate) fn retain_jobs(&mut self, keep: impl Fn(&RetainedJob) -> bool) {
+        self.retained_jobs.retain(&keep);
+        if let Some(late) = &mut self.late_jobs {
+            late.jobs.retain(|_, job| keep(job));
+        }
+    }
+
+    /// By partition, from where every record is still to come from its feed.
+    pub(super) fn live_starts(&self) -> BTreeMap<PartitionId, Offset> {
+        let feeds = self.own.feeds.iter();
+        feeds
+            .map(|(id, feed)| (*id, feed.position.begun().max(feed.online_from)))
+            .collect()
+    }
+
     /// What of retained messages comes before anything that was published later, so that none comes after what
     /// has replaced it; unless too much has been published.
     pub(crate) fn first_retained(&self) -> Option<&RetainedJob> {
@@ -351,7 +370,11 @@ impl Inbox {
         self.flow = Flow::default();
         self.backlog = None;
         self.uncredited = Vec::new();
-        for job in &mut self.retained_jobs {
+        let late = self
+            .late_jobs
+            .iter_mut()
+            .flat_map(|it| it.jobs.values_mut());
+        for job in self.retained_jobs.iter_mut().chain(late) {
             job.is_new = false;
         }
         // The jobs go on in the next connection.

@@ -14,6 +14,8 @@ pub(super) struct Overtakers {
     latest: HashMap<u64, Latest>,
     /// A SUBSCRIBE has not queued its jobs yet.
     is_expected: bool,
+    /// Nor has the task of the late jobs.
+    is_late_expected: bool,
     /// The feeds wait until the retained messages are queued, so that no more topics have to be noted.
     is_full: bool,
 }
@@ -69,10 +71,24 @@ impl Inbox {
         }
     }
 
+    /// Starts noting live messages, before the join of the late jobs.
+    pub(crate) fn expect_late(&mut self) {
+        self.own.overtakers.get_or_insert_default().is_late_expected = true;
+    }
+
+    /// That join is over. Returns whether live messages were noted throughout, which the end of a
+    /// connection prevents.
+    pub(crate) fn end_late(&mut self) -> bool {
+        let overtakers = self.own.overtakers.as_mut();
+        overtakers.is_some_and(|it| std::mem::take(&mut it.is_late_expected))
+    }
+
     /// Stops noting them if no retained message is to come.
     pub(crate) fn settle_retained(&mut self) {
         if self.retained_jobs.is_empty() {
-            self.own.overtakers.take_if(|it| !it.is_expected);
+            self.own
+                .overtakers
+                .take_if(|it| !it.is_expected && !it.is_late_expected);
         }
     }
 

@@ -1,0 +1,155 @@
+//! A subscription whose join has timed out gets the retained messages that its node knows at once, and the
+//! others late (I-MQTT-8). One task for each session repeats the join until it succeeds, and then queues a
+//! second job for what has reached the index meanwhile and does not come live.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_record::{Offset, PartitionId};
+
+use super::{RetainedJob, SessionEntry, State, Subscription};
+use crate::{
+    hub::Hub,
+    limits::RETRY_PAUSE,
+    retained::{Cut, RetainedEntry},
+};
+
+/// The pause between two joins doubles up to this: a whole fleet may wait for one partition.
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+
+/// What the node knew when a join timed out.
+#[derive(Debug)]
+pub(super) struct Unjoined {
+    pub(super) cut: Cut,
+    /// Of a repeated subscription, whose starts are those of the first: where its live messages begin.
+    live_starts: Option<BTreeMap<PartitionId, Offset>>,
+}
+
+/// The second jobs of a session.
+#[derive(Debug)]
+pub(super) struct LateJobs {
+    /// The number of their task. A clean start can leave an older one.
+    task: u64,
+    /// By the full filter.
+    pub(super) jobs: BTreeMap<Arc<str>, RetainedJob>,
+}
+
+/// Splits each of `jobs`, whose join has timed out, into a first and a late one.
+pub(super) fn defer(
+    hub: &Arc<Hub>,
+    entry: &Arc<SessionEntry>,
+    state: &mut State,
+    jobs: &mut [RetainedJob],
+) {
+    let cut = hub.retained.cut();
+    let of_new = Arc::new(Unjoined {
+        cut: cut.clone(),
+        live_starts: None,
+    });
+    let live_starts = Some(state.inbox.live_starts());
+    let of_repeated = Arc::new(Unjoined { cut, live_starts });
+    let late = state.inbox.late_jobs.get_or_insert_with(|| {
+        let task = hub.next_number();
+        let joining = Box::pin(hub.clone().keep_joining(entry.clone(), task));
+        let joining = hub.core.stop.clone().run_until_cancelled_owned(joining);
+        hub.core.spawn("mqtt retained", async {
+            joining.await;
+        });
+        let jobs = BTreeMap::new();
+        Box::new(LateJobs { task, jobs })
+    });
+    for job in jobs {
+        let unjoined = if job.is_new { &of_new } else { &of_repeated };
+        job.unjoined = Some(unjoined.clone());
+        late.jobs.insert(job.subscription.full.clone(), job.late());
+    }
+}
+
+/// The late jobs, as long as the session exists and they belong to `task`.
+fn jobs_of(state: &mut State, task: u64) -> Option<&mut BTreeMap<Arc<str>, RetainedJob>> {
+    let is_gone = state.gone;
+    let late = state.inbox.late_jobs.as_mut()?;
+    (late.task == task && !is_gone).then_some(&mut late.jobs)
+}
+
+// === impl Unjoined ===
+
+impl Unjoined {
+    /// Whether the record of a retained message is one of the subscription's live messages.
+    pub(super) fn is_live(&self, subscription: &Subscription, entry: &RetainedEntry) -> bool {
+        let has_started = |starts: &BTreeMap<PartitionId, Offset>| {
+            let start = starts.get(&entry.partition);
+            start.is_some_and(|start| entry.offset >= *start)
+        };
+        subscription.covers(entry.partition, entry.offset)
+            && self.live_starts.as_ref().is_none_or(has_started)
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    async fn keep_joining(self: Arc<Self>, entry: Arc<SessionEntry>, task: u64) {
+        let mut pause = RETRY_PAUSE;
+        loop {
+            self.core.env.sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+            match self.join_late(&entry, task).await {
+                Some(true) => break,
+                Some(false) => {}
+                None => return,
+            }
+        }
+        // The late jobs have kept an offline session from being parked.
+        let _control = entry.control.lock().await;
+        let epoch = {
+            let state = entry.state.lock();
+            if state.online || state.gone || !state.is_persistent() {
+                return;
+            }
+            state.epoch
+        };
+        self.drop_empty_retained_jobs(&entry);
+        if let Err(error) = self.store_offline(&entry, epoch).await {
+            tracing::debug!(%error, "failed to park an offline session");
+        }
+    }
+
+    /// One attempt. Returns whether no late job is left; `None` if the session has ended.
+    async fn join_late(&self, entry: &SessionEntry, task: u64) -> Option<bool> {
+        let asked: Vec<Arc<Subscription>> = {
+            let mut state = entry.state.lock();
+            let jobs = jobs_of(&mut state, task)?.values();
+            jobs.map(|job| job.subscription.clone()).collect()
+        };
+        let filters: Vec<&str> = asked.iter().map(|it| &*it.filter).collect();
+        // Live messages are not noted for as long as a partition is down, but only from here on. The second
+        // join brings the entries of all earlier ones, so no retained message follows what has replaced it.
+        if !(self.retained.catch_up_again(&filters).await && self.join_retained(&filters).await) {
+            return Some(false);
+        }
+        {
+            let mut state = entry.state.lock();
+            jobs_of(&mut state, task)?;
+            state.inbox.expect_late();
+        }
+        let is_joined = self.join_retained(&filters).await;
+        let mut state = entry.state.lock();
+        jobs_of(&mut state, task)?;
+        let is_joined = state.inbox.end_late() && is_joined;
+        let jobs = jobs_of(&mut state, task)?;
+        let mut due = Vec::new();
+        for subscription in asked.iter().filter(|_| is_joined) {
+            let job = jobs.get(&subscription.full);
+            // Else a later SUBSCRIBE has replaced it.
+            if job.is_some_and(|job| Arc::ptr_eq(&job.subscription, subscription)) {
+                due.extend(jobs.remove(&subscription.full));
+            }
+        }
+        let is_done = jobs.is_empty();
+        state.inbox.late_jobs.take_if(|_| is_done);
+        state.inbox.retained_jobs.extend(due);
+        drop(state);
+        entry.notify.notify_one();
+        Some(is_done)
+    }
+}
