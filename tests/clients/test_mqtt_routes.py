@@ -15,6 +15,7 @@ from harness.kafka_clients import Confluent
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
 from harness.records import Message, Record
 from harness.wait import until
+from test_mqtt_transactions import Writer
 
 RESTARTABLE = True
 LIMIT_S = 30
@@ -293,6 +294,29 @@ def test_a_resumed_session_gets_a_long_backlog_before_what_is_published_through_
     assert [int(payload[:4]) for _, payload in seen(resumed, count + 1)] == list(range(count + 1))
 
 
+@pytest.mark.parametrize("prefix", ["", "$share/g/", "$replay/earliest/"], ids=["plain", "shared", "replay"])
+@pytest.mark.parametrize("change", ["add", "remove"])
+def test_a_connected_subscriber_gets_the_former_partition_first(single, prefix, change):
+    """An open transaction keeps the subscriber behind there."""
+    name = f"{single.name}/pump"
+    single.create(single.name)
+    if change == "remove":
+        single.add(name)
+    subscriber = single.subscriber(prefix + name)
+    former = single.topic if change == "remove" else single.name
+    writer = Writer(single.whole.bootstrap, former).write(b"open", key="other")
+    single.publish((name, b"before"))
+    until(lambda: single.outlet.metric("mainstem_mqtt_held_back_records") == 2, "the node knows of both", LIMIT_S)
+    if change == "remove":
+        single.remove(name)
+    else:
+        single.add(name, "--from-now")
+    single.publish((name, b"after"))
+    assert subscriber.settled() == []
+    writer.commit()
+    assert seen(subscriber, 2) == [(name, b"before"), (name, b"after")]
+
+
 def test_a_retained_message_survives_each_move_and_is_replaced_after_it(fleet):
     state, other, route = f"{fleet.name}/pump", f"{fleet.name}/valve", fleet.name + "/{d}"
 
@@ -404,8 +428,7 @@ def test_a_route_that_is_added_while_its_former_topic_is_down_is_completed_later
     three.publish((name, b"after"))
     three.outlet.start()
     three.whole.wait_formed()
-    # Order across the change holds only once the former partition is readable again.
-    assert sorted(seen(three.session("away"), 2)) == [(name, b"after"), (name, b"before")]
+    assert seen(three.session("away"), 2) == [(name, b"before"), (name, b"after")]
     subscriber = three.subscriber(f"{level}/#")
 
     def is_diverted():

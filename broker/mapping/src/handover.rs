@@ -1,8 +1,10 @@
 //! Order across a change of the routes.
 //!
-//! The change moves MQTT topics from one partition to another. A subscriber that is behind in both reads
-//! the former up to the change before it reads the latter past it. The route's own Kafka topic counts on
+//! The change moves MQTT topics from one partition to another. A subscriber gets
+//! the former up to the change before it gets the latter past it. The route's own Kafka topic counts on
 //! both sides: under another key, an MQTT topic moves between its partitions.
+
+use std::ops::Range;
 
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
@@ -16,16 +18,15 @@ use crate::{filter, topic::split_first_level};
 /// The changes of the routes before which a subscriber has records left to read.
 pub struct Handovers<'i> {
     image: &'i Image,
-    pending: Vec<Pending<'i>>,
+    /// Each with a partition that has lost MQTT topics, and is not read up to the boundary.
+    pending: Vec<(Change<'i>, PartitionId)>,
 }
 
-struct Pending<'i> {
+struct Change<'i> {
     route: &'i MqttRoute,
     boundary: &'i Boundary,
     /// Whether the route's topic gains MQTT topics by it.
     is_addition: bool,
-    /// A partition that has lost MQTT topics, and is not read up to the boundary.
-    unread: PartitionId,
 }
 
 /// Whether a Kafka topic other than the route's own can have records of the route's MQTT topics.
@@ -40,52 +41,96 @@ pub fn shares_topics(image: &Image, route: &MqttRoute, topic: &Topic) -> bool {
             || routes.any(|other| filter::overlaps(other.pattern.plain(), plain)))
 }
 
+// === impl Change ===
+
+impl Change<'_> {
+    /// Whether a Kafka topic loses MQTT topics, and the boundary does not say yet where.
+    fn is_unsettled_in(&self, image: &Image, topic: &Topic) -> bool {
+        !self.boundary.is_settled
+            && match self.is_addition {
+                true => shares_topics(image, self.route, topic),
+                false => topic.name == self.route.topic,
+            }
+    }
+
+    /// Its offset in a partition of `topic`. Until that is settled, any record may lie before it.
+    fn offset(&self, image: &Image, topic: &Topic, partition: PartitionId) -> Offset {
+        match self.is_unsettled_in(image, topic) {
+            true => Offset(i64::MAX),
+            false => self.boundary.offset(partition),
+        }
+    }
+
+    /// The partitions that have lost MQTT topics, each with the change's offset.
+    fn losers(&self, image: &Image) -> impl Iterator<Item = (PartitionId, Offset)> {
+        let target = image.topics.get(&self.route.topic);
+        let measured = self.boundary.offsets.keys();
+        let measured = measured.filter(move |id| self.is_addition || target == Some(*id));
+        let all = (!self.boundary.is_settled).then(|| image.topics_by_id.values());
+        let unsettled = all.into_iter().flatten();
+        let unsettled = unsettled.filter(move |topic| self.is_unsettled_in(image, topic));
+        let measured = measured.filter_map(move |id| image.topic_by_id(*id));
+        measured.chain(unsettled).flat_map(move |topic| {
+            let indexes = (0..).map(PartitionIndex).take(topic.partitions.len());
+            indexes.map(move |index| {
+                let id = PartitionId {
+                    topic: topic.id,
+                    index,
+                };
+                (id, self.offset(image, topic, id))
+            })
+        })
+    }
+}
+
+// === impl Handovers ===
+
 impl<'i> Handovers<'i> {
-    /// `behind` gives the subscriber's position in a partition, if it has records to read there.
-    pub fn new(image: &'i Image, behind: impl Fn(PartitionId) -> Option<Offset>) -> Self {
-        let mut pending = Vec::new();
+    /// `unread` goes from the subscriber's position in a partition that it follows to the end that is
+    /// known. Only known records are waited for: a boundary may lie above all that is ever committed.
+    ///
+    /// `None` if the subscriber has passed every change.
+    pub fn new(
+        image: &'i Image,
+        unread: impl Fn(PartitionId) -> Option<Range<Offset>>,
+    ) -> Option<Self> {
+        let (mut pending, mut has_passed_all) = (Vec::new(), true);
         for route in image.mqtt_routes.all() {
             // Without `from_now` it has moved no stored record's topic.
             let addition = route.from_now.then_some((&route.added, true));
             let removal = route.removed.as_ref().map(|removed| (removed, false));
             for (boundary, is_addition) in addition.into_iter().chain(removal) {
-                let target = image.topics.get(&route.topic);
-                let topics = boundary.offsets.iter();
-                let mut losers = topics.filter(|(id, _)| is_addition || target == Some(*id));
-                let unread = losers.find_map(|(topic, ends)| {
-                    let mut ends = (0..).map(PartitionIndex).zip(ends);
-                    ends.find_map(|(index, end)| {
-                        let topic = *topic;
-                        let id = PartitionId { topic, index };
-                        (behind(id)? < *end).then_some(id)
-                    })
-                });
-                pending.extend(unread.map(|unread| Pending {
+                let change = Change {
                     route,
                     boundary,
                     is_addition,
-                    unread,
-                }));
+                };
+                let loser = change.losers(image).find_map(|(id, end)| {
+                    let left = unread(id).filter(|left| left.start < end)?;
+                    has_passed_all = false;
+                    (!left.is_empty()).then_some(id)
+                });
+                pending.extend(loser.map(|loser| (change, loser)));
             }
         }
-        pending.sort_unstable_by_key(|change| change.boundary.version);
-        Self { image, pending }
+        pending.sort_unstable_by_key(|(change, _)| change.boundary.version);
+        (!has_passed_all).then_some(Self { image, pending })
     }
 
-    /// The offset from which `partition` must not be read yet, if there is one.
+    /// The offset from which `partition` must not be delivered yet, if there is one.
     pub fn limit(&self, partition: PartitionId) -> Option<Offset> {
-        let first = self.pending.first()?;
+        let (first, unread) = self.pending.first()?;
         let topic = self.image.topic_by_id(partition.topic)?;
-        let gained = self.pending.iter().filter(|change| {
+        let changes = self.pending.iter().map(|(change, _)| change);
+        let gained = changes.filter(|change| {
             topic.name == change.route.topic
                 || !change.is_addition && shares_topics(self.image, change.route, topic)
         });
-        let limit = gained
-            .map(|change| change.boundary.offset(partition))
-            .min()?;
+        let offset = |change: &Change<'_>| change.offset(self.image, topic, partition);
+        let limit = gained.map(offset).min()?;
         // The boundaries of concurrent changes can cross, and one partition must always advance.
-        match partition == first.unread {
-            true => Some(limit.max(first.boundary.offset(partition))),
+        match partition == *unread {
+            true => Some(limit.max(offset(first))),
             false => Some(limit),
         }
     }

@@ -70,6 +70,7 @@ async fn follow(
     loop {
         let isolation = hub.delivery.isolation_of(dispatcher.id);
         let ends = reader.ends();
+        dispatcher.position.set_known_end(ends.committed_end);
         let ahead = dispatcher.position.done()..ends.committed_end;
         (dispatcher.position).learn_gaps(&hub.core, dispatcher.id, ahead);
         let end = horizon.advance(&ends, isolation, &dispatcher.position);
@@ -119,6 +120,7 @@ async fn follow(
             continue;
         }
         // It went nowhere, which must not become a busy loop: wait for a change.
+        dispatcher.position.set_known_end(from);
         if let Some(end) = wait(dispatcher, reader).await {
             return end;
         }

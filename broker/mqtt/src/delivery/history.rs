@@ -99,17 +99,22 @@ impl ReplayReader {
         epoch: u32,
     ) {
         while !hub.is_closing() {
-            let ((partition, from), room) = {
+            let next = {
                 let mut state = entry.state.lock();
                 if state.epoch != epoch || !state.online {
                     return;
                 }
                 let image = || hub.core.image();
-                let Some(next) = state.inbox.next_replay_read(self.number(), image) else {
+                let next = state.inbox.next_replay_read(self.number(), image);
+                if next.is_none() && !state.inbox.is_held(Some(self.number())) {
                     state.inbox.stop_replay_reader(self);
                     return;
-                };
+                }
                 next
+            };
+            let Some(((partition, from), room)) = next else {
+                hub.core.env.sleep(RETRY_PAUSE).await;
+                continue;
             };
             let reads = &hub.delivery.replays.reads;
             let turn = reads.wait(&hub.core, partition, from).await;

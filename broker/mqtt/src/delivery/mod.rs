@@ -16,6 +16,7 @@ mod position;
 mod read;
 mod refresh;
 mod resume;
+pub(crate) mod route_order;
 mod scan;
 
 use std::{collections::HashMap, sync::Arc};
@@ -208,6 +209,7 @@ impl Hub {
             let horizon = Horizon::new(&self.delivery, isolation, end);
             let position = Arc::new(Position::new(end));
             position.learn_gaps(&self.core, id, Offset::ZERO..end);
+            position.set_known_end(reader.ends().committed_end);
             let dispatcher = Arc::new(Dispatcher {
                 id,
                 topic_name: Arc::from(topic.name.as_str()),

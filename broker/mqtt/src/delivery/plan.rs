@@ -183,10 +183,12 @@ impl Plan {
     /// Hands everything over: each session is locked once and woken once.
     pub(super) fn flush(&mut self, hub: &Hub, partition: PartitionId) {
         self.places.clear();
+        let image = hub.core.image();
         self.woken.deliveries += std::mem::take(&mut self.planned);
         for (entry, mut deliveries) in self.sessions.drain(..) {
             let mut state = entry.state.lock();
-            if state.inbox.push_live(partition, &mut deliveries).wake {
+            let is_held = state.inbox.hold(&image, &deliveries);
+            if state.inbox.push_live(partition, &mut deliveries).wake || is_held {
                 state.inbox.woken_by(&self.woken.wakeup);
                 drop(state);
                 entry.notify.notify_one();
@@ -196,7 +198,7 @@ impl Plan {
             }
         }
         for (group, candidates) in self.groups.drain(..) {
-            group.push_live(hub, partition, candidates);
+            group.push_live(hub, &image, partition, candidates);
         }
     }
 }

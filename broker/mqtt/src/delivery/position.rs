@@ -20,6 +20,8 @@ const GAP_MIN: i64 = 1 << 19;
 pub(crate) struct Position {
     begun: AtomicI64,
     done: AtomicI64,
+    /// The high watermark that the dispatcher has last seen.
+    known_end: AtomicI64,
     /// The largest recent range of offsets that the end of a transaction released at once.
     released_start: AtomicI64,
     released_end: AtomicI64,
@@ -33,6 +35,7 @@ impl Position {
         Self {
             begun: AtomicI64::new(at.0),
             done: AtomicI64::new(at.0),
+            known_end: AtomicI64::new(at.0),
             released_start: AtomicI64::new(0),
             released_end: AtomicI64::new(0),
             gaps: RwLock::default(),
@@ -96,6 +99,15 @@ impl Position {
         let (begun, released) = (self.begun(), self.released());
         let excused = Offset(released.start).max(offset)..Offset(released.end).min(begun);
         self.count(offset..begun) - self.count(excused)
+    }
+
+    pub(crate) fn set_known_end(&self, end: Offset) {
+        self.known_end.store(end.0, Ordering::SeqCst);
+    }
+
+    /// The dispatcher gets here without a further append, once the open transactions have ended.
+    pub(crate) fn known_end(&self) -> Offset {
+        Offset(self.known_end.load(Ordering::SeqCst)).max(self.begun())
     }
 
     pub(crate) fn begun(&self) -> Offset {

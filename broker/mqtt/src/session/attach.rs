@@ -411,6 +411,10 @@ impl Hub {
             if start != StartAt::Left && !state.inbox.has_feed(partition) {
                 let known = state.deferred.entry(partition).or_insert(start);
                 *known = start.max(*known);
+                let left = state.cursors.get(&partition).copied();
+                if let Some(left) = left.filter(|_| state.online && start == StartAt::Resumed) {
+                    state.inbox.await_feed(partition, left);
+                }
             }
             return;
         };

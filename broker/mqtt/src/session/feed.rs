@@ -43,6 +43,14 @@ pub(crate) enum Qos0 {
 }
 
 impl Feed {
+    /// The first offset that a session has neither queued nor passed over.
+    pub(crate) fn next(&self) -> Offset {
+        match self.mode {
+            Mode::Live(from) => from.max(self.position.done()),
+            Mode::Behind(next) => next,
+        }
+    }
+
     /// What becomes of a delivery that was read from the log; QoS 1 and 2 are always delivered.
     pub(crate) fn fate_of(&self, delivery: &Delivery, lag_max: i64) -> Qos0 {
         match delivery.qos {

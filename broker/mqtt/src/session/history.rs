@@ -70,6 +70,10 @@ pub(super) fn add_feeds(hub: &Arc<Hub>, entry: &SessionEntry, image: &Image, top
         let (Ok(reader), Ok((position, interest))) =
             (hub.core.reader(partition), hub.follow(topic, partition))
         else {
+            let mut state = entry.state.lock();
+            if state.online {
+                state.inbox.await_replay_feed(number, partition);
+            }
             continue;
         };
         let ends = reader.ends();

@@ -25,8 +25,8 @@ enum Step {
     Retained(RetainedJob),
     /// All that waited has expired or is denied: there is room for more.
     Again,
-    /// Wait.
-    Wait,
+    /// Wait; for a pause at most if a feed waits at a change of the routes.
+    Wait { is_held: bool },
 }
 
 /// Tells the inbox when the connection stops waiting, also if its call is cancelled.
@@ -86,11 +86,11 @@ impl Session {
                     tokio::task::yield_now().await;
                 }
                 Step::Again => {}
-                Step::Wait => {
+                Step::Wait { is_held } => {
                     let _waiting = Waiting(&self.entry);
-                    match may_read {
+                    match may_read && !is_held {
                         true => self.entry.notify.notified().await,
-                        false => Box::pin(self.wait_during_pause()).await,
+                        false => Box::pin(self.wait_during_pause(may_read)).await,
                     }
                 }
             }
@@ -123,8 +123,9 @@ impl Session {
         Some(left)
     }
 
-    async fn wait_during_pause(&self) {
-        let Some(limit) = self.pause_left() else {
+    /// Waits for the rest of that pause; if the session `may_read`, for a whole one.
+    async fn wait_during_pause(&self, may_read: bool) {
+        let Some(limit) = self.pause_left().or(may_read.then_some(RETRY_PAUSE)) else {
             return;
         };
         let notified = self.entry.notify.notified();
@@ -177,7 +178,8 @@ impl Session {
         if !state.inbox.has_deliverable(window) {
             state.inbox.pause_backlog(false);
             state.inbox.set_waiting(true);
-            return Step::Wait;
+            let is_held = state.inbox.is_held(None);
+            return Step::Wait { is_held };
         }
         let (mut deliveries, expired) = state.inbox.take(window, bytes_max, now_ms);
         let taken = deliveries.len();

@@ -87,10 +87,13 @@ impl Group {
             if !state.is_following || state.feeds.contains_key(&partition) {
                 continue;
             }
-            let Ok(reader) = hub.core.reader(partition) else {
-                continue;
-            };
-            let Ok((position, interest)) = hub.follow(topic, partition) else {
+            let (Ok(reader), Ok((position, interest))) =
+                (hub.core.reader(partition), hub.follow(topic, partition))
+            else {
+                let left = state.ledger.fetch_offset(partition);
+                if let Some(left) = left.filter(|_| start == StartAt::Resumed) {
+                    state.order.await_feed(partition, left);
+                }
                 continue;
             };
             let (ends, ledger) = (reader.ends(), &mut state.ledger);
@@ -109,6 +112,7 @@ impl Group {
                 online_from: start.online_from(cursor, &ends),
                 _interest: Some(interest),
             };
+            state.order.add_feed(partition);
             state.feeds.insert(partition, feed);
             state.behind.push_back(partition);
             self.readable.notify_one();
@@ -126,12 +130,23 @@ impl Group {
     }
 
     /// What the dispatcher of a partition found, in order.
-    pub(crate) fn push_live(&self, hub: &Hub, partition: PartitionId, candidates: Vec<Candidate>) {
+    pub(crate) fn push_live(
+        &self,
+        hub: &Hub,
+        image: &Image,
+        partition: PartitionId,
+        candidates: Vec<Candidate>,
+    ) {
         let state = &mut *self.state.lock();
         let feed = state.feeds.get(&partition);
         let Some(online_from) = feed.filter(|it| is_live(it)).map(|it| it.online_from) else {
             return;
         };
+        let limit = state.handovers(image).and_then(|all| all.limit(partition));
+        if limit.is_some_and(|limit| candidates.last().is_some_and(|it| it.offset >= limit)) {
+            state.fall_behind(partition);
+            return self.resume(state);
+        }
         for candidate in candidates {
             let offset = candidate.offset;
             let is_kept = offset >= online_from || candidate.message.qos > QoS::AtMostOnce;
@@ -155,12 +170,12 @@ impl Group {
                     retry_at.get_or_insert(hub.core.env.now() + RETRY_PAUSE);
                 }
                 tokio::task::yield_now().await;
-            } else if retry_at.is_none() {
+            } else if retry_at.is_none() && !self.state.lock().is_held() {
                 self.readable.notified().await;
             } else {
-                let left = retry_at
-                    .unwrap_or_default()
-                    .saturating_sub(hub.core.env.now());
+                let now = hub.core.env.now();
+                let at = *retry_at.get_or_insert(now + RETRY_PAUSE);
+                let left = at.saturating_sub(now);
                 let _ = hub.core.env.timeout(left, self.readable.notified()).await;
             }
             if retry_at.take_if(|at| *at <= hub.core.env.now()).is_some() {
@@ -375,6 +390,7 @@ impl State {
     /// Stops the pushes to a feed. Must come before a record that the dispatcher has passed becomes
     /// available again.
     pub(super) fn fall_behind(&mut self, partition: PartitionId) {
+        self.order.reset();
         if let Some(feed) = self.feeds.get_mut(&partition).filter(|feed| is_live(feed)) {
             self.ledger.skip_to(partition, feed.position.done());
             feed.mode = Mode::Behind(Offset::ZERO);
@@ -387,6 +403,7 @@ impl State {
         self.behind.retain(|partition| keep(*partition));
         self.blocked.retain(|partition| keep(*partition));
         self.prefetched.take_if(|it| !keep(it.partition));
+        self.order.retain(keep);
     }
 
     /// Where a feed has records to read, if it has any.
@@ -396,17 +413,35 @@ impl State {
         (from < feed.position.begun()).then_some(from)
     }
 
+    fn handovers<'i>(&mut self, image: &'i Image) -> Option<Handovers<'i>> {
+        let (feeds, ledger) = (&self.feeds, &self.ledger);
+        self.order.handovers(image, |partition| {
+            let (feed, from) = (feeds.get(&partition)?, ledger.fetch_offset(partition)?);
+            let next = match feed.mode {
+                Mode::Live(_) => from.max(feed.position.done()),
+                Mode::Behind(_) => from,
+            };
+            Some(next..feed.position.known_end())
+        })
+    }
+
+    /// After [`State::next_behind`] has found nothing: whether a feed waits at a change of the routes.
+    /// Nothing tells it when the others have got there, so it has to look again.
+    fn is_held(&self) -> bool {
+        !self.behind.is_empty() && self.members.has_room()
+    }
+
     /// The next read, if a member has credit; its feed is the first of `behind`. Feeds that have caught
     /// up become live on the way. One waits at a change of the routes for those that lead up to it.
     fn next_behind(&mut self, hub: &Hub) -> Option<Fetch> {
         let image = hub.core.image();
-        let handovers = (self.behind.len() + self.blocked.len() > 1)
-            .then(|| Handovers::new(&image, |partition| self.unread(partition)));
+        let handovers = self.handovers(&image);
         for _ in 0..self.behind.len() {
             let partition = *self.behind.front()?;
             let limit = handovers.as_ref().and_then(|all| all.limit(partition));
             let is_allowed = |from: &Offset| limit.is_none_or(|limit| *from < limit);
-            if let Some(from) = self.unread(partition).filter(is_allowed) {
+            let unread = self.unread(partition);
+            if let Some(from) = unread.filter(is_allowed) {
                 return self.members.has_room().then_some(Fetch {
                     partition,
                     from,
@@ -414,7 +449,7 @@ impl State {
                 });
             }
             self.behind.pop_front();
-            if limit.is_some() {
+            if unread.is_some() {
                 self.behind.push_back(partition);
             } else if let Some(feed) = self.feeds.get_mut(&partition) {
                 feed.mode = Mode::Live(Offset::ZERO);

@@ -21,6 +21,7 @@ use super::{
     protocol::{Event, Request},
 };
 use crate::{
+    delivery::route_order::RouteOrder,
     hub::Hub,
     limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
     session::inbox::Feed,
@@ -62,6 +63,7 @@ pub(super) struct State {
     /// The feeds that are behind: those to be read, and those that wait for credit.
     pub(super) behind: VecDeque<PartitionId>,
     pub(super) blocked: Vec<PartitionId>,
+    pub(super) order: RouteOrder,
     /// What the last read has left for lack of credit.
     pub(super) prefetched: Option<Prefetched>,
     /// It has changed since its last checkpoint.
@@ -90,6 +92,7 @@ impl Group {
                 feeds: BTreeMap::new(),
                 behind: VecDeque::new(),
                 blocked: Vec::new(),
+                order: RouteOrder::default(),
                 prefetched: None,
                 is_dirty: false,
             }),

@@ -1,19 +1,15 @@
 //! A queue and the feeds that fill it. A session has one lane for all its plain subscriptions, and
 //! one for each replay.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use mainstem_broker_mapping::{Handovers, Message, QoS};
-use mainstem_metadata::Image;
+use mainstem_broker_mapping::{Message, QoS};
 use mainstem_record::{Offset, PartitionId};
 
 use super::{Feed, Mode, Pushed, Qos0, QueueLimits, topics::WaitingTopics};
 use crate::{
     Delivery,
-    delivery::{Origin, Token},
+    delivery::{Origin, Token, route_order::RouteOrder},
     limits::DELIVERIES_PER_CALL_MAX,
 };
 
@@ -41,7 +37,8 @@ pub(super) struct Lane {
     /// The feeds that are behind.
     pub(super) behind: VecDeque<PartitionId>,
     /// Where the read that is in flight must stop, for the order across a change of the routes.
-    read_limit: Option<Offset>,
+    pub(super) read_limit: Option<Offset>,
+    pub(super) order: RouteOrder,
     /// Present while retained messages are to come.
     pub(super) overtakers: Option<Box<super::overtakers::Overtakers>>,
 }
@@ -92,6 +89,7 @@ impl Lane {
             feeds: HashMap::new(),
             behind: VecDeque::new(),
             read_limit: None,
+            order: RouteOrder::default(),
             overtakers: None,
         }
     }
@@ -262,7 +260,7 @@ impl Lane {
         pushed
     }
 
-    fn set_mode(&mut self, partition: PartitionId, mode: Mode) {
+    pub(super) fn set_mode(&mut self, partition: PartitionId, mode: Mode) {
         let Some(feed) = self.feeds.get_mut(&partition) else {
             return;
         };
@@ -277,8 +275,8 @@ impl Lane {
     pub(super) fn fall_behind(&mut self) {
         let known = self.behind.len();
         for (partition, feed) in &mut self.feeds {
-            if let Mode::Live(from) = feed.mode {
-                feed.mode = Mode::Behind(from.max(feed.position.done()));
+            if matches!(feed.mode, Mode::Live(_)) {
+                feed.mode = Mode::Behind(feed.next());
                 self.behind.push_back(*partition);
             }
         }
@@ -294,53 +292,17 @@ impl Lane {
         if matches!(feed.mode, Mode::Behind(_)) {
             self.behind.push_back(partition);
         }
+        self.order.add_feed(partition);
         self.feeds.insert(partition, feed);
     }
 
     /// Forgets the feeds that `keep` rejects.
     pub(super) fn retain_feeds(&mut self, mut keep: impl FnMut(PartitionId) -> bool) {
         self.feeds.retain(|partition, _| keep(*partition));
+        self.order.retain(keep);
         let feeds = &self.feeds;
         self.behind
             .retain(|partition| feeds.contains_key(partition));
-    }
-
-    /// A feed that is behind, and where it must go on. Feeds that have caught up become live on the
-    /// way. They take turns, except that one waits at a change of the routes for those that lead up to it.
-    pub(super) fn next_behind(
-        &mut self,
-        image: impl FnOnce() -> Arc<Image>,
-    ) -> Option<(PartitionId, Offset)> {
-        let image = (self.behind.len() > 1).then(image);
-        let unread = |partition| {
-            let feed = self.feeds.get(&partition)?;
-            match feed.mode {
-                Mode::Behind(next) if next < feed.position.begun() => Some(next),
-                Mode::Behind(_) | Mode::Live(_) => None,
-            }
-        };
-        let handovers = image.as_ref().map(|image| Handovers::new(image, unread));
-        for _ in 0..self.behind.len() {
-            let partition = self.behind.pop_front()?;
-            let Some(feed) = self.feeds.get_mut(&partition) else {
-                continue;
-            };
-            let Mode::Behind(next) = feed.mode else {
-                continue;
-            };
-            let limit = handovers.as_ref().and_then(|all| all.limit(partition));
-            let has_caught_up = next >= feed.position.begun();
-            if has_caught_up && limit.is_none() {
-                feed.mode = Mode::Live(next);
-                continue;
-            }
-            self.behind.push_back(partition);
-            if !has_caught_up && limit.is_none_or(|limit| next < limit) {
-                self.read_limit = limit;
-                return Some((partition, next));
-            }
-        }
-        None
     }
 
     /// The feeds that are behind, and where each goes on.
@@ -459,6 +421,7 @@ impl Lane {
             feed.is_some_and(|feed| *offset < feed.online_from)
         });
         self.unsent.extend(qos0);
+        self.order.reset();
     }
 
     /// Per partition the lowest offset that has not gone out. `handed` is what has left this lane and
@@ -474,10 +437,7 @@ impl Lane {
             *entry = token.offset.min(*entry);
         }
         let position = |(partition, feed): (&PartitionId, &Feed)| {
-            let passed = match feed.mode {
-                Mode::Live(from) => from.max(feed.position.done()),
-                Mode::Behind(next) => next,
-            };
+            let passed = feed.next();
             let unsent = lowest.get(partition).copied().unwrap_or(passed);
             (*partition, passed.min(unsent))
         };

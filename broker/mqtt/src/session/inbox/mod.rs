@@ -17,6 +17,7 @@
 //! handle (`Position::begin`) before it matches them, and pushes under the same lock.
 //!
 //! - [`lane`]: a queue and its feeds. Each of the [`replays`] has its own.
+//! - [`turns`]: which feed may go on.
 //! - [`topics`]: which QoS 0 has to wait for the window.
 //! - [`flow`]: the node's budget for clients that do not read.
 //! - [`backlog`]: the optional limits on what waits.
@@ -27,6 +28,7 @@ mod lane;
 mod overtakers;
 mod replays;
 mod topics;
+mod turns;
 mod withdraw;
 
 use std::{

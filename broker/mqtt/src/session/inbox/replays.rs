@@ -121,6 +121,15 @@ impl Inbox {
         }
     }
 
+    /// A partition that a replay wants cannot be read yet.
+    pub(crate) fn await_replay_feed(&mut self, number: u64, partition: PartitionId) {
+        if let Some(replay) = self.replay_mut(number)
+            && let Some(left) = replay.parked.get(&partition)
+        {
+            replay.lane.order.await_feed(partition, *left);
+        }
+    }
+
     /// Stops the replays' feeds of partitions that are not `is_open`. They keep their positions in
     /// those that still exist.
     pub(crate) fn close_replay_feeds(
