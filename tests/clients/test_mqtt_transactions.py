@@ -11,6 +11,7 @@ from harness.wait import until
 
 LAG_MAX = 200
 SETTINGS = {"mqtt.max.subscriber.lag": LAG_MAX, "mqtt.max.queued.messages": 20}
+RESTARTABLE = True
 LIMIT_S = 60
 SMALL_SEGMENTS = {"internal.segment.bytes": "16384"}
 HELD_BACK = "mainstem_mqtt_held_back_records"
@@ -115,7 +116,35 @@ def test_a_new_subscription_gets_the_retained_message_and_no_earlier_publish(bro
     device.expect_payloads(b"retained")
     publisher.publish("fresh/b", b"later")
     writer.write(b"after").commit()
-    device.expect_payloads(b"later", b"after")
+    device.expect_payloads(b"before", b"later", b"after")
+
+
+def interleave(first, second):
+    """Leaves a transaction of each open. Between their records lie the end of an earlier one, and a whole one."""
+    second.write(b"ended")
+    first.write(b"first")
+    second.write(b"ended").commit()
+    second.write(b"ended").commit()
+    second.write(b"second")
+
+
+@pytest.mark.parametrize("prefix", ["", "$share/g/"], ids=["plain", "shared"])
+@pytest.mark.parametrize("restart", [False, True], ids=["connected", "restarted"])
+def test_a_new_subscription_gets_open_transactions_whole_and_nothing_else(broker, devices, topic, prefix, restart):
+    name = f"whole{next(_ids)}"
+    first, second = topic(name), Writer(broker.bootstrap, name)
+    interleave(first, second)
+    devices().start().publish(f"{name}/b", b"earlier")
+    device = subscribed(devices, f"{prefix}{name}/#", clean=False, expiry=600)
+    if restart:
+        device.stop()
+    first.write(b"last").commit()
+    second.commit()
+    if restart:
+        broker.restart()
+        device.start(clean=False, expiry=600)
+    device.expect_payloads(b"first", b"second", b"last")
+    device.stop()
 
 
 @pytest.mark.parametrize("name", ["offline/#", "narrow/a"])
@@ -237,7 +266,7 @@ def test_leader_follower_and_a_node_without_a_replica_agree(make_cluster, end_cl
     cluster.create_topic("spread", 1, replicas=2, config=SMALL_SEGMENTS)
     cluster.wait_whole("spread")
     nodes = cluster.brokers()
-    live, offline = ([Device(node) for node in nodes] for _ in range(2))
+    live, offline, late = ([Device(node) for node in nodes] for _ in range(3))
     try:
         for device in live + offline:
             assert device.start(clean=False, expiry=600).subscribe("spread/a", qos=1) == [1]
@@ -257,7 +286,16 @@ def test_leader_follower_and_a_node_without_a_replica_agree(make_cluster, end_cl
         writer.commit()
         for device in live + offline:
             device.expect_payloads(b"open")
+
+        second = Writer(cluster.bootstrap, "spread")
+        interleave(writer, second)
+        for device in late:
+            assert device.start().subscribe("spread/a", qos=1) == [1]
+        writer.commit()
+        second.commit()
+        for device in late:
+            device.expect_payloads(b"first", b"second")
     finally:
-        for device in live + offline:
+        for device in live + offline + late:
             device.drop()
     end_cluster(cluster)

@@ -72,6 +72,7 @@ pub use partition::spec::{
     SegmentInfo, SegmentSpec,
 };
 pub use partition::subscribers::{Progress, Subscription};
+pub use partition::transactions::OpenAtEnd;
 pub use partition::{
     Export, Highest, Hits, Lookup, Partition, SegmentCopy, Sought, TimeFound, find_in_batch,
 };

@@ -13,6 +13,7 @@
 
 mod forward;
 mod matching;
+mod open_transactions;
 mod read_wire;
 mod reader;
 mod remote_read;

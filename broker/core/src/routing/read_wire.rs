@@ -5,6 +5,7 @@
 //!                version, 1, partition, from, most bytes       -> version, answer
 //!                version, 2, the same for `read_committed`     -> version, answer
 //!                version, 3, partition, timestamp              -> version, answer
+//!                version, 4, partition                         -> version, committed end, open transactions
 //! FETCH stream   version, partition, from (a tail request)     -> version, partition, found, answer
 //! answer         ends, next, [stable end, aborted transactions,] records
 //! ```
@@ -14,7 +15,7 @@
 //!
 //! The fields in brackets are in version 2, which is sent only if they say something. Like question
 //! 2, that takes a transaction, and so feature level 2. Question 3 is asked for MQTT replays, which
-//! need that level too.
+//! need that level too. Question 4 needs level 3; each transaction is a producer id and a first offset.
 
 use bytes::Bytes;
 use mainstem_log::{AbortedTransaction, Chunk, Ends};
@@ -35,6 +36,8 @@ pub(crate) enum ReadRequest {
     Ends(PartitionId),
     /// The answer's `next` is [`crate::core::Core::offset_at`] this time.
     OffsetAt(PartitionId, TimestampMs),
+    /// Has an answer of its own: see [`super::open_transactions`].
+    OpenTransactions(PartitionId),
     Read {
         partition: PartitionId,
         from: Offset,
@@ -69,9 +72,10 @@ impl ReadRequest {
     /// The partition that it is about.
     pub(crate) fn partition(self) -> PartitionId {
         match self {
-            Self::Ends(partition) | Self::OffsetAt(partition, _) | Self::Read { partition, .. } => {
-                partition
-            }
+            Self::Ends(partition)
+            | Self::OffsetAt(partition, _)
+            | Self::OpenTransactions(partition)
+            | Self::Read { partition, .. } => partition,
         }
     }
 
@@ -83,6 +87,9 @@ impl ReadRequest {
             }
             Self::OffsetAt(partition, at_least) => {
                 writer.u8(3).partition(partition).i64(at_least.0);
+            }
+            Self::OpenTransactions(partition) => {
+                writer.u8(4).partition(partition);
             }
             Self::Read {
                 partition,
@@ -109,6 +116,7 @@ impl ReadRequest {
                 reader.partition()?,
                 TimestampMs(reader.i64()?),
             )),
+            4 => Some(Self::OpenTransactions(reader.partition()?)),
             kind @ (1 | 2) => Some(Self::Read {
                 partition: reader.partition()?,
                 from: reader.offset()?,

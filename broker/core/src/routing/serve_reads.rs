@@ -13,7 +13,7 @@ use mainstem_record::{Offset, PartitionId};
 use tokio::sync::Notify;
 
 use super::{
-    Leader, is_missing_locally,
+    Leader, is_missing_locally, open_transactions,
     read_wire::{Answer, ReadRequest, TailResponse, decode_tail_request},
 };
 use crate::{
@@ -48,6 +48,12 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
             Leader::Here(partition) => {
                 let ends = partition.ends();
                 Ok(Answer::empty(ends, ends.committed_end).encode())
+            }
+            _ => Err(not_here()),
+        },
+        ReadRequest::OpenTransactions(id) => match core.leader(id) {
+            Leader::Here(partition) => {
+                Ok(open_transactions::encode(&partition.open_transactions()))
             }
             _ => Err(not_here()),
         },

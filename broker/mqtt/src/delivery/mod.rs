@@ -11,6 +11,7 @@ mod catch_up;
 mod dispatcher;
 mod history;
 mod horizon;
+mod in_progress;
 mod plan;
 mod position;
 mod read;
@@ -44,6 +45,7 @@ use crate::{
 pub(crate) use broadcast::Broadcasts;
 pub(crate) use catch_up::OwnFilters;
 pub(crate) use history::{ReplayReader, ReplaySlot};
+pub(crate) use in_progress::{InProgress, OpenTransaction};
 pub(crate) use plan::Wakeup;
 pub(crate) use position::Position;
 pub(crate) use read::{Lost, ReadTurns, Reading};
@@ -149,7 +151,7 @@ impl Subscription {
     fn includes(&self, partition: PartitionId, record: &Scanned<'_>) -> bool {
         let replay = self.replay.as_ref();
         replay.is_some_and(|start| record.timestamp.0 >= start.from_ms)
-            || self.covers(partition, record.offset)
+            || self.covers_record(partition, record.offset, record.transaction)
     }
 
     /// The origin of its deliveries, unless it is shared.

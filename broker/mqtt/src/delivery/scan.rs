@@ -7,7 +7,7 @@ use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, 
 use mainstem_log::Chunk;
 use mainstem_metadata::Image;
 use mainstem_record::{
-    BatchHeader, Batches, Offset, PartitionId, RecordView, TimestampMs, records,
+    BatchHeader, Batches, Offset, PartitionId, ProducerId, RecordView, TimestampMs, records,
 };
 
 use crate::{drops::Dropped, metrics::MqttMetrics};
@@ -34,6 +34,8 @@ pub(crate) struct Scanned<'a> {
     pub(crate) offset: Offset,
     /// Its timestamp.
     pub(crate) timestamp: TimestampMs,
+    /// The producer of its transaction, if it has one.
+    pub(crate) transaction: Option<ProducerId>,
     /// Its marks.
     pub(crate) view: View<'a>,
     batch: &'a Bytes,
@@ -122,6 +124,7 @@ fn scan_batch(
     visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> Option<ControlFlow<()>> {
     let is_mqtt = header.attributes.is_mqtt();
+    let transaction = (header.attributes.is_transactional()).then_some(header.producer_id);
     let topic_of = TopicOf {
         kafka_topic: scan.kafka_topic,
         partition: scan.partition,
@@ -142,6 +145,7 @@ fn scan_batch(
             topic,
             offset: record.offset,
             timestamp: record.timestamp,
+            transaction,
             view: View::new(&record, is_mqtt),
             batch: shared,
             metrics: scan.metrics,

@@ -116,7 +116,7 @@ impl Retained {
         }
     }
 
-    pub(super) fn reads_uncommitted(&self, topic: &Topic) -> bool {
+    pub(crate) fn reads_uncommitted(&self, topic: &Topic) -> bool {
         self.core.topic_config(topic).mqtt_isolation == mainstem_config::Isolation::ReadUncommitted
     }
 

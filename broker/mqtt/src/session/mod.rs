@@ -55,7 +55,7 @@ use std::{
 use mainstem_broker_core::{Caller, routing::wire::Claim};
 use mainstem_broker_mapping::{User, replay::ReplayStart};
 use mainstem_metadata::Image;
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{Offset, PartitionId, ProducerId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -68,7 +68,9 @@ use self::{
     records::{Options, OutboundRecord, SessionRecord},
     takeover::Handover,
 };
-use crate::{Will, rules::SessionRights, share::ShareGroup, timers::TimerKey};
+use crate::{
+    Will, delivery::InProgress, rules::SessionRights, share::ShareGroup, timers::TimerKey,
+};
 pub(crate) use admission::Admission;
 pub(crate) use fence::Fence;
 pub use handle::Session;
@@ -185,6 +187,8 @@ pub(crate) struct Subscription {
     pub(crate) options: Options,
     /// Sorted by partition: nothing below belongs to this subscription.
     pub(crate) starts: Arc<[(PartitionId, Offset)]>,
+    /// The transactions for whose sake it starts earlier.
+    pub(crate) in_progress: InProgress,
 }
 
 // === impl Subscription ===
@@ -209,9 +213,20 @@ impl Subscription {
         Some(self.starts[at].1)
     }
 
-    /// Whether a record is part of it by its place.
+    /// Whether a record outside any transaction is part of it by its place.
     pub(crate) fn covers(&self, partition: PartitionId, offset: Offset) -> bool {
+        self.covers_record(partition, offset, None)
+    }
+
+    /// The same for a record that may belong to a producer's `transaction`.
+    pub(crate) fn covers_record(
+        &self,
+        partition: PartitionId,
+        offset: Offset,
+        transaction: Option<ProducerId>,
+    ) -> bool {
         self.start(partition).is_none_or(|start| offset >= start)
+            && !self.in_progress.excludes(partition, offset, transaction)
     }
 }
 

@@ -40,17 +40,23 @@ impl State {
         let is_reached = |(partition, start): &(PartitionId, Offset)| {
             cursors.get(partition).is_some_and(|cursor| cursor >= start)
         };
+        let cursor = |partition: PartitionId| cursors.get(&partition).copied();
         let (mut records, mut bytes) = (Vec::new(), 0);
         let plain = self.subscriptions.values_mut();
-        let plain = plain.filter(|sub| sub.is_plain() && !sub.starts.is_empty());
+        let plain = plain.filter(|sub| {
+            sub.is_plain() && !(sub.starts.is_empty() && sub.in_progress.size_bytes() == 0)
+        });
         for subscription in plain.take(RETIRED_AT_ONCE) {
             let starts = subscription.starts.iter().copied();
             let starts: Arc<[_]> = starts.filter(|start| !is_reached(start)).collect();
-            if starts.len() == subscription.starts.len() {
+            let in_progress = subscription.in_progress.unpassed(cursor);
+            if starts.len() == subscription.starts.len() && in_progress == subscription.in_progress
+            {
                 continue;
             }
             *subscription = Arc::new(Subscription {
                 starts,
+                in_progress,
                 ..(**subscription).clone()
             });
             let record = store::subscription(client, subscription);

@@ -21,7 +21,7 @@ use super::{
         Intent, Key, Options, OutboundRecord, SessionRecord, SubscriptionRecord, decode_claim,
     },
 };
-use crate::{hub::Hub, share::ShareGroup};
+use crate::{delivery::InProgress, hub::Hub, share::ShareGroup};
 
 /// What the records say of one session.
 #[derive(Default)]
@@ -148,7 +148,8 @@ impl Hub {
             if *starts != *record.starts {
                 starts = record.starts.into();
             }
-            let restored = self.restore_subscription(&filter, record.options, &starts);
+            let restored =
+                self.restore_subscription(&filter, record.options, &starts, record.in_progress);
             let restored = restored.map(|it| (it.full.clone(), Arc::new(it)));
             state.subscriptions.extend(restored);
         }
@@ -161,6 +162,7 @@ impl Hub {
         full: &str,
         options: Options,
         starts: &Arc<[(PartitionId, Offset)]>,
+        in_progress: InProgress,
     ) -> Option<Subscription> {
         let (filter, group) = match topic::parse_filter(full)? {
             ParsedFilter::Plain(filter) => (filter, None),
@@ -176,6 +178,7 @@ impl Hub {
             replay: None,
             options,
             starts: starts.clone(),
+            in_progress,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Where a new subscription begins in each partition.
 
 use std::{
-    collections::BTreeMap,
+    collections::HashMap,
     sync::{Arc, Weak},
 };
 
@@ -9,15 +9,73 @@ use mainstem_broker_core::{
     ErrorCode,
     routing::{Leader, Reader},
 };
+use mainstem_broker_mapping::topic::split_first_level;
+use mainstem_log::OpenAtEnd;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
-use super::State;
-use crate::{PublishError, delivery::partitions_of, hub::Hub};
+use super::{SessionEntry, State};
+use crate::{
+    PublishError,
+    delivery::{InProgress, OpenTransaction, partitions_of},
+    hub::Hub,
+    limits::OPEN_TRANSACTIONS_MAX,
+};
+
+/// Where a subscription begins that is made now.
+#[derive(Clone)]
+pub(crate) struct Starts {
+    /// Sorted by partition.
+    pub(crate) offsets: Arc<[(PartitionId, Offset)]>,
+    pub(crate) in_progress: InProgress,
+}
+
+/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides it.
+pub(super) type KnownStarts = HashMap<String, Starts>;
+
+/// Where it begins in one partition.
+struct Start {
+    partition: PartitionId,
+    offset: Offset,
+    open: Vec<OpenTransaction>,
+}
+
+// === impl Starts ===
+
+impl Starts {
+    fn new(mut all: Vec<Start>) -> Self {
+        all.sort_unstable_by_key(|start| start.partition);
+        let mut open = Vec::new();
+        // Without its transactions, a partition is delivered whole from its start.
+        for start in &mut all {
+            if open.len() + start.open.len() <= OPEN_TRANSACTIONS_MAX {
+                open.append(&mut start.open);
+            }
+        }
+        Self {
+            offsets: all.iter().map(|it| (it.partition, it.offset)).collect(),
+            in_progress: InProgress::new(open),
+        }
+    }
+}
+
+// === impl Start ===
+
+impl Start {
+    fn at(partition: PartitionId, offset: Offset) -> Self {
+        Self {
+            partition,
+            offset,
+            open: Vec::new(),
+        }
+    }
+}
+
+// === impl State ===
 
 impl State {
     /// `starts`, or those of the last new subscription if no partition has moved since.
-    pub(super) fn share_starts(
+    fn share_starts(
         &mut self,
         starts: Arc<[(PartitionId, Offset)]>,
     ) -> Arc<[(PartitionId, Offset)]> {
@@ -28,25 +86,41 @@ impl State {
     }
 }
 
+// === impl Hub ===
+
 impl Hub {
-    /// The present ends of the partitions that a filter may match, exposed or not: what is below is
-    /// not part of a subscription that is made now.
-    pub(crate) async fn starts(
+    /// [`Hub::starts`] for one filter of a SUBSCRIBE.
+    pub(super) async fn starts_of(
         &self,
-        image: &Image,
-        filter: &str,
-    ) -> Result<Arc<[(PartitionId, Offset)]>, PublishError> {
-        let mut starts: BTreeMap<PartitionId, Offset> = BTreeMap::new();
-        let mut may_ask = true;
+        entry: &SessionEntry,
+        (image, filter): (&Image, &str),
+        known: &mut KnownStarts,
+    ) -> Result<Starts, PublishError> {
+        let (level, _) = split_first_level(filter);
+        if let Some(starts) = known.get(level) {
+            return Ok(starts.clone());
+        }
+        let mut starts = Box::pin(self.starts(image, filter)).await?;
+        starts.offsets = entry.state.lock().share_starts(starts.offsets);
+        known.insert(level.to_owned(), starts.clone());
+        Ok(starts)
+    }
+
+    /// Where a subscription that is made now begins in the partitions that its filter may match,
+    /// exposed or not.
+    pub(crate) async fn starts(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
+        let (mut all, mut may_ask) = (Vec::new(), true);
         let relevant =
             |topic: &&Arc<Topic>| !topic.internal && self.is_relevant(image, filter, topic);
         for topic in image.topics_by_id.values().filter(relevant) {
-            starts.extend(self.ends_of(topic, &mut may_ask).await?);
+            for id in partitions_of(topic) {
+                all.extend(self.start_in(topic, id, &mut may_ask).await?);
+            }
         }
-        Ok(starts.into_iter().collect())
+        Ok(Starts::new(all))
     }
 
-    /// The present ends of a topic's partitions; see [`Hub::present_end`].
+    /// The present ends of a topic's partitions; see [`Hub::present_ends`].
     pub(super) async fn ends_of(
         &self,
         topic: &Topic,
@@ -54,27 +128,77 @@ impl Hub {
     ) -> Result<Vec<(PartitionId, Offset)>, PublishError> {
         let mut ends = Vec::new();
         for id in partitions_of(topic) {
-            match self.core.reader_when_open(id).await {
-                Ok(partition) => {
-                    let end = self.present_end(id, &partition, may_ask).await;
-                    ends.push((id, self.retained.start_of(topic, id, end).await));
-                }
-                // A partition whose end is not known would be taken for one that is made later,
-                // and be given from its beginning.
-                Err(code @ ErrorCode::LeaderNotAvailable) => {
-                    return Err(self.publisher.unavailable(id, &code));
-                }
-                Err(_) => {}
+            if let Some(reader) = self.open_reader(id).await? {
+                let (end, _) = self.present_ends(id, &reader, may_ask).await;
+                ends.push((id, self.retained.start_of(topic, id, end).await));
             }
         }
         Ok(ends)
     }
 
-    /// Where a subscription begins that is made now: above all that was acknowledged before. An in-sync
+    /// `None` if the partition is gone.
+    async fn open_reader(&self, id: PartitionId) -> Result<Option<Reader>, PublishError> {
+        match self.core.reader_when_open(id).await {
+            // A partition whose end is not known would be taken for one that is made later,
+            // and be given from its beginning.
+            Err(code @ ErrorCode::LeaderNotAvailable) => Err(self.publisher.unavailable(id, &code)),
+            opened => Ok(opened.ok()),
+        }
+    }
+
+    /// At the present end, or before it for the transactions that are open there (I-MQTT-10).
+    async fn start_in(
+        &self,
+        topic: &Topic,
+        partition: PartitionId,
+        may_ask: &mut bool,
+    ) -> Result<Option<Start>, PublishError> {
+        let Some(reader) = self.open_reader(partition).await? else {
+            return Ok(None);
+        };
+        let (end, stable) = self.present_ends(partition, &reader, may_ask).await;
+        if stable >= end
+            || self.retained.reads_uncommitted(topic)
+            || self.retained.is_last_value(partition)
+        {
+            let start = self.retained.start_of(topic, partition, end).await;
+            return Ok(Some(Start::at(partition, start)));
+        }
+        let found = match *may_ask || reader.local().is_some() {
+            true => Box::pin(reader.open_transactions(end)).await,
+            false => None,
+        };
+        // Earlier messages are the lesser evil than half a transaction.
+        let Some(OpenAtEnd { end, transactions }) = found else {
+            return Ok(Some(Start::at(partition, stable)));
+        };
+        let firsts = transactions.iter().map(|(_, first)| *first);
+        let offset = firsts.min().unwrap_or(end);
+        let open = transactions
+            .into_iter()
+            .map(|(producer, first)| OpenTransaction {
+                partition,
+                producer,
+                first,
+                end,
+            });
+        Ok(Some(Start {
+            partition,
+            offset,
+            open: open.collect(),
+        }))
+    }
+
+    /// An end above all that was acknowledged before, and the last stable offset. An in-sync
     /// replica has all of that, so the leader is asked only if it has records that it does not know to
     /// be committed, or if there is no such replica here.
     /// Once a leader has not answered, none is asked any more: a client waits for this.
-    async fn present_end(&self, id: PartitionId, reader: &Reader, may_ask: &mut bool) -> Offset {
+    async fn present_ends(
+        &self,
+        id: PartitionId,
+        reader: &Reader,
+        may_ask: &mut bool,
+    ) -> (Offset, Offset) {
         let ends = reader.ends();
         // What is retained is known here earlier; or the log has lost its end since.
         let passed = self.retained.passed(id);
@@ -83,16 +207,22 @@ impl Hub {
         // What is retained and not known here must not be skipped, too.
         let may_lag = may_lag && !self.retained.is_any_silent();
         if passed <= ends.committed_end && !may_lag {
-            return ends.committed_end;
+            return (ends.committed_end, ends.stable_end);
         }
         let mut limit = ends.log_end;
+        // Without the leader, only a transaction that is known here counts.
+        let mut open_from = Some(ends.stable_end).filter(|at| *at < ends.committed_end);
         if *may_ask {
-            match self.core.leader_end(id).await {
-                Ok(end) if may_lag => return end.max(ends.committed_end),
-                Ok(end) => limit = end,
+            match self.core.leader_ends(id).await {
+                Ok(led) if may_lag => {
+                    let end = led.committed_end.max(ends.committed_end);
+                    return (end, led.stable_end.max(ends.stable_end));
+                }
+                Ok(led) => (limit, open_from) = (led.committed_end, Some(led.stable_end)),
                 Err(_) => *may_ask = !matches!(self.core.leader(id), Leader::At(_)),
             }
         }
-        ends.committed_end.max(passed.min(limit))
+        let end = ends.committed_end.max(passed.min(limit));
+        (end, open_from.unwrap_or(end))
     }
 }

@@ -139,6 +139,7 @@ pub(super) fn subscription(client: &str, subscription: &super::Subscription) -> 
     let record = SubscriptionRecord {
         options: subscription.options,
         starts: subscription.starts.to_vec(),
+        in_progress: subscription.in_progress.clone(),
     };
     KeyValue {
         key: Key::Subscription {

@@ -23,6 +23,7 @@ use super::{
     history,
     records::{Key, Options},
     retained_job::queue_retained,
+    starts::KnownStarts,
     store,
 };
 use crate::{
@@ -62,9 +63,6 @@ impl StartAt {
     }
 }
 
-/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides it.
-type Starts = HashMap<String, Arc<[(PartitionId, Offset)]>>;
-
 /// The estimated bytes that a subscription takes, in memory and in its session's records.
 fn cost(client_id: &str, subscription: &Subscription) -> usize {
     let of_filter =
@@ -77,6 +75,7 @@ fn cost(client_id: &str, subscription: &Subscription) -> usize {
         + of_filter(&subscription.full)
         + narrowed.map(|filter| of_filter(filter)).sum::<usize>()
         + size_of_val(&*subscription.starts)
+        + subscription.in_progress.size_bytes()
 }
 
 /// The cost of all subscriptions of a session.
@@ -144,7 +143,7 @@ impl Hub {
         let image = self.core.image();
         let mut answers = Vec::with_capacity(filters.len());
         let (mut added, mut jobs) = (Vec::new(), Vec::new());
-        let mut starts = Starts::new();
+        let mut starts = KnownStarts::new();
         let asked = filters.len();
         let granted_max = self.core.config.mqtt.subscriptions_per_packet_max;
         for filter in filters.into_iter().take(granted_max) {
@@ -259,7 +258,7 @@ impl Hub {
         entry: &Arc<SessionEntry>,
         (image, rights): (&Image, Option<&MqttRights>),
         asked: &SubscribeFilter,
-        known_starts: &mut Starts,
+        known_starts: &mut KnownStarts,
     ) -> Result<Result<(Arc<Subscription>, bool), u8>, PublishError> {
         let config = &self.core.config.mqtt;
         let Some((since, plain, group)) = parse(&asked.filter, config.topic_levels_max) else {
@@ -284,14 +283,16 @@ impl Hub {
             Ok(admitted) => admitted,
             Err(reason) => return Ok(Err(reason)),
         };
-        let (level, _) = topic::split_first_level(plain);
-        let (starts, narrowed) = match (&former, known_starts.get(level)) {
+        let (starts, in_progress, narrowed) = match &former {
             // It is granted by the same rights, and keeps its places in the trie.
-            (Some(former), _) => (former.starts.clone(), former.narrowed.clone()),
-            (None, Some(known)) => (known.clone(), narrowed),
-            (None, None) => {
-                let starts = self.starts(image, plain).await?;
-                (entry.state.lock().share_starts(starts), narrowed)
+            Some(it) => (
+                it.starts.clone(),
+                it.in_progress.clone(),
+                it.narrowed.clone(),
+            ),
+            None => {
+                let new = self.starts_of(entry, (image, plain), known_starts).await?;
+                (new.offsets, new.in_progress, narrowed)
             }
         };
         let mut subscription = Subscription {
@@ -302,13 +303,13 @@ impl Hub {
             replay,
             options: options_of(asked),
             starts,
+            in_progress,
         };
         if former.is_none() {
             bytes += cost(&entry.client_id, &subscription);
             if bytes > SUBSCRIPTION_BYTES_MAX {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
-            known_starts.insert(level.to_owned(), subscription.starts.clone());
         }
         if let Some(group) = group {
             let group = ShareGroup::new(group, plain);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstem_broker_core::share::{Ledger, MemberId};
 use mainstem_broker_mapping::Message;
 use mainstem_config::ShareStrategy;
-use mainstem_record::{Offset, PartitionId, murmur2};
+use mainstem_record::{Offset, PartitionId, ProducerId, murmur2};
 
 use super::{
     coordinator::Peer,
@@ -18,6 +18,8 @@ use crate::delivery::Scanned;
 pub(crate) struct Candidate {
     pub(super) offset: Offset,
     pub(super) message: Arc<Message>,
+    /// The producer of its transaction, if it has one.
+    pub(super) transaction: Option<ProducerId>,
     /// The hash by which the hash strategies choose.
     key: u32,
 }
@@ -84,6 +86,7 @@ impl Candidate {
         Self {
             offset: scanned.offset,
             message,
+            transaction: scanned.transaction,
             key: key.cast_unsigned(),
         }
     }
@@ -194,6 +197,7 @@ impl Assignor {
             offset,
             message,
             key,
+            ..
         } = candidate;
         let Some(declined_by) = ledger.available(partition, offset) else {
             return Assignment::Done;

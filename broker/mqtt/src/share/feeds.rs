@@ -149,7 +149,10 @@ impl Group {
         }
         for candidate in candidates {
             let offset = candidate.offset;
-            let is_kept = offset >= online_from || candidate.message.qos > QoS::AtMostOnce;
+            let is_kept = (offset >= online_from || candidate.message.qos > QoS::AtMostOnce)
+                && !state
+                    .in_progress
+                    .excludes(partition, offset, candidate.transaction);
             if is_kept && !state.assign(hub, partition, candidate) {
                 state.ledger.skip_to(partition, offset);
                 state.fall_behind(partition);
@@ -276,6 +279,7 @@ impl Group {
             }
             let is_skipped = (rest.is_none() && state.ledger.available(id, offset).is_none())
                 || (offset < online_from && scanned.view.qos() == QoS::AtMostOnce)
+                || state.in_progress.excludes(id, offset, scanned.transaction)
                 || !topic::matches(filter, scanned.topic);
             if is_skipped {
                 return ControlFlow::Continue(());

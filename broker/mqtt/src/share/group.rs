@@ -21,7 +21,7 @@ use super::{
     protocol::{Event, Request},
 };
 use crate::{
-    delivery::route_order::RouteOrder,
+    delivery::{InProgress, route_order::RouteOrder},
     hub::Hub,
     limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
     session::inbox::Feed,
@@ -48,6 +48,8 @@ pub(crate) struct Group {
 
 pub(super) struct State {
     pub(super) ledger: Ledger,
+    /// The transactions for whose sake the ledger has started earlier.
+    pub(super) in_progress: InProgress,
     /// Whether the ledger is that of a group: it has been loaded or created, and not removed.
     pub(super) exists: bool,
     /// It has had a connected member ever since it was created, so no QoS 0 is skipped.
@@ -83,6 +85,7 @@ impl Group {
             term,
             state: Mutex::new(State {
                 ledger: Ledger::new(&[], SHARE_OUTSTANDING_MAX),
+                in_progress: InProgress::default(),
                 exists: false,
                 is_new: false,
                 joining: Vec::new(),

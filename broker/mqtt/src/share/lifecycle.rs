@@ -189,6 +189,7 @@ impl Lifecycle<'_> {
             state.is_dirty |= kind != Kind::Checkpoint;
             if !std::mem::replace(&mut state.exists, true) {
                 state.ledger = Ledger::new(&value.partitions, SHARE_OUTSTANDING_MAX);
+                state.in_progress = value.in_progress;
                 continue;
             }
             let starts = value.partitions.iter().map(|it| (it.partition, it.start()));
@@ -251,11 +252,16 @@ impl Lifecycle<'_> {
         if exists {
             self.open_partitions().await;
         } else {
-            let ends = hub.starts(&hub.core.image(), filter_of(&group.name)).await;
-            let ends = ends.map_err(|_| ErrorCode::LeaderNotAvailable)?;
-            let starts: Vec<_> = ends.iter().map(|(id, at)| Progress::at(*id, *at)).collect();
+            let new = hub.starts(&hub.core.image(), filter_of(&group.name)).await;
+            let new = new.map_err(|_| ErrorCode::LeaderNotAvailable)?;
+            let starts: Vec<_> = new
+                .offsets
+                .iter()
+                .map(|(id, at)| Progress::at(*id, *at))
+                .collect();
             let state = &mut *group.state.lock();
             state.ledger = Ledger::new(&starts, SHARE_OUTSTANDING_MAX);
+            state.in_progress = new.in_progress;
             (state.exists, state.is_new) = (true, true);
             self.stored_nodes.clear();
         }
@@ -381,9 +387,15 @@ impl Group {
         let members = state.members.iter().chain(&state.joining);
         let nodes = members.map(|member| member.peer.node);
         let nodes: BTreeSet<_> = nodes.chain(state.expected.keys().copied()).collect();
+        let partitions = state.ledger.progress();
+        state.in_progress = state.in_progress.unpassed(|id| {
+            let at = partitions.binary_search_by_key(&id, |it| it.partition);
+            Some(at.map_or(Offset(i64::MAX), |at| partitions[at].start()))
+        });
         Checkpoint {
             nodes: nodes.into_iter().collect(),
-            partitions: state.ledger.progress(),
+            partitions,
+            in_progress: state.in_progress.clone(),
         }
     }
 

@@ -3,7 +3,8 @@
 //! ```text
 //! 4 name        -> below feature level 2: per partition the start offset. Any node writes it
 //! 8 name        -> the coordinator's checkpoint: the nodes with members; per partition the next
-//!                  offset, and the offsets below it that are not acknowledged
+//!                  offset, and the offsets below it that are not acknowledged; then, from feature
+//!                  level 3, the transactions that were open at the group's start, until it has passed them
 //! 9 name, node  -> the same of one node's own group, handed over when the level rises to 2
 //! ```
 
@@ -13,6 +14,8 @@ use mainstem_broker_core::{
     share::Progress,
 };
 use mainstem_record::{BrokerId, Incarnation, Member as Node, Offset};
+
+use crate::delivery::InProgress;
 
 /// The format of all values.
 const FORMAT: u8 = 1;
@@ -31,6 +34,7 @@ pub(super) struct Checkpoint {
     /// The nodes that have connected members.
     pub(super) nodes: Vec<Node>,
     pub(super) partitions: Vec<Progress>,
+    pub(super) in_progress: InProgress,
 }
 
 // === impl Kind ===
@@ -89,6 +93,7 @@ impl Checkpoint {
                 previous = *offset;
             }
         }
+        self.in_progress.write(&mut writer);
         writer.finish()
     }
 
@@ -110,7 +115,12 @@ impl Checkpoint {
             }
             Some(progress)
         })?;
-        Some(Self { nodes, partitions })
+        let in_progress = InProgress::read(&mut reader)?;
+        Some(Self {
+            nodes,
+            partitions,
+            in_progress,
+        })
     }
 }
 
@@ -144,6 +154,7 @@ mod tests {
                 next: Offset(1000),
                 pending: vec![Offset(5), Offset(6), Offset(900)],
             }],
+            in_progress: InProgress::default(),
         };
         for kind in [Kind::Checkpoint, Kind::Handover(BrokerId(3))] {
             assert_eq!(Kind::of(&kind.key("g/a")), Some((kind, "g/a")));

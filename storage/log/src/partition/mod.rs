@@ -24,7 +24,7 @@ pub(crate) mod spec;
 pub(crate) mod subscribers;
 mod tiered;
 mod time;
-mod transactions;
+pub(crate) mod transactions;
 
 use std::{sync::Arc, time::Duration};
 

@@ -22,11 +22,30 @@ use crate::{
     segment::Segment,
 };
 
+/// The transactions that have records below a committed end, and no marker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenAtEnd {
+    /// That end.
+    pub end: Offset,
+    /// The producer and the first offset of each.
+    pub transactions: Vec<(ProducerId, Offset)>,
+}
+
 impl Partition {
     /// The state of a producer's transaction here, to be taken before its coordinator is asked.
     pub fn verification_guard(&self, id: ProducerId, epoch: ProducerEpoch) -> VerificationGuard {
         let state = self.inner.shared.dedupe.lock();
         state.producers.verification_guard(id, epoch)
+    }
+
+    /// The committed end, and the transactions that are open there.
+    pub fn open_transactions(&self) -> OpenAtEnd {
+        let shared = &self.inner.shared;
+        // Held, because a transaction is forgotten when the committed end passes its marker.
+        let state = shared.state.read();
+        let end = state.ends.committed_end;
+        let transactions = shared.dedupe.lock().transactions.open_at(end);
+        OpenAtEnd { end, transactions }
     }
 
     /// As [`Partition::read`], up to the last stable offset, with [`Chunk::aborted`].

@@ -36,9 +36,9 @@ pub(crate) enum Change {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Transactions {
     open: OpenTransactions,
-    /// The first offset and the marker of those whose marker may not be committed yet, in the order
-    /// of the markers. Not stored: files cover only committed offsets.
-    ended: VecDeque<(Offset, Offset)>,
+    /// The producer, first offset and marker of those whose marker may not be committed yet, in the
+    /// order of the markers. Not stored: files cover only committed offsets.
+    ended: VecDeque<(ProducerId, Offset, Offset)>,
     /// The first offsets of `open` and `ended`.
     unstable: BTreeSet<Offset>,
     /// Aborted transactions that began in an earlier segment than that of their marker.
@@ -118,7 +118,9 @@ impl Transactions {
             Change::Began(first) => {
                 self.unstable.insert(first);
             }
-            Change::Ended { first, marker, .. } => self.ended.push_back((first, marker)),
+            Change::Ended { first, marker, .. } => {
+                self.ended.push_back((header.producer_id, first, marker));
+            }
         }
         let aborted = change.aborted(header.producer_id);
         if let Some(aborted) = aborted.filter(|it| it.first_offset < base) {
@@ -150,11 +152,19 @@ impl Transactions {
 
     /// The last stable offset of a log that is committed up to `committed_end`.
     pub(crate) fn stable_end(&mut self, committed_end: Offset) -> Offset {
-        while let Some((first, _)) = self.ended.pop_front_if(|(_, at)| *at < committed_end) {
+        while let Some((_, first, _)) = self.ended.pop_front_if(|(.., at)| *at < committed_end) {
             self.unstable.remove(&first);
         }
         let first = self.unstable.first().copied();
         first.map_or(committed_end, |first| first.min(committed_end))
+    }
+
+    /// The producer and first offset of those that begin below `committed_end`, and have no marker there.
+    pub(crate) fn open_at(&self, committed_end: Offset) -> Vec<(ProducerId, Offset)> {
+        let ending = self.ended.iter().filter(|(.., at)| *at >= committed_end);
+        let ending = ending.map(|(id, first, _)| (*id, *first));
+        let all = ending.chain(self.open.0.iter().map(|(id, first)| (*id, *first)));
+        all.filter(|(_, first)| *first < committed_end).collect()
     }
 
     /// The first offset of a producer's open transaction.

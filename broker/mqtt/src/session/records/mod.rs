@@ -7,7 +7,8 @@
 //! ```text
 //! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will;
 //!                         then, unless it is anonymous, its user and address
-//! 1 client, filter     -> a subscription: options, and where it began in each partition
+//! 1 client, filter     -> a subscription: options, and where it began in each partition; then, from
+//!                         feature level 3, the transactions that were open there, if any were
 //! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether
 //!                         stored; from feature level 3, unless stored, the partition that it goes to
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
@@ -34,7 +35,7 @@ use mainstem_broker_mapping::{MessageProperties, QoS, User};
 use mainstem_record::{Offset, PartitionId};
 
 use self::vector::VectorId;
-use crate::Will;
+use crate::{Will, delivery::InProgress};
 
 /// The format of all values that are not [`packed`].
 const FORMAT: u8 = 1;
@@ -100,6 +101,7 @@ pub(crate) struct SubscriptionRecord {
     pub(crate) options: Options,
     /// For each partition that was there: nothing below belongs to this subscription.
     pub(crate) starts: Vec<(PartitionId, Offset)>,
+    pub(crate) in_progress: InProgress,
 }
 
 /// Where a message in flight comes from.
@@ -293,6 +295,7 @@ impl SubscriptionRecord {
             w.u32(id);
         });
         write_positions(&mut writer, &self.starts);
+        self.in_progress.write(&mut writer);
         writer.finish()
     }
 
@@ -301,6 +304,7 @@ impl SubscriptionRecord {
         Some(Self {
             options: read_options(&mut reader)?,
             starts: read_positions(&mut reader)?,
+            in_progress: InProgress::read(&mut reader)?,
         })
     }
 }

@@ -102,7 +102,7 @@ proptest! {
         let session = SessionRecord { id, epoch, expiry_s, offline_since_ms, will, user: user.clone() };
         prop_assert_eq!(SessionRecord::decode(&session.encode()), Some(session));
         let options = Options { qos, no_local, retain_as_published, subscription_id };
-        let subscription = SubscriptionRecord { options, starts: starts.clone() };
+        let subscription = SubscriptionRecord { options, starts: starts.clone(), in_progress: InProgress::default() };
         prop_assert_eq!(SubscriptionRecord::decode(&subscription.encode()), Some(subscription));
         let partition = starts.first().map(|(partition, _)| *partition);
         let outbound = OutboundRecord { feeds: starts, inflight, replays: Vec::new() };

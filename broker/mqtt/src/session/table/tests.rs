@@ -188,6 +188,7 @@ fn many_subscriptions_keep_their_options_and_starts() {
             subscription_id: Some(number),
         },
         starts: Vec::from_iter((0..5).map(|at| (partition(1, at), Offset(number.into())))),
+        in_progress: Default::default(),
     };
     for number in 0..100 {
         let (client, filter) = ("a", &*format!("f/{number:03}"));
