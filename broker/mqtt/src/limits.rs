@@ -192,6 +192,9 @@ pub(crate) const SHARE_READS_AT_ONCE: usize = 64;
 /// How long a SUBACK waits for the coordinator of a share group: longer than a failover takes.
 pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
 
+/// How long a filter without wildcards waits for the ends of the partitions that its topic is not published to.
+pub(crate) const OTHER_PARTITIONS_WAIT: Duration = Duration::from_millis(500);
+
 /// The open transactions that a new subscription or share group lists, counted once in each partition.
 pub(crate) const OPEN_TRANSACTIONS_MAX: usize = 4096;
 

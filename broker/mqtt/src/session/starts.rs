@@ -3,23 +3,25 @@
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
+    time::Duration,
 };
 
+use futures_util::future::join_all;
 use mainstem_broker_core::{
     ErrorCode,
     routing::{Leader, Reader},
 };
-use mainstem_broker_mapping::topic::split_first_level;
+use mainstem_broker_mapping::{RecordKey, topic::split_first_level};
 use mainstem_log::OpenAtEnd;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{SessionEntry, State};
+use super::{SessionEntry, State, Subscription};
 use crate::{
     PublishError,
     delivery::{InProgress, OpenTransaction, partitions_of},
     hub::Hub,
-    limits::OPEN_TRANSACTIONS_MAX,
+    limits::{OPEN_TRANSACTIONS_MAX, OTHER_PARTITIONS_WAIT},
 };
 
 /// Where a subscription begins that is made now.
@@ -28,9 +30,11 @@ pub(crate) struct Starts {
     /// Sorted by partition.
     pub(crate) offsets: Arc<[(PartitionId, Offset)]>,
     pub(crate) in_progress: InProgress,
+    /// The partitions whose starts are only lower bounds.
+    unanswered: Vec<PartitionId>,
 }
 
-/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides it.
+/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides the partitions.
 pub(super) type KnownStarts = HashMap<String, Starts>;
 
 /// Where it begins in one partition.
@@ -43,7 +47,16 @@ struct Start {
 // === impl Starts ===
 
 impl Starts {
-    fn new(mut all: Vec<Start>) -> Self {
+    /// Those of a subscription that is there.
+    pub(super) fn of(subscription: &Subscription) -> Self {
+        Self {
+            offsets: subscription.starts.clone(),
+            in_progress: subscription.in_progress.clone(),
+            unanswered: Vec::new(),
+        }
+    }
+
+    fn new(mut all: Vec<Start>, unanswered: Vec<PartitionId>) -> Self {
         all.sort_unstable_by_key(|start| start.partition);
         let mut open = Vec::new();
         // Without its transactions, a partition is delivered whole from its start.
@@ -55,6 +68,7 @@ impl Starts {
         Self {
             offsets: all.iter().map(|it| (it.partition, it.offset)).collect(),
             in_progress: InProgress::new(open),
+            unanswered,
         }
     }
 }
@@ -94,30 +108,111 @@ impl Hub {
         &self,
         entry: &SessionEntry,
         (image, filter): (&Image, &str),
-        known: &mut KnownStarts,
+        known: &KnownStarts,
     ) -> Result<Starts, PublishError> {
         let (level, _) = split_first_level(filter);
-        if let Some(starts) = known.get(level) {
-            return Ok(starts.clone());
-        }
-        let mut starts = Box::pin(self.starts(image, filter)).await?;
+        let own = self.own_partition(image, filter);
+        let is_enough = |it: &Starts| {
+            own.map_or(it.unanswered.is_empty(), |own| {
+                !it.unanswered.contains(&own)
+            })
+        };
+        let own = match known.get(level) {
+            Some(starts) if is_enough(starts) => return Ok(starts.clone()),
+            // For all partitions, so that a level is asked for twice at most.
+            Some(_) => None,
+            None => own,
+        };
+        let mut starts = Box::pin(self.starts_beside(image, filter, own)).await?;
         starts.offsets = entry.state.lock().share_starts(starts.offsets);
-        known.insert(level.to_owned(), starts.clone());
         Ok(starts)
     }
 
     /// Where a subscription that is made now begins in the partitions that its filter may match,
     /// exposed or not.
     pub(crate) async fn starts(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
-        let (mut all, mut may_ask) = (Vec::new(), true);
+        let own = self.own_partition(image, filter);
+        Box::pin(self.starts_beside(image, filter, own)).await
+    }
+
+    /// The partition that publishes go to, if the filter has no wildcard.
+    fn own_partition(&self, image: &Image, filter: &str) -> Option<PartitionId> {
+        if filter.contains(['+', '#']) {
+            return None;
+        }
+        self.publisher.known_partition(image, filter).or_else(|| {
+            // Nothing was published to its first level yet, or the topic takes no publishes.
+            let (level, key) = split_first_level(filter);
+            let topic = image.topic(level)?;
+            let index = RecordKey::plain(key).partition(topic.partitions.len());
+            let topic = topic.id;
+            Some(PartitionId { topic, index })
+        })
+    }
+
+    /// Depends only on the `own` partition, if there is one. The others need starts too, because a Kafka
+    /// producer may write a key to any partition.
+    async fn starts_beside(
+        &self,
+        image: &Image,
+        filter: &str,
+        own: Option<PartitionId>,
+    ) -> Result<Starts, PublishError> {
+        let (mut all, mut others, mut may_ask) = (Vec::new(), Vec::new(), true);
         let relevant =
             |topic: &&Arc<Topic>| !topic.internal && self.is_relevant(image, filter, topic);
         for topic in image.topics_by_id.values().filter(relevant) {
             for id in partitions_of(topic) {
-                all.extend(self.start_in(topic, id, &mut may_ask).await?);
+                match own.is_none_or(|own| own == id) || self.core.leads(id) {
+                    true => all.extend(self.start_in(topic, id, &mut may_ask).await?),
+                    false => others.push(self.start_soon(topic, id)),
+                }
             }
         }
-        Ok(Starts::new(all))
+        let mut unanswered = Vec::new();
+        for found in join_all(others).await {
+            match found {
+                Ok(start) => all.extend(start),
+                Err(id) => {
+                    all.push(Start::at(id, self.lowest_start(image, id)));
+                    unanswered.push(id);
+                }
+            }
+        }
+        Ok(Starts::new(all, unanswered))
+    }
+
+    /// [`Hub::start_in`] within a moment, or else the partition.
+    async fn start_soon(
+        &self,
+        topic: &Topic,
+        id: PartitionId,
+    ) -> Result<Option<Start>, PartitionId> {
+        let limit = match self.core.leader(id) {
+            Leader::Nobody => Duration::ZERO,
+            _ => OTHER_PARTITIONS_WAIT,
+        };
+        let mut may_ask = true;
+        let start = self.start_in(topic, id, &mut may_ask);
+        let found = self.core.env.timeout(limit, start).await;
+        found.ok().and_then(Result::ok).ok_or(id)
+    }
+
+    /// A start that needs no leader: nothing that is written from now on lies below it.
+    fn lowest_start(&self, image: &Image, id: PartitionId) -> Offset {
+        let reader = self.core.reader(id).ok().filter(|it| !it.is_catching_up());
+        let start = reader.map(|it| it.ends().stable_end).unwrap_or_else(|| {
+            tracing::warn!(
+                partition = %self.core.partition_name(id),
+                "partition is unavailable; a new subscription may get earlier messages from it"
+            );
+            let last = image
+                .partition(id)
+                .and_then(|record| record.segments.last());
+            last.map_or(Offset::ZERO, |last| last.end.unwrap_or(last.base))
+        });
+        // No older value may follow a retained one.
+        start.max(self.retained.passed(id))
     }
 
     /// The present ends of a topic's partitions; see [`Hub::present_ends`].

@@ -23,7 +23,7 @@ use super::{
     history,
     records::{Key, Options},
     retained_job::queue_retained,
-    starts::KnownStarts,
+    starts::{KnownStarts, Starts},
     store,
 };
 use crate::{
@@ -283,17 +283,13 @@ impl Hub {
             Ok(admitted) => admitted,
             Err(reason) => return Ok(Err(reason)),
         };
-        let (starts, in_progress, narrowed) = match &former {
+        let (starts, narrowed) = match &former {
             // It is granted by the same rights, and keeps its places in the trie.
-            Some(it) => (
-                it.starts.clone(),
-                it.in_progress.clone(),
-                it.narrowed.clone(),
+            Some(former) => (Starts::of(former), former.narrowed.clone()),
+            None => (
+                self.starts_of(entry, (image, plain), known_starts).await?,
+                narrowed,
             ),
-            None => {
-                let new = self.starts_of(entry, (image, plain), known_starts).await?;
-                (new.offsets, new.in_progress, narrowed)
-            }
         };
         let mut subscription = Subscription {
             full: Arc::from(asked.filter.as_str()),
@@ -302,14 +298,15 @@ impl Hub {
             group: None,
             replay,
             options: options_of(asked),
-            starts,
-            in_progress,
+            starts: starts.offsets.clone(),
+            in_progress: starts.in_progress.clone(),
         };
         if former.is_none() {
             bytes += cost(&entry.client_id, &subscription);
             if bytes > SUBSCRIPTION_BYTES_MAX {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
+            known_starts.insert(topic::split_first_level(plain).0.to_owned(), starts);
         }
         if let Some(group) = group {
             let group = ShareGroup::new(group, plain);
