@@ -206,6 +206,14 @@ impl<'a> View<'a> {
         self.record.headers.last(properties::CLIENT.as_bytes())
     }
 
+    /// Its QoS 2 identity, if it came by MQTT and has one.
+    pub fn qos2(&self) -> Option<Qos2Id> {
+        if !self.is_mqtt {
+            return None;
+        }
+        Qos2Id::from_header(self.record.headers.last(QOS2_HEADER.as_bytes())?)
+    }
+
     /// The user that published it, if it came by MQTT, retained, while security was on.
     pub fn user(&self) -> Option<User> {
         if !self.is_mqtt {

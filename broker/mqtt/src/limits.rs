@@ -90,6 +90,15 @@ pub const QOS2_UNANSWERED_MAX: usize = 64;
 /// of intents: all sequences that a partition remembers of a session.
 pub(crate) const UNMARKED_QOS2_MAX: u16 = 128;
 
+/// By how much the clocks of two nodes may differ: the search for a resent QoS 2 publish begins so much earlier.
+pub(crate) const CLOCK_SKEW_MS_MAX: i64 = 5_000;
+
+/// How long one attempt of that search waits for the partition's leader.
+pub(crate) const SEARCH_WAIT: Duration = Duration::from_secs(1);
+
+/// The pause before it asks the leader again.
+pub(crate) const SEARCH_PAUSE: Duration = Duration::from_millis(50);
+
 /// The estimated memory of one session's subscriptions, in bytes.
 pub(crate) const SUBSCRIPTION_BYTES_MAX: usize = 128 << 20;
 

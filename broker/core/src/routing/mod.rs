@@ -11,6 +11,7 @@
 //! The messages between nodes are in [`wire`], their handlers in [`serve_reads`] and
 //! [`serve_appends`].
 
+mod evicted_qos2;
 mod forward;
 mod matching;
 mod open_transactions;

@@ -41,6 +41,10 @@ pub(super) fn serve(core: &Arc<Core>, peers: &Peers) {
 
 async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
     let core = core.upgrade().ok_or_else(not_here)?;
+    if let Some((id, since)) = super::evicted_qos2::decode(&call.body) {
+        let answer = core.evicted_qos2_here(id, since).await;
+        return Ok(answer.ok_or_else(not_here)?.encode());
+    }
     let question = ReadRequest::decode(&call.body).ok_or_else(malformed)?;
     match question {
         // Only the leader knows what is acknowledged.

@@ -15,6 +15,7 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::QoS;
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
 use mainstem_metadata::FeatureLevel;
+use mainstem_record::Offset;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -106,6 +107,9 @@ impl Session {
         };
         if let Some(earlier) = &self.earlier {
             Box::pin(earlier.wait()).await;
+        }
+        if qos == QoS::ExactlyOnce && self.is_in_doubt(publish.packet_id) {
+            Box::pin(self.search_log(publish.packet_id)).await?;
         }
         self.confirm_after_stall().await?;
         let order = self.appends.turn(qos).await;
@@ -288,7 +292,9 @@ impl Session {
         if let Some(known) = state.inbound.get_mut(&packet_id) {
             // If its former partition takes it no longer, the intent has to name the new one.
             let former = known.partition.replace(partition);
-            known.is_intended &= former.is_none_or(|former| former == partition);
+            if former.is_some_and(|former| former != partition) {
+                (known.is_intended, known.searched_to) = (false, Offset::ZERO);
+            }
             return Ok(match known.is_stored {
                 true => Qos2Action::Stored,
                 false => Qos2Action::Append(Turn {
@@ -307,6 +313,8 @@ impl Session {
         let fresh = Inbound {
             sequence,
             partition: Some(partition),
+            since_ms: Some(self.hub.core.env.wall_ms()),
+            searched_to: Offset::ZERO,
             is_intended: false,
             is_stored: false,
             mark: Mark::Unwritten,
@@ -376,6 +384,7 @@ impl Session {
                 sequence: stored.sequence,
                 is_stored: false,
                 partition: known.and_then(|known| known.partition),
+                since_ms: known.and_then(|known| known.since_ms),
             };
             let mut records = Vec::new();
             if has_marks && state.inbound.len() > QOS2_UNANSWERED_MAX {

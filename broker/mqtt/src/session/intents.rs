@@ -4,6 +4,7 @@
 //! publishes unreleased. So while more than [`QOS2_UNANSWERED_MAX`] are, each new intent carries
 //! marks for those that are stored by now, and a resend of a marked one is not appended at all. A
 //! partition also forgets the sessions that were silent longest, so the end of a connection writes the marks too.
+//! What is not marked then is searched for in the log (`search.rs`).
 //!
 //! An intent names its partition, so a resend goes there even if routes or partitions have changed.
 //!
@@ -11,7 +12,7 @@
 
 use mainstem_broker_core::coordinator::KeyValue;
 use mainstem_metadata::FeatureLevel;
-use mainstem_record::PartitionId;
+use mainstem_record::{Offset, PartitionId};
 
 use super::{
     SessionEntry, State,
@@ -25,6 +26,10 @@ pub(crate) struct Inbound {
     pub(crate) sequence: u64,
     /// Where it was appended last, if that is known.
     pub(super) partition: Option<PartitionId>,
+    /// When it first came, in milliseconds since the Unix epoch, if that is known.
+    pub(super) since_ms: Option<i64>,
+    /// Its record is not below this offset of that partition.
+    pub(super) searched_to: Offset,
     /// The intent is known to be durable.
     pub(crate) is_intended: bool,
     /// The record is known to be durable.
@@ -70,6 +75,8 @@ impl Inbound {
         Self {
             sequence: intent.sequence,
             partition: intent.partition,
+            since_ms: intent.since_ms,
+            searched_to: Offset::ZERO,
             is_intended: true,
             is_stored: intent.is_stored,
             mark: match intent.is_stored {
@@ -111,6 +118,7 @@ impl SessionEntry {
                 sequence,
                 is_stored: true,
                 partition: None,
+                since_ms: None,
             };
             self.intent(packet_id, intent)
         };

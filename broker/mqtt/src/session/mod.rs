@@ -38,6 +38,7 @@ mod release;
 mod replay;
 mod retained_job;
 mod revoke;
+mod search;
 mod stalls;
 mod starts;
 mod step;

@@ -5,6 +5,7 @@ mod bursts;
 mod cluster;
 mod counts;
 mod dictionary;
+mod exactly_once;
 mod limits;
 mod one_node;
 mod remote_read;

@@ -431,6 +431,11 @@ impl Partition {
         self.inner.shared.dedupe.lock().producers.knows(id, now_ms)
     }
 
+    /// Whether it may have evicted the state of an MQTT session, and so may not recognise a repeat of QoS 2.
+    pub fn may_have_evicted_qos2(&self) -> bool {
+        self.inner.shared.dedupe.lock().qos2.may_have_evicted()
+    }
+
     /// What it remembers of idempotent producers, by producer id.
     pub fn producers(&self) -> Vec<ProducerSnapshot> {
         let dedupe = self.inner.shared.dedupe.lock();

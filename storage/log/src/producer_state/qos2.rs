@@ -19,6 +19,9 @@ pub(crate) const SEQUENCES_MAX: usize = 128;
 /// How many sessions are remembered of a partition; beyond it the longest silent go.
 pub(crate) const SESSIONS_MAX: usize = 65_536;
 
+/// The sessions that an eviction leaves, at least.
+const SESSIONS_KEPT_MIN: usize = SESSIONS_MAX - SESSIONS_MAX / 8;
+
 /// Bytes that a session takes in a file, at most.
 pub(crate) const SESSION_BYTES_MAX: usize = 16 + 4 + 8 + 1 + SEQUENCES_MAX * 8;
 
@@ -98,6 +101,12 @@ impl Qos2 {
     /// How many sessions are remembered.
     pub(crate) fn len(&self) -> usize {
         self.map.len()
+    }
+
+    /// Whether a session may have been evicted. Persistent ones go last and do not expire, so once one of
+    /// them has gone, this stays true.
+    pub(crate) fn may_have_evicted(&self) -> bool {
+        self.map.len() >= SESSIONS_KEPT_MIN
     }
 
     /// Bytes of memory, at most about.
@@ -324,6 +333,7 @@ mod tests {
         // Seen again, it is not the first any more.
         qos2.record(&session(0), 5);
         qos2.record(&session(all), 5);
+        assert!(qos2.may_have_evicted());
         let gone = all / 64;
         for number in 0..=all {
             let stays = number == 0 || number > gone;

@@ -10,7 +10,8 @@
 //! 1 client, filter     -> a subscription: options, and where it began in each partition; then, from
 //!                         feature level 3, the transactions that were open there, if any were
 //! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether
-//!                         stored; from feature level 3, unless stored, the partition that it goes to
+//!                         stored; from feature level 3, unless stored, the partition that it goes to,
+//!                         and when it first came
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
 //!                         the replays: each one's filter, FROM and positions
@@ -401,6 +402,8 @@ pub(crate) struct Intent {
     /// Where it is appended, which is the only partition that can recognise a repeat. It follows the
     /// trailing byte, from feature level 3 on.
     pub(crate) partition: Option<PartitionId>,
+    /// When it first came, in milliseconds since the Unix epoch. It follows the partition.
+    pub(crate) since_ms: Option<i64>,
 }
 
 // === impl Intent ===
@@ -409,8 +412,8 @@ impl Intent {
     pub(crate) fn encode(self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
         if self.partition.is_some() {
-            // One allocation for the sequence, the flag, the topic id and a small index.
-            writer.reserve(8 + 1 + 16 + 1);
+            // One allocation for the sequence, the flag, the topic id, a small index and the time.
+            writer.reserve(8 + 1 + 16 + 1 + 8);
         }
         writer.u64(self.sequence);
         if self.is_stored || self.partition.is_some() {
@@ -418,6 +421,9 @@ impl Intent {
         }
         if let Some(partition) = self.partition {
             writer.partition(partition);
+            if let Some(since_ms) = self.since_ms {
+                writer.i64(since_ms);
+            }
         }
         writer.finish()
     }
@@ -428,6 +434,7 @@ impl Intent {
             sequence: reader.u64()?,
             is_stored: reader.u8() == Some(1),
             partition: reader.partition(),
+            since_ms: reader.i64(),
         })
     }
 }

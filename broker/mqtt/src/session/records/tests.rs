@@ -107,7 +107,7 @@ proptest! {
         let partition = starts.first().map(|(partition, _)| *partition);
         let outbound = OutboundRecord { feeds: starts, inflight, replays: Vec::new() };
         prop_assert_eq!(OutboundRecord::decode(&outbound.encode()), Some(outbound));
-        let intent = Intent { sequence, is_stored: no_local, partition };
+        let intent = Intent { sequence, is_stored: no_local, partition, since_ms: partition.and(offline_since_ms) };
         prop_assert_eq!(Intent::decode(&intent.encode()), Some(intent));
         let owner = Member::new(BrokerId(3), Incarnation(sequence));
         let claim = Claim { term: epoch, owner };

@@ -1,0 +1,70 @@
+//! Where a partition may have QoS 2 publishes whose repeats its leader does not recognise.
+//!
+//! ```text
+//! FETCH call   version, 5, partition, timestamp   -> an answer without records (`read_wire.rs`)
+//! ```
+//!
+//! The offsets reach from the answer's `next` to its committed end.
+
+use std::ops::Range;
+
+use mainstem_env::BoxFuture;
+use mainstem_peers::Service;
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+
+use super::{
+    CALL_TIMEOUT, Leader,
+    read_wire::Answer,
+    wire::{VERSION, open},
+};
+use crate::{codec::Writer, core::Core};
+
+const QUESTION: u8 = 5;
+
+/// The partition and the time, if a FETCH call is this question.
+pub(super) fn decode(body: &[u8]) -> Option<(PartitionId, TimestampMs)> {
+    let mut reader = open(body)?;
+    reader.u8().filter(|question| *question == QUESTION)?;
+    Some((reader.partition()?, TimestampMs(reader.i64()?)))
+}
+
+impl Core {
+    /// The offsets that may have such publishes from `since` on; empty unless the leader has evicted
+    /// sessions. `None` if it cannot be told now. Needs feature level 3.
+    pub fn evicted_qos2(
+        &self,
+        id: PartitionId,
+        since: TimestampMs,
+    ) -> BoxFuture<'_, Option<Range<Offset>>> {
+        Box::pin(async move {
+            let answer = if let Leader::At(leader) = self.leader(id) {
+                let mut body = Writer::new(VERSION);
+                body.u8(QUESTION).partition(id).i64(since.0);
+                let peers = self.access()?.peers();
+                let call =
+                    peers.call_when_free(leader, Service::FETCH, body.finish(), CALL_TIMEOUT);
+                Answer::decode(&call.await.ok()?)?
+            } else {
+                self.evicted_qos2_here(id, since).await?
+            };
+            Some(answer.next..answer.ends.committed_end)
+        })
+    }
+
+    /// [`Core::evicted_qos2`], if this node leads the partition.
+    pub(super) async fn evicted_qos2_here(
+        &self,
+        id: PartitionId,
+        since: TimestampMs,
+    ) -> Option<Answer> {
+        let Leader::Here(partition) = self.leader(id) else {
+            return None;
+        };
+        let ends = partition.ends();
+        let from = match partition.may_have_evicted_qos2() {
+            true => self.offset_in(&partition, since).await?,
+            false => ends.committed_end,
+        };
+        Some(Answer::empty(ends, from))
+    }
+}

@@ -1,0 +1,108 @@
+//! The search for a QoS 2 publish that is resent, in a partition that may have evicted its session.
+//!
+//! Such a partition would store the publish again. But its record has the identity in a header, and its
+//! intent says from when on to look. A partition that has evicted nothing is only asked, and not read.
+
+use std::ops::{ControlFlow, Range};
+
+use mainstem_log::Chunk;
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+
+use super::Session;
+use crate::{
+    PublishError,
+    delivery::{Reading, Scan, scan},
+    limits::{CATCH_UP_READ_BYTES, CLOCK_SKEW_MS_MAX, SEARCH_PAUSE, SEARCH_WAIT},
+};
+
+impl Session {
+    /// Whether a QoS 2 publish has come before under this packet id, and is not known to be stored.
+    pub(super) fn is_in_doubt(&self, packet_id: u16) -> bool {
+        let state = self.entry.state.lock();
+        let known = state.inbound.get(&packet_id);
+        known.is_some_and(|known| !known.is_stored)
+    }
+
+    /// Notes that the publish is stored, if the log has it and its partition may not recognise it. The
+    /// session's later publishes share the search, and one that is interrupted continues where it was.
+    pub(super) async fn search_log(&self, packet_id: u16) -> Result<(), PublishError> {
+        let known = self.entry.state.lock().inbound.get(&packet_id).copied();
+        let Some((id, since_ms, searched_to)) =
+            known.and_then(|it| Some((it.partition?, it.since_ms?, it.searched_to)))
+        else {
+            return Ok(());
+        };
+        let image = self.hub.core.image();
+        if image.feature_level < FeatureLevel::V3 || image.partition(id).is_none() {
+            return Ok(());
+        }
+        drop(image);
+        let unavailable = || {
+            let reason = "failed to search for a resent QoS 2 publish";
+            self.hub.publisher.unavailable(id, &reason)
+        };
+        let evicted = self.evicted(id, since_ms).await.ok_or_else(unavailable)?;
+        let mut from = evicted.start.max(searched_to);
+        while from < evicted.end && self.is_in_doubt(packet_id) {
+            self.check_owner()?;
+            let reading = self.hub.delivery.read_log(id, from, CATCH_UP_READ_BYTES);
+            from = match reading.await {
+                Reading::Chunk(chunk) if chunk.next > from => {
+                    self.note_stored((id, since_ms), &chunk, from);
+                    chunk.next
+                }
+                Reading::Gap(next, _) if next > from => next,
+                Reading::Gone => break,
+                Reading::Chunk(_) | Reading::Gap(..) | Reading::Retry => return Err(unavailable()),
+            };
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// The offsets to search. `None` if the partition has no leader that answers.
+    async fn evicted(&self, id: PartitionId, since_ms: i64) -> Option<Range<Offset>> {
+        let core = &self.hub.core;
+        let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
+        let deadline = core.env.now() + SEARCH_WAIT;
+        loop {
+            let evicted = core.evicted_qos2(id, since).await;
+            if evicted.is_some() || core.env.now() >= deadline {
+                return evicted;
+            }
+            core.env.sleep(SEARCH_PAUSE).await;
+        }
+    }
+
+    /// Applies one chunk of a search that began at `since_ms` to the session's unreleased publishes.
+    fn note_stored(&self, (id, since_ms): (PartitionId, i64), chunk: &Chunk, from: Offset) {
+        let image = self.hub.core.image();
+        let Some(topic) = image.topic_by_id(id.topic) else {
+            return;
+        };
+        let how = Scan {
+            kafka_topic: &topic.name,
+            partition: id,
+            image: &image,
+            decompressed_bytes_max: self.hub.core.config.storage.decompressed_batch_bytes_max,
+            metrics: &self.hub.metrics,
+        };
+        let (session, mut found) = (self.entry.state.lock().id, Vec::new());
+        scan(&how, chunk, from, &mut String::new(), |scanned| {
+            let own = scanned.view.qos2().filter(|it| it.session == session);
+            found.extend(own.map(|it| it.sequence));
+            ControlFlow::Continue(())
+        });
+        let mut state = self.entry.state.lock();
+        if state.id != session {
+            return;
+        }
+        for known in state.inbound.values_mut() {
+            known.is_stored |= found.contains(&known.sequence);
+            if known.partition == Some(id) && known.since_ms >= Some(since_ms) {
+                known.searched_to = known.searched_to.max(chunk.next);
+            }
+        }
+    }
+}

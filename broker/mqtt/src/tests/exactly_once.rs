@@ -1,0 +1,70 @@
+//! QoS 2 across a crash, where the partition's state or a group's checkpoint is not enough.
+
+use mainstem_log::{Ack, Append, Partition, Qos2Id};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{EncodedRecord, TimestampMs};
+
+use super::*;
+
+/// A node at the latest feature level, which writes no periodic checkpoints.
+async fn start() -> Node {
+    let mut config = Config::default();
+    config.mqtt.cursor_checkpoint_ms = 3_600_000;
+    let node = Node::start_with(config).await;
+    let mut changes = node.metadata.changes();
+    while node.metadata.image().feature_level < FeatureLevel::V3 {
+        changes.changed().await.expect("the metadata runs");
+    }
+    node
+}
+
+fn partition(node: &Node, topic: &str) -> Partition {
+    let core = &node.mqtt().hub.core;
+    let topic = core.image().topic(topic).cloned().expect("the topic");
+    let id = delivery::partitions_of(&topic).next().expect("a partition");
+    core.partition(id).expect("open")
+}
+
+/// Has so many other sessions publish that the partition evicts the earlier ones.
+async fn evict(partition: &Partition) {
+    let mut last = None;
+    for number in 0..=65_536_u128 {
+        let id = Qos2Id {
+            session: number.to_be_bytes(),
+            epoch: 1,
+            sequence: 0,
+        };
+        let value = id.to_header();
+        let header = (mainstem_log::QOS2_HEADER.as_bytes(), Some(&value[..]));
+        let append = Append::Record {
+            record: EncodedRecord::new(None, None, [header]),
+            attributes: 0,
+            timestamp: TimestampMs(Env::real().wall_ms()),
+            qos2: Some(id),
+            ack: Ack::Durable,
+        };
+        last = Some(partition.append(append).await.expect("enqueued"));
+    }
+    last.expect("appended").await.expect("stored");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resend_after_a_crash_is_stored_once_though_its_session_was_evicted() {
+    let mut node = start().await;
+    let send = async |session: &Session, packet_id| {
+        let taken = session.publish(publish("t/a", "x", QoS::ExactlyOnce, packet_id));
+        taken.await.expect("taken").await.expect("stored");
+    };
+    let before = node.connect("p", 1000).await.session;
+    send(&before, 1).await;
+    send(&before, 2).await;
+    node.crash().await;
+    let partition = partition(&node, "t");
+    evict(&partition).await;
+    let end = partition.ends().committed_end;
+    let after = node.connect("p", 1000).await.session;
+    for packet_id in [1, 2, 3] {
+        send(&after, packet_id).await;
+    }
+    assert_eq!(partition.ends().committed_end, end.next());
+}
