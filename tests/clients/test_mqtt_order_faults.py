@@ -124,11 +124,21 @@ def test_a_will_that_cannot_commit_does_not_block_its_client_for_ever(cluster):
     will = Message("strict/state", b"off", 1, False)
     old = SocketDevice(node, "device", True, will, then=publish(will.topic, b"on", 1)).accepted()
     old.read(PUBACK)
-    next(other for other in cluster.nodes.values() if other is not node).stop()
+    watcher = SocketDevice(node, "watcher").accepted().subscribe("strict/#")
+    away = next(other for other in cluster.nodes.values() if other is not node)
+    away.stop()
     old.close()
     new = SocketDevice(node, "device", then=publish("plugs/0", b"back", 1)).accepted()
-    until(lambda: node.metric("mainstem_mqtt_dropped_total", reason="will") == 1, "the will is given up", 90)
+    until(lambda: "overdue will" in node.log_path.read_text(), "the will is overdue", 120, 0.5)
     new.read(PUBACK)
+    new.send(publish(will.topic, b"back", 1, mid=2))
+    away.start()
+    cluster.wait_whole("strict")
+    states = []
+    while b"back" not in states:
+        states.append(watcher.messages(1)[0][1])
+    assert states[0] == b"off"
+    assert node.metric("mainstem_mqtt_dropped_total", reason="will") == 0
 
 
 @pytest.mark.long

@@ -12,9 +12,10 @@ use crate::{
     session::records::{Key, SessionHead, SessionRecord},
 };
 
-/// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node.
+/// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node, and
+/// a will tells of a connection to this one.
 pub fn is_portable(key: &[u8]) -> bool {
-    !matches!(Key::decode(key), Some(Key::Claim { .. }))
+    !matches!(Key::decode(key), Some(Key::Claim { .. } | Key::Will { .. }))
 }
 
 /// Whether it is the key of a session's own record.

@@ -121,9 +121,12 @@ pub(crate) const BROADCAST_RESERVE: usize = 128;
 /// Wills that are published at once; more wait.
 pub(crate) const WILLS_AT_ONCE: usize = 1024;
 
-/// For how long a will is retried even if its client is back: longer than a failover takes. The next
-/// connection of its client publishes nothing meanwhile. After that the will is overdue.
+/// For how long a will holds back all publishes of its client's next connection: longer than a failover
+/// takes. After that the will is overdue, and holds back only those to its own partition.
 pub(crate) const WILL_RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// Wills of one client that wait to be stored, beyond which it cannot connect with another.
+pub(crate) const DUE_WILLS_MAX: usize = 16;
 
 /// The pause between two attempts to publish an overdue will.
 pub(crate) const OVERDUE_WILL_PAUSE: Duration = Duration::from_secs(3);

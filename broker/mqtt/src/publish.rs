@@ -221,13 +221,15 @@ impl Publisher {
         sender: Sender<'a>,
         publish: Publish,
     ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
-        self.append_for(None, sender, publish)
+        self.append_for(None, None, sender, publish)
     }
 
-    /// As [`Publisher::append`]. A message of a `session` is stored only while this node owns that.
+    /// As [`Publisher::append`]. A message of a `session` is stored only while this node owns that,
+    /// and one with an `identity` only once.
     pub(crate) fn append_for<'a>(
         &'a self,
         session: Option<&'a SessionEntry>,
+        identity: Option<Qos2Id>,
         sender: Sender<'a>,
         mut publish: Publish,
     ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
@@ -255,7 +257,7 @@ impl Publisher {
                 id: sender.user_id,
             };
             let author = (client_id, Some(&user));
-            let append = self.append_of(&publish, &destination, author, None, Ack::Durable)?;
+            let append = self.append_of(&publish, &destination, author, identity, Ack::Durable)?;
             let enqueued = self.enqueue(&partition, append, candidate, session).await?;
             Ok(MessageTicket(enqueued))
         })

@@ -2,29 +2,26 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker_core::Caller;
-use mainstem_broker_mapping::User;
-
 use crate::{
-    Publish, PublishError, Rejection, Sender, Will,
+    Publish, PublishError, Rejection, Sender,
     drops::Dropped,
     hub::Hub,
     limits::{OVERDUE_WILL_PAUSE, RETRY_PAUSE, WILL_RETRY_FOR},
-    session::SessionEntry,
+    session::{DueWill, SessionEntry},
 };
 
 impl Hub {
-    /// Publishes a will that was `due` at that time. What may pass is retried, until the will is
-    /// overdue and its client is back. Many that are due at once take turns.
+    /// Publishes a will that was due at `due_at`. What may pass is retried until it is stored. Many that are
+    /// due at once take turns.
     /// `false`: it is left to the next owner of the session, because this node is
     /// stopping or has lost the session.
     pub(crate) async fn publish_will(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
-        (caller, user): (&Caller, Option<&User>),
-        will: &Will,
-        due: Duration,
+        due: &DueWill,
+        due_at: Duration,
     ) -> bool {
+        let (caller, user, will) = (&due.caller, due.user.as_deref(), &due.will);
         let publish = Publish {
             topic: will.topic.clone(),
             payload: will.payload.clone(),
@@ -49,16 +46,11 @@ impl Hub {
             meter: None,
             must_keep_retain: false,
         };
-        let epoch = entry.state.lock().epoch;
-        let is_back = || {
-            let state = entry.state.lock();
-            state.online || state.is_released || state.epoch != epoch
-        };
         let (mut turns, mut pause) = (&self.sessions.will_turns, RETRY_PAUSE);
         let error = loop {
             // Closed never: the semaphore lives as long as the hub.
             let turn = turns.acquire().await;
-            if entry.state.lock().gone {
+            if entry.state.lock().gone || self.core.stop.is_cancelled() {
                 return false;
             }
             if self.is_will_revoked(caller, user) {
@@ -67,9 +59,9 @@ impl Hub {
             let attempt = async {
                 // The client may be back at another node, which has published the will before its "online".
                 self.confirm_claim(entry).await?;
-                let enqueued = self
-                    .publisher
-                    .append_for(Some(entry), sender, publish.clone());
+                let enqueued =
+                    self.publisher
+                        .append_for(Some(entry), due.identity(), sender, publish.clone());
                 enqueued.await?.stored().await
             };
             let attempted = self
@@ -81,8 +73,9 @@ impl Hub {
             match attempted.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(()) => return true,
                 Err(PublishError::Fenced) => return false,
-                Err(PublishError::Transient(_)) if self.core.env.now() < due + WILL_RETRY_FOR => {}
-                Err(error @ PublishError::Transient(_)) if !is_back() => {
+                Err(PublishError::Transient(_))
+                    if self.core.env.now() < due_at + WILL_RETRY_FOR => {}
+                Err(error @ PublishError::Transient(_)) => {
                     tracing::warn!(
                         client_id = %caller.client_id,
                         reason = "will_overdue",

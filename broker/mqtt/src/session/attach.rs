@@ -16,7 +16,10 @@ use super::{
 };
 use crate::{
     ConnectError, ConnectRequest, Connected, Disconnect, PublishError, Will,
-    delivery::partitions_of, hub::Hub, limits::FEED_RESUME_WAIT, rules::Standing,
+    delivery::partitions_of,
+    hub::Hub,
+    limits::{DUE_WILLS_MAX, FEED_RESUME_WAIT},
+    rules::Standing,
 };
 
 /// The longest client identifier: MQTT's strings carry a 16-bit length.
@@ -151,6 +154,9 @@ impl Hub {
         let expiry_s = request
             .session_expiry_s
             .min(self.core.config.mqtt.session_expiry_s_max);
+        if request.will.is_some() && entry.state.lock().due_wills.len() >= DUE_WILLS_MAX {
+            return Err(ConnectError::Unavailable);
+        }
         let session_present = self.take_over(entry, request.clean_start).await;
         if !session_present && !self.start_anew(entry, expiry_s > 0).await {
             self.end_session(entry).await;
@@ -160,6 +166,7 @@ impl Hub {
             let mut state = entry.state.lock();
             self.sessions.timers.cancel(&mut state.timers);
             state.raise_epoch();
+            state.connection_epoch = state.epoch;
             if !session_present && expiry_s == 0 {
                 state.id = Qos2Id::transient_session(state.id);
             }

@@ -106,7 +106,8 @@ impl Session {
             routed => routed?,
         };
         if let Some(earlier) = &self.earlier {
-            Box::pin(earlier.wait()).await;
+            let partition = destination.partition_id(&publish.topic);
+            Box::pin(self.follow(earlier, &publish.topic, partition)).await;
         }
         if qos == QoS::ExactlyOnce && self.is_in_doubt(publish.packet_id) {
             Box::pin(self.search_log(publish.packet_id)).await?;

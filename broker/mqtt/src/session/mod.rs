@@ -17,6 +17,7 @@ mod changes;
 mod checkpoint;
 pub(crate) mod describe;
 mod detach;
+mod due_wills;
 mod entries;
 mod feed;
 mod fence;
@@ -73,6 +74,7 @@ use crate::{
     Will, delivery::InProgress, rules::SessionRights, share::ShareGroup, timers::TimerKey,
 };
 pub(crate) use admission::Admission;
+pub(crate) use due_wills::DueWill;
 pub(crate) use fence::Fence;
 pub use handle::Session;
 pub(crate) use inbound::append_error;
@@ -106,6 +108,8 @@ pub(crate) struct State {
     pub(crate) id: [u8; 16],
     /// The owner epoch: one more at each connect.
     pub(crate) epoch: u32,
+    /// The owner epoch of the present or the last connection, which identifies its will.
+    connection_epoch: u32,
     /// By which claim this node owns it; `None` while it needs none (`owners.rs`).
     pub(crate) claim: Option<Claim>,
     /// It had no claim, and the one that it has now is not known to be committed.
@@ -130,6 +134,8 @@ pub(crate) struct State {
     undeleted: Vec<bytes::Bytes>,
     /// The will of the present or the last connection, until it is published or dropped.
     pub(crate) will: Option<Box<Will>>,
+    /// The wills that are being published, oldest first.
+    due_wills: Vec<Arc<DueWill>>,
     /// Who connected last.
     pub(crate) caller: Caller,
     /// Whose it is; `None` if it is anonymous.
@@ -267,6 +273,7 @@ impl State {
         Self {
             id,
             epoch: 0,
+            connection_epoch: 0,
             claim: None,
             is_claim_in_flight: false,
             claimed_for: user.clone(),
@@ -279,6 +286,7 @@ impl State {
             was_persistent: false,
             undeleted: Vec::new(),
             will: None,
+            due_wills: Vec::new(),
             caller,
             user,
             rights: None,
@@ -328,7 +336,7 @@ impl State {
     pub(crate) fn session_record(&self) -> SessionRecord {
         SessionRecord {
             id: self.id,
-            epoch: self.epoch,
+            epoch: self.connection_epoch,
             expiry_s: self.expiry_s,
             offline_since_ms: (!self.online).then_some(self.offline_since_ms),
             will: self.will.as_deref().cloned(),

@@ -7,11 +7,12 @@
 //! Within a connection, a publish holds a [`Turn`] until it is enqueued on its partition. When the
 //! connection ends, a task waits for these, and then publishes the will. Such tasks of one client
 //! run one after the other, and [`State::pending`] completes with the last of them; the next
-//! connection publishes nothing before that. The entry of a session stays for as long, so the next
+//! connection publishes nothing before that, unless a will is overdue: then only what goes to the will's
+//! partition waits. The entry of a session stays for as long, so the next
 //! connection finds it, and a node that it moves to finds the claim (`release.rs`). What a node
 //! that does not answer still holds is rejected by the partition's leader (`fence.rs`).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_broker_mapping::QoS;
 use mainstem_log::AppendChain;
@@ -20,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use super::{SessionEntry, State, ticket::Ticket};
+use super::{DueWill, Session, SessionEntry, State, ticket::Ticket};
 use crate::{Will, hub::Hub, limits::WILL_RETRY_FOR};
 
 /// The publishes of one connection that are on their way to the log.
@@ -48,7 +49,10 @@ pub(super) enum Turn {
 
 /// Completes when all that earlier connections of a client have left is stored or given up.
 #[derive(Debug, Clone)]
-pub(crate) struct Pending(CancellationToken);
+pub(crate) struct Pending {
+    done: CancellationToken,
+    overdue_at: Duration,
+}
 
 // === impl Appends ===
 
@@ -102,7 +106,32 @@ impl Appends {
 
 impl Pending {
     pub(super) async fn wait(&self) {
-        self.0.cancelled().await;
+        self.done.cancelled().await;
+    }
+}
+
+// === impl Session ===
+
+impl Session {
+    /// Waits until a publish to `topic` in `partition` may follow what earlier connections have left.
+    pub(super) async fn follow(&self, earlier: &Pending, topic: &str, partition: PartitionId) {
+        if earlier.done.is_cancelled() {
+            return;
+        }
+        let core = &self.hub.core;
+        let left = earlier.overdue_at.saturating_sub(core.env.now());
+        if !left.is_zero() && core.env.timeout(left, earlier.wait()).await.is_ok() {
+            return;
+        }
+        let due_wills = self.entry.state.lock().due_wills.clone();
+        let is_behind_a_will = due_wills.iter().any(|due| {
+            let publisher = &self.hub.publisher;
+            due.will.topic == topic
+                || publisher.known_partition(&core.image(), &due.will.topic) == Some(partition)
+        });
+        if is_behind_a_will {
+            earlier.wait().await;
+        }
     }
 }
 
@@ -111,7 +140,7 @@ impl Pending {
 impl State {
     /// What earlier connections have left that is not stored yet.
     pub(super) fn pending(&mut self) -> Option<Pending> {
-        self.pending.take_if(|pending| pending.0.is_cancelled());
+        self.pending.take_if(|pending| pending.done.is_cancelled());
         self.pending.clone()
     }
 }
@@ -126,18 +155,32 @@ impl Hub {
         entry: &Arc<SessionEntry>,
         will: Option<Box<Will>>,
     ) -> Option<Pending> {
+        let will = will.map(|will| entry.state.lock().make_due(will));
+        self.wind_up_due(entry, will)
+    }
+
+    /// As [`Hub::wind_up`], for one of the session's due wills.
+    pub(super) fn wind_up_due(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        will: Option<Arc<DueWill>>,
+    ) -> Option<Pending> {
         let mut state = entry.state.lock();
         let earlier = state.pending();
         let appends = state.appends.take().filter(|appends| !appends.is_settled());
         if will.is_none() && appends.is_none() {
             return earlier;
         }
-        let pending = Pending(CancellationToken::new());
+        let due_at = self.core.env.now();
+        let pending = Pending {
+            done: CancellationToken::new(),
+            overdue_at: due_at + WILL_RETRY_FOR,
+        };
         state.pending = Some(pending.clone());
-        let (caller, user, epoch) = (state.caller.clone(), state.user.clone(), state.epoch);
+        let epoch = state.epoch;
         drop(state);
-        let done = pending.0.clone().drop_guard();
-        let (hub, entry, due) = (self.clone(), entry.clone(), self.core.env.now());
+        let done = pending.done.clone().drop_guard();
+        let (hub, entry) = (self.clone(), entry.clone());
         self.sessions.spawn_ending("mqtt will", async move {
             let _done = done;
             if let Some(earlier) = earlier {
@@ -148,16 +191,16 @@ impl Hub {
                 let settled = appends.settle(&hub, &entry.client_id);
                 let _ = hub.core.env.timeout(WILL_RETRY_FOR, settled).await;
             }
-            let Some(will) = will else { return };
-            if !hub
-                .publish_will(&entry, (&caller, user.as_deref()), &will, due)
-                .await
-            {
-                // Its record stays, so the next owner of the session publishes it.
-                let mut state = entry.state.lock();
-                if state.epoch == epoch && !state.online {
-                    state.will = Some(will);
-                }
+            let Some(due) = will else { return };
+            let is_over = hub.publish_will(&entry, &due, due_at).await;
+            if is_over {
+                Box::pin(hub.delete_due_will(&entry, &due)).await;
+            }
+            let mut state = entry.state.lock();
+            state.due_wills.retain(|other| !Arc::ptr_eq(other, &due));
+            if !is_over && !due.is_recorded() && state.epoch == epoch && !state.online {
+                // Its session's record stays, so the next owner of the session publishes it.
+                state.will = Some(due.will.clone());
             }
         });
         Some(pending)

@@ -14,7 +14,7 @@ use mainstem_broker_mapping::{
 use mainstem_record::{Offset, PartitionId};
 
 use super::{
-    SessionEntry, State, Subscription,
+    DueWill, SessionEntry, State, Subscription,
     inbox::Flight,
     intents::Inbound,
     records::{
@@ -32,6 +32,8 @@ pub(super) struct ReplayedSession {
     subscriptions: BTreeMap<String, SubscriptionRecord>,
     intents: HashMap<u16, Intent>,
     outbound: OutboundRecord,
+    /// By the owner epoch of their connections.
+    due_wills: BTreeMap<u32, SessionRecord>,
 }
 
 // === impl ReplayedSession ===
@@ -53,6 +55,9 @@ impl ReplayedSession {
                 let (claim, user) = decode_claim(value)?;
                 (self.claim, self.claimed_for) = (Some(claim), user.map(Arc::new));
             }
+            Key::Will { epoch, .. } => {
+                self.due_wills.insert(epoch, SessionRecord::decode(value)?);
+            }
             Key::Vector { .. } => return None,
         }
         Some(())
@@ -63,23 +68,22 @@ impl ReplayedSession {
         self.record.is_none()
             && self.subscriptions.is_empty()
             && self.intents.is_empty()
+            && self.due_wills.is_empty()
             && self.outbound == OutboundRecord::default()
     }
+}
 
-    /// Who connected last, and its user.
-    fn caller(&self, client: &str) -> (Caller, Option<Arc<User>>) {
-        let unknown = SocketAddr::new(IpAddr::from([0; 4]), 0);
-        let mut caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, unknown, client);
-        let Some(record) = &self.record else {
-            return (caller, self.claimed_for.clone());
-        };
-        let user = record.user.as_ref().map(|(user, address)| {
-            caller.principal = user.principal.clone();
-            caller.address.set_ip(*address);
-            Arc::new(user.clone())
-        });
-        (caller, user)
-    }
+/// Who connected, and its user.
+fn caller_of(client: &str, record: Option<&SessionRecord>) -> (Caller, Option<Arc<User>>) {
+    let unknown = SocketAddr::new(IpAddr::from([0; 4]), 0);
+    let mut caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, unknown, client);
+    let user = record.and_then(|record| record.user.as_ref());
+    let user = user.map(|(user, address)| {
+        caller.principal = user.principal.clone();
+        caller.address.set_ip(*address);
+        Arc::new(user.clone())
+    });
+    (caller, user)
 }
 
 // === impl Hub ===
@@ -101,10 +105,14 @@ impl Hub {
             .wall_ms()
             .saturating_sub(state.offline_since_ms);
         let elapsed_s = u32::try_from(elapsed_ms.max(0) / 1000).unwrap_or(u32::MAX);
+        let due_wills = state.due_wills.clone();
         let entry = Arc::new(SessionEntry::new(self.next_number(), client.clone(), state));
         // Before a connection can find it.
         let control = entry.control.lock().await;
         self.sessions.entries.insert(entry.clone());
+        for due in due_wills {
+            self.wind_up_due(&entry, Some(due));
+        }
         if expiry_s != u32::MAX && elapsed_s >= expiry_s {
             self.metrics.sessions_expired.inc_by((expiry_s > 0).into());
             self.end_session(&entry).await;
@@ -118,7 +126,10 @@ impl Hub {
     /// The state that a session's records describe. If they say that it is online, its connection
     /// counts as lost now.
     pub(super) fn rebuild(&self, client: &str, session: ReplayedSession) -> State {
-        let (caller, user) = session.caller(client);
+        let (caller, mut user) = caller_of(client, session.record.as_ref());
+        if session.record.is_none() {
+            user.clone_from(&session.claimed_for);
+        }
         let mut state = State::new([0; 16], caller, user, self.queue_limits());
         state.claimed_for = session.claimed_for.or(state.claimed_for);
         state.durable = true;
@@ -127,10 +138,20 @@ impl Hub {
         state.offline_since_ms = self.core.env.wall_ms();
         if let Some(record) = session.record {
             state.id = record.id;
-            state.epoch = record.epoch;
+            (state.epoch, state.connection_epoch) = (record.epoch, record.epoch);
             state.expiry_s = record.expiry_s;
             state.offline_since_ms = record.offline_since_ms.unwrap_or(state.offline_since_ms);
             state.will = record.will.map(Box::new);
+        }
+        for record in session.due_wills.into_values() {
+            // The session's record has the same will until the next connection's replaces it.
+            if record.epoch == state.connection_epoch {
+                state.will = None;
+            }
+            state.epoch = state.epoch.max(record.epoch);
+            let sender = caller_of(client, Some(&record));
+            let due = DueWill::of(record, sender);
+            state.due_wills.extend(due.map(Arc::new));
         }
         for (packet_id, intent) in session.intents {
             state.inbound.insert(packet_id, Inbound::of(intent));

@@ -20,7 +20,7 @@ use mainstem_broker_mapping::User;
 use mainstem_record::Member;
 
 use super::records::{
-    CLAIM, SESSION, SessionHead, SessionRecord, VECTOR, claim_of, decode_claim, is_of_client,
+    CLAIM, SESSION, SessionHead, SessionRecord, VECTOR, WILL, claim_of, decode_claim, is_of_client,
     packed::{reference, unpack},
     vector::VectorId,
 };
@@ -235,8 +235,10 @@ impl Stored {
         }
         let head = self.value(SESSION).and_then(SessionHead::decode);
         let since_ms = head.and_then(|head| head.offline_since_ms);
+        let first_will = self.first_from(&[WILL]);
+        let has_due_will = first_will.is_some_and(|record| record.key().starts_with(&[WILL]));
         let due = match head.zip(since_ms) {
-            Some((head, since_ms)) if !head.has_will => {
+            Some((head, since_ms)) if !head.has_will && !has_due_will => {
                 let expiry_ms = i64::from(head.expiry_s) * 1000;
                 (head.expiry_s != u32::MAX).then(|| since_ms.saturating_add(expiry_ms))
             }

@@ -118,7 +118,10 @@ impl Hub {
         };
         if let Some(pending) = self.wind_up(entry, will) {
             // A partition that is down must not keep the client out: its publishes wait instead.
-            let _ = self.core.env.timeout(TAKEOVER_WAIT, pending.wait()).await;
+            let waited = self.core.env.timeout(TAKEOVER_WAIT, pending.wait()).await;
+            if waited.is_err() {
+                Box::pin(self.record_due_wills(entry)).await;
+            }
         }
         goes_on
     }

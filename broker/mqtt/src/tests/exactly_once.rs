@@ -1,4 +1,4 @@
-//! QoS 2 across a crash, where the partition's state or a group's checkpoint is not enough.
+//! QoS 2 and wills across a crash, where the partition's state or a group's checkpoint is not enough.
 
 use mainstem_log::{Ack, Append, Partition, Qos2Id};
 use mainstem_metadata::FeatureLevel;
@@ -67,4 +67,60 @@ async fn resend_after_a_crash_is_stored_once_though_its_session_was_evicted() {
         send(&after, packet_id).await;
     }
     assert_eq!(partition.ends().committed_end, end.next());
+}
+
+fn will(qos: QoS) -> Will {
+    Will {
+        topic: "t/state".into(),
+        payload: Bytes::from_static(b"off"),
+        qos,
+        retain: false,
+        delay_s: 0,
+        properties: MessageProperties::default(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn will_that_its_record_still_has_after_a_crash_is_stored_once() {
+    let mut node = start().await;
+    let watcher = node.connect("w", 0).await.session;
+    subscribe(&watcher, "t/#", QoS::ExactlyOnce).await;
+    let with_will = |request: &mut ConnectRequest| request.will = Some(will(QoS::ExactlyOnce));
+    let device = node.connect_with("d", 1000, with_will).await.session;
+    // The will is stored, and nothing is written of the session afterwards.
+    let due = {
+        let mut state = device.entry.state.lock();
+        let will = state.will.take().expect("a will");
+        state.make_due(will)
+    };
+    let hub = &node.mqtt().hub;
+    let now = hub.core.env.now();
+    assert!(hub.publish_will(&device.entry, &due, now).await);
+    assert_eq!(texts(&take(&watcher, 1).await), ["off"]);
+    node.crash().await;
+    let back = node.connect("d", 1000).await.session;
+    put(&back, "t/state", "on", QoS::AtLeastOnce).await;
+    assert_eq!(partition(&node, "t").ends().committed_end.0, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn will_that_waits_while_its_client_is_back_survives_a_crash() {
+    let mut node = start().await;
+    let watcher = node.connect("w", 1000).await.session;
+    subscribe(&watcher, "t/#", QoS::AtLeastOnce).await;
+    let with_will = |request: &mut ConnectRequest| request.will = Some(will(QoS::AtLeastOnce));
+    let _first = node.connect_with("d", 1000, with_will).await;
+    // Without a turn, no attempt begins.
+    let hub = node.mqtt().hub.clone();
+    let turns = &hub.sessions.will_turns;
+    turns.forget_permits(usize::MAX);
+    let _second = node.connect("d", 1000).await;
+    hub.core.stop.cancel();
+    turns.add_permits(1);
+    node.crash().await;
+    let back = node.connect("d", 1000).await.session;
+    put(&back, "t/state", "on", QoS::AtLeastOnce).await;
+    let watcher = node.connect("w", 1000).await.session;
+    assert_eq!(partition(&node, "t").ends().committed_end.0, 2);
+    assert_eq!(texts(&take(&watcher, 2).await), ["off", "on"]);
 }

@@ -20,6 +20,8 @@
 //!                         it is anonymous, its user
 //! 6 vector id          -> an offset vector ([`vector`]), to which records of kinds 1 and 3 of its
 //!                         partition refer in format 2 ([`packed`])
+//! 10 client, epoch     -> from feature level 3: a will that is not stored though its client is back, as
+//!                         the record of kind 0 of its connection
 //! ```
 
 pub(crate) mod packed;
@@ -48,6 +50,7 @@ const INTENT: u8 = 2;
 const OUTBOUND: u8 = 3;
 pub(super) const CLAIM: u8 = 5;
 pub(super) const VECTOR: u8 = 6;
+pub(super) const WILL: u8 = 10;
 
 /// What a record is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +65,8 @@ pub(crate) enum Key<'a> {
     Outbound { client: &'a str },
     /// Who owns a session.
     Claim { client: &'a str },
+    /// The due will of the connection with this owner epoch.
+    Will { client: &'a str, epoch: u32 },
     /// An offset vector.
     Vector { id: VectorId },
 }
@@ -161,6 +166,7 @@ impl<'a> Key<'a> {
             Self::Intent { client, .. } => (INTENT, client),
             Self::Outbound { client } => (OUTBOUND, client),
             Self::Claim { client } => (CLAIM, client),
+            Self::Will { client, .. } => (WILL, client),
             Self::Vector { id } => return [&[VECTOR], &id.0[..]].concat().into(),
         };
         let mut writer = Writer::new(kind);
@@ -171,6 +177,9 @@ impl<'a> Key<'a> {
             }
             Self::Intent { packet_id, .. } => {
                 writer.u16(*packet_id);
+            }
+            Self::Will { epoch, .. } => {
+                writer.u32(*epoch);
             }
             _ => {}
         }
@@ -197,6 +206,10 @@ impl<'a> Key<'a> {
             },
             OUTBOUND => Self::Outbound { client: name },
             CLAIM => Self::Claim { client: name },
+            WILL => Self::Will {
+                client: name,
+                epoch: reader.u32()?,
+            },
             _ => return None,
         })
     }
@@ -204,7 +217,10 @@ impl<'a> Key<'a> {
 
 /// Whether the records of a kind are those of one client.
 pub(super) fn is_of_client(kind: u8) -> bool {
-    matches!(kind, SESSION | SUBSCRIPTION | INTENT | OUTBOUND | CLAIM)
+    matches!(
+        kind,
+        SESSION | SUBSCRIPTION | INTENT | OUTBOUND | CLAIM | WILL
+    )
 }
 
 // === impl SessionHead ===

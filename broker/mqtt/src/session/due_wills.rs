@@ -1,0 +1,161 @@
+//! Wills that are due and not stored yet.
+//!
+//! A session's record has the will of one connection. If the client is back before that will is stored, the
+//! will gets a record of its own, from which any later owner of the session publishes it. A QoS 2 will has
+//! an identity that every owner derives alike, so its partition stores it once.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU8, Ordering},
+};
+
+use mainstem_broker_core::{Caller, coordinator::KeyValue};
+use mainstem_broker_mapping::{QoS, User};
+use mainstem_log::Qos2Id;
+use mainstem_metadata::FeatureLevel;
+
+use super::{
+    SessionEntry, State,
+    records::{Key, SessionRecord},
+};
+use crate::{Will, hub::Hub, limits::RETRY_PAUSE};
+
+/// The bits of [`DueWill::flags`]: it may have a record of its own; it needs none any more.
+const RECORDED: u8 = 1;
+const OVER: u8 = 2;
+
+/// The will of a connection that has ended.
+pub(crate) struct DueWill {
+    pub(crate) will: Box<Will>,
+    pub(crate) caller: Caller,
+    pub(crate) user: Option<Arc<User>>,
+    /// The id of the connection's session, and the connection's owner epoch.
+    session: [u8; 16],
+    epoch: u32,
+    flags: AtomicU8,
+}
+
+// === impl DueWill ===
+
+impl DueWill {
+    /// As its own record has it.
+    pub(super) fn of(
+        record: SessionRecord,
+        (caller, user): (Caller, Option<Arc<User>>),
+    ) -> Option<Self> {
+        Some(Self {
+            will: Box::new(record.will?),
+            caller,
+            user,
+            session: record.id,
+            epoch: record.epoch,
+            flags: AtomicU8::new(RECORDED),
+        })
+    }
+
+    /// Its session id differs from that of the publishes, so that neither's epoch fences the other.
+    pub(crate) fn identity(&self) -> Option<Qos2Id> {
+        let mut session = self.session;
+        session[15] ^= 1;
+        (self.will.qos == QoS::ExactlyOnce).then_some(Qos2Id {
+            session,
+            epoch: self.epoch,
+            sequence: u64::from(self.epoch),
+        })
+    }
+
+    pub(super) fn is_recorded(&self) -> bool {
+        self.flags.load(Ordering::SeqCst) & RECORDED != 0
+    }
+
+    fn key(&self, client: &str) -> bytes::Bytes {
+        let epoch = self.epoch;
+        Key::Will { client, epoch }.encode()
+    }
+
+    /// Its record, unless it is over.
+    fn record(&self, client: &str) -> Option<KeyValue> {
+        let is_over = self.flags.fetch_or(RECORDED, Ordering::SeqCst) & OVER != 0;
+        let address = self.caller.address.ip();
+        let record = SessionRecord {
+            id: self.session,
+            epoch: self.epoch,
+            expiry_s: 0,
+            offline_since_ms: None,
+            will: Some((*self.will).clone()),
+            user: self.user.as_deref().map(|user| (user.clone(), address)),
+        };
+        (!is_over).then(|| KeyValue {
+            key: self.key(client),
+            value: Some(record.encode()),
+        })
+    }
+}
+
+// === impl State ===
+
+impl State {
+    /// The will of the last connection is to be published.
+    pub(crate) fn make_due(&mut self, will: Box<Will>) -> Arc<DueWill> {
+        let due = Arc::new(DueWill {
+            will,
+            caller: self.caller.clone(),
+            user: self.user.clone(),
+            session: self.id,
+            epoch: self.connection_epoch,
+            flags: AtomicU8::new(0),
+        });
+        self.due_wills.push(due.clone());
+        due
+    }
+}
+
+// === impl Hub ===
+
+impl Hub {
+    /// Enqueues the records of the due wills, before a new connection replaces the session's record. The
+    /// caller holds `control`.
+    pub(super) async fn record_due_wills(&self, entry: &SessionEntry) {
+        if self.core.image().feature_level < FeatureLevel::V3 {
+            return;
+        }
+        let (epoch, due_wills) = {
+            let state = entry.state.lock();
+            (state.epoch, state.due_wills.clone())
+        };
+        // One batch for each, because a will can be large.
+        for due in due_wills {
+            let build = |_: &mut State| Vec::from_iter(due.record(&entry.client_id));
+            if let Err(error) = self.write(entry, epoch, build).await {
+                tracing::warn!(client_id = %entry.client_id, %error, "failed to persist a due will");
+            }
+        }
+    }
+
+    /// A will is stored or rejected. Returns when no later owner would publish it from a record of its
+    /// own, or when this node is stopping or has lost the session.
+    pub(super) async fn delete_due_will(&self, entry: &SessionEntry, due: &DueWill) {
+        if due.flags.fetch_or(OVER, Ordering::SeqCst) & RECORDED == 0 {
+            return;
+        }
+        loop {
+            let order = entry.writes.lock().await;
+            let claim = match &*entry.state.lock() {
+                state if state.gone => return,
+                state => state.claim,
+            };
+            let keys = vec![due.key(&entry.client_id)];
+            let tombstone = self.delete_records(entry, keys, (claim, false)).await;
+            drop(order);
+            if let Some(tombstone) = tombstone
+                && tombstone.await.is_ok()
+            {
+                return;
+            }
+            let pause = self.core.env.sleep(RETRY_PAUSE);
+            if self.core.stop.run_until_cancelled(pause).await.is_none() {
+                return;
+            }
+        }
+    }
+}
