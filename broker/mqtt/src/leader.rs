@@ -154,6 +154,12 @@ impl Appender for LeaderAppends {
         self.sessions.is_closing()
     }
 
+    fn is_unverifiable(&self, item: &Item) -> bool {
+        let is_publish = !matches!(item.payload, Payload::Records(_));
+        let guard = item.guard.as_ref();
+        is_publish && guard.is_some_and(|guard| self.sessions.is_offline(&guard.client))
+    }
+
     fn enqueue<'a>(
         &'a self,
         partition: PartitionId,

@@ -84,6 +84,9 @@ pub trait Appender: Send + Sync {
     /// Whether it is stopping, and takes no more appends from other nodes.
     fn is_closing(&self) -> bool;
 
+    /// Whether a leader may be unable to check the guard of `item`, for as long as an outage lasts.
+    fn is_unverifiable(&self, item: &Item) -> bool;
+
     /// Enqueues `items` in order, in `chain`. After the first transient failure none is enqueued.
     fn enqueue<'a>(
         &'a self,

@@ -8,6 +8,9 @@
 //! - before it rejects an append, whose claim may be newer than the table;
 //! - when it has taken over from another leader, whose table may have been ahead.
 //!
+//! If the client's partition of `__mqtt_sessions` is offline then, the append is not admitted. Its sender
+//! fails it, so that it does not hold up those of other clients ([`Sessions::is_offline`]).
+//!
 //! Otherwise an append costs one lookup, and nothing is remembered of a client.
 
 use std::{collections::HashMap, sync::Arc};
@@ -121,10 +124,13 @@ impl<'a> Fence<'a> {
             let catching_up = Box::pin(sessions.catch_up(part, &guard.client, with_metadata));
             let caught_up = sessions.core.env.timeout(APPLY_WAIT, catching_up).await;
             if !caught_up.map_err(|_| AppendError::NotLeader)? {
-                // An offline partition must not stop all publishes, so what is applied decides.
                 let term = guard.claim.map_or(1, |claim| claim.term);
-                return match present().is_some_and(|claim| claim.term > term) {
-                    true => Err(AppendError::InvalidProducerEpoch),
+                if present().is_some_and(|claim| claim.term > term) {
+                    return Err(AppendError::InvalidProducerEpoch);
+                }
+                // If its only copy is unreadable, there is nothing to wait for.
+                return match sessions.store.serves(guard.client.as_bytes()) {
+                    true => Err(AppendError::NotLeader),
                     false => Ok(()),
                 };
             }
@@ -180,6 +186,11 @@ impl Sessions {
             self.core.env.sleep(CATCH_UP_PAUSE).await;
         }
         false
+    }
+
+    /// Whether no node can read the partition that has the claims on a client's session.
+    pub(crate) fn is_offline(&self, client: &str) -> bool {
+        !self.has_live_replica(self.owners.part_of(client))
     }
 
     /// Whether a broker that leads `part`, or may be elected, is not fenced.

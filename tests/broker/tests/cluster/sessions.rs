@@ -1,13 +1,16 @@
-//! The ownership of MQTT sessions when a write to `__mqtt_sessions` fails.
+//! The ownership of MQTT sessions when a write to `__mqtt_sessions` fails, or a partition of it is offline.
 
 use std::{io::ErrorKind, time::Duration};
 
-use mainstem_broker::{Disconnect, leader_of};
+use mainstem_broker::{
+    Disconnect, MessageProperties, NewTopicRequest, Publish, PublishError, QoS, Sender, leader_of,
+};
+use mainstem_record::BrokerId;
 use mainstem_simulation::{FaultKind, Faults, run};
 
 use crate::{
-    node::Cluster,
-    publishes::{connect, connect_with_expiry},
+    node::{Cluster, INDEX, caller, host},
+    publishes::{connect, connect_with_expiry, leader, publish},
 };
 
 const QUIET: Duration = Duration::from_secs(2);
@@ -49,5 +52,77 @@ fn reconnect_after(kind: ErrorKind, is_at_leader: bool) {
 
         let again = connect_with_expiry(broker, "device", 60).await;
         assert_eq!(again.err(), None, "{kind}, at the leader: {is_at_leader}");
+    });
+}
+
+/// The former leader may have stored a publish under a newer claim, which no other node has seen.
+#[test]
+fn new_leader_stores_no_publish_whose_claim_it_cannot_check() {
+    run(1, |world| async move {
+        let flags = &[("mqtt.sessions.partitions", "1")];
+        let cluster = Cluster::start_nodes(world.clone(), 7, flags).await;
+        cluster.env.sleep(QUIET).await;
+        let replicated = cluster.ask("replicated", |broker| async move {
+            let image = broker.image();
+            let open = image
+                .topic("__mqtt_sessions")?
+                .partitions
+                .front()?
+                .active()?;
+            (open.isr.len() == 3).then(|| open.replicas.iter().copied().collect())
+        });
+        let lost: Vec<BrokerId> = replicated.await.1;
+        let others = (1..=7).map(BrokerId).filter(|id| !lost.contains(id));
+        let replicas: Vec<_> = [lost[0]].into_iter().chain(others.take(2)).collect();
+        let new = NewTopicRequest {
+            name: "t".to_owned(),
+            partitions: -1,
+            replication_factor: -1,
+            assignments: vec![(INDEX, replicas.clone())],
+            configs: Vec::new(),
+        };
+        let (broker, caller) = (&cluster.nodes[&replicas[2].0].broker, caller());
+        let created = broker.create_topics(&caller, vec![new], false).await;
+        created.into_iter().next().expect("one").expect("created");
+        let session = connect(broker, "device").await;
+        let send = async |number| publish(&session, number).await?.await;
+        assert_eq!(send(1).await, Ok(()));
+        assert_eq!(leader(broker), Some(lost[0]));
+        cluster.env.sleep(QUIET).await;
+
+        for id in &lost {
+            world.net().isolate(host(id.0));
+        }
+        let moved = |_| async {
+            let image = broker.image();
+            let is_fenced = |id| image.brokers.get(id).is_some_and(|it| it.fenced);
+            leader(broker).filter(|id| *id != lost[0] && lost.iter().all(is_fenced))
+        };
+        cluster.ask("moved", moved).await;
+        let held = publish(&session, 2).await.expect("taken");
+        // It is behind the device's in the same queue.
+        let sender = Sender {
+            caller: &caller,
+            user_id: None,
+            meter: None,
+            must_keep_retain: false,
+        };
+        let other = Publish {
+            topic: "t/other".into(),
+            payload: "other".into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            packet_id: 0,
+            properties: MessageProperties::default(),
+        };
+        let other = broker.mqtt().publisher().append(sender, other).await;
+        assert_eq!(other.expect("taken").stored().await, Ok(()));
+        let held = held.await;
+        assert!(matches!(held, Err(PublishError::Transient(_))), "{held:?}");
+
+        world.net().heal_all();
+        cluster
+            .ask("stored", |_| async { send(2).await.ok() })
+            .await;
     });
 }

@@ -97,6 +97,9 @@ impl Worker {
             return WorkerStep::Go;
         }
         self.take_inbox();
+        if self.queue.is_empty() {
+            return WorkerStep::Go;
+        }
         self.send(access, leader, credit)
     }
 

@@ -43,6 +43,8 @@ pub(super) struct Worker {
     pub(super) pipeline: Pipeline,
     /// When an append was last answered, or came to an empty queue.
     pub(super) progressed_at: Duration,
+    /// Until when it fails the appends whose guards cannot be checked, without trying them.
+    sheds_until: Option<Duration>,
 }
 
 /// What a worker does next.
@@ -68,6 +70,7 @@ impl Worker {
             chain: AppendChain::default(),
             pipeline: Pipeline::default(),
             progressed_at: Duration::ZERO,
+            sheds_until: None,
         }
     }
 
@@ -101,6 +104,7 @@ impl Worker {
                     }
                 }
                 WorkerStep::Pause => {
+                    self.shed_unverifiable();
                     self.give_up_if_late();
                     tokio::select! {
                         biased;
@@ -146,6 +150,9 @@ impl Worker {
         drop(inbox);
         if was_empty {
             self.progressed_at = self.core.env.now();
+        }
+        if self.sheds_until.is_some() {
+            self.shed_unverifiable();
         }
     }
 
@@ -252,6 +259,26 @@ impl Worker {
                 Ack::Written | Ack::Durable | Ack::Unhurried => self.queue.push_back(waiting),
             }
         }
+    }
+
+    /// Fails the appends that the leader may not admit during an outage, which would hold up all others,
+    /// and the appends behind them in their chains.
+    fn shed_unverifiable(&mut self) {
+        let Some(appender) = self.core.appender() else {
+            return;
+        };
+        let now = self.core.env.now();
+        for waiting in std::mem::take(&mut self.queue) {
+            let failure = waiting.chain.as_ref().and_then(AppendChain::failure);
+            let is_behind_one = self.sheds_until.is_some() && failure.is_some();
+            if is_behind_one || appender.is_unverifiable(&waiting.item) {
+                self.sheds_until = Some(now + TRIED_FOR);
+                waiting.answer(Err(AppendError::NotLeader));
+            } else {
+                self.queue.push_back(waiting);
+            }
+        }
+        self.sheds_until.take_if(|until| *until <= now);
     }
 
     fn give_up_if_late(&mut self) {
