@@ -172,6 +172,23 @@ def test_every_message_arrives_when_a_node_is_killed(cluster, topic, three_clien
 
 
 @pytest.mark.long
+def test_qos_2_arrives_once_when_the_coordinator_is_killed(cluster, topic, join):
+    count, session = 400, {"client_id": f"{topic}-keeper", "qos": 2, "expiry": 600}
+    keeper = join(cluster.nodes[1], topic, **session)
+    leader = coordinator(cluster)
+    keeper.stop()
+    survivors = [node for node in cluster.brokers() if node is not leader]
+    publisher = Client(survivors[0])
+    for number in range(count):
+        assert publisher.publish(f"{topic}/{number % 16}", b"%d" % number, 2) == 0
+    members = [join(node, topic, qos=2, receive_maximum=2) for node in survivors]
+    until(lambda: all(member.received for member in members), "the first messages", every_s=0.005)
+    leader.kill()
+    assert_once_each(members, range(count))
+    Device(survivors[0], keeper.client_id).start(clean=True).stop()
+
+
+@pytest.mark.long
 def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(make_cluster, end_cluster, join):
     # The node is not fenced, so it keeps its sessions. A sticky member queues more than its window.
     settings = {"broker.session.timeout.ms": "120000", "mqtt.shared.subscription.strategy": "sticky"}

@@ -201,7 +201,13 @@ pub(crate) const SHARE_PREFETCH_BYTES: usize = 256 << 10;
 /// Share groups that read the log at once; more wait.
 pub(crate) const SHARE_READS_AT_ONCE: usize = 64;
 
-/// How long a SUBACK waits for the coordinator of a share group: longer than a failover takes.
+/// How long a take of QoS 2 messages waits for its answer before it asks for the outcome.
+pub(crate) const SHARE_ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a share group keeps the last take of a client that is no persistent subscriber.
+pub(crate) const SHARE_TAKE_KEPT_FOR: Duration = Duration::from_secs(120);
+
+/// How long a SUBACK or a take waits for the coordinator of a share group: longer than a failover takes.
 pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
 
 /// How long a filter without wildcards waits for the ends of the partitions that its topic is not published to.

@@ -237,6 +237,13 @@ impl Ledger {
         true
     }
 
+    /// Whether a member has acquired a record.
+    pub fn holds(&self, member: MemberId, (id, offset): (PartitionId, Offset)) -> bool {
+        let partition = self.partitions.get(&id);
+        let acquired = partition.and_then(|partition| partition.acquired.get(&offset));
+        acquired.is_some_and(|acquired| acquired.member == member)
+    }
+
     /// The records that a member holds, from its acquisition `sequence` on.
     pub fn held_by(&self, member: MemberId, sequence: u64) -> Vec<(PartitionId, Offset)> {
         let held = self.held.range((member, sequence)..=(member, u64::MAX));

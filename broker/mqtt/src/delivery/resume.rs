@@ -92,7 +92,8 @@ impl Deliverer {
 impl Hub {
     /// What a connection must send again, in the order in which it was sent. `None` if it cannot be
     /// read now.
-    pub(crate) async fn resume(&self, entry: &SessionEntry) -> Option<Vec<Resume>> {
+    pub(crate) async fn resume(self: &Arc<Self>, entry: &SessionEntry) -> Option<Vec<Resume>> {
+        self.resolve_takes(entry).await?;
         let flights: Vec<(u16, Flight)> = {
             let state = entry.state.lock();
             state

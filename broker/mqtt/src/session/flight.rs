@@ -7,7 +7,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     inbox::Inbox,
-    records::{FlightOrigin, FlightRecord},
+    records::{FlightOrigin, FlightRecord, Take},
 };
 use crate::{
     Delivery, SubscriptionIds,
@@ -24,6 +24,8 @@ pub(crate) struct Flight {
     pub(crate) retain: bool,
     pub(crate) subscription_ids: SubscriptionIds,
     pub(crate) source: FlightSource,
+    /// It must not be sent before its share group has answered this.
+    pub(crate) take: Option<Arc<Take>>,
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
 }
@@ -46,7 +48,10 @@ impl Flight {
         let origin = match &self.source {
             FlightSource::Feed => FlightOrigin::Feed,
             FlightSource::Retained(topic) => FlightOrigin::Retained(topic.clone()),
-            FlightSource::Shared(_) => FlightOrigin::Shared,
+            FlightSource::Shared(_) => match &self.take {
+                Some(take) => FlightOrigin::Taking(Take::clone(take)),
+                None => FlightOrigin::Shared,
+            },
         };
         FlightRecord {
             packet_id,
@@ -64,7 +69,11 @@ impl Flight {
         let source = match &record.origin {
             FlightOrigin::Feed => FlightSource::Feed,
             FlightOrigin::Retained(topic) => FlightSource::Retained(topic.clone()),
-            FlightOrigin::Shared => FlightSource::Shared(None),
+            FlightOrigin::Shared | FlightOrigin::Taking(_) => FlightSource::Shared(None),
+        };
+        let take = match &record.origin {
+            FlightOrigin::Taking(take) => Some(Arc::new(take.clone())),
+            _ => None,
         };
         Self {
             order: 0,
@@ -73,6 +82,7 @@ impl Flight {
             retain: record.retain,
             subscription_ids: SubscriptionIds::from_slice(&record.subscription_ids),
             source,
+            take,
             partition: record.partition,
             offset: record.offset,
         }
@@ -105,6 +115,7 @@ impl Inbox {
             retain: delivery.retain,
             subscription_ids: delivery.subscription_ids.clone(),
             source,
+            take: None,
             partition: token.partition,
             offset: token.offset,
         };
@@ -120,8 +131,64 @@ impl Inbox {
         true
     }
 
-    /// A QoS 2 flight is stored and about to be sent. Its share group is done with it: no other member
-    /// may get it, even if this node is lost (MQTT 5.0 section 4.8.2).
+    /// Gives a take to the QoS 2 flights among `packet_ids` for which a share group waits, one for each
+    /// membership.
+    pub(crate) fn begin_takes(
+        &mut self,
+        packet_ids: impl Iterator<Item = u16>,
+        token: impl Fn() -> u64,
+    ) -> Vec<(Arc<Member>, Arc<Take>)> {
+        let mut takes: Vec<(Arc<Member>, Arc<Take>)> = Vec::new();
+        for packet_id in packet_ids {
+            if let Some(flight) = self.inflight.get_mut(&packet_id)
+                && flight.qos == QoS::ExactlyOnce
+                && let FlightSource::Shared(Some(member)) = &flight.source
+            {
+                let known = takes.iter().find(|(other, _)| Arc::ptr_eq(other, member));
+                let take = known.map(|(_, take)| take.clone()).unwrap_or_else(|| {
+                    let (group, token) = (member.group_name().clone(), token());
+                    let take = Arc::new(Take { group, token });
+                    takes.push((member.clone(), take.clone()));
+                    take
+                });
+                flight.take = Some(take);
+            }
+        }
+        takes
+    }
+
+    fn flights_of(&mut self, take: &Take) -> impl Iterator<Item = (&u16, &mut Flight)> {
+        let flights = self.inflight.iter_mut();
+        flights.filter(move |(_, flight)| flight.take.as_deref() == Some(take))
+    }
+
+    /// A take is about to be sent: from here on its flights are not given back when the connection ends.
+    /// Returns their records.
+    pub(crate) fn commit_to(&mut self, take: &Take) -> Vec<(PartitionId, Offset)> {
+        let commit = |(_, flight): (&u16, &mut Flight)| {
+            flight.source = FlightSource::Shared(None);
+            (flight.partition, flight.offset)
+        };
+        self.flights_of(take).map(commit).collect()
+    }
+
+    /// A take has its answer. Returns the packet ids of its flights.
+    pub(crate) fn end_take(&mut self, take: &Take) -> Vec<u16> {
+        let end = |(packet_id, flight): (&u16, &mut Flight)| {
+            flight.take = None;
+            *packet_id
+        };
+        self.flights_of(take).map(end).collect()
+    }
+
+    /// A take that has no answer.
+    pub(crate) fn open_take(&self) -> Option<Arc<Take>> {
+        let mut flights = self.inflight.values();
+        flights.find_map(|flight| flight.take.clone())
+    }
+
+    /// Below feature level 3: a QoS 2 flight is stored and about to be sent, and its share group is done
+    /// with it.
     pub(crate) fn take_from_group(&mut self, packet_id: u16) {
         if let Some(flight) = self.inflight.get_mut(&packet_id)
             && let FlightSource::Shared(member) = &mut flight.source

@@ -9,6 +9,7 @@ use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{QoS, User};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, mpsc};
 
@@ -61,6 +62,11 @@ pub(super) struct Readers {
     pub(super) catching_up: tokio::sync::Mutex<OwnFilters>,
     /// For counting its backlog, further ahead in the log.
     pub(super) counting: tokio::sync::Mutex<Option<Box<OwnFilters>>>,
+}
+
+/// Whether no other member of its share group may get it once it is sent.
+fn is_pinned(delivery: &Delivery) -> bool {
+    delivery.qos == QoS::ExactlyOnce && matches!(delivery.token.origin, Origin::Shared(_))
 }
 
 // === impl Session ===
@@ -212,12 +218,14 @@ impl Session {
 
     /// Before QoS 1 and 2 PUBLISHes go out: they are in flight under these packet ids from now on.
     /// With QoS 2 among them that is durable when it returns. In the order in which
-    /// [`Session::next`] gave them.
+    /// [`Session::next`] gave them. Returns the packet ids that are free again and must not be sent:
+    /// their share group has taken the messages back.
     ///
     /// # Errors
     /// [`PublishError::Transient`]: do not send them. [`PublishError::Fenced`].
-    pub async fn sent(&self, sent: Vec<(u16, Delivery)>) -> Result<(), PublishError> {
-        let is_exact = {
+    pub async fn sent(&self, sent: Vec<(u16, Delivery)>) -> Result<Vec<u16>, PublishError> {
+        let has_pinned = sent.iter().any(|(_, delivery)| is_pinned(delivery));
+        let (is_exact, takes) = {
             let mut state = self.entry.state.lock();
             if state.epoch != self.epoch {
                 return Err(PublishError::Fenced);
@@ -229,26 +237,36 @@ impl Session {
             let is_exact = sent
                 .iter()
                 .any(|(_, delivery)| delivery.qos == QoS::ExactlyOnce);
-            is_exact && state.is_persistent()
+            let core = &self.hub.core;
+            let takes = match has_pinned && core.image().feature_level >= FeatureLevel::V3 {
+                true => {
+                    let packet_ids = sent.iter().map(|(packet_id, _)| *packet_id);
+                    state
+                        .inbox
+                        .begin_takes(packet_ids, || core.env.random_u64())
+                }
+                false => Vec::new(),
+            };
+            (is_exact && state.is_persistent(), takes)
         };
+        if !takes.is_empty() {
+            return Box::pin(self.take_from_groups(takes, is_exact)).await;
+        }
         match is_exact {
             true => self.hub.write_outbound(&self.entry, self.epoch).await?,
             false => self.hub.sessions.mark_dirty(&self.entry),
         }
-        let mut pinned = sent.iter().filter(|(_, delivery)| {
-            delivery.qos == QoS::ExactlyOnce && matches!(delivery.token.origin, Origin::Shared(_))
-        });
-        if let Some(first) = pinned.next() {
+        if has_pinned {
             let mut state = self.entry.state.lock();
             // The connection was detached during the write, and other members get them.
             if state.epoch != self.epoch || !state.online {
                 return Err(PublishError::Fenced);
             }
-            for (packet_id, _) in std::iter::once(first).chain(pinned) {
+            for (packet_id, _) in sent.iter().filter(|(_, it)| is_pinned(it)) {
                 state.inbox.take_from_group(*packet_id);
             }
         }
-        Ok(())
+        Ok(Vec::new())
     }
 
     /// PUBREC for these came: durable when it returns, and PUBREL may be sent.

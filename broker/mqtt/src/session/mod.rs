@@ -47,6 +47,7 @@ mod store;
 mod subscribe;
 mod table;
 mod takeover;
+mod takes;
 mod ticket;
 
 use std::{

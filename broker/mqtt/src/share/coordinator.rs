@@ -18,6 +18,7 @@ use super::{
     assign::Consumer,
     is_cluster_wide,
     protocol::{Event, JoinId, Request},
+    takes::Question,
     transport::Outbox,
 };
 use crate::{
@@ -119,6 +120,32 @@ impl Coordinator {
                     }
                     continue;
                 }
+                Request::Take {
+                    take,
+                    client_id,
+                    held,
+                } => {
+                    let mut taking = None;
+                    if let Some((join_id, records)) = held {
+                        let known = peer.members.lock().get(join_id).cloned();
+                        if let Some((group, member)) = known {
+                            if group.state.lock().takes.are_left_to(member, records) {
+                                peer.outbox.push(id, Event::Taken(true));
+                                continue;
+                            }
+                            taking = Some((member, records.clone()));
+                        }
+                    }
+                    let question = Question {
+                        asker: (peer.clone(), id),
+                        client_id: client_id.clone(),
+                        token: take.token,
+                        held: taking,
+                        answer: None,
+                    };
+                    self.ask(hub, &take.group, question);
+                    continue;
+                }
                 Request::Close => peer.members.lock().remove(&id),
                 _ => peer.members.lock().get(&id).cloned(),
             };
@@ -143,6 +170,20 @@ impl Coordinator {
             group.add_member(consumer);
             group.clone()
         })
+    }
+
+    /// Passes a take to its group, if this node is the one to coordinate it.
+    fn ask(&self, hub: &Arc<Hub>, name: &Arc<str>, question: Question) {
+        let Some(term @ Term::Leader(..)) = Term::of(hub, name) else {
+            return;
+        };
+        let mut groups = self.groups.lock();
+        let start = || Group::start(hub, name.clone(), term);
+        let group = groups.entry(name.clone()).or_insert_with(start);
+        if group.term.holds(hub) {
+            group.state.lock().takes.asked.push(question);
+            group.changed.notify_one();
+        }
     }
 
     /// Ends groups with their terms, removes those without members, and updates the metrics. Never

@@ -19,6 +19,7 @@ use super::{
     lifecycle,
     prefetch::Prefetched,
     protocol::{Event, Request},
+    takes::Takes,
 };
 use crate::{
     delivery::{InProgress, route_order::RouteOrder},
@@ -57,6 +58,7 @@ pub(super) struct State {
     /// The members that wait to be admitted.
     pub(super) joining: Vec<Consumer>,
     pub(super) members: Assignor,
+    pub(super) takes: Takes,
     /// Nodes whose members may join again, and until when they keep the group alive.
     pub(super) expected: BTreeMap<Node, Duration>,
     /// Whether it is in the trie and has feeds.
@@ -90,6 +92,7 @@ impl Group {
                 is_new: false,
                 joining: Vec::new(),
                 members: Assignor::new(strategy),
+                takes: Takes::default(),
                 expected: BTreeMap::new(),
                 is_following: false,
                 feeds: BTreeMap::new(),
@@ -118,7 +121,7 @@ impl Group {
     pub(super) fn handle(&self, hub: &Hub, member: MemberId, request: Request) {
         let state = &mut *self.state.lock();
         match request {
-            Request::Join { .. } => {}
+            Request::Join { .. } | Request::Take { .. } => {}
             Request::Credit { received, room } => {
                 if let Some(consumer) = state.members.get_mut(member) {
                     consumer.set_credit(received, room);
@@ -214,6 +217,7 @@ impl Group {
         for member in members.iter().chain(&std::mem::take(&mut state.joining)) {
             member.send(Event::Ended);
         }
+        state.takes.asked.clear();
         self.ended.cancel();
         true
     }

@@ -23,9 +23,11 @@ use super::{
     Group,
     coordinator::Term,
     filter_of,
+    group::State,
     protocol::Event,
     records::{Checkpoint, Kind},
     registry::{Record, Registry},
+    takes,
 };
 use crate::{
     hub::Hub,
@@ -103,6 +105,7 @@ impl Lifecycle<'_> {
             let is_new = |kind, offset| kind != Kind::Checkpoint && offset >= self.merged_to;
             self.merge(self.registry.records(&group.name, is_new));
         }
+        self.answer_takes().await?;
         let mut is_settled = self.forget_gone_nodes();
         if group.state.lock().members.is_empty() {
             group.unfollow(hub);
@@ -116,7 +119,8 @@ impl Lifecycle<'_> {
             self.admit(exists).await?;
         } else if !exists {
             self.delete_records().await?;
-            if group.end_if(hub, |state| state.joining.is_empty()) {
+            let is_idle = |state: &State| state.joining.is_empty() && state.takes.asked.is_empty();
+            if group.end_if(hub, is_idle) {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -158,11 +162,19 @@ impl Lifecycle<'_> {
             state.ledger = Ledger::new(&starts, SHARE_OUTSTANDING_MAX);
             state.exists = true;
         }
+        if let Some(value) = registry.takes(name)
+            && state
+                .takes
+                .restore(&value, self.hub.core.env.now())
+                .is_none()
+        {
+            tracing::error!(group = %name, "failed to decode the takes of a share group");
+        }
         if !state.expected.is_empty() {
             self.hub.shares.metrics.failovers.inc();
             tracing::warn!(
                 group = %name,
-                "resumed share group from its checkpoint; messages may repeat, also at QoS 2"
+                "resumed share group from its checkpoint; QoS 1 messages may repeat"
             );
         }
         let image = self.hub.core.image();
@@ -205,6 +217,36 @@ impl Lifecycle<'_> {
         }
     }
 
+    /// Answers the takes that wait, all with one write. That also proves that no other node coordinates the
+    /// group by now.
+    async fn answer_takes(&mut self) -> Result<(), ErrorCode> {
+        let (group, registry, now) = (self.group, self.registry, self.hub.core.env.now());
+        if group.state.lock().takes.asked.is_empty() {
+            return Ok(());
+        }
+        let (decided, exists) = {
+            // A checkpoint and the takes that go with it must be of one moment.
+            let _order = group.writing.lock().await;
+            let state = &mut *group.state.lock();
+            let is_subscriber = |client: &str| registry.has_subscriber(&group.name, client);
+            state.takes.expire(now, is_subscriber);
+            let decided = state.takes.decide(&mut state.ledger, now);
+            group.resume(state);
+            (decided, state.exists)
+        };
+        if exists {
+            self.checkpoint().await?;
+        } else {
+            self.stored.insert(Kind::Checkpoint);
+            self.delete_records().await?;
+        }
+        for (mut question, is_taken) in decided {
+            question.answer = Some(is_taken);
+            drop(question);
+        }
+        Ok(())
+    }
+
     /// Stops waiting for nodes that have restarted or stayed away. Returns whether none is left.
     fn forget_gone_nodes(&self) -> bool {
         let (image, now) = (self.hub.core.image(), self.hub.core.env.now());
@@ -240,7 +282,8 @@ impl Lifecycle<'_> {
         }
         if !registry.has_subscribers(name) {
             let state = &mut *self.group.state.lock();
-            state.ledger = Ledger::new(&[], SHARE_OUTSTANDING_MAX);
+            let empty = Ledger::new(&[], SHARE_OUTSTANDING_MAX);
+            state.takes.removed = Some(std::mem::replace(&mut state.ledger, empty));
             state.exists = false;
         }
         true
@@ -337,6 +380,7 @@ impl Lifecycle<'_> {
         self.stored_nodes.retain(|it| checkpoint.nodes.contains(it));
         let value = |of: Kind| (of == kind).then(|| checkpoint.encode(kind));
         let records = self.stored.iter().map(|of| group.record(*of, value(*of)));
+        let records = records.chain(group.state.lock().takes.record(&group.name));
         let appended = group.append(hub, records.collect()).await;
         drop(order);
         if let Err(code) = async { appended?.await }.await {
@@ -351,12 +395,17 @@ impl Lifecycle<'_> {
 
     async fn delete_records(&mut self) -> Result<(), ErrorCode> {
         let group = self.group;
-        let records: Vec<_> = self
+        let mut records: Vec<_> = self
             .stored
             .iter()
             .map(|it| group.record(*it, None))
             .collect();
         if !records.is_empty() {
+            let may_have_takes = group.state.lock().takes.record(&group.name).is_some();
+            if may_have_takes || self.registry.takes(&group.name).is_some() {
+                let key = takes::key(&group.name);
+                records.push(KeyValue { key, value: None });
+            }
             group.append(self.hub, records).await?.await?;
             self.stored.clear();
         }
@@ -443,7 +492,9 @@ impl Group {
         };
         if has_changed && let Some(kind) = self.checkpoint_kind(hub) {
             let record = self.record(kind, Some(self.snapshot().encode(kind)));
-            let _ = self.append(hub, vec![record]).await;
+            let takes = self.state.lock().takes.record(&self.name);
+            let records = [record].into_iter().chain(takes).collect();
+            let _ = self.append(hub, records).await;
         }
     }
 }

@@ -212,6 +212,18 @@ impl Member {
         Some((route.link.node, route.id))
     }
 
+    /// Its link to the coordinator, and its id there.
+    pub(super) fn link(&self) -> Option<(Arc<Link>, JoinId)> {
+        let state = self.state.lock();
+        let route = state.route.as_ref()?;
+        Some((route.link.clone(), route.id))
+    }
+
+    /// `{group}/{filter}`.
+    pub(crate) fn group_name(&self) -> &Arc<str> {
+        &self.group.name
+    }
+
     pub(super) fn leave(&self) {
         let mut state = self.state.lock();
         state.has_left = true;

@@ -9,7 +9,7 @@ use std::{
 use mainstem_broker_core::{coordinator::StateLog, share::Outcome};
 use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::{
     Member, ShareGroup, is_cluster_wide,
@@ -19,8 +19,8 @@ use super::{
 use crate::{
     PublishError,
     hub::Hub,
-    limits::{SHARE_JOIN_WAIT, SHARE_REJOIN_PAUSE, SHARE_RESUME_WAIT},
-    session::{SessionEntry, Subscription},
+    limits::{SHARE_ANSWER_WAIT, SHARE_JOIN_WAIT, SHARE_REJOIN_PAUSE, SHARE_RESUME_WAIT},
+    session::{SessionEntry, Subscription, records::Take},
 };
 
 /// The members at this node.
@@ -49,13 +49,15 @@ pub(super) struct Link {
     pub(super) node: BrokerId,
     pub(super) outbox: Outbox<Request>,
     pub(super) members: Mutex<BTreeMap<JoinId, Weak<Member>>>,
+    /// The takes that wait for their answers.
+    takes: Mutex<BTreeMap<JoinId, oneshot::Sender<bool>>>,
 }
 
 /// The node that coordinates a group for this node's members, if one does.
-fn coordinator_of(hub: &Hub, group: &ShareGroup) -> Option<BrokerId> {
+fn coordinator_of(hub: &Hub, name: &str) -> Option<BrokerId> {
     let store = &hub.shares.registry.store;
     match is_cluster_wide(hub) {
-        true => store.coordinator(store.partition_of(group.name.as_bytes())),
+        true => store.coordinator(store.partition_of(name.as_bytes())),
         false => Some(hub.core.node_id()),
     }
 }
@@ -159,8 +161,16 @@ impl Members {
     pub(super) fn handle(&self, hub: &Hub, link: &Link, events: Vec<(JoinId, Event)>) {
         for (id, event) in events {
             let member = link.members.lock().get(&id).and_then(Weak::upgrade);
-            let Some(member) = member else { continue };
+            let Some(member) = member else {
+                let asker = link.takes.lock().remove(&id);
+                if let (Some(asker), Event::Taken(is_taken)) = (asker, event) {
+                    // Its connection may have ended.
+                    let _ = asker.send(is_taken);
+                }
+                continue;
+            };
             match event {
+                Event::Taken(_) => {}
                 Event::Joined => member.confirm(id),
                 Event::Ended => self.rejoin(&member, id),
                 Event::Deliver { sequence, records } => {
@@ -180,18 +190,61 @@ impl Members {
     }
 
     fn route(&self, hub: &Arc<Hub>, table: &mut Table, member: &Arc<Member>) {
-        let link = match coordinator_of(hub, &member.group) {
-            Some(node) if node == self.local.node => self.local.clone(),
-            Some(node) => {
+        let Some(link) = self.link_for(hub, table, &member.group.name) else {
+            table.waiting.insert(member.number, Arc::downgrade(member));
+            return self.rejoin.notify_one();
+        };
+        member.join(link, JoinId(hub.next_number()));
+    }
+
+    /// The link to the coordinator of a group, if it has one.
+    fn link_for(&self, hub: &Arc<Hub>, table: &mut Table, name: &str) -> Option<Arc<Link>> {
+        Some(match coordinator_of(hub, name)? {
+            node if node == self.local.node => self.local.clone(),
+            node => {
                 let open = || Link::open(hub, node);
                 table.links.entry(node).or_insert_with(open).clone()
             }
-            None => {
-                table.waiting.insert(member.number, Arc::downgrade(member));
-                return self.rejoin.notify_one();
-            }
+        })
+    }
+
+    /// Takes `records` from the group of `member` for its session (`takes.rs`). Returns whether they are
+    /// the session's, or `None` if no coordinator says.
+    pub(crate) async fn take(
+        &self,
+        hub: &Arc<Hub>,
+        (take, client_id): (&Take, &Arc<str>),
+        (member, records): (&Arc<Member>, Vec<(PartitionId, Offset)>),
+    ) -> Option<bool> {
+        let Some((link, id)) = member.link() else {
+            return Some(false);
         };
-        member.join(link, JoinId(hub.next_number()));
+        let is_taken = match link.ask(hub, (take, client_id), Some((id, records))).await {
+            Some(is_taken) => is_taken,
+            None => self.resolve(hub, (take, client_id)).await?,
+        };
+        if !is_taken {
+            // The group assigns all that the member holds again, in order.
+            self.rejoin(member, id);
+        }
+        Some(is_taken)
+    }
+
+    /// Whether a take has succeeded whose answer has not come; if not, it never will. `None` if no
+    /// coordinator says.
+    pub(crate) async fn resolve(&self, hub: &Arc<Hub>, take: (&Take, &Arc<str>)) -> Option<bool> {
+        let env = &hub.core.env;
+        let deadline = env.now() + SHARE_JOIN_WAIT;
+        while env.now() < deadline && !hub.is_closing() && !hub.core.stop.is_cancelled() {
+            let link = self.link_for(hub, &mut self.table.lock(), &take.0.group);
+            if let Some(link) = link
+                && let Some(is_taken) = link.ask(hub, take, None).await
+            {
+                return Some(is_taken);
+            }
+            env.sleep(SHARE_REJOIN_PAUSE).await;
+        }
+        None
     }
 
     /// Routes the members that have lost their coordinator. Never returns.
@@ -227,7 +280,8 @@ impl Members {
                 // This node's own groups end their memberships themselves, after any handover.
                 if let Some((node, id)) = member.coordinator()
                     && node != self.local.node
-                    && coordinator_of(hub, &member.group).is_some_and(|present| present != node)
+                    && coordinator_of(hub, &member.group.name)
+                        .is_some_and(|present| present != node)
                 {
                     self.rejoin(&member, id);
                 }
@@ -237,6 +291,7 @@ impl Members {
 
     fn lose(&self, link: &Link) {
         self.table.lock().links.remove(&link.node);
+        link.takes.lock().clear();
         let members = std::mem::take(&mut *link.members.lock());
         for (id, member) in members {
             if let Some(member) = member.upgrade() {
@@ -254,6 +309,7 @@ impl Link {
             node,
             outbox: Outbox::new(),
             members: Mutex::default(),
+            takes: Mutex::default(),
         }
     }
 
@@ -271,6 +327,25 @@ impl Link {
             owner.shares.members.lose(&running);
         });
         link
+    }
+
+    /// Sends one [`Request::Take`]. `None` if it gets no answer.
+    async fn ask(
+        &self,
+        hub: &Hub,
+        (take, client_id): (&Take, &Arc<str>),
+        held: Option<(JoinId, Vec<(PartitionId, Offset)>)>,
+    ) -> Option<bool> {
+        let (id, (asker, answer)) = (JoinId(hub.next_number()), oneshot::channel());
+        self.takes.lock().insert(id, asker);
+        let request = Request::Take {
+            take: take.clone(),
+            client_id: client_id.clone(),
+            held,
+        };
+        self.outbox.push(id, request);
+        let answer = hub.core.env.timeout(SHARE_ANSWER_WAIT, answer).await;
+        answer.ok()?.ok()
     }
 
     /// Reports on a record, in the same request as the report before it if that still waits.

@@ -29,7 +29,7 @@ impl ShareMetrics {
         let failovers = IntCounter::new(
             "mainstem_mqtt_share_failovers_total",
             "Share groups with connected members that this node has resumed from a checkpoint. \
-             Each may repeat messages, also at QoS 2.",
+             Each may repeat QoS 1 messages.",
         )?;
         registry.register(Box::new(failovers.clone()))?;
         Ok(Self {

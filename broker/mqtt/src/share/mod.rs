@@ -11,6 +11,7 @@
 //!   member.rs   one member   transport.rs streams   group.rs        members and their reports
 //!                                                   assign.rs       strategies and credit
 //!                                                   feeds.rs        reading the log
+//!                                                   takes.rs        QoS 2 for one session only
 //!   every node                                      prefetch.rs     what a read leaves for later
 //!   records.rs, registry.rs  what is stored         lifecycle.rs    loading, checkpoints, removal
 //! ```
@@ -31,6 +32,7 @@ mod prefetch;
 mod protocol;
 mod records;
 mod registry;
+mod takes;
 mod transport;
 
 use std::sync::Arc;

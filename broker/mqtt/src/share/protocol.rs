@@ -17,6 +17,8 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::{Message, MessageProperties, QoS};
 use mainstem_record::{Offset, PartitionId};
 
+use crate::session::records::Take;
+
 /// The version of all bodies.
 pub(super) const VERSION: u8 = 1;
 
@@ -50,6 +52,13 @@ pub(super) enum Request {
     Leave,
     /// The last request of a join id: releases all that the member still holds.
     Close,
+    /// From feature level 3, as the only request of its id: whether a take has succeeded (`takes.rs`). With
+    /// `held`, the records of that membership are to be taken first.
+    Take {
+        take: Take,
+        client_id: Arc<str>,
+        held: Option<(JoinId, Vec<(PartitionId, Offset)>)>,
+    },
 }
 
 /// From the coordinator to a member.
@@ -59,6 +68,8 @@ pub(super) enum Event {
     Joined,
     /// The node does not coordinate the group. The member has to join again.
     Ended,
+    /// The durable answer to [`Request::Take`]. [`Event::Ended`] in its place says nothing.
+    Taken(bool),
     /// Records for the member, after the first `sequence` that it was sent.
     Deliver {
         sequence: u64,
@@ -154,13 +165,20 @@ impl Wire for Request {
                     Outcome::Released => 4,
                     Outcome::Declined => 5,
                 });
-                writer.varint(records.len() as u64);
-                for (partition, offset) in records {
-                    writer.partition(*partition).offset(*offset);
-                }
+                write_records(writer, records);
             }
             Self::Leave => _ = writer.u8(6),
             Self::Close => _ = writer.u8(7),
+            Self::Take {
+                take,
+                client_id,
+                held,
+            } => {
+                take.write(writer.u8(8).text(client_id));
+                writer.optional(held.as_ref(), |writer, (id, records)| {
+                    write_records(writer.varint(id.0), records);
+                });
+            }
         }
     }
 
@@ -185,8 +203,20 @@ impl Wire for Request {
             5 => Self::Settle(Outcome::Declined, records(reader)?),
             6 => Self::Leave,
             7 => Self::Close,
+            8 => Self::Take {
+                client_id: Arc::from(reader.text()?),
+                take: Take::read(reader)?,
+                held: reader.optional(|r| Some((JoinId(r.varint()?), records(r)?)))?,
+            },
             _ => return None,
         })
+    }
+}
+
+fn write_records(writer: &mut Writer, records: &[(PartitionId, Offset)]) {
+    writer.varint(records.len() as u64);
+    for (partition, offset) in records {
+        writer.partition(*partition).offset(*offset);
     }
 }
 
@@ -196,7 +226,7 @@ impl Event {
     /// What its messages take in a queue.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Joined | Self::Ended => 0,
+            Self::Joined | Self::Ended | Self::Taken(_) => 0,
             Self::Deliver { records, .. } => {
                 let sizes = records.iter().map(|record| record.message.queued_bytes());
                 sizes.sum()
@@ -210,6 +240,7 @@ impl Wire for Event {
         match self {
             Self::Joined => _ = writer.u8(0),
             Self::Ended => _ = writer.u8(1),
+            Self::Taken(is_taken) => _ = writer.u8(3).u8((*is_taken).into()),
             Self::Deliver { sequence, records } => {
                 writer.u8(2).varint(*sequence).varint(records.len() as u64);
                 for record in records {
@@ -227,6 +258,7 @@ impl Wire for Event {
                 sequence: reader.varint()?,
                 records: reader.list(Assigned::read)?,
             },
+            3 => Self::Taken(reader.bool()?),
             _ => return None,
         })
     }
@@ -298,6 +330,14 @@ mod tests {
             Request::Settle(Outcome::Declined, Vec::new()),
             Request::Leave,
             Request::Close,
+            Request::Take {
+                take: Take {
+                    group: Arc::from("g/a/#"),
+                    token: 9,
+                },
+                client_id: Arc::from("c"),
+                held: Some((JoinId(200), vec![(PARTITION, Offset(4))])),
+            },
         ];
         let all: Vec<_> = (200..).map(JoinId).zip(requests).collect();
         assert_eq!(decode(&encode(&mut all.iter(), 1000)), Some(all.clone()));

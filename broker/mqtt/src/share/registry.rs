@@ -19,7 +19,10 @@ use mainstem_broker_core::{
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 
-use super::records::{Checkpoint, Kind};
+use super::{
+    records::{Checkpoint, Kind},
+    takes,
+};
 use crate::session::{
     Owners,
     records::{Key, SubscriptionRecord},
@@ -40,6 +43,8 @@ pub(super) struct Registry {
 struct Stored {
     /// The values, with the offsets of their records.
     records: BTreeMap<Kind, (Offset, Bytes)>,
+    /// The value of its record of takes.
+    takes: Option<Bytes>,
     /// By client id.
     subscribers: BTreeSet<String>,
     /// Without a checkpoint: where the oldest subscription began.
@@ -72,6 +77,11 @@ impl Registry {
             self.update(name, |stored| stored.set_record(kind, record));
             return (kind != Kind::Checkpoint).then_some(name);
         }
+        if let Some(name) = takes::name_of(record.key) {
+            let value = record.value.map(Bytes::copy_from_slice);
+            self.update(name, |stored| stored.takes = value);
+            return None;
+        }
         let Key::Subscription { client, filter } = Key::decode(record.key)? else {
             return None;
         };
@@ -84,7 +94,7 @@ impl Registry {
         let mut groups = self.groups.lock();
         let stored = groups.entry(Arc::from(name)).or_default();
         change(stored);
-        if stored.records.is_empty() && stored.subscribers.is_empty() {
+        if stored.records.is_empty() && stored.takes.is_none() && stored.subscribers.is_empty() {
             groups.remove(name);
         }
     }
@@ -126,6 +136,14 @@ impl Registry {
             .is_some_and(|it| !it.subscribers.is_empty())
     }
 
+    /// Whether this client's persistent session does.
+    pub(super) fn has_subscriber(&self, name: &str, client: &str) -> bool {
+        let groups = self.groups.lock();
+        groups
+            .get(name)
+            .is_some_and(|it| it.subscribers.contains(client))
+    }
+
     /// The groups that have records and no persistent member.
     pub(super) fn without_subscribers(&self) -> Vec<Arc<str>> {
         let groups = self.groups.lock();
@@ -154,6 +172,11 @@ impl Registry {
             }),
         });
         decoded.collect()
+    }
+
+    /// The value of a group's record of takes.
+    pub(super) fn takes(&self, name: &str) -> Option<Bytes> {
+        self.groups.lock().get(name)?.takes.clone()
     }
 
     /// Where a group with subscribers and without records begins. Below feature level 2 a subscription

@@ -124,3 +124,60 @@ async fn will_that_waits_while_its_client_is_back_survives_a_crash() {
     assert_eq!(partition(&node, "t").ends().committed_end.0, 2);
     assert_eq!(texts(&take(&watcher, 2).await), ["off", "on"]);
 }
+
+/// A persistent member, and the QoS 2 message that it was just handed.
+async fn member_with_a_message(node: &Node) -> (Session, Delivery) {
+    let member = node.connect("a", 1000).await.session;
+    subscribe(&member, "$share/g/t/#", QoS::ExactlyOnce).await;
+    let publisher = node.connect("p", 0).await.session;
+    put(&publisher, "t/a", "job", QoS::ExactlyOnce).await;
+    let delivery = next(&member).await.remove(0);
+    (member, delivery)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_qos_2_that_was_sent_stays_with_its_session_across_a_crash() {
+    let mut node = start().await;
+    let (member, delivery) = member_with_a_message(&node).await;
+    assert_eq!(member.sent(vec![(1, delivery)]).await, Ok(Vec::new()));
+    node.crash().await;
+    let other = node.connect("b", 0).await.session;
+    subscribe(&other, "$share/g/t/#", QoS::ExactlyOnce).await;
+    assert_drained(&node.connect("p", 0).await.session, &other, "t/a").await;
+    let resumed = node.connect("a", 1000).await.outbound;
+    assert_eq!(resumed.len(), 1);
+    assert!(matches!(resumed[0].phase, OutboundPhase::Published(_)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_qos_2_that_was_stored_and_not_taken_goes_only_to_another_member() {
+    let mut node = start().await;
+    let (member, delivery) = member_with_a_message(&node).await;
+    let epoch = {
+        let mut state = member.entry.state.lock();
+        state.inbox.sent(1, &delivery);
+        state.inbox.begin_takes([1].into_iter(), || 7);
+        state.epoch
+    };
+    let written = node.mqtt().hub.write_outbound(&member.entry, epoch).await;
+    written.expect("stored");
+    node.crash().await;
+    let other = node.connect("b", 0).await.session;
+    subscribe(&other, "$share/g/t/#", QoS::ExactlyOnce).await;
+    assert_eq!(texts(&take(&other, 1).await), ["job"]);
+    let resumed = node.connect("a", 1000).await.outbound;
+    assert_eq!(resumed.len(), 1);
+    assert!(matches!(resumed[0].phase, OutboundPhase::Released));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_member_takes_what_it_holds_after_its_group_is_removed() {
+    let node = start().await;
+    let (member, delivery) = member_with_a_message(&node).await;
+    let left = member.unsubscribe(vec!["$share/g/t/#".into()]).await;
+    assert_eq!(left, Ok(vec![true]));
+    // Its SUBACK follows the removal, or finds the group with the record still held.
+    let other = node.connect("b", 0).await.session;
+    subscribe(&other, "$share/g/t/#", QoS::ExactlyOnce).await;
+    assert_eq!(member.sent(vec![(1, delivery)]).await, Ok(Vec::new()));
+}

@@ -334,9 +334,12 @@ impl<'s> Shell<'s> {
         while let Some(result) = self.outbound.poll_round(task) {
             progress = true;
             match result {
-                Ok(received) => {
-                    for id in received {
+                Ok(round) => {
+                    for id in round.received {
                         self.machine.marked_received(id, &mut self.effects);
+                    }
+                    for id in round.withdrawn {
+                        self.machine.abandon(id, &mut self.effects);
                     }
                 }
                 Err(error) => self.failed(&error),

@@ -22,6 +22,8 @@ type Messages = VecDeque<SendPublish<Delivery>>;
 pub(crate) struct Round {
     /// PUBREL may be sent.
     pub(crate) received: Vec<PacketId>,
+    /// The broker has taken their messages back, so their exchanges are to be abandoned.
+    pub(crate) withdrawn: Vec<PacketId>,
     /// May be written.
     messages: Messages,
 }
@@ -106,7 +108,7 @@ impl<'s> Outbound<'s> {
     pub(crate) fn poll_round(
         &mut self,
         task: &mut TaskContext<'_>,
-    ) -> Option<Result<Vec<PacketId>, PublishError>> {
+    ) -> Option<Result<Round, PublishError>> {
         let Poll::Ready(result) = self.round.as_mut()?.as_mut().poll(task) else {
             return None;
         };
@@ -114,7 +116,7 @@ impl<'s> Outbound<'s> {
         self.round_has_messages = false;
         Some(result.map(|mut round| {
             append(&mut self.ready, &mut round.messages);
-            round.received
+            round
         }))
     }
 
@@ -156,7 +158,7 @@ async fn tell(
     session: &Session,
     completed: Vec<u16>,
     received: Vec<PacketId>,
-    messages: Messages,
+    mut messages: Messages,
 ) -> Result<Round, PublishError> {
     if !completed.is_empty() {
         session.completed(completed).await?;
@@ -168,8 +170,20 @@ async fn tell(
     let mut sent = Vec::with_capacity(messages.len());
     let new = messages.iter().filter(|message| !message.resumed);
     sent.extend(new.filter_map(|it| Some((it.packet_id?.get(), it.delivery.clone()))));
+    let mut withdrawn = Vec::new();
     if !sent.is_empty() {
-        session.sent(sent).await?;
+        let ids = session.sent(sent).await?;
+        if !ids.is_empty() {
+            messages.retain(|message| {
+                let id = message.packet_id.filter(|id| ids.contains(&id.get()));
+                withdrawn.extend(id);
+                id.is_none()
+            });
+        }
     }
-    Ok(Round { received, messages })
+    Ok(Round {
+        received,
+        withdrawn,
+        messages,
+    })
 }

@@ -22,12 +22,13 @@
 //!                         partition refer in format 2 ([`packed`])
 //! 10 client, epoch     -> from feature level 3: a will that is not stored though its client is back, as
 //!                         the record of kind 0 of its connection
+//! 11                   -> share groups: see `share/takes.rs`
 //! ```
 
 pub(crate) mod packed;
 pub(crate) mod vector;
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
@@ -119,6 +120,17 @@ pub(crate) enum FlightOrigin {
     Retained(String),
     /// A shared subscription.
     Shared,
+    /// From feature level 3: a shared subscription, whose group may have given it to another member.
+    Taking(Take),
+}
+
+/// One attempt of a session to take QoS 2 messages from a share group (`share/takes.rs`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Take {
+    /// `{group}/{filter}`.
+    pub(crate) group: Arc<str>,
+    /// Random.
+    pub(crate) token: u64,
 }
 
 /// A message in flight to the client.
@@ -335,6 +347,21 @@ fn read_options(reader: &mut Reader<'_>) -> Option<Options> {
     })
 }
 
+// === impl Take ===
+
+impl Take {
+    pub(crate) fn write<'a>(&self, writer: &'a mut Writer) -> &'a mut Writer {
+        writer.text(&self.group).u64(self.token)
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            group: Arc::from(reader.text()?),
+            token: reader.u64()?,
+        })
+    }
+}
+
 // === impl OutboundRecord ===
 
 impl OutboundRecord {
@@ -349,6 +376,7 @@ impl OutboundRecord {
                 FlightOrigin::Feed => writer.u8(0),
                 FlightOrigin::Retained(topic) => writer.u8(1).text(topic),
                 FlightOrigin::Shared => writer.u8(2),
+                FlightOrigin::Taking(take) => take.write(writer.u8(3)),
             };
             writer.partition(flight.partition).offset(flight.offset);
             writer.varint(flight.subscription_ids.len() as u64);
@@ -395,6 +423,7 @@ fn read_flight(reader: &mut Reader<'_>) -> Option<FlightRecord> {
         0 => FlightOrigin::Feed,
         1 => FlightOrigin::Retained(reader.text()?.to_owned()),
         2 => FlightOrigin::Shared,
+        3 => FlightOrigin::Taking(Take::read(reader)?),
         _ => return None,
     };
     Some(FlightRecord {

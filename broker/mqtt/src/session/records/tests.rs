@@ -59,6 +59,10 @@ fn flight() -> impl Strategy<Value = FlightRecord> {
     let origin = prop_oneof![
         Just(FlightOrigin::Feed),
         Just(FlightOrigin::Shared),
+        any::<u64>().prop_map(|token| FlightOrigin::Taking(Take {
+            group: "g/a".into(),
+            token
+        })),
         ".{1,9}".prop_map(FlightOrigin::Retained)
     ];
     (
