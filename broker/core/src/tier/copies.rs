@@ -1,4 +1,5 @@
-//! The object store as a source for rebuilding a sealed segment that is corrupt on the brokers.
+//! The object store as a source for rebuilding a sealed segment that is corrupt on the brokers, and as
+//! the copy that remains when a broker gives up its own.
 
 use std::{
     collections::BTreeSet,
@@ -12,16 +13,17 @@ use mainstem_metadata::{PartitionRecord, SegmentRecord};
 use mainstem_record::{PartitionId, SegmentId};
 use mainstem_replication::{TieredCopies, TieredCopy};
 use mainstem_tier::{
-    Entry, Key, Kind, Manifest, ObjectError, Store, list_partitions, read_entries,
+    Entry, Key, Kind, Manifest, ObjectError, Store, list_partitions, read_entries, verify_pack,
 };
 
 use super::Tier;
+use crate::core::Core;
 
 /// Packs that are searched for a segment that no manifest lists, the newest first.
 const PACKS_MAX: usize = 1024;
 
 /// Finds and reads the segments in packs.
-pub(super) struct Packs(pub(super) Weak<Tier>);
+pub(super) struct Packs(pub(super) Weak<Core>);
 
 /// The committed manifest, if the metadata names one.
 pub(super) async fn load_manifest(
@@ -87,9 +89,39 @@ async fn locate(
 }
 
 impl Packs {
-    fn tier(&self) -> Result<Arc<Tier>, String> {
+    fn core(&self) -> Result<Arc<Core>, String> {
         let stopping = || "the node is stopping".to_owned();
         self.0.upgrade().ok_or_else(stopping)
+    }
+
+    fn tier(&self) -> Result<Arc<Tier>, String> {
+        let off = || "tiered storage is off".to_owned();
+        self.core()?.tier().cloned().ok_or_else(off)
+    }
+
+    async fn verify_entry(&self, id: PartitionId, segment: SegmentId) -> Result<(), String> {
+        let (core, tier) = (self.core()?, self.tier()?);
+        let store = &**tier.store().map_err(|down| down.to_string())?;
+        let image = core.image();
+        let unlisted = || "the manifest does not list the segment".to_owned();
+        let record = image.partition(id).ok_or_else(unlisted)?;
+        let sealed = record.segments.iter().find(|it| it.id == segment);
+        let base = sealed.ok_or_else(unlisted)?.base;
+        let listed = async {
+            match load_manifest(store, record).await? {
+                Some(manifest) => manifest.at(base, store).await,
+                None => Ok(None),
+            }
+        };
+        let verified = match listed.await {
+            Ok(Some(entry)) if entry.id == segment => verify_pack(&core.env, store, &[entry]).await,
+            Ok(_) => return Err(unlisted()),
+            Err(error) => Err(error),
+        };
+        if let Err(ObjectError::Damaged { key, .. }) = &verified {
+            core.report_tier_damage(*key);
+        }
+        verified.map_err(|error| error.to_string())
     }
 
     async fn entries(&self, id: PartitionId, segment: SegmentId) -> Result<Vec<Entry>, String> {
@@ -124,6 +156,10 @@ impl TieredCopies for Packs {
             });
             Ok(copies.collect())
         })
+    }
+
+    fn verify(&self, id: PartitionId, segment: SegmentId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(self.verify_entry(id, segment))
     }
 
     fn read<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, String>> {

@@ -135,6 +135,8 @@ struct Inner {
     hurry: Notify,
     /// Questions that have no answer yet.
     asked: Mutex<BTreeMap<Member, usize>>,
+    /// Held while surplus copies are verified and released.
+    releasing: Arc<tokio::sync::Mutex<()>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -174,6 +176,7 @@ impl Controller {
             heartbeats: AtomicU64::new(0),
             hurry: Notify::new(),
             asked: Mutex::default(),
+            releasing: Arc::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         });
@@ -361,6 +364,7 @@ impl Inner {
     fn perform(self: &Arc<Self>, number: u64, effect: Effect) {
         match effect {
             Effect::Ask(to, question) => self.ask(number, to, question),
+            Effect::Propose(Command::ReleaseCopies { copies }) => self.release(number, copies),
             Effect::Propose(command) => {
                 let inner = Arc::clone(self);
                 self.spawn("controller-proposes", async move {

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, Env};
+use mainstem_metadata::SurplusCopy;
 use mainstem_peers::{Handler, PeerIdentity, Peers, Rejection, Service};
 use mainstem_record::Member;
 
@@ -21,6 +22,10 @@ pub(crate) trait Party: Send + Sync + 'static {
 
     /// Begins to seal a segment as its leader (R28), if it still leads it; must not wait for it.
     fn roll(&self, order: RollOrder);
+
+    /// For the controller of its own node: has the other copies of a segment read, and says whether
+    /// they are sound, so that `copy` may be released (R44).
+    fn is_dispensable<'a>(&'a self, copy: &'a SurplusCopy) -> BoxFuture<'a, bool>;
 
     /// Whether everything that it holds is open.
     fn is_ready(&self) -> bool;

@@ -9,12 +9,17 @@ use mainstem_metadata::{
 };
 use mainstem_record::{BrokerId, PartitionId};
 
+use super::Inner;
 use crate::machine::placement::racks_of;
 
 /// The pause between two looks.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Copies and reassignments of one look.
 const CHANGES_MAX: usize = 2_048;
+/// Copies that are verified and then released by one command.
+const RELEASED_MAX: usize = 16;
+/// The pause after a copy had to stay, because the next attempt reads the others again.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// The partitions that may have something to release or finish.
 #[derive(Default)]
@@ -71,6 +76,44 @@ impl Surplus {
         let release = (!copies.is_empty()).then_some(Command::ReleaseCopies { copies });
         let finish = (!changes.is_empty()).then_some(Command::AlterAssignments { changes });
         release.into_iter().chain(finish).collect()
+    }
+}
+
+// === impl Inner ===
+
+impl Inner {
+    /// Releases those of `copies` whose segments are sound elsewhere. One segment is read at a time, so
+    /// this does nothing while earlier ones are being read: a later look finds them again.
+    pub(super) fn release(self: &Arc<Self>, number: u64, copies: Vec<SurplusCopy>) {
+        let Ok(turn) = Arc::clone(&self.releasing).try_lock_owned() else {
+            return;
+        };
+        let inner = Arc::clone(self);
+        self.spawn("controller-releases", async move {
+            // A corrupt pack can be replaced only while brokers have all later segments too.
+            let (_turn, mut waiting) = (turn, BTreeSet::new());
+            for some in copies.chunks(RELEASED_MAX) {
+                if inner.term.lock().as_ref().is_none_or(|it| it.0 != number) {
+                    return;
+                }
+                let mut copies = Vec::new();
+                for copy in some {
+                    let is_next = !waiting.contains(&copy.partition);
+                    if is_next && inner.parties.local.is_dispensable(copy).await {
+                        copies.push(copy.clone());
+                    } else {
+                        waiting.insert(copy.partition);
+                    }
+                }
+                if !copies.is_empty() {
+                    let command = Command::ReleaseCopies { copies };
+                    inner.propose(number, command).await;
+                }
+            }
+            if !waiting.is_empty() {
+                inner.env.sleep(RETRY_PAUSE).await;
+            }
+        });
     }
 }
 

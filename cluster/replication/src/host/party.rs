@@ -7,6 +7,7 @@ use crate::{
     wire::{Fenced, RollOrder, SealAnswer, SealQuestion},
 };
 use mainstem_env::BoxFuture;
+use mainstem_metadata::SurplusCopy;
 
 /// The broker of this node.
 pub(crate) struct LocalParty {
@@ -64,6 +65,10 @@ impl Party for LocalParty {
                 );
             }
         });
+    }
+
+    fn is_dispensable<'a>(&'a self, copy: &'a SurplusCopy) -> BoxFuture<'a, bool> {
+        Box::pin(self.repair.is_dispensable(copy))
     }
 
     fn is_ready(&self) -> bool {

@@ -7,6 +7,7 @@
 //!   corrupt: replica ── sound chunks ──> its own file, other replicas, the store       (R35)
 //!   leader:  of a segment before which it has nothing ── producer state ──> a replica, or the store
 //!   readers: of a segment that is not held here ── batches, times ──> complete replica
+//!   controller: before it releases a copy ── verify ──> the other replicas, or the store    (R44)
 //!   compactor: has others copy the new segment ([`spread`]) ── stage ──> replica ([`stage`])
 //! ```
 //! What is copied is read from the image, again whenever something about a partition has changed
@@ -33,6 +34,7 @@ mod stage;
 mod tail;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod worker;
 
 use std::{

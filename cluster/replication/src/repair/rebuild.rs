@@ -30,6 +30,9 @@ pub trait TieredCopies: Send + Sync + 'static {
         segment: SegmentId,
     ) -> BoxFuture<'_, Result<Vec<TieredCopy>, String>>;
 
+    /// Reads a tiered segment against its digests. The partition's leader hears of a corrupt one.
+    fn verify(&self, id: PartitionId, segment: SegmentId) -> BoxFuture<'_, Result<(), String>>;
+
     /// Reads a range of an object, without checking it.
     fn read<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, String>>;
 }

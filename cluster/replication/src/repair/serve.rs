@@ -107,6 +107,10 @@ impl<H: Copies> CopyService<H> {
                 })?;
                 Ok(CopyAnswer::Staged(staged).encode())
             }
+            Asked::Verify => {
+                Box::pin(log.verify_copy(segment)).await.map_err(unread)?;
+                Ok(CopyAnswer::Staged(Some(self.host.me())).encode())
+            }
             Asked::Forget => {
                 let inner = self.copies.upgrade().ok_or_else(not_here)?;
                 inner.forget_staged(segment, from).await;

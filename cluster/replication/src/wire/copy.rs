@@ -22,6 +22,7 @@ const STAGE: u8 = 8;
 const FORGET: u8 = 9;
 const TRANSACTIONAL_BATCHES: u8 = 10;
 const CORRUPT: u8 = 11;
+const VERIFY: u8 = 12;
 
 /// A question about one segment that another broker holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +86,9 @@ pub enum Asked {
     Stage(Compacted),
     /// The same is of no use any more: metadata did not take it. Answered by [`CopyAnswer::Staged`].
     Forget,
+    /// From feature level 3 on: whether it is sound ([`mainstem_log::Partition::verify_copy`]). Answered by
+    /// [`CopyAnswer::Staged`] if it is.
+    Verify,
 }
 
 /// A compacted segment that metadata does not know.
@@ -143,7 +147,7 @@ pub enum CopyAnswer {
     Chunk(Bytes),
     /// The record that was looked for, if there is one.
     Found(TimeFound),
-    /// Who has all of a compacted segment, synced; nobody yet.
+    /// Who has all of a compacted segment, synced, or has verified its copy; nobody yet.
     Staged(Option<Member>),
 }
 
@@ -164,6 +168,7 @@ impl CopyQuestion {
             },
             Asked::Stage(_) => STAGE,
             Asked::Forget => FORGET,
+            Asked::Verify => VERIFY,
         };
         let mut body = Body::new(kind, 96);
         body.partition(self.partition);
@@ -199,7 +204,7 @@ impl CopyQuestion {
                 body.epoch(compacted.epoch);
                 body.u128(compacted.digest);
             }
-            Asked::Forget => {}
+            Asked::Forget | Asked::Verify => {}
         }
         body.done()
     }
@@ -248,6 +253,7 @@ impl CopyQuestion {
                 digest: fields.u128()?,
             }),
             FORGET => Asked::Forget,
+            VERIFY => Asked::Verify,
             unknown => return Err(WireError::Kind(unknown)),
         };
         fields.end(Self {

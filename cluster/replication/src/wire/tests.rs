@@ -261,6 +261,7 @@ proptest! {
             Asked::Time { from: at, sought: Sought::Highest },
             Asked::Stage(compacted),
             Asked::Forget,
+            Asked::Verify,
         ] {
             let question = CopyQuestion { partition, segment, asked };
             prop_assert_eq!(CopyQuestion::decode(question.encode()), Ok(question));

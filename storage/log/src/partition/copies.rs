@@ -18,8 +18,9 @@ use super::{
 use crate::{
     directory::paths,
     error::{PartitionError, ReadError},
-    integrity::{digest::chunk_range, upkeep::repair_segment},
+    integrity::{damage::DamageKind, digest::chunk_range, upkeep::repair_segment},
     partition::{
+        read::Read,
         shared::{Shared, Status},
         spec::SegmentSpec,
     },
@@ -30,6 +31,9 @@ use crate::{
         scan::read_range,
     },
 };
+
+/// Bytes of one read of [`Partition::verify_copy`].
+const VERIFY_BYTES: usize = 4 << 20;
 
 impl Partition {
     /// What whoever copies sealed segment `id` must know of it, for [`Partition::begin_copy`] of
@@ -71,6 +75,40 @@ impl Partition {
             }
             read => read,
         }
+    }
+
+    /// Reads every readable batch of sealed segment `id` from its file, as a consumer would. Corruption
+    /// is repaired from parity, or else listed in [`crate::Log::damages`].
+    ///
+    /// # Errors
+    /// [`ReadError::NotHeld`] if it is not held here; [`ReadError::Damaged`]; [`ReadError::Io`].
+    pub async fn verify_copy(&self, id: SegmentId) -> Result<(), ReadError> {
+        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let segment = held(shared, id)?;
+        let end = segment.end().unwrap_or(segment.base);
+        let mut read = Read {
+            from: segment.base.max(shared.ends().log_start),
+            bytes_max: VERIFY_BYTES,
+            at_least_one_batch: true,
+            end,
+        };
+        while read.from < end {
+            let chunk = reader::read_file(shared, tools, read, end).await?;
+            if chunk.next <= read.from {
+                return Err(reader::not_held(&segment));
+            }
+            read.from = chunk.next;
+        }
+        // An open file can be read after it was deleted.
+        let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
+        let exists = move || fs.exists(&path).map_err(|it| ReadError::Io(it.kind()));
+        let exists = reader::blocking(tools, exists).await?;
+        held(shared, id)?;
+        if !exists {
+            tools.damages.note(shared.id, &segment, DamageKind::Missing);
+            return Err(damaged(&segment));
+        }
+        Ok(())
     }
 
     /// Looks whether all of sealed segment `id`, which is not held, is here all the same: the file of

@@ -117,7 +117,7 @@ async fn read_below(
 }
 
 /// Reads from the file of the segment that holds `read.from`, or else begins after it.
-async fn read_file(
+pub(super) async fn read_file(
     shared: &Arc<Shared>,
     tools: &Tools,
     read: Read,

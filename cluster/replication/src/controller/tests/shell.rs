@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 use mainstem_env::{BoxFuture, Env};
 use mainstem_metadata::{
     AlterIsr, ClusterOptions, Command, MemoryDisk, Metadata, MetadataOptions, NextSegment,
-    SealAndOpen, SegmentFlush, SegmentState, StoreKind, TopicOrigin, transport::PeersTransport,
+    SealAndOpen, SegmentFlush, SegmentState, StoreKind, SurplusCopy, TopicOrigin,
+    transport::PeersTransport,
 };
 use mainstem_peers::{PeersOptions, Secret, TlsMode};
 use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId, TimestampMs};
@@ -212,6 +213,10 @@ impl Party for Broker {
             // Asked for again if it came to nothing.
             let _ = metadata.propose(command).await;
         });
+    }
+
+    fn is_dispensable<'a>(&'a self, _: &'a SurplusCopy) -> BoxFuture<'a, bool> {
+        Box::pin(std::future::ready(true))
     }
 
     fn is_ready(&self) -> bool {

@@ -1,0 +1,66 @@
+"""A surplus copy of a sealed segment may be the last sound one."""
+
+from harness import operations as ops
+from harness import tier
+from harness.tier import LIMIT_S, consume, numbered, produce
+from harness.tier_objects import Objects, alter
+from harness.wait import until
+
+VALUES = numbered(60)
+SMALL_BATCHES = {"batch.num.messages": 2}
+
+
+def first_segment(node):
+    """The node's file with the first record, if it has one."""
+    files = node.data_dir.glob(f"log/partitions/*/0/{0:020}-*.log")
+    return next((path for path in files if VALUES[0] in contents(path)), None)
+
+
+def contents(path):
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+
+
+def rotten(data):
+    changed = bytearray(data)
+    changed[data.index(VALUES[0]) + 500] ^= 4
+    return bytes(changed)
+
+
+def test_a_copy_is_released_only_after_it_has_repaired_the_one_that_remains(make_cluster, end_cluster):
+    cluster = make_cluster("last-copy", 3, {"mainstem.tail.cache.bytes": "0"})
+    one, two = cluster.nodes[1], cluster.nodes[2]
+    ops.create(one, "t", [1, 2])
+    ops.wait_replicas(one, "t", [1, 2])
+    produce(cluster, "t", VALUES, **SMALL_BATCHES)
+    file = until(lambda: first_segment(two), "node 2 has the first record", LIMIT_S)
+    until(lambda: file.with_suffix(".idx").exists(), "node 2 has sealed the segment", LIMIT_S)
+    with file.open("r+b") as opened:
+        opened.write(rotten(file.read_bytes()))
+
+    assert ops.reassign(one, "t", [2])["error_code"] == 0
+    ops.wait_replicas(one, "t", [2])
+    assert VALUES[0] in file.read_bytes()
+    assert consume(cluster, "t", len(VALUES)) == VALUES
+    end_cluster(cluster)
+
+
+def test_the_last_replica_is_released_only_after_its_corrupt_pack_was_replaced(make_cluster, end_cluster, make_store):
+    store = make_store("last-replica")
+    cluster = make_cluster("last-replica", 3, store.settings())
+    one = cluster.nodes[1]
+    ops.create(one, "t", [1])
+    ops.wait_replicas(one, "t", [1])
+    alter(cluster, "t", {"remote.storage.enable": "true"})
+    produce(cluster, "t", VALUES, **SMALL_BATCHES)
+    tier.wait_tiered(one, "t", 10)
+    objects = Objects(cluster, store, "t")
+    pack = next(key for key in objects.keys(".pack") if VALUES[0] in store.get(key))
+    store.put(pack, rotten(store.get(pack)))
+
+    assert ops.reassign(one, "t", [2])["error_code"] == 0
+    ops.wait_replicas(one, "t", [2])
+    assert consume(cluster, "t", len(VALUES)) == VALUES
+    end_cluster(cluster)
