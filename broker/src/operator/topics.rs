@@ -104,7 +104,7 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
     let copy = |node: &BrokerId| {
         let broker = image.brokers.get(node);
         let is_current = |incarnation| broker.is_some_and(|it| it.incarnation == incarnation);
-        let mut complete = segment.complete.iter();
+        let mut complete = segment.complete.iter().filter(|it| !it.corrupt);
         Replica {
             node: node.0,
             complete: match is_open {

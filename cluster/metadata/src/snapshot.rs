@@ -161,6 +161,7 @@ fn add_copies(topic: &mut Topic, brokers: &[Broker]) {
                     broker: broker.id,
                     incarnation: broker.incarnation,
                     durable: true,
+                    corrupt: false,
                 });
                 segment.complete = complete.collect();
                 segment.isr.clear();

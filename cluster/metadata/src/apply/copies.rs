@@ -33,6 +33,7 @@ pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyErro
         broker: member.broker,
         incarnation: member.incarnation,
         durable: false,
+        corrupt: false,
     });
     Ok(())
 }
@@ -62,12 +63,25 @@ fn check_not_late(
 
 /// One copy of [`Command::MarkDurable`](crate::Command::MarkDurable).
 pub(super) fn mark_durable(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
+    mark(image, copy, |it| (it.durable, it.corrupt) = (true, false))
+}
+
+/// One copy of [`Command::MarkCorrupt`](crate::Command::MarkCorrupt).
+pub(super) fn mark_corrupt(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
+    mark(image, copy, |it| it.corrupt = true)
+}
+
+fn mark(
+    image: &mut Image,
+    copy: &SegmentCopy,
+    change: fn(&mut Complete),
+) -> Result<(), ApplyError> {
     let segment = check(image, copy)?;
     let member = current_incarnation(image, copy.member, Rule::R34)?;
     let index = find(segment, member).ok_or(ApplyError::NotComplete { member })?;
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
     if let Some(copy) = segment.complete.get_mut(index) {
-        copy.durable = true;
+        change(copy);
     }
     Ok(())
 }

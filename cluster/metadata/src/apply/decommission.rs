@@ -141,7 +141,8 @@ fn mark_lost_segments(image: &mut Image) {
 
 fn check_not_last_copy(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
     let is_last = |record: &PartitionRecord, segment: &SegmentRecord| {
-        let complete = segment.complete.iter().map(|copy| copy.member());
+        let sound = segment.complete.iter().filter(|copy| !copy.corrupt);
+        let complete = sound.map(|copy| copy.member());
         let eligible = segment.isr.iter().chain(&segment.elr).copied();
         let mut holders = complete.chain(eligible);
         segment.replicas.contains(&id)

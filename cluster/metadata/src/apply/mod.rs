@@ -141,6 +141,7 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
         | Command::UncleanRecover { .. }
         | Command::AddComplete { .. }
         | Command::MarkDurable { .. }
+        | Command::MarkCorrupt { .. }
         | Command::ReleaseCopies { .. }
         | Command::RemoveComplete { .. } => Ok(apply_one_by_one(image, command)),
         Command::DeleteSegments {
@@ -209,6 +210,9 @@ fn apply_one_by_one(image: &mut Image, command: &Command) -> Applied {
         },
         Command::MarkDurable { copies } => Applied::CopiesChanged {
             results: each(image, copies, copies::mark_durable),
+        },
+        Command::MarkCorrupt { copies } => Applied::CopiesChanged {
+            results: each(image, copies, copies::mark_corrupt),
         },
         Command::RemoveComplete { copies } => Applied::CopiesChanged {
             results: each(image, copies, copies::remove),

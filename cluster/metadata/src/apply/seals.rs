@@ -230,6 +230,7 @@ fn completed(members: &[Member], durable: &[Member]) -> Vec<Complete> {
         broker: member.broker,
         incarnation: member.incarnation,
         durable: durable.contains(member),
+        corrupt: false,
     });
     complete.collect()
 }

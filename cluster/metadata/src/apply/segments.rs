@@ -164,6 +164,7 @@ fn merged_copies<'a>(
         broker: member.broker,
         incarnation: member.incarnation,
         durable: true,
+        corrupt: false,
     });
     Ok(complete.collect())
 }

@@ -320,6 +320,12 @@ pub enum Command {
         /// One for each copy.
         copies: Vec<SegmentCopy>,
     },
+    /// Complete copies are corrupt, until [`Command::MarkDurable`] reports their repair (R35). Each is
+    /// decided by itself. Answers [`Applied::CopiesChanged`].
+    MarkCorrupt {
+        /// One for each copy.
+        copies: Vec<SegmentCopy>,
+    },
     /// Copies are no longer there, or not to be read (R35). Each is decided by itself. Answers
     /// [`Applied::CopiesChanged`].
     RemoveComplete {
@@ -440,6 +446,7 @@ impl Command {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
             Self::SetDiskState { .. } => FeatureLevel::V3,
+            Self::MarkCorrupt { .. } => FeatureLevel::V3,
             Self::ReplaceSegments { new, .. } if new.observed.is_some() => FeatureLevel::V2,
             Self::AddComplete { copies } | Self::MarkDurable { copies }
                 if copies.iter().any(|copy| copy.observed.is_some()) =>

@@ -104,6 +104,9 @@ pub struct Complete {
     pub incarnation: Incarnation,
     /// Whether the copy is synced, so that it outlives a power cut.
     pub durable: bool,
+    /// Whether its broker has found it corrupt. Its sound parts are read, but it counts as no copy (R35).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub corrupt: bool,
 }
 
 /// When the replicas of a segment sync what they write (`mainstem.flush`).

@@ -159,7 +159,7 @@ impl Image {
             && (assigned.is_empty() || assigned.contains(&broker) || record.is_open_on(broker))
     }
 
-    /// The unfenced brokers that hold all of a sealed segment and [keep](Self::keeps) it, each with
+    /// The unfenced brokers that hold a sound copy of a sealed segment and [keep](Self::keeps) it, each with
     /// whether its copy is durable.
     pub fn live_copies<'a>(
         &'a self,
@@ -169,6 +169,7 @@ impl Image {
         let counted = segment.complete.iter().filter(move |copy| {
             let broker = self.brokers.get(&copy.broker);
             broker.is_some_and(|it| it.incarnation == copy.incarnation && !it.fenced)
+                && !copy.corrupt
                 && self.keeps(record, copy.broker)
         });
         counted.map(|copy| (copy.broker, copy.durable))

@@ -27,6 +27,7 @@ pub(crate) struct Proposals {
     stuck: Queue<BeginSeal>,
     add: Queue<SegmentCopy>,
     durable: Queue<SegmentCopy>,
+    corrupt: Queue<SegmentCopy>,
     remove: Queue<RemoveCopy>,
 }
 
@@ -59,6 +60,11 @@ impl Proposals {
     /// A complete copy is synced (R32).
     pub(crate) fn mark_durable(&self, copy: SegmentCopy) {
         self.durable.put(copy.partition, copy.segment, copy);
+    }
+
+    /// A complete copy is corrupt (R35).
+    pub(crate) fn mark_corrupt(&self, copy: SegmentCopy) {
+        self.corrupt.put(copy.partition, copy.segment, copy);
     }
 
     /// A copy is not to be read any more (R35).
@@ -98,6 +104,13 @@ impl Host {
                 .await;
         };
         self.spawn("mark durable", durable);
+        let host = self.clone();
+        let corrupt = async move {
+            let queue = &host.proposals().corrupt;
+            host.propose_all(queue, |copies| Command::MarkCorrupt { copies })
+                .await;
+        };
+        self.spawn("mark corrupt", corrupt);
         let host = self.clone();
         let remove = async move {
             let queue = &host.proposals().remove;

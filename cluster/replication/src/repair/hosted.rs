@@ -56,6 +56,10 @@ impl Copies for Host {
         self.proposals().mark_durable(copy);
     }
 
+    fn mark_corrupt(&self, copy: SegmentCopy) {
+        self.proposals().mark_corrupt(copy);
+    }
+
     fn remove_complete(&self, copy: RemoveCopy) {
         self.proposals().remove_complete(copy);
     }

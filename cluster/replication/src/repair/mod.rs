@@ -17,7 +17,7 @@
 //!
 //! # Invariant
 //! I-SEAL-3: a broker is proposed as complete only after its own file was found, byte for byte, to
-//! be the segment, and is synced. A copy that turns out to be corrupt stays among the complete ones, and
+//! be the segment, and is synced. A copy that turns out to be corrupt stays listed, marked as such, and
 //! is read, until a whole one replaces it ([`rebuild`]). Only one whose file is gone leaves them (R35).
 
 mod ask;
@@ -92,6 +92,8 @@ pub(crate) trait Copies: Clone + Send + Sync + 'static {
     fn add_complete(&self, copy: SegmentCopy);
     /// Proposes that a complete copy is synced (R32).
     fn mark_durable(&self, copy: SegmentCopy);
+    /// Proposes that a complete copy is corrupt (R35).
+    fn mark_corrupt(&self, copy: SegmentCopy);
     /// Proposes that a copy is not to be read any more (R35).
     fn remove_complete(&self, copy: RemoveCopy);
 }

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mainstem_log::{DamageKind, SegmentInfo};
 use mainstem_metadata::{
-    DiskFault, FeatureLevel, Image, PartitionRecord, RemoveCopy, SegmentRecord, SegmentState, Topic,
+    Complete, DiskFault, FeatureLevel, Image, PartitionRecord, RemoveCopy, SegmentCopy,
+    SegmentRecord, SegmentState, Topic,
 };
 use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId};
 
@@ -64,6 +65,19 @@ pub(super) struct View<'a> {
 // === impl View ===
 
 impl View<'_> {
+    /// R35: the copies that are corrupt here, and that metadata still counts.
+    pub(super) fn newly_corrupt(&self) -> Vec<SegmentCopy> {
+        if self.damaged.is_empty() || self.image.feature_level < FeatureLevel::V3 {
+            return Vec::new();
+        }
+        let is_counted = |it: &Complete| it.member() == self.me && !it.corrupt;
+        let segments = self.record.segments.iter();
+        segments
+            .filter(|it| self.damaged.contains_key(&it.id) && it.complete.iter().any(is_counted))
+            .map(|it| SegmentCopy::of(self.image, self.id, it, self.me))
+            .collect()
+    }
+
     /// What is to be done.
     pub(super) fn steps(&self) -> Vec<Step> {
         // R6: of another life nothing is said.
@@ -101,6 +115,7 @@ impl View<'_> {
         let is_wanted = is_replica || self.requested == Some(segment.id);
         let damage = self.damaged.get(&segment.id);
         let has_sound_parts = matches!(damage, Some(DamageKind::Short | DamageKind::Damaged));
+        let is_marked = |it: &Complete| it.member() == me && it.corrupt;
         let copy = || {
             Step::Copy(Wanted {
                 partition: self.id,
@@ -116,6 +131,10 @@ impl View<'_> {
             })
         };
         match (held, is_complete) {
+            // The log forgets corruption at a restart, and when it repairs it from parity.
+            (true, true) if damage.is_none() && segment.complete.iter().any(is_marked) => {
+                Some(copy())
+            }
             // A pack that no manifest names may have it.
             (true, _) if is_last && damage.is_some() && self.topic.is_tiered() => Some(copy()),
             // What is left of it is all that there is.
@@ -153,7 +172,7 @@ impl View<'_> {
         let open = record.active().into_iter().flat_map(|open| &open.replicas);
         let is_usable = |id: &BrokerId| image.brokers.get(id).is_some_and(|it| it.is_available());
         let mut able: Vec<BrokerId> = open.copied().filter(is_usable).collect();
-        able.retain(|id| !live.contains(id));
+        able.retain(|id| segment.complete.iter().all(|it| it.broker != *id));
         able.sort_by_key(|id| {
             let shares_rack = live.iter().any(|it| image.rack(*it) == image.rack(*id));
             (!segment.replicas.contains(id), shares_rack, *id)

@@ -156,7 +156,8 @@ impl<H: Copies> Worker<H> {
             }
         }
         self.report_synced(&image, &log);
-        let steps = View {
+        let (segments, sound) = (log.segments(), BTreeMap::new());
+        let view = View {
             image: &image,
             me: host.me(),
             id,
@@ -164,13 +165,18 @@ impl<H: Copies> Worker<H> {
             record,
             needs_history: topic.is_tiered() || host.is_compacted(topic),
             requested: self.requested.get(&id).copied(),
-            segments: &log.segments(),
-            damaged: self.damaged.get(&id).unwrap_or(&BTreeMap::new()),
+            segments: &segments,
+            damaged: self.damaged.get(&id).unwrap_or(&sound),
+        };
+        for copy in view.newly_corrupt() {
+            host.mark_corrupt(copy);
         }
-        .steps();
+        let steps = view.steps();
         let mut wanted = Vec::new();
         for step in steps {
             match step {
+                // Metadata is about to learn that it is repaired.
+                Step::Copy(new) if self.is_repaired(&new) => {}
                 Step::Copy(mut new) => {
                     if new.is_spare {
                         let known = before.iter().find(|known| known.segment == new.segment);
@@ -209,6 +215,13 @@ impl<H: Copies> Worker<H> {
     fn is_being_added(&self, id: PartitionId, segment: SegmentId) -> bool {
         let synced = self.synced.get(&id);
         self.running.contains(&segment) || synced.is_some_and(|it| it.contains(&segment))
+    }
+
+    fn is_repaired(&self, wanted: &Wanted) -> bool {
+        let synced = self.synced.get(&wanted.partition);
+        wanted.is_corrupt
+            && synced.is_some_and(|it| it.contains(&wanted.segment))
+            && !self.repair.inner.is_corrupt_here(wanted.segment)
     }
 
     fn deleted(
@@ -258,7 +271,7 @@ impl<H: Copies> Worker<H> {
             };
             let copy = SegmentCopy::of(image, id, sealed, me);
             match sealed.complete.iter().find(|copy| copy.member() == me) {
-                Some(known) if known.durable => return false,
+                Some(known) if known.durable && !known.corrupt => return false,
                 Some(_) => host.mark_durable(copy),
                 None => host.add_complete(copy),
             }
@@ -384,6 +397,12 @@ async fn obtain<H: Copies>(
     looks: bool,
 ) -> (Result<(), NotCopied>, bool) {
     if wanted.is_corrupt {
+        if !inner.is_corrupt_here(wanted.segment)
+            && let Some(log) = inner.host.log(wanted.partition)
+            && Box::pin(log.verify_copy(wanted.segment)).await.is_ok()
+        {
+            return (Ok(()), false);
+        }
         return (Box::pin(inner.rebuild(wanted)).await, false);
     }
     let (mut result, mut looked) = (inner.copy_segment(wanted, times as usize).await, false);

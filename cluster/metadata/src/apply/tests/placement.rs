@@ -105,6 +105,31 @@ fn a_drained_broker_keeps_its_copy_until_another_has_one_and_cannot_return_once_
 }
 
 #[test]
+fn a_corrupt_copy_counts_neither_for_a_release_nor_for_a_removal_until_it_is_repaired() {
+    let mut cluster = rolled([1, 2, 4]);
+    let level = FeatureLevel::V3;
+    let raised = cluster.log.apply(&Command::SetFeatureLevel { level });
+    raised.expect("raised");
+    let copies = copy_of(&cluster, 4);
+    assert_eq!(add(&mut cluster, copies), Ok(()));
+    for broker in [1, 2, 4] {
+        let copies = copy_of(&cluster, broker);
+        let marked = cluster.log.apply(&Command::MarkCorrupt { copies });
+        assert_eq!(only(marked), Ok(()));
+    }
+    cluster.fence(3);
+    let last = remove(&mut cluster, 3, false);
+    assert!(matches!(last, Err(ApplyError::LastCopy { .. })), "{last:?}");
+    for broker in [1, 2, 4] {
+        let rejected = ApplyError::NotSurplus { broker: id(3) };
+        assert_eq!(release(&mut cluster, 3), Err(rejected));
+        let copies = copy_of(&cluster, broker);
+        assert_eq!(add(&mut cluster, copies), Ok(()));
+    }
+    assert_eq!(release(&mut cluster, 3), Ok(()));
+}
+
+#[test]
 fn a_drain_leaves_enough_live_brokers_for_min_insync() {
     let mut cluster = rolled([1, 2, 3]);
     cluster.fence(4);

@@ -7,6 +7,7 @@ mod tier;
 use std::time::Duration;
 
 use mainstem_log::Role;
+use mainstem_metadata::{Command, FeatureLevel};
 use mainstem_record::{BrokerId, Offset};
 use mainstem_simulation::{Dice, World, run};
 
@@ -207,17 +208,36 @@ fn segment_that_is_corrupt_everywhere_is_rebuilt_from_the_sound_parts() {
     });
 }
 
+fn raise_level(meta: &Meta) {
+    for level in [FeatureLevel::V2, FeatureLevel::V3] {
+        assert!(meta.apply(&Command::SetFeatureLevel { level }));
+    }
+}
+
 #[test]
-fn copies_that_cannot_be_rebuilt_stay_listed() {
+fn copies_that_cannot_be_rebuilt_stay_listed_but_do_not_count() {
     run(5, |world| async move {
         let meta = Meta::default();
         let positions: [&[u64]; 3] = [&[1000, 2_500_000], &[1000], &[1000, 2_500_000]];
         let nodes = corrupt_everywhere(&world, &meta, positions).await;
-        let segment = meta.sealed()[0].id;
+        raise_level(&meta);
+        let sealed = meta.sealed()[0].clone();
+        let segment = sealed.id;
+        let counted = || {
+            let (image, record) = (meta.image(), meta.record());
+            image.live_copies(&record, &record.segments[0]).count()
+        };
         nodes[0].process.env.sleep(Duration::from_secs(30)).await;
         assert!(is_whole(&meta));
+        assert_eq!(counted(), 0);
         assert!(nodes[0].metric("mainstem_repair_failures_total") > 0);
         assert!(!nodes[0].repair.awaits_rebuild(partition(), segment));
+
+        // One file is put back, and repairs the others.
+        let name = format!("{:020}-{}.log", sealed.base.0, segment.0);
+        nodes[1].fs.rot(&nodes[1].fs.files(&name)[0], 1000, 3);
+        assert_eq!(nodes[1].log.scrub().await, 0);
+        until(&nodes[0], || counted() == 3).await;
     });
 }
 

@@ -424,6 +424,11 @@ impl Copies for Double {
         self.meta.apply(&Command::MarkDurable { copies });
     }
 
+    fn mark_corrupt(&self, copy: SegmentCopy) {
+        let copies = vec![copy];
+        self.meta.apply(&Command::MarkCorrupt { copies });
+    }
+
     fn remove_complete(&self, copy: RemoveCopy) {
         let copies = vec![copy];
         self.meta.apply(&Command::RemoveComplete { copies });

@@ -23,6 +23,7 @@ fn moved() -> (Image, PartitionRecord) {
         broker: member.broker,
         incarnation: member.incarnation,
         durable: true,
+        corrupt: false,
     });
     sealed.complete = complete.to_vec();
     (open.id, open.base) = (meta.draw_segment(), Offset(5));
