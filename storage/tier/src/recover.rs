@@ -1,6 +1,6 @@
 //! What a restore takes of a partition, from the store alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_env::Env;
 use mainstem_record::{Offset, PartitionId};
@@ -45,7 +45,8 @@ impl From<Manifest> for Recovered {
 
 /// Takes the manifest with the highest `seq`, and of several the one that lacks the fewest packs. If
 /// none of them is readable with all its pages, the entries come from the headers of the packs:
-/// otherwise the sweep would delete the packs that no readable manifest names.
+/// otherwise the sweep would delete the packs that no readable manifest names. For the same reason, it
+/// adds the segments that packs have beyond the manifest's end.
 ///
 /// # Errors
 /// The store does not answer, or an object has a format that this version cannot read.
@@ -67,7 +68,11 @@ pub async fn recover_partition(
         .into_iter()
         .min_by_key(|(entries, _)| missing_packs(entries, listing).len());
     let (entries, mut manifest) = match best {
-        Some(best) => best,
+        Some((mut entries, mut manifest)) => {
+            let packs = packs_beyond(&entries, listing);
+            entries.extend(append_packs(env, store, packs, &mut manifest, &mut flaws).await?);
+            (entries, manifest)
+        }
         None => rebuild(env, store, partition, listing, &mut flaws).await?,
     };
     flaws.extend(missing_packs(&entries, listing));
@@ -111,6 +116,21 @@ fn missing_packs(entries: &[Entry], listing: &Listing) -> Vec<ObjectError> {
     packs.into_iter().map(|it| Flaw::Missing.of(it)).collect()
 }
 
+/// The packs that may have segments after `entries`, with their sizes: an upload has not got to its
+/// manifest, that manifest is lost, or the tier end was taken back.
+fn packs_beyond(entries: &[Entry], listing: &Listing) -> Vec<(Key, u64)> {
+    let named: BTreeSet<Key> = entries.iter().map(|entry| entry.pack).collect();
+    let goes_on = |key: Key, bytes: u64| {
+        let last = entries.last();
+        last.is_some_and(|last| last.pack == key && last.pack_range().end < bytes)
+    };
+    let objects = listing.objects.iter().map(|(key, bytes)| (*key, *bytes));
+    objects
+        .filter(|(key, _)| key.kind == Kind::Pack)
+        .filter(|(key, bytes)| !named.contains(key) || goes_on(*key, *bytes))
+        .collect()
+}
+
 /// A manifest of all packs, with what the newest readable manifest says of the rest.
 async fn rebuild(
     env: &Env,
@@ -129,11 +149,24 @@ async fn rebuild(
         }
     }
     manifest.truncate(Offset::ZERO, store).await?;
-    let mut by_base = BTreeMap::new();
     let packs: Vec<(Key, u64)> = of_kind(Kind::Pack).map(|(key, it)| (*key, *it)).collect();
+    let entries = append_packs(env, store, packs, &mut manifest, flaws).await?;
+    Ok((entries, manifest))
+}
+
+/// Appends the segments that `packs` have from the manifest's end on, and returns them.
+async fn append_packs(
+    env: &Env,
+    store: &dyn Store,
+    packs: Vec<(Key, u64)>,
+    manifest: &mut Manifest,
+    flaws: &mut Vec<ObjectError>,
+) -> Result<Vec<Entry>, ObjectError> {
+    let mut by_base = BTreeMap::new();
     for (pack, bytes) in packs {
         let mut entries = Vec::new();
         unless_damaged(read_entries(store, pack, bytes, &mut entries).await, flaws)?;
+        entries.retain(|entry| entry.base >= manifest.end());
         for entry in entries {
             // A segment is uploaded again when a copy is corrupt, and either pack may sort first.
             if !by_base.contains_key(&entry.base)
@@ -148,5 +181,5 @@ async fn rebuild(
         entry.end > manifest.log_start()
             && manifest.append(&[*entry], entry.end, entry.epoch).is_ok()
     });
-    Ok((entries, manifest))
+    Ok(entries)
 }

@@ -139,6 +139,27 @@ fn without_a_manifest_restore_keeps_the_sound_copy_and_what_precedes_a_cut() {
 }
 
 #[test]
+fn restore_takes_the_segments_that_packs_have_beyond_the_newest_manifest() {
+    run(async {
+        let (env, store) = memory_store();
+        let (mut entries, mut manifest, _) = history(&env, &*store).await;
+        let (unnamed, bytes) = pack(4, manifest.end(), &[20, 20]);
+        let name = key(4, Kind::Pack).to_string();
+        store.put(&name, bytes.into()).await.unwrap();
+        // The tier end was taken back into the last pack that the manifest names.
+        let end = entries[PAGE_ENTRIES].end;
+        manifest.truncate(end, &*store).await.unwrap();
+        let written = manifest.write(&env, &*store, 3, Origin::default());
+        written.await.unwrap();
+        entries.extend(unnamed);
+        let found = recover(&env, &*store).await;
+        assert_eq!(found.manifest.all_entries(&*store).await.unwrap(), entries);
+        assert_eq!(found.reached, entries[entries.len() - 1].end);
+        assert_eq!((found.seq, found.flaws.len()), (4, 0));
+    });
+}
+
+#[test]
 fn of_two_manifests_of_one_commit_restore_takes_the_complete_one() {
     run(async {
         let (env, store) = memory_store();
