@@ -60,6 +60,29 @@ def test_nothing_is_deleted_from_a_store_that_is_one_upload_ahead(make_broker, m
     new.stop()
 
 
+def test_a_lost_commit_that_changed_only_configs_stops_deletions_until_they_are_set_again(
+    make_broker, make_store, tmp_path
+):
+    store = make_store("lost-configs")
+    node = make_broker("lost-configs", store.settings(ON_DEMAND | SLOW_DELETES), restartable=True)
+    create_topic(node, "t", config=tier.KEPT_TOPIC)
+    objects = Objects(node, store, "t")
+    seq = seq_of(objects.wait_one_manifest())
+    take_snapshot(node, tmp_path / "snapshot")
+    longer = {"retention.ms": "999999999999"}
+    alter(node.start(), "t", longer)
+    until(lambda: seq_of(objects.keys(".manifest")[-1]) > seq, "the change is in the store", LIMIT_S)
+    put_back(node, tmp_path / "snapshot")
+    before = objects.keys()
+
+    node.settings.update(store.settings({"log.segment.delete.delay.ms": "0"}))
+    assert "ahead of the metadata" in tier.wait_degraded(node.start(), "t-0")
+    assert objects.keys() == before
+    alter(node, "t", longer)
+    until(lambda: not node.status()["degraded"], "the metadata has caught up", LIMIT_S)
+    node.stop()
+
+
 def test_an_unnamed_pack_stays_until_its_segments_are_tiered_again(make_broker, make_store, tmp_path):
     store = make_store("unnamed")
     node = make_broker("unnamed", store.settings(ON_DEMAND | SLOW_DELETES), restartable=True)

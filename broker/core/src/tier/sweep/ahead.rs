@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_metadata::PartitionRecord;
-use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError, read_entries};
+use mainstem_metadata::{PartitionRecord, Topic};
+use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError, TopicDescription, read_entries};
 
 use super::{Deletions, survey::Survey};
 use crate::tier::upload::{Failure, View, Worker};
@@ -20,6 +20,18 @@ fn is_known(record: &PartitionRecord, entry: &Entry) -> bool {
             (segment.id, segment.end) == (entry.id, Some(entry.end))
                 && segment.digest.is_none_or(|it| it == digest)
         })
+}
+
+/// Whether `next` has a change of the topic that the metadata lacks, such as a longer retention.
+fn has_lost_change(
+    topic: &Topic,
+    committed: Option<&TopicDescription>,
+    next: &TopicDescription,
+) -> bool {
+    let has_other_configs = committed.is_some_and(|it| it.configs != next.configs)
+        && !next.configs.iter().eq(&topic.configs);
+    has_other_configs
+        || usize::try_from(next.partitions).is_ok_and(|it| it > topic.partitions.len())
 }
 
 impl Worker {
@@ -68,6 +80,8 @@ impl Worker {
         // A manifest is deleted only after its successor was committed.
         let named = record.manifest().and_then(|it| Key::parse(&it.key));
         let is_replaced = named.is_some_and(|key| !survey.has_manifest(key));
+        let catalog = self.catalog.clone().filter(|it| it.object.is_some());
+        let committed = catalog.as_ref().map(|it| &it.manifest.topic);
         for (key, bytes) in survey.next_commit() {
             if self.sweep.explained.contains(&key) {
                 continue;
@@ -77,7 +91,9 @@ impl Worker {
                 Kind::Pack => read_entries(&*self.store, key, bytes, &mut entries).await,
                 Kind::Page => Ok(()),
                 Kind::Manifest => Manifest::load(&*self.store, key, None).await.map(|next| {
-                    is_lost = is_replaced || next.log_start() > record.log_start;
+                    is_lost = is_replaced
+                        || next.log_start() > record.log_start
+                        || has_lost_change(&view.topic, committed, &next.topic);
                     entries.extend(next.entries().iter().filter(|it| it.pack.seq == key.seq));
                 }),
             };
