@@ -319,6 +319,9 @@ pub(super) async fn delete_files(
     if gone.is_empty() {
         return Ok(());
     }
+    for segment in &gone {
+        inner.tools.damages.clear(inner.shared.id, segment);
+    }
     let delay = inner.shared.delete_delay();
     let delete = deletion(inner, gone);
     if delay.is_zero() {

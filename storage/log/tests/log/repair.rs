@@ -132,6 +132,31 @@ fn more_than_one_damaged_block_is_left_as_it_is_and_the_rest_is_served() {
 }
 
 #[test]
+fn corrupt_file_is_not_reported_once_compaction_has_replaced_it() {
+    run(async {
+        let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
+        let (log, partition, bytes) = sealed(&fs, false).await;
+        partition.delete_files_after(std::time::Duration::from_secs(3600));
+        let file = fs.open(&path(), OpenMode::ReadWrite).unwrap();
+        file.set_len(bytes.len() as u64 / 2).unwrap();
+        let old = segment_spec(0, 0);
+        assert!(partition.verify_copy(old.id).await.is_err());
+        assert_eq!(log.damages().len(), 1);
+        // Another replica has compacted it.
+        let new = mainstem_log::SegmentSpec {
+            id: segment_spec(9, 0).id,
+            end: Some(Offset(BATCHES)),
+            compacted_from: Some(old.epoch),
+            held: false,
+            ..old
+        };
+        partition.replace_segments(&[old.id], new).await.unwrap();
+        assert!(fs.exists(&path()).unwrap());
+        assert_eq!(log.damages(), []);
+    });
+}
+
+#[test]
 fn what_was_damaged_before_it_had_parity_gets_none() {
     run(async {
         let fs: Arc<dyn Fs> = Arc::new(MemFs::new());

@@ -277,7 +277,9 @@ impl Log {
             })
             .await?;
         let segment = &check.segment;
-        if segment.is_dropped() {
+        // The file of a segment that has left the chain stays for a while.
+        let is_in_chain = |it: Partition| it.shared().has_segment(segment.id);
+        if segment.is_dropped() || !self.partition(id).is_some_and(is_in_chain) {
             return Some(check);
         }
         let position = number as u64 * CHUNK_BYTES;
