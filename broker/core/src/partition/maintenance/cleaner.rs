@@ -7,11 +7,13 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mainstem_config::TopicConfig;
-use mainstem_log::{CompactError, CompactOptions, Compaction, Partition, Replacement, SegmentInfo};
+use mainstem_log::{
+    CompactError, CompactOptions, Compaction, Partition, ReadError, Replacement, SegmentInfo,
+};
 use mainstem_metadata::{
     Command, FeatureLevel, Image, PartitionRecord, ProposeError, ReplacementSegment,
 };
-use mainstem_record::{Member, Offset, PartitionId};
+use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
 use super::{age_ms, dated, metrics::CleanerMetrics};
 use crate::core::Core;
@@ -27,9 +29,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Cleaner {
     core: Arc<Core>,
     metrics: CleanerMetrics,
-    /// Partitions that cannot be compacted because of damage, and why. They are left alone until the
-    /// next start.
-    uncleanable: HashMap<PartitionId, String>,
+    /// Partitions whose last compaction failed on their content, each with the segment whose repair it
+    /// waits for, if the log knows that one to be corrupt.
+    uncleanable: HashMap<PartitionId, Option<SegmentId>>,
     /// Partitions whose last compactions came to nothing.
     postponed: HashMap<PartitionId, Postponed>,
 }
@@ -103,6 +105,7 @@ impl Cleaner {
         match result {
             Ok(true) => {
                 self.metrics.runs.inc();
+                self.uncleanable.remove(&id);
                 self.postponed.remove(&id);
                 true
             }
@@ -113,7 +116,7 @@ impl Cleaner {
             }
             Err(error) => {
                 self.metrics.failures.inc();
-                self.note_failure(id, &error);
+                self.note_failure(&candidate.partition, &error).await;
                 self.postpone(id);
                 false
             }
@@ -159,19 +162,23 @@ impl Cleaner {
         postponed.until = self.core.env.now() + pause.min(POSTPONED_MAX);
     }
 
-    /// Damage that no other replica repairs is there for good; anything else is tried again.
-    fn note_failure(&mut self, id: PartitionId, error: &CompactError) {
-        let is_alone = self.core.replica_count(id) <= 1;
+    async fn note_failure(&mut self, partition: &Partition, error: &CompactError) {
+        let id = partition.id();
         match error {
-            CompactError::Damaged { .. } | CompactError::Batch(_) | CompactError::TooLarge
-                if is_alone =>
-            {
+            CompactError::Damaged { .. } | CompactError::Batch(_) | CompactError::TooLarge => {
                 tracing::error!(
                     partition = %self.core.partition_name(id),
                     %error,
-                    "compaction failed; partition is uncleanable until restart"
+                    "compaction failed; partition is uncleanable until it is repaired"
                 );
-                self.uncleanable.insert(id, error.to_string());
+                let mut corrupt = None;
+                if let CompactError::Damaged { segment, .. } = error {
+                    // This also reports the segment for repair.
+                    let verified = Box::pin(partition.verify_copy(*segment)).await;
+                    corrupt =
+                        matches!(verified, Err(ReadError::Damaged { .. })).then_some(*segment);
+                }
+                self.uncleanable.insert(id, corrupt);
                 self.metrics.uncleanable.set(self.uncleanable.len() as i64);
             }
             CompactError::Removed | CompactError::Closed => {}
@@ -185,11 +192,24 @@ impl Cleaner {
         }
     }
 
+    /// Ends the pause of partitions whose corrupt segment was repaired or deleted.
+    fn resume_repaired(&mut self) {
+        let damages = self.core.log.damages();
+        self.uncleanable.retain(|id, corrupt| {
+            let waits = corrupt.is_none_or(|id| damages.iter().any(|it| it.segment == id));
+            if !waits {
+                self.postponed.remove(id);
+            }
+            waits
+        });
+    }
+
     /// The partition with the greatest share of dirty bytes, overdue ones first.
     fn choose(&mut self) -> Option<Candidate> {
+        self.resume_repaired();
         let image = self.core.image();
         let known = |id: &PartitionId| image.topic_by_id(id.topic).is_some();
-        self.uncleanable.retain(|id, _| known(id));
+        self.uncleanable.retain(|id, _| self.core.leads(*id));
         self.postponed.retain(|id, _| known(id));
         self.metrics.uncleanable.set(self.uncleanable.len() as i64);
         let mut dirtiest: f64 = 0.0;
@@ -202,7 +222,7 @@ impl Cleaner {
             };
             let config = self.core.topic_config(topic);
             // A broker's default may ask for compaction of a tiered topic, which is never compacted.
-            if !config.cleanup.compact || topic.is_tiered() || self.uncleanable.contains_key(&id) {
+            if !config.cleanup.compact || topic.is_tiered() {
                 continue;
             }
             let now = self.core.env.wall_ms();

@@ -135,6 +135,41 @@ async fn dirty_partition_is_compacted_and_merged_and_metadata_knows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compaction_reports_a_corrupt_segment_and_resumes_once_it_is_gone() {
+    let (core, id, partition) = start().await;
+    let mut cleaner = cleaner(&core);
+    for value in ["1", "2", "3"] {
+        put(&partition, "k", Some(value), 5).await;
+        roll(&core, id).await;
+    }
+    let first = partition.segments()[0].id;
+    let path = format!("/log/partitions/{}/0/{:020}-{}.log", id.topic, 0, first.0);
+    let file = core
+        .env
+        .fs
+        .open(path.as_ref(), mainstem_env::OpenMode::ReadWrite);
+    let wrong = [std::io::IoSlice::new(b"rot")];
+    file.unwrap().write_all_vectored_at(&wrong, 62).unwrap();
+    configure(&core, id, &[("cleanup.policy", "compact")]).await;
+    // The node's own cleaner may be at work too, so only the outcome counts.
+    assert!(!cleaner.round().await);
+    assert_eq!(core.log.damages().len(), 1);
+
+    let command = Command::DeleteSegments {
+        partition: id,
+        segments: vec![first],
+        log_start: Offset(1),
+    };
+    core.metadata.propose(command).await.expect("applied");
+    let deadline = core.env.now() + Duration::from_secs(20);
+    while !cleaner.round().await && clean_until(&core, id) != Some(Offset(3)) {
+        assert!(core.env.now() < deadline, "compaction stays off");
+        core.env.sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(clean_until(&core, id), Some(Offset(3)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replacement_is_in_place_once_metadata_has_it_whoever_has_asked() {
     let (core, id, partition) = start().await;
     configure(&core, id, &[("cleanup.policy", "compact")]).await;
