@@ -64,3 +64,31 @@ def test_the_last_replica_is_released_only_after_its_corrupt_pack_was_replaced(m
     ops.wait_replicas(one, "t", [2])
     assert consume(cluster, "t", len(VALUES)) == VALUES
     end_cluster(cluster)
+
+
+def test_consumers_pass_a_segment_that_the_remaining_replica_lacks(make_cluster, end_cluster):
+    cluster = make_cluster("partly-lost", 3)
+    one, two, three = cluster.brokers()
+    ops.create(one, "t", [3, 2])
+    ops.wait_replicas(one, "t", [3, 2])
+    produce(cluster, "t", VALUES, **SMALL_BATCHES)
+    file = until(lambda: first_segment(two), "node 2 has the first record", LIMIT_S)
+    until(lambda: file.with_suffix(".idx").exists(), "node 2 has sealed the segment", LIMIT_S)
+    lost = sum(value in file.read_bytes() for value in VALUES)
+    ops.throttle(one, 1)
+    two.stop()
+    file.unlink()
+    two.start()
+    cluster.replicas["t"] = 2
+    until(lambda: two.metric("mainstem_repair_segments_missing"), "node 2 lacks the segment", LIMIT_S)
+    cluster.wait_whole("t")
+    three.kill()
+    until(lambda: ops.holdings(one)[3]["fenced"], "node 3 is fenced", LIMIT_S, every_s=0.2)
+    assert ops.ask(one, "cluster", "remove", 3, "--force")["state"] == "removed"
+    del cluster.nodes[3]
+    # That ends the copy that waits for the throttle.
+    two.restart()
+
+    assert consume(cluster, "t", len(VALUES) - lost) == VALUES[lost:]
+    assert two.metric("mainstem_log_damaged_segments") == 1
+    end_cluster(cluster)

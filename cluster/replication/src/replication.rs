@@ -305,7 +305,7 @@ impl Replication {
     /// Reads whole batches of a sealed segment that is not held here, or damaged: at least one, from
     /// the one that holds `from` on or else the first after it, from a broker that has all of them.
     /// For what [`Partition::read`] answers with [`ReadError::NotHeld`] or [`ReadError::Damaged`]; it
-    /// asks nothing of high watermarks.
+    /// asks nothing of high watermarks. The chunk has no batch if those up to its end are lost.
     ///
     /// # Errors
     /// [`ReadError::NotHeld`] if nobody else has it; [`ReadError::OutOfRange`] if it is not sealed, or

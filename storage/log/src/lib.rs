@@ -74,7 +74,8 @@ pub use partition::spec::{
 pub use partition::subscribers::{Progress, Subscription};
 pub use partition::transactions::OpenAtEnd;
 pub use partition::{
-    Export, Highest, Hits, Lookup, Partition, SegmentCopy, Sought, TimeFound, find_in_batch,
+    Export, Highest, Hits, Lookup, Partition, Remnant, SegmentCopy, Sought, TimeFound,
+    find_in_batch,
 };
 pub use producer_state::aborted::AbortedTransaction;
 pub use segment::exported::{SegmentDictionary, SegmentIndex};

@@ -27,6 +27,7 @@ mod metrics;
 mod plan;
 mod producer_state;
 mod rebuild;
+mod remnant;
 mod remote_read;
 mod serve;
 mod spread;
@@ -45,7 +46,7 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_env::Env;
-use mainstem_log::{AppendTicket, Log, Moved, Partition};
+use mainstem_log::{AppendTicket, Log, Moved, Partition, Remnant};
 use mainstem_metadata::{Image, RemoveCopy, SegmentCopy, Topic};
 use mainstem_peers::{Peers, Service};
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
@@ -137,6 +138,8 @@ struct Inner<H> {
     tiered_copies: OnceLock<Box<dyn TieredCopies>>,
     /// Segments that are corrupt here, and whose rebuild has failed.
     not_rebuilt: Mutex<BTreeSet<SegmentId>>,
+    /// What is here of segments that nobody has all of.
+    remnants: Mutex<BTreeMap<(PartitionId, SegmentId), Remnant>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -171,6 +174,7 @@ impl<H: Copies> Repair<H> {
             tiered: OnceLock::new(),
             tiered_copies: OnceLock::new(),
             not_rebuilt: Mutex::default(),
+            remnants: Mutex::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };

@@ -11,16 +11,16 @@ use mainstem_record::{
 };
 use uuid::Uuid;
 
-use super::{Copies, Repair, ask::TIMEOUT, plan};
+use super::{Copies, Repair, ask::TIMEOUT, plan, remnant::without_copy};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES};
 
 /// How many holders are asked for one read, besides those whose copies are corrupt there.
 const SOURCES_MAX: usize = 3;
 /// How long one may take to answer with batches if there is another one to ask. One that is cut off
 /// and not fenced yet does not answer at all.
-const READ_PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const READ_PATIENCE: Duration = Duration::from_secs(1);
 /// The same for a look-up by time, which may have to read more of its disk.
-const TIME_PATIENCE: Duration = Duration::from_secs(4);
+pub(super) const TIME_PATIENCE: Duration = Duration::from_secs(4);
 
 impl<H: Copies> Repair<H> {
     /// Reads whole batches of the sealed segment that holds `from`, or else begins after it, from a
@@ -28,7 +28,8 @@ impl<H: Copies> Repair<H> {
     /// Checksums, offsets and epochs are checked as those of an own file are. For what
     /// [`mainstem_log::Partition::read`] answered with [`ReadError::NotHeld`] or
     /// [`ReadError::Damaged`]; whether it may be read is the caller's to know. The chunk has the aborted
-    /// transactions of [`mainstem_log::Partition::read_with_aborted`].
+    /// transactions of [`mainstem_log::Partition::read_with_aborted`]. If nobody has all of the segment, it
+    /// comes from a replica that has a part, or has no batches and ends behind those that are lost.
     ///
     /// # Errors
     /// [`ReadError::NotHeld`] if no other broker has it; [`ReadError::OutOfRange`] if it is not sealed, or
@@ -46,24 +47,13 @@ impl<H: Copies> Repair<H> {
         let segment = self.sealed(id, from, is_there)?;
         let from = from.max(segment.base);
         let bytes_max = u32::try_from(bytes_max.min(FRAME_BYTES)).unwrap_or(u32::MAX);
+        if without_copy(&self.inner.host.image(), (id, segment.id)).is_some() {
+            return Box::pin(self.inner.read_remnants((id, &segment), from, bytes_max)).await;
+        }
         let asked = Asked::Batches { from, bytes_max };
-        self.ask_holders(
-            id,
-            &segment,
-            (asked, READ_PATIENCE),
-            |answer| match answer {
-                CopyAnswer::Batches { end, batches } => checked(&segment, from, (end, batches)),
-                CopyAnswer::TransactionalBatches {
-                    end,
-                    aborted,
-                    batches,
-                } => {
-                    checked(&segment, from, (end, batches)).map(|chunk| Chunk { aborted, ..chunk })
-                }
-                _ => None,
-            },
-        )
-        .await
+        let take = |answer| checked_answer(&segment, from, answer);
+        self.ask_holders(id, &segment, (asked, READ_PATIENCE), take)
+            .await
     }
 
     /// Looks in sealed segment `segment`, at or above `from`, for a record by its timestamp.
@@ -85,6 +75,9 @@ impl<H: Copies> Repair<H> {
             return Ok(None);
         }
         let from = from.max(segment.base);
+        if without_copy(&self.inner.host.image(), (id, segment.id)).is_some() {
+            return Box::pin(self.inner.find_in_remnants((id, &segment), from, sought)).await;
+        }
         let asked = Asked::Time { from, sought };
         self.ask_holders(
             id,
@@ -204,7 +197,11 @@ fn dropped_end(record: &PartitionRecord, from: Offset) -> Option<Offset> {
 }
 
 /// Whether it may be what was looked for.
-fn fits(segment: &SegmentRecord, (from, sought): (Offset, Sought), found: TimeFound) -> bool {
+pub(super) fn fits(
+    segment: &SegmentRecord,
+    (from, sought): (Offset, Sought),
+    found: TimeFound,
+) -> bool {
     let at_least = match sought {
         Sought::AtLeast(at_least) => at_least,
         Sought::Highest => TimestampMs(i64::MIN),
@@ -213,6 +210,23 @@ fn fits(segment: &SegmentRecord, (from, sought): (Offset, Sought), found: TimeFo
         let within = from <= offset && segment.end.is_some_and(|end| offset < end);
         within && timestamp >= at_least
     })
+}
+
+/// The chunk of an answer with batches, if it passes [`checked`].
+pub(super) fn checked_answer(
+    segment: &SegmentRecord,
+    from: Offset,
+    answer: CopyAnswer,
+) -> Option<Chunk> {
+    match answer {
+        CopyAnswer::Batches { end, batches } => checked(segment, from, (end, batches)),
+        CopyAnswer::TransactionalBatches {
+            end,
+            aborted,
+            batches,
+        } => checked(segment, from, (end, batches)).map(|chunk| Chunk { aborted, ..chunk }),
+        _ => None,
+    }
 }
 
 /// The chunk, if these are batches of the segment of which the first holds or follows `from`.

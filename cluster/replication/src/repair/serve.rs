@@ -54,6 +54,11 @@ impl<H: Copies> CopyService<H> {
             partition, segment, ..
         } = question;
         let log = self.host.log(partition).ok_or_else(not_here)?;
+        if let Some(inner) = self.copies.upgrade()
+            && let Some(answer) = Box::pin(inner.answer_from_remnant(question)).await
+        {
+            return Ok(answer.encode());
+        }
         match question.asked {
             Asked::Tail {
                 from,
@@ -178,7 +183,7 @@ impl<H: Copies> Handler for CopyService<H> {
     }
 }
 
-fn bounded(bytes_max: u32) -> usize {
+pub(super) fn bounded(bytes_max: u32) -> usize {
     usize::try_from(bytes_max).map_or(FRAME_BYTES, |max| max.min(FRAME_BYTES))
 }
 

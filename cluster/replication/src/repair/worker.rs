@@ -98,6 +98,7 @@ impl<H: Copies> Worker<H> {
                 () = &mut look => {
                     look.set(env.sleep(LOOK_EVERY));
                     self.repair.inner.sweep_staged().await;
+                    self.repair.inner.sweep_remnants();
                     let mut ids = self.look_for_damage();
                     ids.extend(self.look_at_brokers());
                     self.requested = std::mem::take(&mut *self.repair.inner.requested.lock());
@@ -415,6 +416,14 @@ async fn obtain<H: Copies>(
     }
     if let Err(NotCopied::NoSource | NotCopied::Bad { .. }) = &result {
         result = Box::pin(inner.rebuild(wanted)).await;
+    }
+    let place = (wanted.partition, wanted.segment);
+    match &result {
+        Err(NotCopied::NoSource | NotCopied::NoIndex | NotCopied::Incomplete { .. }) => {
+            Box::pin(inner.keep_remnant(place)).await;
+        }
+        Err(_) => {}
+        Ok(()) => drop(inner.remnants.lock().remove(&place)),
     }
     (result, looked)
 }

@@ -332,6 +332,7 @@ pub(super) async fn add(
         Ok(segment)
     };
     let segment = chain::blocking(inner, name).await?;
+    inner.tools.damages.clear(inner.shared.id, &segment);
     place(&inner.shared, Arc::new(segment));
     Ok(())
 }
@@ -349,7 +350,7 @@ pub(super) fn held(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, ReadE
 }
 
 /// The sealed segment, if it is not held here.
-fn lacking(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, PartitionError> {
+pub(super) fn lacking(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, PartitionError> {
     sealed(shared, id, false)
 }
 

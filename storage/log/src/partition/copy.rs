@@ -407,7 +407,7 @@ impl Checked {
     }
 }
 
-fn copy_path(path: &std::path::Path) -> PathBuf {
+pub(super) fn copy_path(path: &std::path::Path) -> PathBuf {
     path.with_added_extension(paths::COPY)
 }
 

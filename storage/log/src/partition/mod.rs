@@ -16,6 +16,7 @@ mod producer_snapshot;
 pub(crate) mod read;
 pub(crate) mod reader;
 mod rebuild_index;
+mod remnant;
 mod replace;
 mod replica;
 mod set_aside;
@@ -54,6 +55,7 @@ use crate::{
 pub use copy::SegmentCopy;
 pub use export::Export;
 pub use matching::{Hits, Lookup};
+pub use remnant::Remnant;
 pub use time::{Highest, Sought, TimeFound, find_in_batch};
 
 /// A partition of the log. Cheap to clone.

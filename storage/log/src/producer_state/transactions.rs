@@ -90,6 +90,16 @@ impl OpenTransactions {
         self.0.keys().copied()
     }
 
+    /// All of them as aborted. They have no marker, so each gets an offset of its own that no log reaches.
+    pub(crate) fn abandon(self) -> impl Iterator<Item = AbortedTransaction> {
+        let open = self.0.into_iter();
+        open.map(|(producer_id, first_offset)| AbortedTransaction {
+            producer_id,
+            first_offset,
+            last_offset: Offset(i64::MAX - 1 - first_offset.0),
+        })
+    }
+
     /// The first offset of the earliest one.
     pub(crate) fn first(&self) -> Option<Offset> {
         self.0.values().min().copied()

@@ -204,7 +204,12 @@ impl Core {
             let image = self.image();
             let record = image.partition(id).ok_or(ReadError::Removed)?;
             match found {
-                Ok(chunk) if !is_only_stored(record, from) => {
+                // No replica has the rest of the segment.
+                Ok(chunk) if chunk.batches.is_empty() && from >= record.tier_end() => {
+                    let next = chunk.next.min(read.end).max(from);
+                    return Ok(Some(Sealed::Store(Chunk::empty(next))));
+                }
+                Ok(chunk) if !is_only_stored(record, from) && !chunk.batches.is_empty() => {
                     return Ok(Some(Sealed::Replica(within(chunk, &read))));
                 }
                 Err(error @ ReadError::Damaged { .. }) if from < record.tier_end() => {

@@ -6,9 +6,9 @@ mod tier;
 
 use std::time::Duration;
 
-use mainstem_log::Role;
+use mainstem_log::{Ack, Chunk, ReplicaAppend, Role, Sought};
 use mainstem_metadata::{Command, FeatureLevel};
-use mainstem_record::{BrokerId, Offset};
+use mainstem_record::{BrokerId, Offset, TimestampMs};
 use mainstem_simulation::{Dice, World, run};
 
 use self::node::{LONG, Meta, NODES, Node, first, partition};
@@ -238,6 +238,56 @@ fn copies_that_cannot_be_rebuilt_stay_listed_but_do_not_count() {
         nodes[1].fs.rot(&nodes[1].fs.files(&name)[0], 1000, 3);
         assert_eq!(nodes[1].log.scrub().await, 0);
         until(&nodes[0], || counted() == 3).await;
+    });
+}
+
+#[test]
+fn readers_get_what_is_left_of_a_segment_and_pass_the_rest_once_every_replica_has_answered() {
+    run(6, |world| async move {
+        let meta = Meta::default();
+        let nodes = three(&world, &meta).await;
+        raise_level(&meta);
+        for bytes in [100, 200, 300] {
+            nodes[0].produce(bytes).await;
+        }
+        // Only node 2 gets a part, and then the only whole copy goes.
+        let segment = meta.record().active().expect("open").id;
+        let first_batch = nodes[0].part().read_tail(Offset(0), 1).await.unwrap();
+        let append = ReplicaAppend {
+            segment,
+            at: Offset(0),
+            batches: first_batch.batches[0].clone(),
+            ack: Ack::Durable,
+        };
+        nodes[1].part().set_role(Role::Fenced).await.unwrap();
+        let copied = nodes[1].part().append_copied(append).await.unwrap();
+        copied.await.unwrap();
+        nodes[0].seal().await;
+        let member = nodes[0].me();
+        assert!(meta.apply(&Command::FenceBroker { member }));
+        let force = true;
+        assert!(meta.apply(&Command::RemoveBroker { member, force }));
+        nodes[1].follow().await;
+        until(&nodes[1], || nodes[1].log.damages().len() == 1).await;
+
+        let read = |node: usize, from| {
+            nodes[node]
+                .repair
+                .read_remote(partition(), Offset(from), 1 << 20)
+        };
+        assert!(read(1, 1).await.is_err(), "node 3 may have more");
+        nodes[2].follow().await;
+        until(&nodes[2], || nodes[2].log.damages().len() == 1).await;
+        for node in [1, 2] {
+            assert_eq!(read(node, 0).await.unwrap().batches, first_batch.batches);
+            assert_eq!(read(node, 1).await.unwrap(), Chunk::empty(Offset(3)));
+            for (at_least, found) in [(50, Some((Offset(0), TimestampMs(100)))), (150, None)] {
+                let (place, sought) =
+                    ((segment, Offset(0)), Sought::AtLeast(TimestampMs(at_least)));
+                let looked = nodes[node].repair.find_remote(partition(), place, sought);
+                assert_eq!(looked.await, Ok(found));
+            }
+        }
     });
 }
 

@@ -42,6 +42,33 @@ fn records(id: i64) -> Append {
 }
 
 #[test]
+fn remnant_of_a_segment_delivers_only_the_transactions_that_commit_in_it() {
+    run(async {
+        let (_log, partition) = open(&SimClock::new()).await;
+        for (id, commit) in [(1, Some(true)), (2, Some(false)), (3, None), (1, None)] {
+            put(&partition, records(id)).await.unwrap();
+            if let Some(commit) = commit {
+                put(&partition, marker((id, 0), commit, 0, false))
+                    .await
+                    .unwrap();
+            }
+        }
+        let id = partition.seal_begin().await.unwrap().segment;
+        let next = crate::support::segment_spec(1, 6);
+        partition.seal_commit(next).await.unwrap();
+        partition.remove_copy(id).await.unwrap();
+        let remnant = partition.remnant(id).await.unwrap();
+        for (from, committed) in [(0, vec![0]), (3, vec![])] {
+            let chunk = remnant.read(Offset(from), 1 << 20).await.unwrap().unwrap();
+            assert_eq!(
+                (super::delivered(&chunk), chunk.next),
+                (committed, Offset(6))
+            );
+        }
+    });
+}
+
+#[test]
 fn batch_that_a_marker_overtook_begins_no_transaction() {
     run(async {
         let (_log, partition) = open(&SimClock::new()).await;

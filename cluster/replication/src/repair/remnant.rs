@@ -1,0 +1,179 @@
+//! Sealed segments of which no whole copy is left.
+//!
+//! A replica that has looked for a whole copy in vain, in its own file and in the store, serves what it has of
+//! the segment and reports the rest as corrupt. A reader passes the rest once every replica has done so.
+
+use std::time::Duration;
+
+use mainstem_log::{Chunk, ReadError, Sought, TimeFound};
+use mainstem_metadata::{FeatureLevel, Image, SegmentRecord, SegmentState};
+use mainstem_record::{BrokerId, Offset, PartitionId, SegmentId};
+
+use super::{
+    Copies, Inner,
+    remote_read::{READ_PATIENCE, TIME_PATIENCE, checked_answer, fits},
+    serve::bounded,
+};
+use crate::wire::{Asked, CopyAnswer, CopyQuestion};
+
+/// The segment, if it is sealed and neither a broker nor the store is known to have all of it.
+pub(super) fn without_copy(
+    image: &Image,
+    (id, segment): (PartitionId, SegmentId),
+) -> Option<&SegmentRecord> {
+    let record = image.partition(id)?;
+    let sealed = record.segments.iter().find(|it| it.id == segment)?;
+    let has_copy = record.is_tiered(sealed)
+        || (sealed.complete.iter()).any(|it| image.is_current(it.member()));
+    (sealed.state == SegmentState::Sealed && !has_copy).then_some(sealed)
+}
+
+/// The brokers that may have a part of it.
+fn replicas(image: &Image, segment: &SegmentRecord) -> Vec<BrokerId> {
+    let is_removed = |id: &BrokerId| image.brokers.get(id).is_some_and(|it| it.removed);
+    let replicas = segment.replicas.iter().copied();
+    replicas.filter(|id| !is_removed(id)).collect()
+}
+
+fn unanswered(segment: &SegmentRecord) -> ReadError {
+    ReadError::NotHeld {
+        segment: segment.id,
+        end: segment.end,
+    }
+}
+
+impl<H: Copies> Inner<H> {
+    /// This node has found no whole copy of a segment: if none is listed either, it serves what it has.
+    pub(super) async fn keep_remnant(&self, place: (PartitionId, SegmentId)) {
+        let (image, me) = (self.host.image(), self.host.me().broker);
+        let sealed = without_copy(&image, place)
+            .filter(|it| it.replicas.contains(&me) && it.end > Some(it.base));
+        let (Some(sealed), Some(log)) = (sealed, self.host.log(place.0)) else {
+            return;
+        };
+        let topic = image.topic_by_id(place.0.topic);
+        let may_be_stored =
+            topic.is_some_and(|it| it.is_tiered()) && self.tiered_copies.get().is_none();
+        if may_be_stored || self.remnants.lock().contains_key(&place) {
+            return;
+        }
+        // A failure is logged, and the next attempt to copy the segment leads here again.
+        let Ok(remnant) = log.remnant(place.1).await else {
+            return;
+        };
+        tracing::error!(
+            partition = %image.partition_name(place.0), segment = %place.1,
+            from = %remnant.end(), to = %sealed.end.unwrap_or(sealed.base),
+            "no broker has all of a sealed segment; readers skip these offsets unless another \
+             replica has them"
+        );
+        self.remnants.lock().insert(place, remnant);
+    }
+
+    /// Closes the remnants of segments that have a copy again, or were deleted.
+    pub(super) fn sweep_remnants(&self) {
+        let image = self.host.image();
+        let mut remnants = self.remnants.lock();
+        remnants.retain(|place, _| without_copy(&image, *place).is_some());
+    }
+
+    /// The answer to a reader from this node's remnant; `None` if it has none, or cannot read it.
+    pub(super) async fn answer_from_remnant(&self, question: CopyQuestion) -> Option<CopyAnswer> {
+        let place = (question.partition, question.segment);
+        let remnant = self.remnants.lock().get(&place).cloned()?;
+        let image = self.host.image();
+        let end = without_copy(&image, place)?.end?;
+        match question.asked {
+            Asked::Batches { from, bytes_max } => {
+                match remnant.read(from, bounded(bytes_max)).await.ok()? {
+                    Some(chunk) => CopyAnswer::decode(CopyAnswer::encode_chunk(&chunk)).ok(),
+                    None => (image.feature_level >= FeatureLevel::V3)
+                        .then_some(CopyAnswer::Corrupt { end }),
+                }
+            }
+            Asked::Time { from, sought } => {
+                remnant.find(from, sought).await.ok().map(CopyAnswer::Found)
+            }
+            _ => None,
+        }
+    }
+
+    /// Batches from the first replica that has them, or else a chunk without any that ends behind the
+    /// lost ones.
+    pub(super) async fn read_remnants(
+        &self,
+        (partition, segment): (PartitionId, &SegmentRecord),
+        from: Offset,
+        bytes_max: u32,
+    ) -> Result<Chunk, ReadError> {
+        let image = self.host.image();
+        let question = CopyQuestion {
+            partition,
+            segment: segment.id,
+            asked: Asked::Batches { from, bytes_max },
+        };
+        let mut lost_until = segment.end;
+        for replica in replicas(&image, segment) {
+            match self
+                .ask_replica(&image, replica, question, READ_PATIENCE)
+                .await
+            {
+                Some(CopyAnswer::Corrupt { end }) => {
+                    lost_until = lost_until.min(Some(end.max(from.next())));
+                }
+                answer => match answer.and_then(|it| checked_answer(segment, from, it)) {
+                    Some(chunk) => return Ok(chunk),
+                    None => lost_until = None,
+                },
+            }
+        }
+        let next = lost_until.ok_or_else(|| unanswered(segment))?;
+        tracing::warn!(
+            partition = %image.partition_name(partition), %from, to = %next,
+            "a reader skips records that no replica has"
+        );
+        Ok(Chunk::empty(next))
+    }
+
+    /// Looks by time in what the replicas have. The longest remnant has whatever the others find.
+    pub(super) async fn find_in_remnants(
+        &self,
+        (partition, segment): (PartitionId, &SegmentRecord),
+        from: Offset,
+        sought: Sought,
+    ) -> Result<TimeFound, ReadError> {
+        let image = self.host.image();
+        let question = CopyQuestion {
+            partition,
+            segment: segment.id,
+            asked: Asked::Time { from, sought },
+        };
+        let mut last = None;
+        for replica in replicas(&image, segment) {
+            match self
+                .ask_replica(&image, replica, question, TIME_PATIENCE)
+                .await
+            {
+                Some(CopyAnswer::Found(found)) if fits(segment, (from, sought), found) => {
+                    last = last.max(found);
+                }
+                _ => return Err(unanswered(segment)),
+            }
+        }
+        Ok(last)
+    }
+
+    async fn ask_replica(
+        &self,
+        image: &Image,
+        replica: BrokerId,
+        question: CopyQuestion,
+        limit: Duration,
+    ) -> Option<CopyAnswer> {
+        if replica == self.host.me().broker {
+            return self.answer_from_remnant(question).await;
+        }
+        image.brokers.get(&replica).filter(|it| !it.fenced)?;
+        self.asker.ask_within(replica, question, limit).await.ok()
+    }
+}
