@@ -255,6 +255,20 @@ pub enum JournalDamage {
     },
 }
 
+impl JournalDamage {
+    /// What the operator should do. Without `life.json` the restart is unclean, so no offset is reused.
+    fn remedy(&self) -> &'static str {
+        match self {
+            Self::Version { .. } => "start the version that wrote it",
+            Self::Slot { .. } | Self::Length { .. } | Self::Record { .. } => {
+                "do not put back an older copy: move this file and life.json out of the data \
+                 directory and start again. Its records come from other replicas; without any, \
+                 each partition continues behind a gap"
+            }
+        }
+    }
+}
+
 fn at(position: Option<u64>) -> String {
     position.map_or_else(String::new, |position| format!(" at byte {position}"))
 }
@@ -297,9 +311,7 @@ pub enum LogError {
         damage: FormatDamage,
     },
     /// What was acknowledged may be in this journal only. Nothing was changed.
-    #[error(
-        "{path}: {damage}; restore the file, or move it away to start without the records that exist only in it"
-    )]
+    #[error("{path}: {damage}; {}", damage.remedy())]
     Journal {
         /// The file.
         path: PathBuf,

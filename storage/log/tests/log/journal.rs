@@ -421,6 +421,8 @@ fn damage_in_the_ring_is_reported_and_shortens_nothing() {
                 }
                 // The head: whose it was cannot be told.
                 Some(30) => {
+                    let told = started.as_ref().err().map(ToString::to_string);
+                    assert!(told.unwrap().contains("move this file and life.json"));
                     let Err(LogError::Journal { path, damage }) = started else {
                         panic!("{started:?}");
                     };
