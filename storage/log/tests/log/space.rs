@@ -89,7 +89,7 @@ impl World {
         for index in 0..8 {
             let mut spec = spec(Flush::Os);
             spec.id = partition_id(index);
-            spec.segments[0].id = segment_spec(index, 0).id;
+            spec.segments[0] = segment_spec(index, 0);
             partitions.push(log.open_partition(spec).await.unwrap());
         }
         Self {
@@ -177,9 +177,24 @@ fn batch_behind_one_that_found_no_space_waits_for_it() {
         assert_eq!(send(8, 101).await, again);
         assert_eq!(send(8, 100).await, Ok(4));
         assert_eq!(send(8, 101).await, Ok(5));
-        assert_eq!(send(9, 100).await, Ok(6), "nothing is doubted any more");
+        assert_eq!(send(9, 1).await, again, "however late it comes");
+        assert_eq!(send(9, 0).await, Ok(6));
         assert_eq!(send(10, 51).await, again);
         assert_eq!(send(10, 51).await, Ok(7), "the one before was given up");
+    });
+}
+
+#[test]
+fn any_number_of_producers_wait_for_what_they_sent_to_an_earlier_leader() {
+    run(async {
+        let world = World::start().await;
+        // It was opened as the leader, in epoch 1.
+        let partition = &world.partitions[1];
+        for producer in 0..1100 {
+            let batch = batch_of(&[(vec![1], 1)], Some((producer, 0, 1)), Codec::None);
+            let ticket = partition.append(append(batch)).await.unwrap();
+            assert_eq!(ticket.await, Err(AppendError::EarlierMissing));
+        }
     });
 }
 

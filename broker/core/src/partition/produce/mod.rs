@@ -278,7 +278,7 @@ impl Core {
         let config = self.topic_config(topic);
         let batch = self.checked_batch(batch, &config).await?;
         let batch = self.recompressed(batch, &config).await?;
-        let earlier = turn.and_then(|turn| self.rejections.before(turn, self.env.now()));
+        let earlier = turn.and_then(|turn| self.rejections.before(turn));
         if let Some((turn, code)) = turn.zip(earlier)
             && !partition.knows_producer(turn.producer())
         {

@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use crate::error_code::ErrorCode;
 
-/// How long later batches wait for one that was rejected: clients try again after a second at most,
-/// and one that gave it up may go on then.
+/// How long later batches wait for one that was rejected: clients try again after a second at most.
+/// After that, a later batch is rejected once and takes its place, so a client that gave it up goes on.
 const KEPT: Duration = Duration::from_secs(10);
 
 /// Rejected batches that are remembered; of further ones the log alone sees to the order.
@@ -70,13 +70,13 @@ impl Turn {
 
 impl Rejections {
     /// What an earlier batch of the producer was rejected with that was not sent again yet.
-    pub(super) fn before(&self, turn: Turn, now: Duration) -> Option<ErrorCode> {
+    pub(super) fn before(&self, turn: Turn) -> Option<ErrorCode> {
         if !self.any.load(Ordering::Acquire) {
             return None;
         }
         let rejections = self.map.lock();
         let before = rejections.get(&turn.stream)?;
-        let waits = before.until > now && turn.sequence.is_after(before.sequence);
+        let waits = turn.sequence.is_after(before.sequence);
         waits.then_some(before.code)
     }
 
@@ -143,17 +143,19 @@ mod tests {
         let first = turn(0, 7, i32::MAX);
         rejections.note(first, rejected, START);
         for later in [0, 5] {
-            assert_eq!(rejections.before(turn(0, 7, later), START), rejected);
+            assert_eq!(rejections.before(turn(0, 7, later)), rejected);
             rejections.note(turn(0, 7, later), rejected, START);
             rejections.note(turn(0, 7, later), None, START);
         }
-        assert_eq!(rejections.before(first, START), None, "sent again");
-        assert_eq!(rejections.before(turn(0, 8, 0), START), None);
-        assert_eq!(rejections.before(turn(1, 7, 0), START), None);
+        assert_eq!(rejections.before(first), None, "sent again");
+        assert_eq!(rejections.before(turn(0, 8, 0)), None);
+        assert_eq!(rejections.before(turn(1, 7, 0)), None);
         let later = START + KEPT;
-        assert_eq!(rejections.before(turn(0, 7, 0), later), None, "given up");
+        rejections.note(turn(0, 7, 0), rejected, later);
+        assert_eq!(rejections.before(turn(0, 7, 0)), None, "given up");
+        assert_eq!(rejections.before(turn(0, 7, 1)), rejected);
         rejections.note(first, None, START);
-        assert_eq!(rejections.before(turn(0, 7, 0), START), None);
+        assert_eq!(rejections.before(turn(0, 7, 1)), None);
         assert!(Turn::of(partition(0), &batch(-1, -1)).is_none());
     }
 }

@@ -188,6 +188,7 @@ impl Writer {
         active: Option<Active>,
     ) -> Self {
         let gate = Gate::new(active.is_none());
+        let is_first = active.as_ref().is_some_and(|it| it.segment.epoch.0 == 0);
         let mut writer = Self {
             shared,
             slot,
@@ -196,7 +197,7 @@ impl Writer {
             active,
             cutting: None,
             gate,
-            gap_guard: SequenceGapGuard::default(),
+            gap_guard: SequenceGapGuard::new(!is_first),
             staged: Staged::default(),
             waiters: VecDeque::new(),
             committing: VecDeque::new(),

@@ -10,8 +10,9 @@
 //! So such a batch is rejected for now. Clients send again from their oldest batch on: if the same one comes back with
 //! none before it, nothing is missing that the producer still has, and Kafka's rules decide.
 //!
-//! A transaction's first batch can also fail its verification, before it reaches the log. So a transactional
-//! producer that is not known is always treated so.
+//! For a producer that is not known this never ends, since its batch would be stored out of order, however late it
+//! comes. A transaction's first batch can also fail its verification, before it reaches the log. So a transactional
+//! producer that is not known is treated so even where nothing has failed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,19 +20,18 @@ use mainstem_record::{BatchHeader, ProducerEpoch, ProducerId, Sequence};
 
 use crate::{
     error::AppendError,
-    producer_state::{Producers, Verdict},
+    producer_state::{PRODUCERS_MAX, Producers, Verdict},
 };
 
-/// How long the guard stays armed: more than clients wait for a leader that does not answer (Java 30 s, librdkafka 60 s).
+/// How long the guard stays armed for known producers: more than clients wait for a leader that does not answer (Java 30 s, librdkafka 60 s).
 const GUARD_WINDOW: Duration = Duration::from_secs(70);
 
-/// Producers of a partition that are asked to send again; of further ones Kafka's rules decide at once.
-const ASKED_MAX: usize = 1024;
-
 /// Whether a batch may have been missed, and who was asked since.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SequenceGapGuard {
+    may_have_missed: bool,
     until: Duration,
+    /// At most [`PRODUCERS_MAX`]. One that is dropped from here is asked again.
     asked: BTreeMap<(ProducerId, ProducerEpoch), RetryRange>,
 }
 
@@ -44,8 +44,18 @@ struct RetryRange {
 }
 
 impl SequenceGapGuard {
+    /// `may_have_missed`: the partition may have had another leader.
+    pub(super) fn new(may_have_missed: bool) -> Self {
+        Self {
+            may_have_missed,
+            until: Duration::ZERO,
+            asked: BTreeMap::new(),
+        }
+    }
+
     /// An append has failed that may succeed later, or the lead was taken over.
     pub(super) fn arm(&mut self, now: Duration) {
+        self.may_have_missed = true;
         self.until = now + GUARD_WINDOW;
         // What has failed may be the very batch that one of them was missing.
         self.asked.clear();
@@ -61,7 +71,8 @@ impl SequenceGapGuard {
         let verdict = producers.check(header, wall_ms);
         let is_unknown =
             || header.base_sequence.0 > 0 && !producers.knows(header.producer_id, wall_ms);
-        let is_armed = now < self.until || header.attributes.is_transactional() && is_unknown();
+        let doubts_unknown = self.may_have_missed || header.attributes.is_transactional();
+        let is_armed = now < self.until || doubts_unknown && is_unknown();
         if !is_armed && self.asked.is_empty() {
             return verdict;
         }
@@ -84,11 +95,13 @@ impl SequenceGapGuard {
         is_armed: bool,
     ) -> bool {
         let Some(asked) = self.asked.get_mut(&who) else {
-            let asks = is_armed && self.asked.len() < ASKED_MAX;
-            if asks {
+            if is_armed {
+                if self.asked.len() >= PRODUCERS_MAX {
+                    self.asked.pop_first();
+                }
                 self.asked.insert(who, RetryRange::only(sequence));
             }
-            return asks;
+            return is_armed;
         };
         if asked.oldest.is_after(sequence) {
             *asked = RetryRange::only(sequence);
