@@ -289,6 +289,25 @@ tests:
               description: See "Corrupt or missing files" in Mainstem's docs/operations.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
 
+  - name: An unclean recovery is counted before the first scrape
+    interval: 1m
+    input_series:
+      - series: mainstem_cluster_lossy_seals_total{job="mainstem", instance="a"}
+        values: _x10 1x80
+      - series: mainstem_cluster_lossy_seals_total{job="mainstem", instance="b"}
+        values: 0x90
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemUncleanRecovery, exp_alerts: []}
+      - eval_time: 12m
+        alertname: MainstemUncleanRecovery
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Partitions continue behind a gap, and may have lost acknowledged records; see the log of a.
+              description: See "Unclean recovery" in Mainstem's docs/monitoring.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#unclean-recovery
+      - {eval_time: 75m, alertname: MainstemUncleanRecovery, exp_alerts: []}
+
   - name: A partition fails
     interval: 1m
     input_series:

@@ -160,6 +160,18 @@ groups:
           description: See "Corrupt or missing files" in Mainstem's docs/operations.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#corrupt-or-missing-files
 
+      # A node that recovers as it starts may count that before its first scrape, which `increase` would miss.
+      - alert: MainstemUncleanRecovery
+        expr: |
+          increase(mainstem_cluster_lossy_seals_total[1h]) > 0
+          or (mainstem_cluster_lossy_seals_total > 0 unless mainstem_cluster_lossy_seals_total offset 1h)
+        labels:
+          severity: critical
+        annotations:
+          summary: "Partitions continue behind a gap, and may have lost acknowledged records; see the log of {{ $labels.instance }}."
+          description: See "Unclean recovery" in Mainstem's docs/monitoring.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#unclean-recovery
+
   - name: mainstem-clients
     rules:
       # Comparing the lowest lag now with the highest before ignores a group that catches up, and the sawtooth

@@ -99,7 +99,7 @@ impl Sealing {
         }
         if others.is_empty() {
             // Any further one was declared lost.
-            return Ok(unverified.len() > certifying.len());
+            return Ok(unverified.len() > certifying.len() || self.is_contradicted(view, now)?);
         }
         let has_more =
             |member: &Member| view.live.contains(member) && certificate(member).is_some();
@@ -111,6 +111,32 @@ impl Sealing {
             return Err(Wait::Unverified);
         }
         Ok(true)
+    }
+
+    /// R47: whether a replica outside the ISR and the ELR holds more than all inside, the leader among
+    /// them: those have gone back in time. Live replicas are given time to say so.
+    fn is_contradicted(&self, view: View<'_>, now: Duration) -> Result<bool, Wait> {
+        let segment = &self.segment;
+        let eligible = segment.eligible();
+        if !eligible.iter().any(|it| it.broker == segment.leader.broker) {
+            return Ok(false);
+        }
+        let longest = |is_eligible: bool| {
+            let answers = self.answers.values();
+            let answers = answers.filter(|it| eligible.contains(&it.member) == is_eligible);
+            answers.map(|it| it.certificate).max()
+        };
+        if longest(false) > longest(true) {
+            return Ok(true);
+        }
+        let is_unheard = |it: &Member| {
+            segment.replicas.contains(&it.broker) && !self.answers.contains_key(&it.broker)
+        };
+        let since = self.first_certificate.unwrap_or(now);
+        if view.live.iter().any(is_unheard) && now < since.saturating_add(self.timers.copy_wait) {
+            return Err(Wait::Answers);
+        }
+        Ok(false)
     }
 
     /// R36: nobody is left who could certify. Every broker that lost data has to answer; the longest

@@ -97,20 +97,29 @@ impl Driver {
 
     /// The broker returns with an intact directory, at feature level 3.
     fn restart(&mut self, broker: i32, is_clean: bool) {
+        let before = Some(self.member(broker).incarnation);
+        self.restart_with(broker, before, before.filter(|_| !is_clean));
+    }
+
+    fn restart_with(
+        &mut self,
+        broker: i32,
+        intact: Option<Incarnation>,
+        directory_life: Option<Incarnation>,
+    ) {
         let level = FeatureLevel::V3;
         self.apply(&Command::SetFeatureLevel { level });
         let known = self.image.brokers.get(&BrokerId(broker));
         let known = known.expect("registered").clone();
-        let before = Some(known.incarnation);
         self.apply(&Command::RegisterBroker {
             broker: known.id,
             directory_id: known.directory_id,
-            expected: before,
+            expected: Some(known.incarnation),
             listeners: Default::default(),
             peer: None,
             roles: Default::default(),
-            intact: before,
-            directory_life: before.filter(|_| !is_clean),
+            intact,
+            directory_life,
             request: Uuid::from_u128(known.request.as_u128() + 100),
         });
         self.live.insert(self.member(broker));
@@ -238,6 +247,32 @@ fn a_seal_without_the_other_eligible_replicas_is_an_unclean_recovery() {
     driver.apply(&Command::FenceBroker { member: member(1) });
     driver.apply(&Command::DeclareLost { member: member(1) });
     assert_eq!(driver.recovered_end(ms(1)), Some(95));
+}
+
+#[test]
+fn a_replica_out_of_sync_that_holds_more_than_those_in_sync_causes_a_gap() {
+    let timers = Timers::default();
+    let start = || {
+        let mut driver = Driver::new(&[]);
+        driver.restart(1, false);
+        driver.restart(2, false);
+        // Without proof of its data, broker 3 leaves the ISR.
+        driver.restart_with(3, None, None);
+        driver.answer(1, 90, 90, ms(0));
+        driver.answer(2, 90, 90, ms(0));
+        assert_eq!(driver.end(timers.answer_wait), None, "broker 3 lives");
+        driver
+    };
+    assert_eq!(start().end(timers.copy_wait).map(|(end, _)| end), Some(90));
+
+    let mut driver = start();
+    driver.answer(3, 90, 90, ms(300));
+    assert_eq!(driver.end(ms(300)).map(|(end, _)| end), Some(90));
+
+    let mut driver = start();
+    driver.answer(3, 95, 95, ms(300));
+    driver.answer(1, 90, 95, ms(300));
+    assert_eq!(driver.recovered_end(ms(300)), Some(95));
 }
 
 #[test]
