@@ -59,8 +59,8 @@ pub(super) fn commit_of(segment: &SegmentRecord) -> Commit {
     }
 }
 
-/// Whether only other brokers or the store have the last sealed records, and with them the producer state.
-fn follows_remote_segment(image: &Image, record: &PartitionRecord, me: Member) -> bool {
+/// Whether other brokers or the store have the last sealed records, and with them the producer state.
+pub(super) fn follows_remote_segment(image: &Image, record: &PartitionRecord, me: Member) -> bool {
     let has_records = |sealed: &&SegmentRecord| sealed.end.is_some_and(|end| end > sealed.base);
     let last = record.segments.iter().rev().find(has_records);
     let Some(last) = last else {
@@ -68,7 +68,7 @@ fn follows_remote_segment(image: &Image, record: &PartitionRecord, me: Member) -
     };
     let mut holders = last.complete.iter().map(|copy| copy.member());
     let is_remote = holders.any(|it| it.broker != me.broker && image.is_current(it));
-    (is_remote || record.is_tiered(last)) && !is_held(image, last, me)
+    is_remote || record.is_tiered(last)
 }
 
 /// What a log is opened with.

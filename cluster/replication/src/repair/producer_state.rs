@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord};
+use mainstem_peers::CallError;
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
 use super::{Copies, Inner, Repair, ask::AskError, tail::Turn};
@@ -13,6 +14,17 @@ use crate::wire::Asked;
 
 /// The pause before all are asked again.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// After so many rounds in a row in which every broker says that it lacks the state, nobody has it.
+const ROUNDS_MAX: u32 = 10;
+
+/// How a round of questions to all brokers has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    Installed,
+    RejectedByAll,
+    Unanswered,
+}
 
 /// The indexes of tiered segments.
 pub trait TieredIndexes: Send + Sync + 'static {
@@ -58,7 +70,7 @@ impl<H: Copies> Repair<H> {
                 return;
             };
             let place = (id, segment);
-            if ask_all(inner, place).await {
+            if ask_all(inner, place).await == Round::Installed {
                 return;
             }
             // Side by side: a store that hangs must not keep a broker that returns from being asked.
@@ -74,13 +86,18 @@ impl<H: Copies> Repair<H> {
 /// Until the state is installed, or no longer missing.
 async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) {
     let (id, segment) = place;
-    let mut has_warned = false;
+    let (mut has_warned, mut rejected_rounds) = (false, 0_u32);
     loop {
         inner.env.sleep(PAUSE).await;
-        if missing_producer_state(inner, id) != Some(segment) || ask_all(inner, place).await {
+        if missing_producer_state(inner, id) != Some(segment) {
             return;
         }
-        if start_empty_if_lost(inner, place).await {
+        rejected_rounds = match ask_all(inner, place).await {
+            Round::Installed => return,
+            Round::RejectedByAll => rejected_rounds.saturating_add(1),
+            Round::Unanswered => 0,
+        };
+        if start_empty_if_lost(inner, place, rejected_rounds >= ROUNDS_MAX).await {
             return;
         }
         if !std::mem::replace(&mut has_warned, true) {
@@ -92,11 +109,13 @@ async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, S
     }
 }
 
-/// Installs an empty state if the last records went with a broker that was declared lost, and no replica
-/// that may have the state is offline. Returns whether it did.
+/// Installs an empty state if the last records went with a broker that was declared lost, or if nobody has
+/// the state after an unclean recovery; but not while a replica that may have it is offline. Returns whether
+/// it did.
 async fn start_empty_if_lost<H: Copies>(
     inner: &Inner<H>,
     (id, segment): (PartitionId, SegmentId),
+    nobody_has_it: bool,
 ) -> bool {
     let image = inner.host.image();
     let is_offline = |id| {
@@ -107,7 +126,10 @@ async fn start_empty_if_lost<H: Copies>(
     };
     let is_lost = image.partition(id).is_some_and(|record| {
         let mut replicas = record.active().into_iter().flat_map(|open| &open.replicas);
-        last_with_records(record).is_some_and(|it| it.complete.is_empty() && !record.is_tiered(it))
+        let base = record.active().map(|open| open.base);
+        let is_gone =
+            |it: &SegmentRecord| it.complete.is_empty() || (nobody_has_it && it.end < base);
+        last_with_records(record).is_some_and(|it| is_gone(it) && !record.is_tiered(it))
             && !replicas.any(is_offline)
     });
     let Some(log) = inner.host.log(id).filter(|_| is_lost) else {
@@ -153,8 +175,8 @@ pub(super) async fn fetch_for_tail<H: Copies>(
         return Err(error);
     }
     match ask_all(inner, place).await {
-        true => Ok(()),
-        false => ask_store(inner, place).await,
+        Round::Installed => Ok(()),
+        Round::RejectedByAll | Round::Unanswered => ask_store(inner, place).await,
     }
 }
 
@@ -207,13 +229,14 @@ fn missing_producer_state<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Optio
     (is_mine && log.needs_producer_state() && writes == Some(open.id)).then_some(open.id)
 }
 
-/// Whether a broker provided the producer state.
-async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -> bool {
+/// Asks each broker that may have the producer state, until one provides it.
+async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -> Round {
     let (partition, segment) = place;
     let image = inner.host.image();
     let Some(record) = image.partition(partition) else {
-        return false;
+        return Round::Unanswered;
     };
+    let mut round = Round::RejectedByAll;
     for broker in producer_state_sources(&image, record, inner.host.me()) {
         match ask_one(inner, broker, place).await {
             Ok(()) => {
@@ -221,9 +244,15 @@ async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -
                     partition = %image.partition_name(partition), %segment, from = %broker,
                     "restored producer state"
                 );
-                return true;
+                return Round::Installed;
             }
             Err(error) => {
+                if !matches!(
+                    error,
+                    FetchError::Ask(AskError::Call(CallError::Rejected { .. }))
+                ) {
+                    round = Round::Unanswered;
+                }
                 tracing::debug!(
                     partition = %image.partition_name(partition), %segment, from = %broker, %error,
                     "failed to fetch producer state"
@@ -231,7 +260,7 @@ async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -
             }
         }
     }
-    false
+    round
 }
 
 async fn ask_one<H: Copies>(

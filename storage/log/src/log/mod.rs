@@ -31,7 +31,7 @@ use crate::{
     partition::{
         Partition, Tools,
         shared::{Shared, State, Status},
-        spec::PartitionSpec,
+        spec::{OpenOptions, PartitionSpec},
         to_its_end,
     },
     recovery::{RecoverOptions, Recovered, checkpoint::Checkpoint, progress::Progress, recover},
@@ -239,9 +239,21 @@ impl Log {
         &self,
         spec: PartitionSpec,
     ) -> BoxFuture<'_, Result<Partition, LogError>> {
+        self.open_partition_with(spec, OpenOptions::default())
+    }
+
+    /// As [`Log::open_partition`], with options.
+    ///
+    /// # Errors
+    /// As [`Log::open_partition`].
+    pub fn open_partition_with(
+        &self,
+        spec: PartitionSpec,
+        open: OpenOptions,
+    ) -> BoxFuture<'_, Result<Partition, LogError>> {
         Box::pin(async move {
             let log = self.clone();
-            self.to_its_end("log-open", async move { log.open(spec).await })
+            self.to_its_end("log-open", async move { log.open(spec, open).await })
                 .await
         })
     }
@@ -259,7 +271,7 @@ impl Log {
             .unwrap_or(Err(LogError::Closed))
     }
 
-    async fn open(&self, spec: PartitionSpec) -> Result<Partition, LogError> {
+    async fn open(&self, spec: PartitionSpec, open: OpenOptions) -> Result<Partition, LogError> {
         let inner = &*self.inner;
         if inner.closed.load(Ordering::Acquire) {
             return Err(LogError::Closed);
@@ -271,7 +283,7 @@ impl Log {
         let (settings, role) = (spec.settings, spec.role);
         let dir = paths::partition(&inner.tools.options.dir, id);
         let inbox = inner.shard_of(id).ok_or(LogError::Closed)?;
-        let recover_options = inner.recover_options(&spec, inbox);
+        let recover_options = inner.recover_options(&spec, open, inbox);
         let recover_dir = dir.clone();
         let recovered = inner
             .tools
@@ -438,7 +450,12 @@ impl Inner {
         self.shards.get(shard as usize)
     }
 
-    fn recover_options(&self, spec: &PartitionSpec, inbox: &Inbox) -> RecoverOptions {
+    fn recover_options(
+        &self,
+        spec: &PartitionSpec,
+        open: OpenOptions,
+        inbox: &Inbox,
+    ) -> RecoverOptions {
         let options = &self.tools.options;
         RecoverOptions {
             partition: spec.name.clone(),
@@ -448,6 +465,7 @@ impl Inner {
             index_interval: options.index_interval_bytes,
             expiry_ms: expiry_ms(options),
             decompressed_bytes_max: options.decompressed_bytes_max,
+            open,
             clean: self.clean,
             log_dir: options.dir.clone(),
             progress: self.progress.clone(),

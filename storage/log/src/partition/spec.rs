@@ -27,6 +27,14 @@ pub struct PartitionSpec {
     pub role: Role,
 }
 
+/// What the owner knows of a partition's other copies when it opens it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OpenOptions {
+    /// Another node or the object store has the last sealed segment. If that segment is incomplete here,
+    /// the producer state must come from there.
+    pub has_other_copy: bool,
+}
+
 /// What a node does in a partition, as far as its log must know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {

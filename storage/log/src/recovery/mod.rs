@@ -39,7 +39,7 @@ use crate::{
     error::LogError,
     event::PartitionFailure,
     integrity::damage::DamageKind,
-    partition::spec::{Commit, Ends, PartitionSpec, Role, SegmentSpec},
+    partition::spec::{Commit, Ends, OpenOptions, PartitionSpec, Role, SegmentSpec},
     producer_state::ProducerState,
     recovery::{checkpoint::SyncedPoint, progress::Progress},
     segment::{
@@ -61,6 +61,7 @@ pub(crate) struct RecoverOptions {
     pub(crate) index_interval: u32,
     pub(crate) expiry_ms: i64,
     pub(crate) decompressed_bytes_max: usize,
+    pub(crate) open: OpenOptions,
     /// The last run ended with a clean stop.
     pub(crate) clean: bool,
     /// Up to where the active segment is known to be synced.
@@ -120,8 +121,8 @@ pub(crate) fn recover(
     let mut end = last_end.unwrap_or(first);
     let (mut active, mut failure) = (None, None);
     let mut needs_producer_state = saved.is_none() && !is_producer_state_known(spec, &sealed, end);
-    // The leader knows what a segment that is short here, and has no index file, cannot tell.
-    needs_producer_state |= spec.role == Role::Follower
+    // Others know what a segment that is short here, and has no index file, cannot tell.
+    needs_producer_state |= (spec.role == Role::Follower || options.open.has_other_copy)
         && saved.is_none()
         && sealed
             .last()

@@ -11,8 +11,8 @@ use std::{
 use bytes::Bytes;
 use mainstem_env::{Env, Fs, MemFs};
 use mainstem_log::{
-    Ack, AppendError, Commit, Flush, Log, LogOptions, Partition, PartitionError, PartitionSpec,
-    Read, ReadError, ReplicaAppend, Role, SegmentSpec, Sought, verify::Problem,
+    Ack, AppendError, Commit, Flush, Log, LogOptions, OpenOptions, Partition, PartitionError,
+    PartitionSpec, Read, ReadError, ReplicaAppend, Role, SegmentSpec, Sought, verify::Problem,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
 use mainstem_simulation::{Dice, Process, SimFs, World, run as simulate};
@@ -440,6 +440,25 @@ fn replica_that_missed_a_segment_asks_what_to_remember_also_after_a_restart() {
         log.close().await.unwrap();
         let (_log, replica) = open(&other, replica_spec(&source, |at| at == 0)).await;
         assert!(replica.needs_producer_state());
+    });
+}
+
+#[test]
+fn fenced_replica_without_its_last_sealed_segment_needs_the_state_of_another_copy() {
+    run(async {
+        let env = || inline_env(Arc::new(MemFs::new()));
+        let source = source(env(), &[100]).await;
+        for has_other_copy in [true, false] {
+            let registry = prometheus::Registry::new();
+            let (log, _events) = Log::start(env(), options(), &registry).await.unwrap();
+            let mut spec = replica_spec(&source, |_| true);
+            spec.role = Role::Fenced;
+            let open = OpenOptions { has_other_copy };
+            let replica = log.open_partition_with(spec, open).await.unwrap();
+            let leads = replica.set_role(Role::Leader(Commit::External)).await;
+            let expected = has_other_copy.then_some(PartitionError::NoProducerState);
+            assert_eq!(leads.err(), expected);
+        }
     });
 }
 
