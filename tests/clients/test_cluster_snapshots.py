@@ -126,6 +126,26 @@ def test_a_follower_without_its_last_sealed_segment_still_knows_the_producers(ma
     end_cluster(cluster)
 
 
+@pytest.mark.parametrize("replicas", [[2], pytest.param([1, 2], marks=pytest.mark.long)], ids=["only", "all"])
+def test_replicas_put_back_from_before_a_roll_reuse_no_offset(make_cluster, end_cluster, replicas):
+    cluster = make_cluster(f"snapshot-rolled-{len(replicas)}", 3, PATIENT)
+    three, nodes = cluster.nodes[3], [cluster.nodes[number] for number in replicas]
+    create(three, "t", replicas, min_insync_replicas=str(len(replicas)), retention_ms="-1", segment_ms="1")
+    append(nodes, OLD)
+    for node in nodes:
+        take_snapshot(node)
+    epoch = max(described(node, "t")[0]["leader_epoch"] for node in nodes)
+    until(lambda: append(nodes, NEW) and described(three, "t")[0]["leader_epoch"] > epoch + 1, "it rolls", LIMIT_S)
+    for node in nodes:
+        node.pause()
+    for node in nodes:
+        put_back(node)
+    for node in nodes:
+        node.start()
+    assert append(nodes, b"next") > GAP
+    end_cluster(cluster)
+
+
 def test_the_metadata_leader_sends_again_what_a_node_had_acknowledged(make_cluster, end_cluster):
     cluster = make_cluster("snapshot-metadata", 3, PATIENT)
     controller = cluster.nodes[cluster.controller()]

@@ -318,6 +318,9 @@ pub enum LogError {
         /// What is wrong with it.
         damage: JournalDamage,
     },
+    /// The active segment has lost records; see [`crate::OnLoss`]. Its files were not changed.
+    #[error("the active segment {0} is missing, truncated or corrupt")]
+    ActiveSegmentLost(PathBuf),
     /// A metric of this name is there already.
     #[error("failed to register metrics: {0}")]
     Metrics(#[from] prometheus::Error),

@@ -68,8 +68,8 @@ pub use partition::append_chain::AppendChain;
 pub use partition::moved::Moved;
 pub use partition::read::{Chunk, Read};
 pub use partition::spec::{
-    Commit, Ends, Flush, OpenOptions, PartitionSettings, PartitionSpec, ProducerSnapshot, Role,
-    SealInfo, SegmentInfo, SegmentSpec,
+    Commit, Ends, Flush, OnLoss, OpenOptions, PartitionSettings, PartitionSpec, ProducerSnapshot,
+    Role, SealInfo, SegmentInfo, SegmentSpec,
 };
 pub use partition::subscribers::{Progress, Subscription};
 pub use partition::transactions::OpenAtEnd;

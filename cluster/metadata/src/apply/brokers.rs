@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_record::{BrokerId, Incarnation, Member, TopicId};
+use mainstem_record::{BrokerId, Incarnation, Member, PartitionId, SegmentId, TopicId};
 
-use super::{HOST_BYTES_MAX, LISTENERS_MAX, PEER_BYTES_MAX, isr};
+use super::{HOST_BYTES_MAX, LISTENERS_MAX, PEER_BYTES_MAX, isr, partition_mut};
 use crate::{
     FeatureLevel,
     command::{Applied, ApplyError, Command},
@@ -258,6 +258,24 @@ fn moved(members: &mut Vec<Member>, now: Member, keep: bool) -> Option<Member> {
         members.remove(index);
     }
     Some(was)
+}
+
+/// [`Command::ReportLoss`]: for this segment, the broker's restart was unclean.
+pub(super) fn report_loss(
+    image: &mut Image,
+    member: Member,
+    partition: PartitionId,
+    segment: SegmentId,
+) -> Result<Applied, ApplyError> {
+    check_incarnation(image, member)?;
+    let open = partition_mut(image, partition)?.segments.back_mut();
+    if let Some(open) = open.filter(|open| open.id == segment && open.state.is_open())
+        && let Some(after) = restarted_open(open, member, Proof::NONE)
+    {
+        *open = after;
+        open.unverified.retain(|broker| *broker != member.broker);
+    }
+    Ok(Applied::BrokerChanged)
 }
 
 /// [`Command::FenceBroker`].

@@ -101,6 +101,11 @@ pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied
             brokers::set_attributes(image, *member, attributes)
         }
         Command::SetDiskState { member, disk } => brokers::set_disk(image, *member, *disk),
+        Command::ReportLoss {
+            member,
+            partition,
+            segment,
+        } => brokers::report_loss(image, *member, *partition, *segment),
         Command::SetDecommissioning { broker, on } => decommission::set(image, *broker, *on),
         Command::RemoveBroker { member, force } => decommission::remove(image, *member, *force),
         Command::AlterAssignments { changes } => Ok(assignments::alter(image, changes)),

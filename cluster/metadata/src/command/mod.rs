@@ -139,6 +139,16 @@ pub enum Command {
         /// All of it.
         disk: DiskState,
     },
+    /// A broker has lost records of an open segment, and leaves its ISR and ELR (R49). Nothing changes if
+    /// the segment is not open. Answers [`Applied::BrokerChanged`].
+    ReportLoss {
+        /// Which incarnation of it.
+        member: Member,
+        /// Which partition.
+        partition: PartitionId,
+        /// Its open segment.
+        segment: SegmentId,
+    },
     /// Starts or cancels an operator's drain of a broker. Answers [`Applied::BrokerChanged`].
     SetDecommissioning {
         /// Which broker.
@@ -445,8 +455,9 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::SetDiskState { .. } => FeatureLevel::V3,
-            Self::MarkCorrupt { .. } => FeatureLevel::V3,
+            Self::SetDiskState { .. } | Self::MarkCorrupt { .. } | Self::ReportLoss { .. } => {
+                FeatureLevel::V3
+            }
             Self::ReplaceSegments { new, .. } if new.observed.is_some() => FeatureLevel::V2,
             Self::AddComplete { copies } | Self::MarkDurable { copies }
                 if copies.iter().any(|copy| copy.observed.is_some()) =>

@@ -34,6 +34,7 @@ mod follow;
 mod hosted;
 mod lag;
 mod lead;
+mod loss;
 mod open;
 mod party;
 mod proposals;
@@ -118,6 +119,8 @@ struct Inner {
     doors: [tokio::sync::Mutex<()>; DOORS],
     /// Segments that this node helps to seal without being a replica (R23).
     recruited: Mutex<BTreeMap<PartitionId, SegmentId>>,
+    /// Open segments that an earlier incarnation may have written, until their log is open (R49).
+    inherited: Mutex<BTreeSet<SegmentId>>,
     /// What controllers have asked and is being worked on.
     asked: Mutex<BTreeSet<(&'static str, SegmentId)>>,
     watchers: Mutex<Vec<Arc<Moved>>>,
@@ -140,6 +143,7 @@ struct Inner {
 impl Host {
     /// A host without partitions; [`Host::run`] opens them.
     pub(crate) fn new(parts: HostParts, config: &Config) -> Self {
+        let inherited = loss::inherited(&parts.metadata.image(), parts.me);
         let inner = Inner {
             env: parts.env,
             metadata: parts.metadata,
@@ -155,6 +159,7 @@ impl Host {
             failed: RwLock::default(),
             doors: std::array::from_fn(|_| tokio::sync::Mutex::new(())),
             recruited: Mutex::default(),
+            inherited: Mutex::new(inherited),
             asked: Mutex::default(),
             watchers: Mutex::default(),
             changes: watch::Sender::new(0),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstem_log::{LogError, OpenOptions};
+use mainstem_log::LogError;
 use mainstem_metadata::{Image, PartitionRecord};
 use mainstem_record::PartitionId;
 
@@ -28,10 +28,7 @@ impl Host {
         let me = self.me();
         let spec = spec::partition_spec(image, (id, record), me, (settings, recruited));
         let role = spec.role;
-        let options = OpenOptions {
-            has_other_copy: spec::follows_remote_segment(image, record, me),
-        };
-        match self.inner.log.open_partition_with(spec, options).await {
+        match Box::pin(self.open_log(image, record, spec)).await {
             Ok(log) => {
                 log.delete_files_after(self.inner.policies.delete_delay(topic));
                 log.keep_parity(self.inner.policies.is_compacted(topic));

@@ -85,10 +85,10 @@ pub(crate) async fn replay(
 ) -> Result<(), LogError> {
     let (dir, shards, ring_bytes) = (&*options.dir, options.shards, options.ring_bytes());
     let (fs, root) = (env.fs.clone(), dir.to_owned());
-    let in_use = checkpoint.take_rings();
+    let (in_use, points) = (checkpoint.take_rings(), checkpoint.clone());
     let plan = env.blocking("log-replay", move || {
         for shard in in_use {
-            report_if_missing(&*fs, &paths::ring(&root, shard))?;
+            report_if_missing(&*fs, &paths::ring(&root, shard), &points)?;
         }
         look(&*fs, &root, shards, ring_bytes)
     });
@@ -128,8 +128,9 @@ pub(crate) async fn replay(
 
 /// A ring that was in use is there. If not, the process may go on all the same: what it held was written to
 /// the segments, too, and is lost only if they had not been synced when the power went.
-fn report_if_missing(fs: &dyn Fs, path: &Path) -> Result<(), LogError> {
+fn report_if_missing(fs: &dyn Fs, path: &Path, checkpoint: &Checkpoint) -> Result<(), LogError> {
     if !fs.exists(path).map_err(LogError::io(path))? {
+        checkpoint.set_incomplete();
         tracing::error!(
             path = %path.display(),
             "journal file of a shard is missing: the most recently acknowledged records may be lost"

@@ -31,10 +31,12 @@ use crate::{
     partition::{
         Partition, Tools,
         shared::{Shared, State, Status},
-        spec::{OpenOptions, PartitionSpec},
+        spec::{OnLoss, OpenOptions, PartitionSpec},
         to_its_end,
     },
-    recovery::{RecoverOptions, Recovered, checkpoint::Checkpoint, progress::Progress, recover},
+    recovery::{
+        RecoverOptions, Recovered, checkpoint::Checkpoint, progress::Progress, recover, salvage,
+    },
     segment::{file_pool::Pool, labels::Labels, open_files::Files},
     shard::{
         Core, Shard,
@@ -245,7 +247,7 @@ impl Log {
     /// As [`Log::open_partition`], with options.
     ///
     /// # Errors
-    /// As [`Log::open_partition`].
+    /// As [`Log::open_partition`]; [`LogError::ActiveSegmentLost`].
     pub fn open_partition_with(
         &self,
         spec: PartitionSpec,
@@ -284,12 +286,18 @@ impl Log {
         let dir = paths::partition(&inner.tools.options.dir, id);
         let inbox = inner.shard_of(id).ok_or(LogError::Closed)?;
         let recover_options = inner.recover_options(&spec, open, inbox);
-        let recover_dir = dir.clone();
+        let (recover_dir, checkpoint) = (dir.clone(), inner.checkpoint.clone());
         let recovered = inner
             .tools
             .env
             .blocking("log-recover", move || {
-                recover(&recover_options, &recover_dir, &spec)
+                let recovered = recover(&recover_options, &recover_dir, &spec)?;
+                if let Some(active) = &recovered.active
+                    && open.on_loss == OnLoss::Salvage
+                {
+                    salvage::save_point(&recover_options, &checkpoint, id, active)?;
+                }
+                Ok::<_, LogError>(recovered)
             })
             .await
             .ok_or(LogError::Closed)??;
@@ -470,6 +478,7 @@ impl Inner {
             log_dir: options.dir.clone(),
             progress: self.progress.clone(),
             synced: self.checkpoint.get(spec.id),
+            is_checkpoint_incomplete: self.checkpoint.is_incomplete(),
             dirs: self.dirs.clone(),
         }
     }

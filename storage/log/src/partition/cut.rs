@@ -122,6 +122,7 @@ pub(super) fn recover_options(inner: &Inner) -> RecoverOptions {
         open: OpenOptions::default(),
         clean: false,
         synced: None,
+        is_checkpoint_incomplete: false,
         log_dir: tools.options.dir.clone(),
         progress: Arc::default(),
         dirs: Arc::default(),

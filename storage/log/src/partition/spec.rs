@@ -33,6 +33,23 @@ pub struct OpenOptions {
     /// Another node or the object store has the last sealed segment. If that segment is incomplete here,
     /// the producer state must come from there.
     pub has_other_copy: bool,
+    /// What is done if the active segment has lost records.
+    pub on_loss: OnLoss,
+}
+
+/// What opening a partition does if its active segment has lost records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum OnLoss {
+    /// The partition fails if they were synced. A missing file is otherwise created.
+    #[default]
+    Fail,
+    /// For one of several replicas: [`crate::LogError::ActiveSegmentLost`] if the file is missing, and
+    /// there is a sign that it existed. Otherwise as [`OnLoss::Fail`].
+    RejectMissing,
+    /// For the only replica: that error also if the file is short or corrupt.
+    Reject,
+    /// The loss is on record, so no offset will be reused: every sound batch is kept.
+    Salvage,
 }
 
 /// What a node does in a partition, as far as its log must know.

@@ -9,13 +9,13 @@ use std::{
 use mainstem_env::{File, Fs, OpenMode};
 use mainstem_record::{Offset, PartitionName, TimestampMs};
 
-use super::{RecoverOptions, sealed::read_contents};
+use super::{RecoverOptions, salvage, sealed::read_contents};
 use crate::{
     directory::paths,
     error::LogError,
     event::PartitionFailure,
     integrity::digest::Digest,
-    partition::spec::SegmentSpec,
+    partition::spec::{OnLoss, SegmentSpec},
     planted::{Bug, planted},
     producer_state::ProducerState,
     recovery::{checkpoint::SyncedPoint, points::put_base_point},
@@ -42,6 +42,8 @@ pub(super) struct Found {
     pub(super) failure: Option<PartitionFailure>,
     /// It was begun here: what is remembered at its base was known then.
     pub(super) began: bool,
+    /// It was salvaged, and has all its bytes: some of them are corrupt.
+    pub(super) is_corrupt: bool,
 }
 
 /// An active segment that is being opened.
@@ -77,14 +79,18 @@ pub(super) fn open(
     // An index file of a segment that is not sealed would soon be out of date.
     let index_path = path.with_extension(paths::INDEX);
     delete_file(fs, &index_path).map_err(LogError::io(&index_path))?;
-    let point = read_point(options, &path, spec)?;
+    let mut point = read_point(options, &path, spec)?;
+    let synced = later(
+        options.synced.filter(|s| s.segment == spec.id),
+        point.as_ref(),
+    );
+    if options.open.on_loss == OnLoss::Salvage {
+        point = salvage::fitting_point(options, &path, point)?;
+    }
     let mut opening = Opening {
         producer_state_known,
         began: point.is_some(),
-        synced: later(
-            options.synced.filter(|s| s.segment == spec.id),
-            point.as_ref(),
-        ),
+        synced,
         options,
         dir,
         spec,
@@ -193,6 +199,10 @@ impl Opening<'_> {
         self.synced.map_or(0, |point| point.position)
     }
 
+    fn salvages(&self) -> bool {
+        self.options.open.on_loss == OnLoss::Salvage
+    }
+
     /// Makes what is remembered at the base durable with the segment: what told it may be dropped.
     fn save_base_producer_state(&self, dedupe: ProducerState) -> Result<ProducerState, LogError> {
         if !self.producer_state_known {
@@ -209,7 +219,7 @@ impl Opening<'_> {
 
     fn missing(self, dedupe: ProducerState) -> Result<Found, LogError> {
         let (options, spec) = (self.options, self.spec);
-        if self.synced_bytes() == 0 {
+        if self.synced_bytes() == 0 || self.salvages() {
             let interval = options.index_interval;
             let active = create_active(
                 (&*options.fs, &options.pool),
@@ -227,6 +237,7 @@ impl Opening<'_> {
                 dedupe,
                 failure: None,
                 began: self.began,
+                is_corrupt: false,
             });
         }
         let state = SegmentState {
@@ -253,6 +264,7 @@ impl Opening<'_> {
             dedupe,
             failure: Some(failure),
             began: true,
+            is_corrupt: false,
         })
     }
 
@@ -268,13 +280,15 @@ impl Opening<'_> {
             return Ok(None);
         };
         let header = &contents.header;
+        // In a salvage the point knows better than the corrupt file.
         let goes_on = header.bytes <= len
-            && self
-                .leads_to_its_end(&contents, file)
-                .map_err(LogError::io(&self.path))?;
+            && (self.salvages()
+                || self
+                    .leads_to_its_end(&contents, file)
+                    .map_err(LogError::io(&self.path))?);
         let digest = if !goes_on {
             None
-        } else if self.options.clean {
+        } else if self.options.clean || self.salvages() {
             Some(contents.digest)
         } else {
             // After a crash of the machine the end of what was synced is looked at once more.
@@ -327,7 +341,7 @@ impl Opening<'_> {
     }
 
     /// Finds out how much of the segment is good.
-    fn scan(self, (file, len): (Arc<dyn File>, u64), start: Start) -> Result<Found, LogError> {
+    fn scan(mut self, (file, len): (Arc<dyn File>, u64), start: Start) -> Result<Found, LogError> {
         let scan_options = ScanOptions {
             rule: BatchRule::of(self.spec),
             limit: len,
@@ -336,8 +350,17 @@ impl Opening<'_> {
             decompressed_bytes_max: self.options.decompressed_bytes_max,
         };
         let (mut dedupe, saved_position) = (start.dedupe, start.scan.position);
-        let scan = scan(&*file, &scan_options, start.scan, &mut dedupe)
+        let mut scan = scan(&*file, &scan_options, start.scan, &mut dedupe)
             .map_err(LogError::io(&self.path))?;
+        let is_corrupt = self.salvages() && self.synced_bytes() <= len;
+        if let Some(synced) = self.synced.filter(|_| self.salvages()) {
+            let may_end;
+            (scan, may_end) =
+                salvage::scan_past_corruption(&*file, (&scan_options, synced), scan, &mut dedupe)
+                    .map_err(LogError::io(&self.path))?;
+            self.synced
+                .take_if(|it| may_end && scan.position < it.position);
+        }
         self.options
             .progress
             .scanned(scan.position - saved_position);
@@ -377,6 +400,7 @@ impl Opening<'_> {
             dedupe,
             failure: None,
             began: self.began,
+            is_corrupt,
         })
     }
 
@@ -406,6 +430,9 @@ impl Opening<'_> {
         scan: Scan,
         dedupe: ProducerState,
     ) -> Result<Found, LogError> {
+        if self.options.open.on_loss == OnLoss::Reject {
+            return Err(LogError::ActiveSegmentLost(self.path));
+        }
         let reason = scan.bad.as_ref().map(ToString::to_string);
         let failure = self.failure(scan.position);
         tracing::error!(
@@ -437,6 +464,7 @@ impl Opening<'_> {
             dedupe,
             failure: Some(failure),
             began: true,
+            is_corrupt: false,
         })
     }
 

@@ -57,6 +57,8 @@ pub(crate) struct Checkpoint {
     env: Env,
     path: PathBuf,
     saved: Mutex<Saved>,
+    /// The file or a journal was lost, so segments may have been written that no point names.
+    is_incomplete: AtomicBool,
     writing: AtomicBool,
     /// Held while the file is written, since two writers would share the temporary file. True once
     /// the log is closed.
@@ -70,26 +72,35 @@ impl Checkpoint {
     /// guards against damage that is rarer than a crash while it is replaced.
     pub(crate) fn load(env: Env, path: PathBuf) -> io::Result<Self> {
         let saved = match env.fs.read(&path, FILE_BYTES_MAX) {
-            Ok(bytes) => decode(&bytes).unwrap_or_else(|| {
+            Ok(bytes) => decode(&bytes).or_else(|| {
                 tracing::error!(path = %path.display(), "checkpoint file is corrupt: ignoring it");
-                Saved::default()
+                None
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::error!(
                     path = %path.display(),
                     "checkpoint file is missing: loss of synced data may go undetected"
                 );
-                Saved::default()
+                None
             }
             Err(error) => return Err(error),
         };
         Ok(Self {
             env,
             path,
-            saved: Mutex::new(saved),
+            is_incomplete: AtomicBool::new(saved.is_none()),
+            saved: Mutex::new(saved.unwrap_or_default()),
             writing: AtomicBool::new(false),
             is_closed: Mutex::new(false),
         })
+    }
+
+    pub(crate) fn is_incomplete(&self) -> bool {
+        self.is_incomplete.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_incomplete(&self) {
+        self.is_incomplete.store(true, Ordering::Release);
     }
 
     pub(crate) fn get(&self, id: PartitionId) -> Option<SyncedPoint> {

@@ -7,6 +7,7 @@
 //!   bad tail is cut if it begins at or above the synced point; below it the partition has failed
 //!   and nothing is cut. What lies below the recovery point is not looked at: damage there is met
 //!   by readers.
+//! - An owner that can record the loss is told of it instead, and then has the segment [`salvage`]d.
 //!
 //! Everything here blocks.
 
@@ -14,9 +15,11 @@ mod active;
 pub(crate) mod base_state;
 pub(crate) mod checkpoint;
 mod cut;
+mod missing;
 pub(crate) mod points;
 pub(crate) mod progress;
 mod replaced;
+pub(crate) mod salvage;
 mod sealed;
 
 pub(crate) use sealed::{good_header, rebuild_index};
@@ -66,6 +69,8 @@ pub(crate) struct RecoverOptions {
     pub(crate) clean: bool,
     /// Up to where the active segment is known to be synced.
     pub(crate) synced: Option<SyncedPoint>,
+    /// The checkpoint or a journal was lost, so `synced` may know of too little.
+    pub(crate) is_checkpoint_incomplete: bool,
     /// The directory of the log.
     pub(crate) log_dir: PathBuf,
     pub(crate) progress: Arc<Progress>,
@@ -101,6 +106,7 @@ pub(crate) fn recover(
         make_dir(&*options.fs, dir)?;
     }
     let sealed: Vec<SegmentSpec> = spec.segments.iter().copied().filter(is_sealed).collect();
+    let missing = missing::find(options, dir, spec)?;
     let saved = base_state::recover(options, dir, spec)?;
     let replaced = tidy(options, dir, spec)?;
     let mut chain = Vec::with_capacity(spec.segments.len());
@@ -115,6 +121,13 @@ pub(crate) fn recover(
         damaged.extend(damage.map(|kind| (segment.clone(), kind)));
         chain.push(segment);
     }
+    let incomplete = sealed
+        .last()
+        .zip(damaged.last())
+        .filter(|(last, (it, _))| it.id == last.id);
+    if let Some(path) = missing {
+        missing::accept(options, path, incomplete.is_some())?;
+    }
     let dedupe_after_sealed = || sealed::dedupe_after(options, dir, held_run(&sealed));
     let first = spec.segments.first().map_or(spec.log_start, |s| s.base);
     let last_end = spec.segments.iter().rev().find_map(|segment| segment.end);
@@ -124,12 +137,8 @@ pub(crate) fn recover(
     // Others know what a segment that is short here, and has no index file, cannot tell.
     needs_producer_state |= (spec.role == Role::Follower || options.open.has_other_copy)
         && saved.is_none()
-        && sealed
-            .last()
-            .zip(damaged.last())
-            .is_some_and(|(last, (it, _))| {
-                it.id == last.id && good_header(&*options.fs, &it.path, last).is_none()
-            });
+        && incomplete
+            .is_some_and(|(last, (it, _))| good_header(&*options.fs, &it.path, last).is_none());
     let mut dedupe;
     let last = spec.segments.last().filter(|s| s.end.is_none());
     if let Some(last) = last.filter(|last| last.held) {
@@ -142,6 +151,9 @@ pub(crate) fn recover(
             replaced::remove_points(options, dir, &replaced)?;
         }
         needs_producer_state &= !found.began;
+        if found.is_corrupt {
+            damaged.push((found.segment.clone(), DamageKind::Damaged));
+        }
         chain.push(found.segment);
         active = found.active;
         failure = found.failure;

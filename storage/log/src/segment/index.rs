@@ -87,18 +87,28 @@ impl Index {
     /// shard refuses what does not.
     pub(crate) fn push(&mut self, header: &BatchHeader, position: u64) {
         if position >= self.next_at {
-            let offset = u32::try_from(header.base_offset.0 - self.base.0);
-            if let (Ok(offset), Ok(position32)) = (offset, u32::try_from(position)) {
-                self.entries.push(Entry {
-                    offset,
-                    position: position32,
-                    max_before: self.max_timestamp,
-                });
-                self.next_at = position + u64::from(self.interval);
-            }
+            self.push_entry(header.base_offset, position);
         }
         self.max_timestamp = self.max_timestamp.max(header.max_timestamp.0);
         self.min_timestamp = self.min_timestamp.min(header.base_timestamp.0);
+    }
+
+    /// Takes note of a corrupt range that begins here. The next batch gets an entry, which leads past it.
+    pub(crate) fn push_corrupt(&mut self, offset: Offset, position: u64) {
+        self.push_entry(offset, position);
+        self.next_at = position + 1;
+    }
+
+    fn push_entry(&mut self, offset: Offset, position: u64) {
+        let offset = u32::try_from(offset.0 - self.base.0);
+        if let (Ok(offset), Ok(position32)) = (offset, u32::try_from(position)) {
+            self.entries.push(Entry {
+                offset,
+                position: position32,
+                max_before: self.max_timestamp,
+            });
+            self.next_at = position + u64::from(self.interval);
+        }
     }
 
     pub(crate) fn base(&self) -> Offset {

@@ -453,7 +453,10 @@ fn fenced_replica_without_its_last_sealed_segment_needs_the_state_of_another_cop
             let (log, _events) = Log::start(env(), options(), &registry).await.unwrap();
             let mut spec = replica_spec(&source, |_| true);
             spec.role = Role::Fenced;
-            let open = OpenOptions { has_other_copy };
+            let open = OpenOptions {
+                has_other_copy,
+                ..OpenOptions::default()
+            };
             let replica = log.open_partition_with(spec, open).await.unwrap();
             let leads = replica.set_role(Role::Leader(Commit::External)).await;
             let expected = has_other_copy.then_some(PartitionError::NoProducerState);

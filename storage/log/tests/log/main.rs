@@ -30,6 +30,7 @@ mod recovery;
 mod repair;
 mod replicas;
 mod rolling;
+mod salvage;
 mod scrub;
 mod seeded;
 mod sim;

@@ -1,5 +1,6 @@
 //! Files of a log that somebody has removed, while the node was down and while it ran: what can be made
-//! again is made again; what cannot is an error for exactly those records, and never an empty log.
+//! again is made again; what cannot is an error or a gap for exactly those records, and never an
+//! empty log.
 
 use std::{
     fs,
@@ -15,6 +16,8 @@ use mainstem_tests::{
 const DAMAGED: i32 = 3;
 /// Kafka's KAFKA_STORAGE_ERROR.
 const STORAGE_ERROR: i16 = 56;
+/// How far above the base of a segment that has lost records the next one begins.
+const GAP: i64 = 1 << 32;
 /// Records of one round.
 const RECORDS: i64 = 20;
 /// The topic whose files are removed, and one that must not notice.
@@ -215,17 +218,46 @@ fn an_active_segment_may_go_while_the_node_runs() {
     active_is_lost(&node, &path);
 }
 
-/// The partition takes no records, and says so; what was sealed and other topics go on.
-fn active_is_lost(node: &Node, path: &Path) {
+#[test]
+fn a_partition_directory_that_is_gone_with_all_its_traces_is_no_empty_one() {
+    let mut node = used_node();
+    node.stop();
+    let path = segment(&node, RECORDS);
+    remove(&what_can_be_made_again(&node.data_dir()));
+    fs::remove_dir_all(path.parent().expect("a directory")).expect("it was there");
+    node.start_again();
+    continues_behind_a_gap(&node, &path);
+}
+
+#[test]
+fn a_corrupt_batch_in_the_active_segment_costs_its_record_only() {
+    const CORRUPT: i64 = RECORDS + 7;
+    let mut node = used_node();
+    node.stop();
+    let path = segment(&node, CORRUPT);
+    let (mut bytes, value) = (fs::read(&path).expect("a file"), value(SPOILT, CORRUPT));
+    let position = bytes.windows(value.len()).position(|part| part == value);
+    bytes[position.expect("the record")] ^= 1;
+    fs::write(&path, bytes).expect("written");
+    // As after a crash, the start reads the segment.
+    remove(&[node.data_dir().join("log/clean-shutdown")]);
+    node.start_again();
+    continues_behind_a_gap(&node, &path);
+    reads(&node, SPOILT, 0, CORRUPT);
     let mut kafka = Connection::open(node.kafka());
-    let batch = Batch::new(&[(b"k", b"v")]).encode();
-    assert_eq!(kafka.produce(SPOILT, -1, &batch).0, STORAGE_ERROR);
-    assert_ne!(
-        kafka.fetch(SPOILT, RECORDS, 1).0,
-        0,
-        "a record that is not there"
-    );
+    assert_eq!(kafka.fetch(SPOILT, CORRUPT, 1).0, STORAGE_ERROR);
+    reads(&node, SPOILT, CORRUPT + 1, 2 * RECORDS);
+}
+
+fn active_is_lost(node: &Node, path: &Path) {
+    continues_behind_a_gap(node, path);
     reads(node, SPOILT, 0, RECORDS);
+}
+
+/// The partition reuses no offset, and says what it has lost; other topics have no gap.
+fn continues_behind_a_gap(node: &Node, path: &Path) {
+    let mut kafka = Connection::open(node.kafka());
+    produce(node, SPOILT, RECORDS + GAP);
     let end = kafka.offset(OTHER, -1);
     reads(node, OTHER, 0, end);
     produce(node, OTHER, end);

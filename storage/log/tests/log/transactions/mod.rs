@@ -69,7 +69,7 @@ struct World {
     remote_spanning: u32,
 }
 
-fn data_batch(producer: i64, epoch: i16, sequence: i32) -> Bytes {
+pub(crate) fn data_batch(producer: i64, epoch: i16, sequence: i32) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions {
         attributes: Attributes(0).with_transactional(true),
         producer_id: ProducerId(producer),
@@ -81,7 +81,12 @@ fn data_batch(producer: i64, epoch: i16, sequence: i32) -> Bytes {
     builder.finish().unwrap().freeze()
 }
 
-fn marker(producer: (i64, i16), commit: bool, coordinator_epoch: i32, bumps_epoch: bool) -> Append {
+pub(crate) fn marker(
+    producer: (i64, i16),
+    commit: bool,
+    coordinator_epoch: i32,
+    bumps_epoch: bool,
+) -> Append {
     Append::Marker {
         producer: (ProducerId(producer.0), ProducerEpoch(producer.1)),
         marker: Marker {

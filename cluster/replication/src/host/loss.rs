@@ -1,0 +1,96 @@
+//! An open segment that has lost records while this node was down (R49). The metadata records the loss
+//! before the log is changed, so that no crash in between lets this node certify the segment's end.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use mainstem_log::{LogError, OnLoss, OpenOptions, Partition, PartitionSpec};
+use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, ProposeError};
+use mainstem_record::{Member, PartitionId, SegmentId};
+
+use super::{Host, spec};
+
+/// How long to wait before a report without a response is proposed again.
+const RETRY: Duration = Duration::from_millis(250);
+
+/// Why the log of a partition is not open.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotOpened {
+    #[error(transparent)]
+    Log(#[from] LogError),
+    #[error("failed to report that the active segment has lost records: {0}")]
+    Report(#[from] ProposeError),
+}
+
+/// The open segments of a broker that has just registered.
+pub(super) fn inherited(image: &Image, me: Member) -> BTreeSet<SegmentId> {
+    let open = image
+        .partitions()
+        .filter_map(|(.., record)| record.active());
+    let own = open.filter(|it| it.replicas.contains(&me.broker) && it.leader_member() != me);
+    own.map(|it| it.id).collect()
+}
+
+// === impl Host ===
+
+impl Host {
+    /// Opens the log of a partition. If its active segment has lost records, reports that and keeps what
+    /// is left.
+    pub(super) async fn open_log(
+        &self,
+        image: &Image,
+        record: &PartitionRecord,
+        spec: PartitionSpec,
+    ) -> Result<Partition, NotOpened> {
+        let log = &self.inner.log;
+        let mut options = OpenOptions {
+            has_other_copy: spec::follows_remote_segment(image, record, self.me()),
+            on_loss: OnLoss::Fail,
+        };
+        let inherited = record.active().filter(|open| {
+            image.feature_level >= FeatureLevel::V3
+                && self.inner.inherited.lock().contains(&open.id)
+        });
+        let Some(open) = inherited else {
+            return Ok(log.open_partition_with(spec, options).await?);
+        };
+        options.on_loss = match open.replicas.len() {
+            1 => OnLoss::Reject,
+            _ => OnLoss::RejectMissing,
+        };
+        let partition = match log.open_partition_with(spec.clone(), options).await {
+            Err(error @ LogError::ActiveSegmentLost(_)) => {
+                tracing::error!(
+                    partition = %spec.name, %error,
+                    "this replica has lost records; unless another one has them, the partition \
+                     continues behind a gap"
+                );
+                self.report_loss(spec.id, open.id).await?;
+                options.on_loss = OnLoss::Salvage;
+                log.open_partition_with(spec, options).await?
+            }
+            opened => opened?,
+        };
+        self.inner.inherited.lock().remove(&open.id);
+        Ok(partition)
+    }
+
+    async fn report_loss(
+        &self,
+        partition: PartitionId,
+        segment: SegmentId,
+    ) -> Result<(), ProposeError> {
+        loop {
+            let command = Command::ReportLoss {
+                member: self.me(),
+                partition,
+                segment,
+            };
+            match self.metadata().propose(command).await {
+                Err(error) if error.is_retriable() && !self.inner.stop.is_cancelled() => {
+                    self.inner.env.sleep(RETRY).await;
+                }
+                outcome => return outcome.map(drop),
+            }
+        }
+    }
+}

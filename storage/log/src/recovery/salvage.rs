@@ -1,0 +1,147 @@
+//! Keeping the sound batches of an active segment that has lost records. Corrupt bytes stay where they
+//! are, and the index leads past them, so the segment can be sealed and read like any corrupt sealed one.
+
+use std::{io, ops::Range, path::Path};
+
+use mainstem_env::{File, OpenMode};
+use mainstem_record::{BatchHeader, Offset, PartitionId};
+
+use super::{
+    RecoverOptions,
+    checkpoint::{Checkpoint, SyncedPoint},
+};
+use crate::{
+    directory::paths,
+    error::LogError,
+    integrity::digest::{CHUNK_BYTES, Digest},
+    producer_state::ProducerState,
+    segment::{
+        active::Active,
+        index::SEGMENT_OFFSETS_MAX,
+        index_file::Contents,
+        open_files::delete_file,
+        scan::{BatchReader, BatchRule, Scan, ScanOptions, WINDOW_BYTES, read_range, scan},
+    },
+};
+
+/// Bytes of a batch that holds a transaction marker.
+const MARKER_BYTES: usize = 78;
+
+/// The recovery point of the segment file at `path`. One that covers more than the file has is deleted.
+/// Blocks.
+pub(super) fn fitting_point(
+    options: &RecoverOptions,
+    path: &Path,
+    point: Option<Contents>,
+) -> Result<Option<Contents>, LogError> {
+    let fs = &*options.fs;
+    let len = match fs.open(path, OpenMode::Read).and_then(|file| file.len()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+        len => len.map_err(LogError::io(path))?,
+    };
+    if point.as_ref().is_none_or(|it| it.header.bytes <= len) {
+        return Ok(point);
+    }
+    delete_file(fs, &path.with_extension(paths::SNAPSHOT)).map_err(LogError::io(path))?;
+    Ok(None)
+}
+
+/// Makes the synced point that of the salvaged segment, durably: a later start must neither miss what is
+/// gone, nor take corruption for a torn write. Blocks.
+pub(crate) fn save_point(
+    options: &RecoverOptions,
+    checkpoint: &Checkpoint,
+    id: PartitionId,
+    active: &Active,
+) -> Result<(), LogError> {
+    let point = SyncedPoint {
+        segment: active.segment.id,
+        offset: active.synced,
+        position: active.synced_position,
+    };
+    checkpoint.set(id, point);
+    let written = checkpoint.write(&*options.fs);
+    written.map_err(LogError::io(paths::checkpoint(&options.log_dir)))
+}
+
+/// Continues a scan that has stopped below the synced point. Also returns whether the segment may end
+/// where the scan then ends. It may not if a corrupt range may hide the outcome of a transaction, which
+/// would get that of its producer's next one. Blocks.
+pub(super) fn scan_past_corruption(
+    file: &dyn File,
+    (options, synced): (&ScanOptions, SyncedPoint),
+    mut scanned: Scan,
+    dedupe: &mut ProducerState,
+) -> io::Result<(Scan, bool)> {
+    let limit = options.limit.min(synced.position);
+    let is_short = limit < synced.position;
+    let mut reader = BatchReader::new(file, limit, WINDOW_BYTES);
+    while scanned.position < synced.position {
+        let start = scanned.position;
+        let header = reader.header(start)?.ok();
+        let stated_end = header.as_ref().map(|it| start + it.size_bytes() as u64);
+        let candidates = stated_end.into_iter().chain(start + 1..limit);
+        let sound = first_sound(
+            &mut reader,
+            (options.rule, scanned.next),
+            candidates,
+            synced,
+        )?;
+        let at_synced = Some((synced.position, synced.offset));
+        let at_synced = at_synced.filter(|_| !is_short && scanned.next < synced.offset);
+        let Some((position, next)) = sound.or(at_synced) else {
+            return Ok((scanned, is_short));
+        };
+        let is_data =
+            |it: BatchHeader| !it.attributes.is_control() && it.size_bytes() > MARKER_BYTES;
+        let is_one_data_batch = stated_end == Some(position) && header.is_some_and(is_data);
+        if !is_one_data_batch && dedupe.transactions.producers().next().is_some() {
+            return Ok((scanned, false));
+        }
+        scanned.index.push_corrupt(scanned.next, start);
+        digest_as_corrupt(file, start..position, &mut scanned.digest)?;
+        (scanned.position, scanned.next, scanned.bad) = (position, next, None);
+        scanned = scan(file, options, scanned, dedupe)?;
+    }
+    Ok((scanned, true))
+}
+
+/// The position and base offset of the first candidate that is a sound batch above `after`. The checksum
+/// does not cover the base offset, so the next header or the synced point must confirm it.
+fn first_sound(
+    reader: &mut BatchReader<'_>,
+    (rule, after): (BatchRule, Offset),
+    candidates: impl Iterator<Item = u64>,
+    synced: SyncedPoint,
+) -> io::Result<Option<(u64, Offset)>> {
+    for position in candidates {
+        let Ok(header) = reader.header(position)? else {
+            continue;
+        };
+        let offsets = 1..=SEGMENT_OFFSETS_MAX;
+        let fits = offsets.contains(&header.base_offset.0.saturating_sub(after.0));
+        if !fits || !rule.has_epoch(&header) || reader.batch(position, &header)?.is_err() {
+            continue;
+        }
+        let end = position + header.size_bytes() as u64;
+        let follows = |next: BatchHeader| rule.check(&next, header.next_offset()).is_ok();
+        let is_last = (end, header.next_offset()) == (synced.position, synced.offset);
+        if is_last || reader.header(end)?.is_ok_and(follows) {
+            return Ok(Some((position, header.base_offset)));
+        }
+    }
+    Ok(None)
+}
+
+/// Takes in other bytes than the file has, so that the scrub and copies never take the range for sound.
+fn digest_as_corrupt(file: &dyn File, range: Range<u64>, digest: &mut Digest) -> io::Result<()> {
+    let mut start = range.start;
+    while start < range.end {
+        let end = range.end.min(start + CHUNK_BYTES);
+        let bytes = read_range(file, start, end)?;
+        let inverted: Vec<u8> = bytes.iter().map(|byte| !byte).collect();
+        digest.update(&inverted);
+        start = end;
+    }
+    Ok(())
+}

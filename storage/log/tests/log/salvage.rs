@@ -1,0 +1,175 @@
+//! An active segment that has lost records: its owner is told, and then every sound batch is kept.
+
+use std::sync::Arc;
+
+use mainstem_env::Fs;
+use mainstem_log::{
+    Ack, Append, Flush, Log, LogError, LogOptions, OnLoss, OpenOptions, Partition, PartitionSpec,
+    Read,
+};
+use mainstem_record::Offset;
+use mainstem_simulation::SimFs;
+
+use crate::{
+    support::{append, batch, options, run, segment_spec, spec, start},
+    transactions::{data_batch, marker},
+};
+
+const RECORDS: i64 = 6;
+
+async fn open(
+    fs: &SimFs,
+    spec: PartitionSpec,
+    on_loss: OnLoss,
+) -> Result<(Log, Partition), LogError> {
+    let fs: Arc<dyn Fs> = Arc::new(fs.clone());
+    let options = LogOptions {
+        journal_bytes: 0,
+        ..options()
+    };
+    let (log, _events) = start(&fs, options).await;
+    let open = OpenOptions {
+        on_loss,
+        ..OpenOptions::default()
+    };
+    let partition = log.open_partition_with(spec, open).await?;
+    Ok((log, partition))
+}
+
+async fn is_rejected(fs: &SimFs, spec: PartitionSpec, on_loss: OnLoss) -> bool {
+    let opened = open(&fs.process_death(), spec, on_loss).await;
+    matches!(opened, Err(LogError::ActiveSegmentLost(_)))
+}
+
+fn remove(fs: &SimFs, ending: &str) {
+    for path in fs.files(ending) {
+        fs.remove_file(&path).unwrap();
+    }
+}
+
+/// A log that was killed after these appends, which its checkpoint knows of.
+async fn killed(appends: Vec<Append>) -> SimFs {
+    let fs = SimFs::new();
+    let (log, partition) = open(&fs, spec(Flush::Always), OnLoss::Fail).await.unwrap();
+    for append in appends {
+        partition.append(append).await.unwrap().await.unwrap();
+    }
+    log.close().await.unwrap();
+    let fs = fs.process_death();
+    remove(&fs, "clean-shutdown");
+    fs
+}
+
+fn records() -> Vec<Append> {
+    (0..RECORDS).map(|_| append(batch(&["a"]))).collect()
+}
+
+/// The first segment is sealed at `end`, and the second one is active.
+fn rolled(end: i64) -> PartitionSpec {
+    let mut spec = spec(Flush::Always);
+    spec.segments[0].end = Some(Offset(end));
+    spec.segments.push(segment_spec(1, end));
+    spec
+}
+
+async fn unreadable(partition: &Partition) -> Vec<i64> {
+    let mut offsets = Vec::new();
+    for offset in 0..RECORDS {
+        let read = partition.read(Read {
+            from: Offset(offset),
+            bytes_max: 1,
+            at_least_one_batch: true,
+            end: Offset(i64::MAX),
+        });
+        if !read.await.is_ok_and(|it| it.next == Offset(offset + 1)) {
+            offsets.push(offset);
+        }
+    }
+    offsets
+}
+
+#[test]
+fn salvage_costs_only_the_corrupt_batches() {
+    let length = batch(&["a"]).len();
+    // In the base offset, the length, the epoch and the records.
+    let places = [7, 11, 15, 65].into_iter();
+    let cases = places.flat_map(|at| [vec![0], vec![2], vec![5], vec![1, 4]].map(|it| (at, it)));
+    for (at, corrupt) in cases {
+        run(async {
+            let fs = killed(records()).await;
+            remove(&fs, ".snap");
+            for offset in &corrupt {
+                let position = *offset as usize * length + at;
+                fs.edit(&fs.files(".log")[0], |content| content[position] ^= 1);
+            }
+            assert!(is_rejected(&fs, spec(Flush::Always), OnLoss::Reject).await);
+            let salvaged = open(&fs, spec(Flush::Always), OnLoss::Salvage).await;
+            let (log, partition) = salvaged.unwrap();
+            assert_eq!(log.damages().len(), 1);
+            assert_eq!(partition.seal_begin().await.unwrap().end, Offset(RECORDS));
+            let next = segment_spec(1, RECORDS);
+            partition.seal_commit(next).await.unwrap();
+            assert_eq!(unreadable(&partition).await, corrupt, "byte {at}");
+
+            let again = open(&fs.process_death(), rolled(RECORDS), OnLoss::Reject).await;
+            let (log, partition) = again.unwrap();
+            log.scrub().await;
+            assert_eq!(log.damages().len(), 1, "the scrub finds it");
+            assert_eq!(unreadable(&partition).await, corrupt, "byte {at}");
+        });
+    }
+}
+
+#[test]
+fn salvaged_short_segment_opens_again_as_it_is() {
+    run(async {
+        let fs = killed(records()).await;
+        let kept = 2 * batch(&["a"]).len() + 10;
+        fs.edit(&fs.files(".log")[0], |content| content.truncate(kept));
+        assert!(is_rejected(&fs, spec(Flush::Always), OnLoss::Reject).await);
+        let salvaged = open(&fs, spec(Flush::Always), OnLoss::Salvage).await;
+        assert_eq!(salvaged.unwrap().1.ends().log_end, Offset(2));
+        assert!(!is_rejected(&fs, spec(Flush::Always), OnLoss::Reject).await);
+    });
+}
+
+#[test]
+fn corrupt_marker_is_salvaged_only_with_a_recovery_point_that_covers_it() {
+    for has_point in [true, false] {
+        run(async {
+            let data = data_batch(7, 0, 0);
+            let position = data.len() + 65;
+            let data = Append::TransactionalBatch {
+                batch: data,
+                guard: None,
+                ack: Ack::Written,
+            };
+            let fs = killed(vec![data, marker((7, 0), false, 0, false)]).await;
+            if !has_point {
+                remove(&fs, ".snap");
+            }
+            fs.edit(&fs.files(".log")[0], |content| content[position] ^= 1);
+            let salvaged = open(&fs, spec(Flush::Always), OnLoss::Salvage).await;
+            assert_eq!(salvaged.unwrap().1.has_failed(), !has_point);
+        });
+    }
+}
+
+#[test]
+fn missing_active_segment_is_lost_unless_the_log_ended_just_before_creating_it() {
+    run(async {
+        let fs = killed(records()).await;
+        assert!(!is_rejected(&fs, rolled(RECORDS), OnLoss::Reject).await);
+        // The directory is a snapshot, and the metadata knows of more.
+        assert!(is_rejected(&fs, rolled(RECORDS + 1), OnLoss::RejectMissing).await);
+        let mut all_deleted = rolled(RECORDS + 1);
+        all_deleted.segments.remove(0);
+        assert!(is_rejected(&fs, all_deleted, OnLoss::Reject).await);
+
+        for ending in [".log", ".snap", "checkpoint"] {
+            remove(&fs, ending);
+            assert!(is_rejected(&fs, spec(Flush::Always), OnLoss::RejectMissing).await);
+        }
+        assert!(!is_rejected(&SimFs::new(), spec(Flush::Always), OnLoss::Reject).await);
+    });
+}
