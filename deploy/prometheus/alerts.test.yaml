@@ -365,7 +365,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: mainstem, instance: a, transactional_id: payer, producer_id: "7", partition: ledger-1}
             exp_annotations:
-              summary: A transaction of payer (producer 7) was aborted in ledger-1, and may be committed elsewhere.
+              summary: A transaction of payer (producer 7) may be committed without its records in ledger-1.
               description: See "Torn transactions" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#torn-transactions
       - {eval_time: 71m, alertname: MainstemTransactionTorn, exp_alerts: []}

@@ -193,7 +193,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "A transaction of {{ $labels.transactional_id }} (producer {{ $labels.producer_id }}) was aborted in {{ $labels.partition }}, and may be committed elsewhere."
+          summary: "A transaction of {{ $labels.transactional_id }} (producer {{ $labels.producer_id }}) may be committed without its records in {{ $labels.partition }}."
           description: See "Torn transactions" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#torn-transactions
 

@@ -1,7 +1,9 @@
-"""A power cut takes the marker of one of a transaction's two partitions."""
+"""A power cut takes the marker or the records of one of a transaction's two partitions."""
 
 import os
 
+import pytest
+from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.transactional import LIMIT_S, Librdkafka, expect
@@ -10,20 +12,56 @@ from harness.wait import let_pass, until
 TORN = "mainstem_transaction_torn_timestamp_seconds"
 
 
+def create(node, names, partitions=2):
+    admin = AdminClient({**node.librdkafka(), "log_level": 0})
+    topics = [NewTopic(name, partitions, config={"mainstem.flush": "os"}) for name in names]
+    for future in admin.create_topics(topics).values():
+        future.result(LIMIT_S)
+
+
+def size_with(node, text):
+    """The segment file that holds the text, and its size."""
+    files = node.data_dir.glob("log/partitions/*/*/*.log")
+    (segment,) = [path for path in files if text.encode() in path.read_bytes()]
+    return {segment: segment.stat().st_size}
+
+
+def cut_power(node, sizes):
+    node.kill()
+    for segment, size in sizes.items():
+        os.truncate(segment, size)
+    (node.data_dir / "life.json").unlink()
+    node.start()
+
+
+def test_open_transaction_cannot_commit_without_its_records(make_broker):
+    node = make_broker("lost-records", restartable=True)
+    create(node, ["t"])
+    producer = Librdkafka(node.bootstrap, "t")
+    producer.write("t", [(0, "the debit"), (1, "the first credit")])
+    sizes = size_with(node, "the first credit")
+    producer.send("t", [(1, "the lost credit")])
+    cut_power(node, sizes)
+    with pytest.raises(KafkaException) as failure:
+        producer.commit()
+    assert failure.value.args[0].txn_requires_abort()
+    producer.abort()
+    producer.write("t", [(0, "next")])
+    producer.commit()
+    expect(node.bootstrap, "t", 2, [(0, "next")])
+    assert not node.metric(TORN)
+
+
 def test_leader_ends_the_transaction_as_its_coordinator_did_or_names_it(make_broker):
     node = make_broker("lost-markers", restartable=True)
-    admin = AdminClient({**node.librdkafka(), "log_level": 0})
     names = ("whole", "continued", "aborted", "torn")
-    for future in admin.create_topics([NewTopic(name, 2, config={"mainstem.flush": "os"}) for name in names]).values():
-        future.result(LIMIT_S)
+    create(node, names)
     producers, sizes, committed = {}, {}, {}
     for name in names:
         producer = producers[name] = Librdkafka(node.bootstrap, name)
         records = [(0, f"debit of {name}"), (1, f"credit of {name}")]
         producer.write(name, records)
-        files = node.data_dir.glob("log/partitions/*/*/*.log")
-        (segment,) = [path for path in files if f"credit of {name}".encode() in path.read_bytes()]
-        sizes[segment] = segment.stat().st_size
+        sizes |= size_with(node, f"credit of {name}")
         if name == "torn":
             producer.send(name, [(1, "lost with the marker")])
         end = producer.abort if name == "aborted" else producer.commit
@@ -34,11 +72,7 @@ def test_leader_ends_the_transaction_as_its_coordinator_did_or_names_it(make_bro
         Librdkafka(node.bootstrap, name)
     node.wait_metric(0, "mainstem_transactions_open")
     let_pass(1, "a completed transaction is stored after 100 ms")
-    node.kill()
-    for segment, size in sizes.items():
-        os.truncate(segment, size)
-    (node.data_dir / "life.json").unlink()
-    node.start()
+    cut_power(node, sizes)
 
     # The next transaction's outcome is not the hanging one's.
     producers["aborted"].write("aborted", [(1, "next")])

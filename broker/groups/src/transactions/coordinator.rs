@@ -11,6 +11,7 @@ use mainstem_record::PartitionId;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::{
+    gaps,
     machine::{self, Inputs, Outcome, Request, State, Status, Step},
     markers::Markers,
     metrics::{Limit, Metrics},
@@ -215,7 +216,7 @@ impl Coordinator {
         }
         let state = entry.state();
         let mut new_id = None;
-        let (next, served) = loop {
+        let (mut next, served) = loop {
             let now_ms = self.core.env.wall_ms();
             match machine::step(state.as_deref(), request, Inputs { now_ms, new_id }) {
                 Ok(Step::NeedsId) => new_id = Some(self.core.new_producer_id().await?),
@@ -238,16 +239,21 @@ impl Coordinator {
                 }
             }
         };
+        let is_cut = self.check_gaps(entry, state.as_deref(), &mut next)?;
         let was_ongoing = state.is_some_and(|state| state.status == Status::Ongoing);
         if next.status == Status::Ongoing && !was_ongoing && self.metrics.open.get() >= OPEN_MAX {
             self.report(&entry.id, Limit::Open);
             return Err(ErrorCode::ConcurrentTransactions);
         }
         self.store(entry, Some(&next)).await?;
+        self.install(entry, Arc::new(next));
+        if is_cut {
+            self.metrics.aborted.inc();
+            return Err(ErrorCode::TransactionAbortable);
+        }
         if was_ongoing {
             self.count_end(entry, request);
         }
-        self.install(entry, Arc::new(next));
         Ok(served)
     }
 
@@ -332,6 +338,9 @@ impl Coordinator {
         let Some(Some(spans)) = self.until_stop(delivered).await else {
             return;
         };
+        if marker.commit {
+            self.report_cuts(&entry, &state);
+        }
         let Some(completed) = state.completed(&spans, self.core.env.wall_ms()) else {
             return;
         };
@@ -340,6 +349,22 @@ impl Coordinator {
         drop(turn);
         if !is_watched {
             self.until_stop(self.store_when_idle(&entry)).await;
+        }
+    }
+
+    /// Names the partitions that got a gap after the commit was decided. The image shows each gap before
+    /// a marker, because a leader rejects a marker with a leader epoch from before its gap.
+    fn report_cuts(&self, entry: &Entry, state: &State) {
+        let producer_id = state.producer.id.0;
+        for (id, base) in gaps::cut_partitions(&self.core, state) {
+            let partition = self.core.partition_name(id).to_string();
+            tracing::error!(
+                transactional_id = %entry.id, %partition, producer_id, first_offset = base.0,
+                reason = "records_unverified",
+                "committed a transaction that may have lost records in an unclean recovery"
+            );
+            let labels = [entry.id.to_string(), producer_id.to_string(), partition];
+            self.metrics.note_torn(labels, self.core.env.wall_ms());
         }
     }
 

@@ -59,8 +59,8 @@ impl Metrics {
         );
         let torn = Opts::new(
             "mainstem_transaction_torn_timestamp_seconds",
-            "When this node aborted a hanging transaction that may be committed in other \
-             partitions; the newest 100. The series without labels is 0.",
+            "When this node found a transaction that may be committed without its records in \
+             this partition; the newest 100. The series without labels is 0.",
         );
         let metrics = Self {
             committed: ended.with_label_values(&["committed"]),

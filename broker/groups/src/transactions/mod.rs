@@ -6,6 +6,7 @@
 //!   Coordinator (coordinator.rs) ── machine/   the state machine of one id, without I/O
 //!      ├─ table.rs     the ids in memory
 //!      ├─ upkeep.rs    loading, timeouts, expiry
+//!      ├─ gaps.rs      transactions that an unclean recovery may have cut
 //!      ├─ store.rs     the records of `__transaction_state`, in Kafka's format
 //!      └─ markers.rs   sending and appending markers
 //!   rpc.rs             verification and markers between nodes
@@ -20,6 +21,7 @@
 
 mod admin;
 mod coordinator;
+mod gaps;
 mod machine;
 mod markers;
 mod metrics;

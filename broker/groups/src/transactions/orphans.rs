@@ -10,11 +10,12 @@ use mainstem_broker_core::{
     transaction::{STATE_TOPIC, TransactionMarker},
 };
 use mainstem_log::{Partition, ProducerSnapshot};
-use mainstem_metadata::{FeatureLevel, PartitionRecord};
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, ProducerId};
 
 use super::{
     Shared,
+    gaps::precedes_gap,
     machine::{Fate, Orphan},
     rpc,
 };
@@ -182,19 +183,4 @@ impl Shared {
         coordinator.confirm(&entry.term).await?;
         Ok(Some((entry.id.clone(), fate)))
     }
-}
-
-/// Whether there may be a gap above `offset`. Segments that have left the chain may have had one.
-fn precedes_gap(record: &PartitionRecord, offset: Offset) -> bool {
-    let mut next = None;
-    for segment in record.segments.iter().rev() {
-        if next.is_some_and(|next| segment.end != Some(next)) {
-            return true;
-        }
-        if segment.base <= offset {
-            return false;
-        }
-        next = Some(segment.base);
-    }
-    true
 }

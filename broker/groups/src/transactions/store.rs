@@ -6,6 +6,7 @@
 //!        | compact array of (compact string topic | compact array of i32 | tags)
 //!        | i64 updated ms | i64 started ms | tags
 //! tag 10,001  compact array of (uuid topic | i32 partition | i64 first | i64 last | i8 committed)
+//! tag 10,002  compact array of (uuid topic | i32 partition | i64 base)
 //! ```
 //!
 //! Tags from 10,000 on are Mainstem's own; Kafka skips them. A key without value is a tombstone.
@@ -33,6 +34,7 @@ const TAG_NEXT_ID: u32 = 1;
 const TAG_TRANSACTION_VERSION: u32 = 2;
 const TAG_PREVIOUS_EPOCH: u32 = 10_000;
 const TAG_ENDED: u32 = 10_001;
+const TAG_BASES: u32 = 10_002;
 /// A tag of each topic.
 const TAG_TOPIC_ID: u32 = 10_000;
 
@@ -83,6 +85,7 @@ pub(super) fn value(state: &State) -> Result<Bytes, FormatError> {
         (state.is_bumped).then(|| (TAG_TRANSACTION_VERSION, short(BUMPING_VERSION))),
         (state.previous).map(|it| (TAG_PREVIOUS_EPOCH, short(it.epoch.0))),
         encode_ended(&state.ended)?.map(|it| (TAG_ENDED, it)),
+        encode_bases(&state.bases)?.map(|it| (TAG_BASES, it)),
     ];
     out.tags(&tags.into_iter().flatten().collect::<Vec<_>>())?;
     Ok(out.finish())
@@ -96,8 +99,7 @@ fn encode_ended(ended: &Ended) -> Result<Option<Vec<u8>>, FormatError> {
     let mut out = Writer::default();
     out.compact_count(ended.0.len())?;
     for (id, (span, outcome)) in ended.0.iter() {
-        out.array(*id.topic.0.as_bytes());
-        out.i32(id.index.0);
+        write_partition(&mut out, *id);
         out.i64(span.first.0);
         out.i64(span.last.0);
         out.i8((*outcome == Outcome::Commit).into());
@@ -108,10 +110,7 @@ fn encode_ended(ended: &Ended) -> Result<Option<Vec<u8>>, FormatError> {
 fn decode_ended(reader: &mut Reader<'_>) -> Result<Ended, FormatError> {
     let mut ended = BTreeMap::new();
     for _ in 0..reader.compact_count()? {
-        let id = PartitionId {
-            topic: TopicId(Uuid::from_bytes(reader.array()?)),
-            index: PartitionIndex(reader.i32()?),
-        };
+        let id = read_partition(reader)?;
         let (first, last) = (Offset(reader.i64()?), Offset(reader.i64()?));
         let outcome = match reader.i8()? {
             1 => Outcome::Commit,
@@ -120,6 +119,40 @@ fn decode_ended(reader: &mut Reader<'_>) -> Result<Ended, FormatError> {
         ended.insert(id, (Span { first, last }, outcome));
     }
     Ok(Ended(Arc::new(ended)))
+}
+
+/// `None` if there are none, as below feature level 3.
+fn encode_bases(bases: &BTreeMap<PartitionId, Offset>) -> Result<Option<Vec<u8>>, FormatError> {
+    if bases.is_empty() {
+        return Ok(None);
+    }
+    let mut out = Writer::default();
+    out.compact_count(bases.len())?;
+    for (id, base) in bases {
+        write_partition(&mut out, *id);
+        out.i64(base.0);
+    }
+    Ok(Some(out.finish().to_vec()))
+}
+
+fn decode_bases(reader: &mut Reader<'_>) -> Result<BTreeMap<PartitionId, Offset>, FormatError> {
+    let mut bases = BTreeMap::new();
+    for _ in 0..reader.compact_count()? {
+        bases.insert(read_partition(reader)?, Offset(reader.i64()?));
+    }
+    Ok(bases)
+}
+
+fn write_partition(out: &mut Writer, id: PartitionId) {
+    out.array(*id.topic.0.as_bytes());
+    out.i32(id.index.0);
+}
+
+fn read_partition(reader: &mut Reader<'_>) -> Result<PartitionId, FormatError> {
+    Ok(PartitionId {
+        topic: TopicId(Uuid::from_bytes(reader.array()?)),
+        index: PartitionIndex(reader.i32()?),
+    })
 }
 
 /// A record's transactional id, and its state unless it is a tombstone.
@@ -158,6 +191,7 @@ fn decode_state(value: &[u8]) -> Result<State, FormatError> {
         partitions: decode_partitions(&mut reader)?,
         updated_ms: reader.i64()?,
         started_ms: reader.i64()?,
+        bases: BTreeMap::new(),
         previous: None,
         next_id: None,
         is_bumped: false,
@@ -171,6 +205,7 @@ fn decode_state(value: &[u8]) -> Result<State, FormatError> {
             TAG_TRANSACTION_VERSION => state.is_bumped = field.i16()? >= BUMPING_VERSION,
             TAG_PREVIOUS_EPOCH => previous_epoch = Some(ProducerEpoch(field.i16()?)),
             TAG_ENDED => state.ended = decode_ended(field)?,
+            TAG_BASES => state.bases = decode_bases(field)?,
             _ => {}
         }
         Ok(())

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mainstem_broker::{
-    Acks, Broker, Chunk, FetchPartition, Isolation, OffsetQuery, Producer, QoS, SessionEvent,
-    SubscribeFilter, TransactionRef,
+    Acks, Broker, Chunk, ErrorCode, FetchPartition, Isolation, OffsetQuery, Producer, QoS,
+    SessionEvent, SubscribeFilter, TransactionRef,
 };
 use mainstem_record::{
     Attributes, BatchBuilder, BatchOptions, Batches, BrokerId, LeaderEpoch, Offset, Sequence,
@@ -179,6 +179,69 @@ fn open_and_aborted_transactions_reach_a_leader_without_earlier_segments() {
     });
 }
 
+/// Gives up the only replica of the open segment, and waits for a marker behind the gap.
+async fn recover_without(cluster: &Cluster, lost: i32) {
+    let unregistered = cluster.ask("unregistered", |broker| async move {
+        broker.unregister(&caller(), BrokerId(lost)).await.ok()
+    });
+    unregistered.await;
+    let recovered = cluster.ask("recovered", |broker| async move {
+        partition(&broker).filter(|part| part.high_watermark().0 > UNCLEAN_GAP)
+    });
+    recovered.await;
+}
+
+/// The final answer to EndTxn.
+async fn outcome(cluster: &Cluster, of: TransactionRef<'_>, commit: bool) -> Result<(), ErrorCode> {
+    let ending = cluster.ask("answered", |broker| async move {
+        let transactions = broker.transactions();
+        let answer = transactions.end(of.id, of.producer, commit, true).await;
+        Some(answer.map(drop)).filter(|it| !it.is_err_and(ErrorCode::is_retriable))
+    });
+    ending.await.1
+}
+
+/// Whether a node names the transactional id as torn.
+fn is_torn(broker: &Broker, id: &str) -> bool {
+    let families = broker.core().registry.gather();
+    let name = "mainstem_transaction_torn_timestamp_seconds";
+    let torn = families.iter().filter(|family| family.name() == name);
+    let series = torn.flat_map(|family| family.get_metric().iter());
+    let mut labels = series.flat_map(|one| one.get_label().iter());
+    labels.any(|label| label.value() == id)
+}
+
+#[test]
+fn transaction_that_may_have_lost_records_is_aborted_or_named() {
+    run(22, |world| async move {
+        let mut cluster = Cluster::start_nodes(world, 4, &[]).await;
+        create_single(&cluster).await;
+        let (open, decided) = (begin(&cluster, "open").await, begin(&cluster, "late").await);
+        produce(&cluster, open, 0, 0).await;
+        let first = produce(&cluster, decided, 0, 1).await;
+        move_away(&cluster, first).await;
+        produce(&cluster, open, 1, 2).await;
+        let second = produce(&cluster, decided, 1, 3).await;
+        cluster.nodes.remove(&second).expect("known").process.end();
+
+        assert_eq!(outcome(&cluster, decided, true).await, Ok(()));
+        recover_without(&cluster, second).await;
+        let named = cluster.ask("named", |broker| async move {
+            is_torn(&broker, "late").then_some(())
+        });
+        named.await;
+
+        let rejected = outcome(&cluster, open, true).await;
+        assert_eq!(rejected, Err(ErrorCode::TransactionAbortable));
+        assert_eq!(outcome(&cluster, open, false).await, Ok(()));
+        cluster.env.sleep(Duration::from_secs(30)).await;
+        let (_, found) = served(&cluster).await;
+        assert!(found.last_stable_offset > UNCLEAN_GAP);
+        assert_eq!(found.committed, [1]);
+        assert!(!(cluster.nodes.values()).any(|node| is_torn(&node.broker, "open")));
+    });
+}
+
 #[test]
 fn transaction_whose_marker_was_lost_with_its_disk_stays_committed() {
     run(22, |world| async move {
@@ -193,14 +256,7 @@ fn transaction_whose_marker_was_lost_with_its_disk_stays_committed() {
         assert_eq!(found.committed, [0]);
 
         cluster.nodes.remove(&second).expect("known").process.end();
-        let unregistered = cluster.ask("unregistered", |broker| async move {
-            broker.unregister(&caller(), BrokerId(second)).await.ok()
-        });
-        unregistered.await;
-        let recovered = cluster.ask("recovered", |broker| async move {
-            partition(&broker).filter(|part| part.high_watermark().0 > UNCLEAN_GAP)
-        });
-        recovered.await;
+        recover_without(&cluster, second).await;
         cluster.env.sleep(Duration::from_secs(30)).await;
         let (_, found) = served(&cluster).await;
         assert!(found.last_stable_offset > UNCLEAN_GAP);

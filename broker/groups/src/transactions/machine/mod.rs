@@ -18,7 +18,7 @@ use std::{
 };
 
 use mainstem_broker_core::{ErrorCode, Producer};
-use mainstem_record::{PartitionId, PartitionIndex, ProducerId, TopicId};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, ProducerId, TopicId};
 
 pub(crate) use self::ended::{Ended, Fate, Orphan, Span};
 
@@ -71,6 +71,9 @@ pub(crate) struct State {
     pub(crate) timeout_ms: i32,
     pub(crate) status: Status,
     pub(crate) partitions: Partitions,
+    /// The base of each partition's open segment when it was added, and of the coordinator's own when
+    /// the transaction began. From feature level 3.
+    pub(crate) bases: BTreeMap<PartitionId, Offset>,
     /// Whether the end of the latest transaction bumped the epoch.
     pub(crate) is_bumped: bool,
     /// Milliseconds since the Unix epoch.
@@ -197,7 +200,7 @@ impl Partitions {
         })
     }
 
-    fn contains(&self, id: PartitionId) -> bool {
+    pub(crate) fn contains(&self, id: PartitionId) -> bool {
         let topic = self.0.get(&id.topic);
         topic.is_some_and(|topic| topic.indexes.contains(&id.index))
     }
@@ -226,6 +229,7 @@ impl State {
             timeout_ms,
             status: Status::Empty,
             partitions: Partitions::default(),
+            bases: BTreeMap::new(),
             is_bumped: false,
             updated_ms: inputs.now_ms,
             started_ms: -1,
@@ -249,6 +253,7 @@ impl State {
             next_id: None,
             status: Status::Complete(outcome),
             partitions: Partitions::default(),
+            bases: BTreeMap::new(),
             updated_ms: now_ms,
             ended: self.ended.with(outcome, spans),
             ..*self
