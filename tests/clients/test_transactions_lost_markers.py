@@ -84,3 +84,23 @@ def test_leader_ends_the_transaction_as_its_coordinator_did_or_names_it(make_bro
     for name in names:
         expect(node.bootstrap, name, 2, committed[name])
     assert node.metric(TORN) == node.metric(TORN, transactional_id="torn")
+
+
+def test_hanging_transaction_whose_outcome_is_forgotten_does_not_share_the_next_one(make_broker):
+    node = make_broker("forgotten-outcome", restartable=True)
+    create(node, ["t"], 1)
+    create(node, ["wide"], 65)
+    producer = Librdkafka(node.bootstrap, "t")
+    producer.write("t", [(0, "the aborted record")])
+    sizes = size_with(node, "the aborted record")
+    producer.abort()
+    # So many partitions displace the earlier outcome, and the second transaction stores that.
+    for count in (65, 1):
+        producer.write("wide", [(index, "filler") for index in range(count)])
+        producer.commit()
+    node.wait_metric(0, "mainstem_transactions_open")
+    cut_power(node, sizes)
+    producer.write("t", [(0, "next")])
+    producer.commit()
+    expect(node.bootstrap, "t", 1, [(0, "next")])
+    until(lambda: node.metric(TORN, transactional_id="t", partition="t-0"), "the unknown outcome", LIMIT_S)

@@ -7,6 +7,7 @@
 //!        | i64 updated ms | i64 started ms | tags
 //! tag 10,001  compact array of (uuid topic | i32 partition | i64 first | i64 last | i8 committed)
 //! tag 10,002  compact array of (uuid topic | i32 partition | i64 base)
+//! tag 10,003  empty; tag 10,001 lacks a transaction of this epoch
 //! ```
 //!
 //! Tags from 10,000 on are Mainstem's own; Kafka skips them. A key without value is a tombstone.
@@ -35,6 +36,7 @@ const TAG_TRANSACTION_VERSION: u32 = 2;
 const TAG_PREVIOUS_EPOCH: u32 = 10_000;
 const TAG_ENDED: u32 = 10_001;
 const TAG_BASES: u32 = 10_002;
+const TAG_UNKNOWN_ENDS: u32 = 10_003;
 /// A tag of each topic.
 const TAG_TOPIC_ID: u32 = 10_000;
 
@@ -86,6 +88,7 @@ pub(super) fn value(state: &State) -> Result<Bytes, FormatError> {
         (state.previous).map(|it| (TAG_PREVIOUS_EPOCH, short(it.epoch.0))),
         encode_ended(&state.ended)?.map(|it| (TAG_ENDED, it)),
         encode_bases(&state.bases)?.map(|it| (TAG_BASES, it)),
+        (state.has_unknown_ends).then(|| (TAG_UNKNOWN_ENDS, Vec::new())),
     ];
     out.tags(&tags.into_iter().flatten().collect::<Vec<_>>())?;
     Ok(out.finish())
@@ -196,6 +199,7 @@ fn decode_state(value: &[u8]) -> Result<State, FormatError> {
         next_id: None,
         is_bumped: false,
         ended: Ended::default(),
+        has_unknown_ends: false,
     };
     let (mut previous_id, mut previous_epoch) = (None, None);
     reader.tags(|tag, field| {
@@ -206,6 +210,7 @@ fn decode_state(value: &[u8]) -> Result<State, FormatError> {
             TAG_PREVIOUS_EPOCH => previous_epoch = Some(ProducerEpoch(field.i16()?)),
             TAG_ENDED => state.ended = decode_ended(field)?,
             TAG_BASES => state.bases = decode_bases(field)?,
+            TAG_UNKNOWN_ENDS => state.has_unknown_ends = true,
             _ => {}
         }
         Ok(())

@@ -1,6 +1,9 @@
 //! Where an id's transactions ended, from which a leader that has lost a marker learns the outcome.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mainstem_broker_core::Producer;
 use mainstem_record::{Offset, PartitionId};
@@ -40,7 +43,7 @@ pub(crate) enum Fate {
     /// It was committed, with records up to this offset.
     Committed(Offset),
     Aborted,
-    /// It has ended, and its outcome is no longer known.
+    /// It has ended or may have, and its outcome is no longer known.
     Forgotten,
 }
 
@@ -63,6 +66,15 @@ impl Ended {
 // === impl State ===
 
 impl State {
+    /// Whether `ended`, which follows from markers behind `spans`, lacks a partition of this transaction
+    /// or of an earlier one. Not for one that began below feature level 3, where it could not be stored.
+    pub(super) fn forgets(&self, ended: &Ended, spans: &[(PartitionId, Span)]) -> bool {
+        let kept: BTreeSet<_> = spans.iter().take(PARTITIONS_MAX).map(|it| it.0).collect();
+        let has_all = self.partitions.ids().all(|id| kept.contains(&id))
+            && self.ended.0.keys().all(|id| ended.0.contains_key(id));
+        self.has_unknown_ends || !(has_all || self.bases.is_empty())
+    }
+
     /// `None` if the transaction is another id's.
     pub(crate) fn fate(&self, orphan: Orphan) -> Option<Fate> {
         let ended = self.ended.0.get(&orphan.partition);
@@ -77,7 +89,9 @@ impl State {
             _ => orphan.producer,
         };
         let is_open = writer == self.producer
+            && !self.has_unknown_ends
             && self.partitions.contains(orphan.partition)
+            && (self.bases.get(&orphan.partition)).is_none_or(|base| *base <= orphan.first)
             && ended.is_none_or(|(span, _)| span.first < orphan.first);
         let fate = if is_open { Fate::Open } else { Fate::Forgotten };
         (orphan.producer.id == self.producer.id).then_some(fate)

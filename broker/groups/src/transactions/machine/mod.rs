@@ -82,6 +82,9 @@ pub(crate) struct State {
     pub(crate) started_ms: i64,
     /// It outlasts InitProducerId, since an application restarts after a power cut too.
     pub(crate) ended: Ended,
+    /// Whether `ended` lacks a partition of an earlier transaction of this very epoch. An orphan of the
+    /// producer then need not be its open transaction.
+    pub(crate) has_unknown_ends: bool,
 }
 
 /// What a request may use besides the state.
@@ -234,6 +237,7 @@ impl State {
             updated_ms: inputs.now_ms,
             started_ms: -1,
             ended: Ended::default(),
+            has_unknown_ends: false,
         }
     }
 
@@ -248,6 +252,7 @@ impl State {
         let Status::Prepare(outcome) = self.status else {
             return None;
         };
+        let ended = self.ended.with(outcome, spans);
         Some(Self {
             producer: self.successor(),
             next_id: None,
@@ -255,7 +260,8 @@ impl State {
             partitions: Partitions::default(),
             bases: BTreeMap::new(),
             updated_ms: now_ms,
-            ended: self.ended.with(outcome, spans),
+            has_unknown_ends: !self.is_bumped && self.forgets(&ended, spans),
+            ended,
             ..*self
         })
     }

@@ -272,6 +272,33 @@ fn orphan_gets_only_the_outcome_of_its_own_transaction() {
 }
 
 #[test]
+fn orphan_is_not_taken_for_a_later_transaction_of_its_epoch() {
+    let (mut bench, me) = Bench::at(0);
+    let begin = |bench: &mut Bench, producer, base| {
+        bench.add(producer, [0]).expect("added");
+        let state = bench.state.as_mut().expect("stored");
+        state.bases.insert(partition(0), Offset(base));
+    };
+    let fate = |bench: &Bench, producer, first| {
+        bench.state().fate(Orphan {
+            partition: partition(0),
+            producer,
+            first: Offset(first),
+        })
+    };
+    begin(&mut bench, me, 10);
+    assert_eq!(fate(&bench, me, 10), Some(Fate::Open));
+    assert_eq!(fate(&bench, me, 9), Some(Fate::Forgotten));
+    // The response to its marker is lost, and the next transaction begins in the same segment.
+    bench.end(me, Abort, false).expect("ended");
+    begin(&mut bench, me, 10);
+    assert_eq!(fate(&bench, me, 10), Some(Fate::Forgotten));
+    let next = bench.init(None).expect("a new epoch");
+    begin(&mut bench, next, 10);
+    assert_eq!(fate(&bench, next, 20), Some(Fate::Open));
+}
+
+#[test]
 fn truncated_records_are_errors() {
     let (mut bench, me) = Bench::at(0);
     bench.add(me, [0, 1]).expect("added");
