@@ -44,14 +44,18 @@ impl Tunnels {
     }
 
     /// The same for a client of `listener`, whose batches the broker keeps in order across gateways.
+    /// It has connected in this [`Image::gateway_generation`].
     pub async fn open_from(
         &self,
         to: BrokerId,
         traffic: Traffic,
         caller: &Caller,
         listener: &Arc<str>,
+        generation: u64,
     ) -> Option<Channel> {
-        self.0.open(to, traffic, caller, Some(listener)).await
+        self.0
+            .open(to, traffic, caller, Some((listener, generation)))
+            .await
     }
 }
 

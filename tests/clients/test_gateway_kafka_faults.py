@@ -112,6 +112,39 @@ def test_a_batch_that_was_overtaken_through_a_new_gateway_is_rejected(make_clust
     cluster.kill()
 
 
+def produce_to(wire, index):
+    """The offset of the batch, or the error codes."""
+    topics = [{"name": "t", "partition_data": [{"index": index, "records": batch()}]}]
+    response = wire.call("Produce v9", acks=-1, timeout_ms=30_000, topic_data=topics)
+    return errors(response) or next(values(response, "base_offset"))
+
+
+@pytest.mark.parametrize("case", ["away-and-back", "one-address"])
+def test_a_connection_from_before_a_move_cannot_follow_a_later_one(make_cluster, case):
+    cluster = make_cluster(f"gateway-{case}", 1)
+    cluster.create_topic("t", 32, 1)
+    # Nothing connects to the advertised address.
+    settings = {"kafka.advertise": cluster.bootstrap} if case == "one-address" else {}
+    with Gateways(cluster) as gateways:
+        first = gateways.add(settings)
+        with connect(first) as old:
+            assert not errors(old.call("ApiVersions v0"))
+            second = gateways.add(settings)
+            with connect(second) as new:
+                metadata = new.call("Metadata v12", topics=[{"name": "t"}])
+                leaders = zip(values(metadata, "partition_index"), values(metadata, "leader_id"), strict=True)
+                moved = next(index for index, leader in leaders if leader == second.number)
+                assert [produce_to(old, moved), produce_to(new, moved)] == [0, 1]
+            if case == "away-and-back":
+                second.stop()
+                gateways.wait_live()
+            assert produce_to(old, moved) == {NOT_LEADER}
+            assert old.is_closed()
+        with connect(first) as fresh:
+            assert produce_to(fresh, moved) == 2
+    cluster.kill()
+
+
 @pytest.mark.long
 def test_idempotent_load_survives_a_dead_broker_a_dead_gateway_and_a_new_one(make_cluster):
     cluster = make_cluster("gateway-load", 3)

@@ -46,6 +46,9 @@ pub struct Image {
     /// The highest incarnation of any removed gateway. A node id that is used again starts above
     /// it, so that no two processes are ever the same [`Member`].
     pub incarnation_floor: u64,
+    /// How often the set of live gateways has changed, counted from feature level 3. Each change may
+    /// move partitions between gateways.
+    pub gateway_generation: u64,
     /// Topics by name.
     pub topics: OrdMap<String, TopicId>,
     /// The same topics by id.

@@ -52,6 +52,8 @@ struct Form {
     epoch_floors: EpochFloors,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     incarnation_floor: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    gateway_generation: Option<u64>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     per_broker_configs: OrdMap<BrokerId, OrdMap<String, String>>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
@@ -74,6 +76,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         feature_level: image.feature_level,
         epoch_floors: image.epoch_floors.clone(),
         incarnation_floor: Some(image.incarnation_floor).filter(|floor| *floor > 0),
+        gateway_generation: Some(image.gateway_generation).filter(|it| *it > 0),
         version: image.version,
         cluster_id: image.cluster_id.clone(),
         brokers: image.brokers.values().cloned().collect(),
@@ -117,6 +120,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         feature_level: form.feature_level,
         epoch_floors: form.epoch_floors,
         incarnation_floor: form.incarnation_floor.unwrap_or(0),
+        gateway_generation: form.gateway_generation.unwrap_or(0),
         brokers: form
             .brokers
             .into_iter()

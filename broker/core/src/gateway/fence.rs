@@ -4,14 +4,18 @@
 //! only the partition's leader sees both. So the leader remembers through which gateway each client id
 //! has last written. A batch from another gateway is admitted only if that one is the advertised leader.
 //! A client with an old view is thus served until it has moved, and what its move overtakes is rejected.
+//!
+//! That tells nothing if the partition has moved back since, or if the gateways share an address. So a
+//! connection from before the last change of gateways is admitted only while no other connection of its
+//! client id has written since the generation in which it was opened.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
 use mainstem_record::{BrokerId, LeaderEpoch, PartitionId, PartitionIndex, murmur2};
 use parking_lot::Mutex;
 
 use super::tunnel::Origin;
-use crate::{Core, ErrorCode, ProduceError, TopicRef, core::leads_since};
+use crate::{Caller, Core, ErrorCode, ProduceError, TopicRef, core::leads_since};
 
 /// Pairs of a partition and a client id that are remembered; beyond it all are forgotten.
 const WRITERS_MAX: usize = 100_000;
@@ -19,22 +23,36 @@ const WRITERS_MAX: usize = 100_000;
 /// A partition, and the hashes of a listener's name and of a client id.
 type Key = (PartitionId, i32, i32);
 
+/// A gateway, and the client's address there.
+type Connection = (BrokerId, SocketAddr);
+
 /// The gateways through which producers write to the partitions that this broker leads.
 #[derive(Debug, Default)]
 pub struct GatewayFence(Mutex<Writers>);
 
 #[derive(Debug, Default)]
 struct Writers {
-    /// The gateway of the last batch, and the leader epoch at that time.
-    last: HashMap<Key, (BrokerId, LeaderEpoch)>,
+    last: HashMap<Key, Writer>,
     has_forgotten: bool,
+}
+
+/// Who wrote the last batch, and in which leader epoch and gateway generation.
+#[derive(Debug, Clone, Copy)]
+struct Writer {
+    connection: Connection,
+    epoch: LeaderEpoch,
+    generation: u64,
+    /// The last generation in which another connection may have written.
+    rival: Option<u64>,
 }
 
 /// A batch that is admitted and not enqueued yet.
 #[derive(Debug, Clone, Copy)]
 pub struct Admitted {
     key: Key,
-    gateway: BrokerId,
+    connection: Connection,
+    /// The gateway generation in which the connection was opened.
+    generation: u64,
 }
 
 // === impl GatewayFence ===
@@ -47,22 +65,26 @@ impl GatewayFence {
     pub async fn admit(
         &self,
         core: &Arc<Core>,
-        (origin, client_id): (&Origin, &str),
+        (origin, caller): (&Origin, &Caller),
         (topic, index): (&TopicRef<'_>, PartitionIndex),
     ) -> Result<Option<Admitted>, ProduceError> {
         let Some(placement) = core.placement(topic, index) else {
             return Ok(None);
         };
         let listener = murmur2(origin.listener.as_bytes());
-        let key = (placement.partition, listener, murmur2(client_id.as_bytes()));
-        let mut verdict = self.try_admit(core, origin, key, false);
+        let client = murmur2(caller.client_id.as_bytes());
+        let batch = Admitted {
+            key: (placement.partition, listener, client),
+            connection: (origin.gateway, caller.address),
+            generation: origin.generation,
+        };
+        let mut verdict = self.try_admit(core, origin, batch, false);
         // The client may know of a new gateway before this broker does.
         if verdict.is_none() && Box::pin(core.newest_image()).await.is_ok() {
-            verdict = self.try_admit(core, origin, key, true);
+            verdict = self.try_admit(core, origin, batch, true);
         }
-        let gateway = origin.gateway;
         match verdict {
-            Some(true) => Ok(Some(Admitted { key, gateway })),
+            Some(true) => Ok(Some(batch)),
             Some(false) | None => Err(ProduceError::with_message(
                 ErrorCode::NotLeaderOrFollower,
                 "the partition has moved to another gateway",
@@ -71,43 +93,66 @@ impl GatewayFence {
     }
 
     /// Whether the batch is admitted. `None` if only the newest metadata can tell.
-    fn try_admit(&self, core: &Core, origin: &Origin, key: Key, is_newest: bool) -> Option<bool> {
+    fn try_admit(
+        &self,
+        core: &Core,
+        origin: &Origin,
+        batch: Admitted,
+        is_newest: bool,
+    ) -> Option<bool> {
         let mut writers = self.0.lock();
         let image = core.image();
-        let record = image.partition(key.0)?;
-        let (last, now) = (writers.last.get(&key), (origin.gateway, record.epoch()));
-        if last == Some(&now) {
-            return Some(true);
+        let record = image.partition(batch.key.0)?;
+        let (last, epoch) = (writers.last.get(&batch.key).copied(), record.epoch());
+        // Otherwise another leader may have stored a batch of another connection.
+        let has_seen_all = match last {
+            Some(last) => last.epoch == epoch || leads_since(record, core.me(), last.epoch),
+            None => !writers.has_forgotten && leads_since(record, core.me(), record.first_epoch),
+        };
+        let seen = last.map_or(0, |last| last.generation);
+        let generation = image.gateway_generation.max(batch.generation).max(seen);
+        let rival = match last {
+            _ if !has_seen_all => Some(generation),
+            Some(last) if last.connection == batch.connection => last.rival,
+            last => last.map(|last| last.generation),
+        };
+        if batch.generation < generation && rival >= Some(batch.generation) {
+            return Some(false);
         }
-        if !core.is_advertised(origin, key.0) {
-            // Another leader may have stored a batch of another gateway.
-            let has_led_since = |epoch| leads_since(record, core.me(), epoch);
-            let is_in_order = match last {
-                Some((gateway, epoch)) => *gateway == origin.gateway && has_led_since(*epoch),
-                None => !writers.has_forgotten && has_led_since(record.first_epoch),
-            };
-            if !is_in_order {
+        let stays = has_seen_all && last.is_some_and(|last| last.connection.0 == origin.gateway);
+        if !stays && !core.is_advertised(origin, batch.key.0) {
+            if last.is_some() || !has_seen_all {
                 return Some(false);
             }
-            if last.is_none() && !is_newest {
+            if !is_newest {
                 return None;
             }
         }
-        if writers.last.len() >= WRITERS_MAX {
+        if last.is_none() && writers.last.len() >= WRITERS_MAX {
             writers.last.clear();
             writers.has_forgotten = true;
         }
-        writers.last.insert(key, now);
+        let writer = Writer {
+            connection: batch.connection,
+            epoch,
+            generation,
+            rival,
+        };
+        writers.last.insert(batch.key, writer);
         Some(true)
     }
 
     /// Checks a batch again when it is enqueued.
     ///
     /// # Errors
-    /// REQUEST_TIMED_OUT if a batch of another gateway was admitted meanwhile, and may be before it.
+    /// REQUEST_TIMED_OUT if a batch that may have overtaken it was admitted meanwhile.
     pub fn confirm(&self, admitted: Admitted) -> Result<(), ProduceError> {
+        let overtakes = |last: &Writer| {
+            last.connection.0 != admitted.connection.0
+                || (last.connection != admitted.connection && admitted.generation < last.generation)
+        };
         match self.0.lock().last.get(&admitted.key) {
-            Some((gateway, _)) if *gateway != admitted.gateway => Err(ProduceError::with_message(
+            Some(last) if overtakes(last) => Err(ProduceError::with_message(
                 ErrorCode::RequestTimedOut,
                 "the partition moved to another gateway while the batch was appended",
             )),

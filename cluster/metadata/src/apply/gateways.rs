@@ -5,9 +5,26 @@ use uuid::Uuid;
 
 use super::brokers::{check_addresses, check_incarnation};
 use crate::{
+    FeatureLevel,
     command::{Applied, ApplyError, NewGateway},
     image::{Broker, Image, Roles},
 };
+
+/// Runs `change`, and raises [`Image::gateway_generation`] if other gateways are live afterwards.
+pub(super) fn counting_changes<T>(image: &mut Image, change: impl FnOnce(&mut Image) -> T) -> T {
+    let live = |image: &Image| -> Vec<Member> {
+        let gateways = image.live_gateways();
+        gateways
+            .map(|it| Member::new(it.id, it.incarnation))
+            .collect()
+    };
+    let before = live(image);
+    let result = change(image);
+    if image.feature_level >= FeatureLevel::V3 && live(image) != before {
+        image.gateway_generation += 1;
+    }
+    result
+}
 
 /// [`crate::Command::RegisterGateway`].
 pub(super) fn register(
@@ -142,6 +159,28 @@ mod tests {
         let current = Some(Incarnation(2));
         let stale = Err(ApplyError::StaleIncarnation { current });
         assert_eq!(run(image, &gateway(1, Some(1))), stale);
+    }
+
+    #[test]
+    fn each_change_of_the_live_gateways_is_a_generation() {
+        let member = Member::new(ID, Incarnation(1));
+        let steps = [
+            (gateway(1, None), 1),
+            (gateway(1, None), 1),
+            (Command::FenceBroker { member }, 2),
+            (Command::UnfenceBroker { member }, 3),
+            (removal(1), 4_u64),
+        ];
+        for (feature_level, counts) in [(FeatureLevel::V2, 0), (FeatureLevel::V3, 1_u64)] {
+            let image = &mut Image {
+                feature_level,
+                ..Image::default()
+            };
+            for (command, generation) in &steps {
+                run(image, command).expect("applied");
+                assert_eq!(image.gateway_generation, *generation * counts);
+            }
+        }
     }
 
     #[test]

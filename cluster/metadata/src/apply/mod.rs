@@ -84,6 +84,10 @@ pub const CLUSTER_ID_CHARS: usize = 22;
 /// A precondition does not hold; nothing but the version has changed.
 pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied, ApplyError> {
     image.version = index;
+    gateways::counting_changes(image, |image| dispatch(image, command))
+}
+
+fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError> {
     match command {
         Command::Barrier => Ok(Applied::Barrier),
         Command::SetClusterId { cluster_id } => set_cluster_id(image, cluster_id),

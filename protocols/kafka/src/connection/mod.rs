@@ -188,7 +188,8 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
         pending,
     } = connection;
     let mut client = Client::new(Caller::anonymous(Protocol::Kafka, peer, ""));
-    client.upstreams = context.broker.is_gateway().then(Upstreams::default);
+    let upstreams = || Upstreams::new(context.broker.image().gateway_generation);
+    client.upstreams = context.broker.is_gateway().then(upstreams);
     let shared = Shared::new(context, listener, &drain);
     let halves = tokio::io::split(stream);
     pipeline(&shared, id, halves, &mut client, Some(pending)).await;

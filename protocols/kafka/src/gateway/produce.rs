@@ -14,6 +14,7 @@ use kafka_protocol::{
 };
 use mainstem_broker::{Channel, ErrorCode, TopicRef, Traffic, security::Rate};
 use mainstem_record::{BatchHeader, BrokerId, PartitionIndex, TopicId};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
@@ -48,6 +49,10 @@ enum Source {
 struct Pending {
     context: Arc<Context>,
     order: Arc<ProduceOrder>,
+    /// The gateway generation in which the client connected.
+    generation: u64,
+    /// Closes the connection once its accepted requests are answered.
+    drain: CancellationToken,
     api: usize,
     version: i16,
     correlation: i32,
@@ -112,6 +117,8 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
     Ok(Pending {
         context: job.context.clone(),
         order: order.clone(),
+        generation: job.upstreams.generation,
+        drain: call.drain.clone(),
         api: call.api,
         version: call.version,
         correlation: job.correlation,
@@ -201,6 +208,7 @@ impl Pending {
                 let code = results.next().map_or(-1, |result| result.error_code);
                 if let Some(batch) = batch {
                     self.order.end(batch, code, now);
+                    self.close_if_fenced(batch, code);
                 }
             }
             for topic in responses {
@@ -226,6 +234,16 @@ impl Pending {
             .with_responses(topics)
             .with_throttle_time_ms(throttle_time_ms);
         handlers::encode(self.version, self.correlation, &response).map(Outcome::Send)
+    }
+
+    /// A leader that has rejected a connection for its generation would do so for ever.
+    fn close_if_fenced(&self, batch: &Batch, code: i16) {
+        if code == ErrorCode::NotLeaderOrFollower.code()
+            && batch.header.is_some_and(|header| !header.has_producer())
+            && self.generation < self.context.broker.image().gateway_generation
+        {
+            self.drain.cancel();
+        }
     }
 
     /// The code is one that all clients retry, and after which none assumes that nothing was stored.

@@ -17,8 +17,9 @@ const RESERVED_BYTES_MAX: usize = 64 << 10;
 
 /// What a client connection at a gateway keeps. Dropping it closes its channels, which ends the
 /// waits at the brokers.
-#[derive(Default)]
 pub(crate) struct Upstreams {
+    /// The gateway generation in which the client connected.
+    pub(super) generation: u64,
     channels: Mutex<BTreeMap<(BrokerId, Traffic), Arc<Channel>>>,
     pub(super) order: Arc<ProduceOrder>,
 }
@@ -26,6 +27,14 @@ pub(crate) struct Upstreams {
 // === impl Upstreams ===
 
 impl Upstreams {
+    pub(crate) fn new(generation: u64) -> Self {
+        Self {
+            generation,
+            channels: Mutex::default(),
+            order: Arc::default(),
+        }
+    }
+
     /// The open channel to `broker`, or a new one. `None` if there is no broker or it is unreachable.
     pub(super) async fn channel(
         &self,
@@ -38,10 +47,13 @@ impl Upstreams {
         if let Some(channel) = known.filter(|channel| !channel.ending().is_cancelled()) {
             return Some(channel);
         }
-        let opening = call
-            .context
-            .tunnels
-            .open_from(key.0, traffic, call.caller, call.listener);
+        let opening = call.context.tunnels.open_from(
+            key.0,
+            traffic,
+            call.caller,
+            call.listener,
+            self.generation,
+        );
         let channel = Arc::new(Box::pin(opening).await?);
         self.channels.lock().insert(key, channel.clone());
         Some(channel)

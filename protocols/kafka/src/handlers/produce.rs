@@ -274,7 +274,7 @@ async fn produce_fenced(
     acks: Acks,
 ) -> Result<ProduceTicket, ProduceError> {
     let (core, fence) = (call.broker().core(), &call.context.fence);
-    let producer = (origin, &*call.caller.client_id);
+    let producer = (origin, call.caller);
     let admitted = fence.admit(core, producer, (topic.get(), index)).await?;
     let ticket = core.produce(None, topic, index, batch, acks).await?;
     admitted.map_or(Ok(()), |admitted| fence.confirm(admitted))?;

@@ -47,6 +47,8 @@ pub struct Origin {
     pub gateway: BrokerId,
     /// The name of the listener there.
     pub listener: Arc<str>,
+    /// The gateway generation that the gateway knew when the client connected.
+    pub generation: u64,
 }
 
 /// Takes over a channel that a gateway has opened for a client. It must not block.
@@ -98,18 +100,20 @@ impl Tunnels {
         }
     }
 
-    /// A new channel, on which `to` serves a `caller` of `listener`. `None` if that broker is unreachable.
+    /// A new channel, on which `to` serves a `caller` that has connected to a listener in a gateway
+    /// generation. `None` if that broker is unreachable.
     pub async fn open(
         &self,
         to: BrokerId,
         traffic: Traffic,
         caller: &Caller,
-        listener: Option<&Arc<str>>,
+        connected: Option<(&Arc<str>, u64)>,
     ) -> Option<Channel> {
-        let listener = listener.filter(|_| self.core.image().feature_level >= FeatureLevel::V3);
-        let origin = listener.map(|listener| Origin {
+        let connected = connected.filter(|_| self.core.image().feature_level >= FeatureLevel::V3);
+        let origin = connected.map(|(listener, generation)| Origin {
             gateway: self.core.node_id(),
             listener: listener.clone(),
+            generation,
         });
         let slot = self.links.lock().entry((to, traffic)).or_default().clone();
         let mut link = slot.lock().await;

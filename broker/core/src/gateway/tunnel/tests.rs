@@ -27,6 +27,7 @@ fn origin() -> Origin {
     Origin {
         gateway: BrokerId(101),
         listener: Arc::from("kafka"),
+        generation: 3,
     }
 }
 

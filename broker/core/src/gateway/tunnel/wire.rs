@@ -62,7 +62,8 @@ pub(super) fn open(channel: u64, caller: &Caller, origin: Option<&Origin>) -> By
     if let Some(origin) = origin {
         writer
             .u32(origin.gateway.0.cast_unsigned())
-            .text(&origin.listener);
+            .text(&origin.listener)
+            .u64(origin.generation);
     }
     writer.finish()
 }
@@ -106,6 +107,7 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
                 _ => Some(Origin {
                     gateway: BrokerId(reader.u32()?.cast_signed()),
                     listener: Arc::from(reader.text()?),
+                    generation: reader.u64()?,
                 }),
             };
             Message::Open(caller, origin)
