@@ -15,7 +15,7 @@ from harness.wait import until
 # The gap begins at the base of the open segment, so no busy node may be replaced and no leader moved.
 STEADY = {"broker.session.timeout.ms": 15_000, "replica.stall.max.ms": 30_000, "auto.leader.rebalance.enable": "false"}
 HISTORY = range(300)
-GAP = 1 << 32
+GAP = 1 << 40
 
 
 def recover(node, *options, code):
@@ -109,6 +109,8 @@ def test_survivor_that_missed_records_gives_no_offset_twice(make_cluster, end_cl
     three.kill()
     for topic in topics:
         ops.write_history(cluster, topic, range(5))
+    ops.create(one, "unknown", [1, 2])
+    ops.write_history(cluster, "unknown", range(5))
     for node in (one, two):
         node.kill()
         node.wipe()
@@ -120,9 +122,12 @@ def test_survivor_that_missed_records_gives_no_offset_twice(make_cluster, end_cl
     one.launch()
     for node in (three, one):
         node.wait_ready()
-    for topic, count in topics.items():
+    ops.create(three, "unknown", [3, 1])
+    for topic, count in {**topics, "unknown": 0}.items():
         ops.write_history(cluster, topic, range(8))
-        assert ops.next_offsets(cluster, topic, count + 5, 8) == list(range(GAP, GAP + 8))
+        # The second position is behind a gap that the lost nodes could have left.
+        for position in (count + 5, (1 << 32) + 5):
+            assert ops.next_offsets(cluster, topic, position, 8) == list(range(GAP, GAP + 8))
     assert ops.next_offsets(cluster, "events", 0, 11) == [*range(10), GAP]
     # Clients ignore metadata with an epoch below one that the lost nodes have told them.
     assert min(values(ops.call(three, "Metadata v12", topics=None), "leader_epoch")) >= 1 << 20

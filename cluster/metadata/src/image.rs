@@ -12,7 +12,7 @@ pub(crate) mod tier;
 use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::{OrdMap, Vector};
-use mainstem_record::{BrokerId, Incarnation, Member, PartitionId, PartitionName, TopicId};
+use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, PartitionName, TopicId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -55,6 +55,9 @@ pub struct Image {
     pub topics_by_id: OrdMap<TopicId, Arc<Topic>>,
     /// The leader epochs at which topics with reused names start.
     pub epoch_floors: EpochFloors,
+    /// After a lost majority, an offset above all that the lost nodes may have used. New partitions and
+    /// unclean recoveries continue at or above it.
+    pub offset_floor: Option<Offset>,
     /// The next producer id that has not been given to a broker.
     pub next_producer_id: i64,
     /// Broker configs set at runtime for the whole cluster, by Kafka name.

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::OrdMap;
-use mainstem_record::{BrokerId, Member, TopicId};
+use mainstem_record::{BrokerId, Member, Offset, TopicId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -51,6 +51,8 @@ struct Form {
     #[serde(default, skip_serializing_if = "EpochFloors::is_empty")]
     epoch_floors: EpochFloors,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    offset_floor: Option<Offset>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     incarnation_floor: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     gateway_generation: Option<u64>,
@@ -75,6 +77,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         format: image.feature_level.metadata_format(),
         feature_level: image.feature_level,
         epoch_floors: image.epoch_floors.clone(),
+        offset_floor: image.offset_floor,
         incarnation_floor: Some(image.incarnation_floor).filter(|floor| *floor > 0),
         gateway_generation: Some(image.gateway_generation).filter(|it| *it > 0),
         version: image.version,
@@ -119,6 +122,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         cluster_id: form.cluster_id,
         feature_level: form.feature_level,
         epoch_floors: form.epoch_floors,
+        offset_floor: form.offset_floor,
         incarnation_floor: form.incarnation_floor.unwrap_or(0),
         gateway_generation: form.gateway_generation.unwrap_or(0),
         brokers: form

@@ -171,6 +171,13 @@ impl Offset {
     pub const fn plus(self, records: i64) -> Self {
         Self(self.0.saturating_add(records))
     }
+
+    /// Whether unclean recovery can continue here after a segment at `base`: [`UNCLEAN_GAP`] above it,
+    /// or after a lost majority a multiple of that.
+    pub const fn follows_gap_from(self, base: Self) -> bool {
+        let distance = self.0.saturating_sub(base.0);
+        distance > 0 && distance % UNCLEAN_GAP == 0
+    }
 }
 
 impl LeaderEpoch {

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_record::{BrokerId, Incarnation, Member, PartitionId, SegmentId, TopicId};
+use mainstem_record::{
+    BrokerId, Incarnation, Member, Offset, PartitionId, SegmentId, TopicId, UNCLEAN_GAP,
+};
 
 use super::{HOST_BYTES_MAX, LISTENERS_MAX, PEER_BYTES_MAX, isr, partition_mut};
 use crate::{
@@ -414,6 +416,10 @@ fn given_up(segment: &SegmentRecord, broker: BrokerId) -> Option<SegmentRecord> 
     Some(after)
 }
 
+/// How far offsets jump after a lost majority: over 250 unclean recoveries, or 10^12 records. They stay
+/// exact in JavaScript for 8,000 such jumps.
+const OFFSET_JUMP: i64 = 1 << 40;
+
 /// R45: after a lost majority no replica can certify where an open segment ended, so each gets an
 /// unclean recovery, which hears every replica that is left.
 pub(crate) fn void_eligibility(image: &mut Image) {
@@ -434,6 +440,12 @@ pub(crate) fn void_eligibility(image: &mut Image) {
     let highest = image.partitions().map(|(.., it)| it.epoch()).max();
     if let Some(highest) = highest.filter(|_| image.feature_level >= crate::FeatureLevel::V2) {
         image.epoch_floors.jump(highest);
+    }
+    if image.feature_level >= crate::FeatureLevel::V3 {
+        let open = image.partitions().filter_map(|(.., it)| it.active());
+        let highest = open.map(|it| it.base).chain(image.offset_floor).max();
+        let highest = highest.unwrap_or(Offset::ZERO);
+        image.offset_floor = Some(highest.plus(OFFSET_JUMP - highest.0 % UNCLEAN_GAP));
     }
 }
 

@@ -101,7 +101,10 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
     }
     let mut next = next_segment(image, recovery.partition, segment, &recovery.next)?;
     if Rule::R37.holds() {
-        next.base = segment.base.plus(UNCLEAN_GAP);
+        // R45. In whole steps, by which replicas recognise the gap.
+        let below_floor = image.offset_floor.map_or(0, |it| it.0 - segment.base.0);
+        let steps = (below_floor.max(1) - 1) / UNCLEAN_GAP + 1;
+        next.base = segment.base.plus(steps.saturating_mul(UNCLEAN_GAP));
     }
     if image.feature_level >= FeatureLevel::V3 {
         // R45.

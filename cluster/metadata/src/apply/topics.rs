@@ -330,7 +330,10 @@ fn first_chain(
         leader,
         flush: new.flush,
     };
+    // R45: a lost majority may have had this partition. No client keeps offsets of internal topics.
+    let floor = image.offset_floor.filter(|_| !topic.internal);
     let mut segment = SegmentRecord {
+        base: floor.unwrap_or(Offset::ZERO),
         min_insync: topic.min_insync(&image.broker_configs),
         ..opened(&next, first_epoch)
     };

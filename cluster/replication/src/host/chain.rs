@@ -390,7 +390,7 @@ fn end_without_record(hosted: &Hosted, last: &SegmentInfo, next: &SegmentRecord)
         return hosted.log().ends().log_end.min(next.base);
     }
     // R37: empty, and followed by a hole.
-    if next.base == last.base.plus(UNCLEAN_GAP) {
+    if next.base.follows_gap_from(last.base) {
         return last.base;
     }
     next.base

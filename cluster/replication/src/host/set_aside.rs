@@ -2,7 +2,7 @@
 //! acknowledged, so they go to the trash before the log is truncated, repaired or removed.
 
 use mainstem_metadata::PartitionRecord;
-use mainstem_record::{Offset, PartitionId, SegmentId, UNCLEAN_GAP};
+use mainstem_record::{Offset, PartitionId, SegmentId};
 
 use super::{Host, Hosted};
 
@@ -29,9 +29,9 @@ impl Host {
         let Some(last) = last.filter(|last| last.held && last.end.is_none()) else {
             return;
         };
-        let mut newer = record.segments.iter().rev();
-        let next = newer.find(|it| it.base <= last.base.plus(UNCLEAN_GAP));
-        if next.is_none_or(|next| next.base != last.base.plus(UNCLEAN_GAP)) {
+        let newest_first = record.segments.iter().rev();
+        let mut newer = newest_first.take_while(|it| it.base > last.base);
+        if !newer.any(|it| it.base.follows_gap_from(last.base)) {
             return;
         }
         let sealed = record.segments.iter().find(|sealed| sealed.id == last.id);

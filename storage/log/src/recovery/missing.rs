@@ -3,8 +3,6 @@
 
 use std::path::{Path, PathBuf};
 
-use mainstem_record::UNCLEAN_GAP;
-
 use super::{RecoverOptions, active::read_point};
 use crate::{
     directory::paths,
@@ -78,5 +76,5 @@ fn has_only_older_files(
         (extension == paths::LOG).then_some(base)
     });
     let newest = bases.max();
-    Ok(newest.is_some_and(|base| base < active.base && base.plus(UNCLEAN_GAP) != active.base))
+    Ok(newest.is_some_and(|base| base < active.base && !active.base.follows_gap_from(base)))
 }

@@ -31,7 +31,7 @@ use std::{
 };
 
 use mainstem_env::{File, Fs};
-use mainstem_record::{Offset, PartitionName, UNCLEAN_GAP};
+use mainstem_record::{Offset, PartitionName};
 use parking_lot::RwLock;
 
 pub(crate) use active::create_active;
@@ -344,7 +344,7 @@ fn tidy(
         }
         // An unclean recovery that kept nothing of it has left no record of it (R48).
         let is_left_out = |first: Offset| {
-            first.0 - base.0 == UNCLEAN_GAP && spec.log_start < first && spec.tier_end <= base
+            first.follows_gap_from(base) && spec.log_start < first && spec.tier_end <= base
         };
         let is_dropped = first.is_some_and(|first| base < first && !is_left_out(first));
         if is_dropped || is_replaced(fs, dir, spec, base)? {

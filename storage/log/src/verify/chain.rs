@@ -196,8 +196,8 @@ impl Checker<'_> {
 /// Whether the offsets up to `next` were passed over by an unclean recovery. The last segment before them
 /// may since have been compacted into one that begins earlier.
 fn is_step(base: Offset, end: Offset, next: Offset) -> bool {
-    let last = next.0.saturating_sub(UNCLEAN_GAP);
-    (base.0..=end.0).contains(&last)
+    let distance = next.0.saturating_sub(base.0);
+    distance >= UNCLEAN_GAP && base.plus(distance % UNCLEAN_GAP) <= end
 }
 
 fn name(files: &SegmentFiles) -> String {
