@@ -94,7 +94,13 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         decommissioning: before.is_some_and(|it| it.decommissioning && !it.lost),
         removed: false,
         attributes: before.map(|it| it.attributes.clone()).unwrap_or_default(),
-        disk: DiskState::default(),
+        disk: DiskState {
+            fault: None,
+            // Until its first report it would pass for roomy, and draw replicas from equally full disks.
+            free_percent: before
+                .filter(|it| it.directory_id == *directory_id)
+                .and_then(|it| it.disk.free_percent),
+        },
     };
     image.brokers.insert(*id, broker);
     let now = Member::new(*id, incarnation);

@@ -280,6 +280,26 @@ fn registering_is_compare_and_set_and_stops_what_the_broker_led() {
 }
 
 #[test]
+fn a_restart_keeps_the_free_space_of_the_same_directory() {
+    let mut log = Log::with_broker();
+    log.image.feature_level = crate::FeatureLevel::V3;
+    let sound = crate::DiskState::default().with_free_percent(5);
+    let disk = crate::DiskState {
+        fault: Some(crate::DiskFault::Full),
+        ..sound
+    };
+    let member = Member::new(BROKER, Incarnation(1));
+    let reported = log.apply(&Command::SetDiskState { member, disk });
+    reported.expect("a current broker");
+    let disk_of = |log: &Log| log.image.brokers.get(&BROKER).expect("known").disk;
+    log.register().expect("register");
+    assert_eq!(disk_of(&log), sound);
+    let replaced = log.apply(&registration(BROKER, 8, Some(Incarnation(2))));
+    replaced.expect("register");
+    assert!(disk_of(&log).is_default());
+}
+
+#[test]
 fn sealing_an_empty_segment_replaces_it() {
     let mut log = Log::with_broker();
     log.create(1, 1).expect("create");

@@ -10,7 +10,7 @@ const ROOMY_PERCENT: u8 = 30;
 /// The least change of free space that is reported.
 const STEP_PERCENT: u8 = 2;
 
-/// The state of a broker's disk. Each incarnation begins with the default.
+/// The state of a broker's disk. A restart ends its fault, and keeps its free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskState {
