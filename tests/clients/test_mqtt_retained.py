@@ -69,10 +69,11 @@ def test_a_wildcard_gets_all_of_them(devices):
 @pytest.mark.parametrize("sent,asked", ((0, 2), (2, 0), (1, 1), (2, 2)))
 def test_it_comes_at_the_lower_of_both_qos(devices, sent, asked):
     topic = f"lower/{sent}/{asked}"
-    devices().start().publish(topic, b"r", sent, retain=True)
+    publisher = devices().start()
+    publisher.publish(topic, b"r", sent, retain=True)
     # What was sent at QoS 0 is not waited for: another one on the same way is.
+    publisher.publish(topic + "/x", b"", 1)
     subscriber = devices().start()
-    subscriber.publish(topic + "/x", b"", 1)
     subscriber.subscribe(topic, qos=asked)
     (message,) = subscriber.expect(1)
     assert message.qos == min(sent, asked) and message.retain
