@@ -9,7 +9,7 @@ use mainstem_record::{LeaderEpoch, Offset, TopicId, UNCLEAN_GAP};
 use mainstem_tier::{Key, Marker, Origin, Recovered, TopicDescription};
 
 use super::{
-    PARTITIONS_AT_ONCE, Restore, TopicOutcome,
+    PARTITIONS_AT_ONCE, Restore, SEQ_GAP, TopicOutcome,
     plan::{Plan, StoredTopic},
     rejected,
     routes::{self, TopicRoutes},
@@ -20,9 +20,6 @@ use crate::{
     tier::describe::{self, Retention},
     topics::{History, TopicError},
 };
-
-/// How far a partition's `seq` jumps, so that the old cluster finds the store ahead of it.
-const SEQ_GAP: u64 = 1 << 32;
 
 fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
     let tiers = topic.partitions.iter().flat_map(|it| &it.tier);

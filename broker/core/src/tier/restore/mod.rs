@@ -33,6 +33,10 @@ use crate::{
 /// Partitions that are read or written at once.
 const PARTITIONS_AT_ONCE: usize = 16;
 
+/// How far a partition's `seq` jumps, so that the old cluster finds the store ahead of it, and the sweep
+/// can tell the old cluster's objects.
+pub(super) const SEQ_GAP: u64 = 1 << 32;
+
 /// Warnings of one restore that are kept for the caller. The log has all.
 const WARNINGS_MAX: usize = 1000;
 

@@ -5,6 +5,7 @@
 
 mod ahead;
 mod deletions;
+mod inherited;
 mod survey;
 mod topics;
 
@@ -13,8 +14,11 @@ use std::{collections::BTreeSet, time::Duration};
 use mainstem_record::Offset;
 use mainstem_tier::{Flaw, Key, Manifest, ObjectError, Store, StoreError};
 
-use self::survey::{Name, Survey};
 pub(super) use self::{deletions::Deletions, topics::empty_deleted_topics};
+use self::{
+    inherited::Inherited,
+    survey::{Name, Survey},
+};
 use super::upload::{Catalog, Failure, NextRun, View, Worker, round};
 
 /// What a worker remembers for the sweep.
@@ -129,7 +133,12 @@ impl Worker {
         };
         let mut survey = Survey::new(view.record.tier_seq(), named);
         let prefix = Key::partition_prefix(self.id);
-        list(&*self.store, &prefix, |name, bytes| survey.add(name, bytes)).await?;
+        let mut inherited = Inherited::new(view.record.tier_seq());
+        let visit = |name: Name, bytes: u64| {
+            inherited.add(&name, bytes);
+            survey.add(name, bytes);
+        };
+        list(&*self.store, &prefix, visit).await?;
         self.check_not_ahead(view, &survey).await?;
         let missing = survey.missing().map(|key| Flaw::Missing.of(key));
         let flawed: Vec<_> = damage.iter().cloned().chain(missing).collect();
@@ -146,13 +155,16 @@ impl Worker {
             true => self.sweep_interval(),
             false => round(&self.core.config).min(self.sweep_interval()),
         };
+        let leftovers = survey.leftovers();
+        let mut orphans = survey.into_orphans();
+        inherited.spare_corrupt(&*self.store, &mut orphans).await?;
         let now = self.core.env.now();
         self.sweep.due = Some(now.saturating_add(pause));
-        self.sweep.leftovers = survey.leftovers();
+        self.sweep.leftovers = leftovers;
         let untiered = view.record.untiered().last().and_then(|last| last.end);
         let untiered = untiered.filter(|_| view.topic.is_tiered());
         self.deletions
-            .add_orphans(now.saturating_add(delay), untiered, survey.into_orphans());
+            .add_orphans(now.saturating_add(delay), untiered, orphans);
         if damage.is_some() {
             self.sweep_soon();
         }

@@ -1,0 +1,102 @@
+//! The packs that a restore has taken over from another cluster.
+//!
+//! A restore reads a pack that no manifest names only up to its first corrupt header. The records after
+//! it may be sound, and no broker has them, so the sweep leaves such a pack to the operator.
+
+use std::collections::BTreeSet;
+
+use mainstem_tier::{Flaw, Key, Kind, ObjectError, Store, read_entries};
+
+use super::survey::Name;
+use crate::tier::restore::SEQ_GAP;
+
+/// The packs in a listing that were written before the partition's last restore.
+pub(super) struct Inherited {
+    committed: u64,
+    /// With their sizes.
+    packs: Vec<(Key, u64)>,
+}
+
+impl Inherited {
+    pub(super) fn new(committed: u64) -> Self {
+        Self {
+            committed,
+            packs: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, name: &Name, bytes: u64) {
+        let Some(key) = Key::parse(&name.text) else {
+            return;
+        };
+        // Only a restore takes `seq` past a multiple of the gap.
+        if key.kind == Kind::Pack && key.seq / SEQ_GAP < self.committed / SEQ_GAP {
+            self.packs.push((key, bytes));
+        }
+    }
+
+    /// Removes from `orphans` the packs whose headers cannot be read to the end.
+    pub(super) async fn spare_corrupt(
+        self,
+        store: &dyn Store,
+        orphans: &mut BTreeSet<Name>,
+    ) -> Result<(), ObjectError> {
+        for (key, bytes) in self.packs {
+            let name = Name::from(key);
+            if !orphans.contains(&name) {
+                continue;
+            }
+            let mut entries = Vec::new();
+            match read_entries(store, key, bytes, &mut entries).await {
+                Err(error @ ObjectError::Unavailable(_)) => return Err(error),
+                Err(ObjectError::Damaged { flaw, .. }) if flaw != Flaw::Missing => {
+                    tracing::warn!(
+                        %key, %flaw,
+                        "keeping a corrupt pack that may have records which were not restored"
+                    );
+                    orphans.remove(&name);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{path::Path, sync::Arc};
+
+    use bytes::Bytes;
+    use mainstem_env::{Env, MemFs};
+    use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+    use mainstem_tier::DirectoryStore;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_corrupt_pack_from_before_a_restore_is_spared() {
+        let env = Env::real().with_fs(Arc::new(MemFs::new()));
+        let root = Path::new("/store");
+        env.fs.create_dir_all(root).expect("the root");
+        let store = DirectoryStore::new(env.clone(), root);
+        let (topic, index) = (TopicId(Uuid::from_u128(1)), PartitionIndex(0));
+        let key = |seq, kind| Key::random(&env, PartitionId { topic, index }, seq, kind);
+        let keys = [
+            key(7, Kind::Pack),
+            key(7, Kind::Manifest),
+            key(SEQ_GAP + 8, Kind::Pack),
+        ];
+        let mut inherited = Inherited::new(SEQ_GAP + 9);
+        let mut orphans = BTreeSet::from(keys.map(Name::from));
+        for name in &orphans {
+            let put = store.put(&name.text, Bytes::from_static(b"rubbish")).await;
+            put.expect("written");
+            inherited.add(name, 7);
+        }
+        let spared = inherited.spare_corrupt(&store, &mut orphans).await;
+        spared.expect("the store answers");
+        assert_eq!(orphans, BTreeSet::from([keys[1], keys[2]].map(Name::from)));
+    }
+}
