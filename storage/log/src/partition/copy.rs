@@ -281,20 +281,29 @@ impl SegmentCopy {
             missing: BTreeSet::new(),
             unsynced: 0,
         };
-        // Without a digest only the batches can tell.
+        // Without a digest only the batches can tell. A file that fails stays: it may be the last copy.
         match digest {
             Some(_) => Ok(Some(whole)),
-            None => Ok(whole.check(options, shared)?.map(|checked| checked.copy)),
+            None => Ok(whole.verify(options, shared)?.map(|checked| checked.copy)),
         }
     }
 
-    /// Checks every batch, and syncs the file. `None` if it is not the segment; the file is gone then.
-    /// Blocks.
+    /// As [`SegmentCopy::verify`], but removes a file that is not the segment. Blocks.
     pub(super) fn check(
-        mut self,
+        self,
         options: &RecoverOptions,
         shared: &Shared,
     ) -> io::Result<Option<Checked>> {
+        let named = self.named.clone();
+        let checked = self.verify(options, shared)?;
+        if checked.is_none() {
+            discard(&*options.fs, &named)?;
+        }
+        Ok(checked)
+    }
+
+    /// Checks every batch, and syncs the file. `None` if it is not the segment. Blocks.
+    fn verify(mut self, options: &RecoverOptions, shared: &Shared) -> io::Result<Option<Checked>> {
         let scan_options = ScanOptions {
             rule: BatchRule::of(&self.spec),
             limit: self.bytes,
@@ -327,9 +336,8 @@ impl SegmentCopy {
             tracing::error!(
                 partition = %self.partition, path = %named.display(), position = scan.position,
                 bytes = self.bytes, reason = scan.bad.as_ref().map(ToString::to_string),
-                "segment copy failed verification: discarding it"
+                "segment copy failed verification"
             );
-            discard(fs, named)?;
             return Ok(None);
         }
         rewrite(&*self.file, 0, std::mem::take(&mut self.doubtful_bytes))?;

@@ -352,7 +352,9 @@ fn copied_segment_is_the_sources_and_only_what_is_missing_is_copied() {
         write(&*other, &path_of(&spec, "log"), &spoilt);
         let found = target.check_copy(spec.id, (known.0, None)).await.unwrap();
         assert!(found.is_none());
-        assert_eq!(copy(&source, &target, 0).await, Ok(3));
+        // It may be the last copy, so it stays, and only its bad chunk is copied.
+        assert_eq!(bytes_of(&*other, &spec, "log"), spoilt);
+        assert_eq!(copy(&source, &target, 0).await, Ok(1));
         log.close().await.unwrap();
     });
 }
