@@ -49,7 +49,7 @@ pub struct RecoveryPlan {
 pub struct Loss {
     /// Which partition.
     pub partition: PartitionId,
-    /// Ranges of sealed offsets, end excluded, of which no survivor has a complete copy.
+    /// Ranges of sealed offsets, end excluded, of which no survivor has a complete, sound copy.
     pub sealed: Vec<(Offset, Offset)>,
     /// The base offset of the open segment, if no survivor is sure to have all that it has committed.
     pub open_from: Option<Offset>,
@@ -176,7 +176,7 @@ fn damaged(path: &Path, damage: StoreError) -> MetadataError {
     MetadataError::StoreDamaged { path, damage }
 }
 
-fn loss(
+pub(crate) fn loss(
     image: &Image,
     (partition, record): (PartitionId, &PartitionRecord),
     survivors: &BTreeSet<BrokerId>,
@@ -184,7 +184,8 @@ fn loss(
     let survives = |member: Member| image.is_current(member) && survivors.contains(&member.broker);
     let mut sealed: Vec<(Offset, Offset)> = Vec::new();
     for segment in record.segments.iter().filter(|it| !record.is_tiered(it)) {
-        let is_held = segment.complete.iter().any(|copy| survives(copy.member()));
+        let mut sound = segment.complete.iter().filter(|copy| !copy.corrupt);
+        let is_held = sound.any(|copy| survives(copy.member()));
         match (segment.end.filter(|_| !is_held), sealed.last_mut()) {
             (Some(end), Some(last)) if last.1 == segment.base => last.1 = end,
             (Some(end), _) => sealed.push((segment.base, end)),

@@ -130,6 +130,23 @@ fn a_corrupt_copy_counts_neither_for_a_release_nor_for_a_removal_until_it_is_rep
 }
 
 #[test]
+fn a_corrupt_copy_does_not_survive_in_the_plan_of_a_recovery() {
+    let mut cluster = rolled([1, 2, 4]);
+    let level = FeatureLevel::V3;
+    let raised = cluster.log.apply(&Command::SetFeatureLevel { level });
+    raised.expect("raised");
+    let copies = copy_of(&cluster, 1);
+    let marked = cluster.log.apply(&Command::MarkCorrupt { copies });
+    assert_eq!(only(marked), Ok(()));
+    let lost = |survivor: i32| {
+        let partition = (ID, cluster.record());
+        let loss = crate::recovery::loss(&cluster.log.image, partition, &[id(survivor)].into());
+        loss.map_or(0, |loss| loss.sealed.len())
+    };
+    assert_eq!((lost(1), lost(2)), (1, 0));
+}
+
+#[test]
 fn a_drain_leaves_enough_live_brokers_for_min_insync() {
     let mut cluster = rolled([1, 2, 3]);
     cluster.fence(4);
