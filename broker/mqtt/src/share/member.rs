@@ -240,6 +240,8 @@ impl Member {
         records: Vec<Assigned>,
     ) {
         let Some(entry) = self.entry.upgrade() else {
+            // A delivery may outlive the session, and the group must not wait until that is dropped.
+            self.close_route(id);
             return;
         };
         let mut session = entry.state.lock();

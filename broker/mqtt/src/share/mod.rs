@@ -59,6 +59,9 @@ pub(crate) struct Shares {
     /// What `__mqtt_sessions` says of all groups.
     registry: Registry,
     metrics: ShareMetrics,
+    /// While a test holds it, nothing passes between this node's members and its groups.
+    #[cfg(test)]
+    pub(crate) transit: tokio::sync::Mutex<()>,
 }
 
 /// The identity of a group: its name and its filter.
@@ -83,7 +86,15 @@ impl Shares {
             coordinator: Coordinator::new(store.core.me()),
             registry: Registry::new(store.clone()),
             metrics: ShareMetrics::new(&store.core.registry)?,
+            #[cfg(test)]
+            transit: tokio::sync::Mutex::default(),
         })
+    }
+
+    /// Whether an event is on its way to a member at this node.
+    #[cfg(test)]
+    pub(crate) fn has_event_in_transit(&self) -> bool {
+        !self.coordinator.local.outbox.waiting.lock().is_empty()
     }
 
     /// Starts the background work.

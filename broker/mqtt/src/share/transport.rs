@@ -69,6 +69,8 @@ pub(super) async fn run_local(hub: &Arc<Hub>) {
             () = link.outbox.filled.notified() => {}
             () = peer.outbox.filled.notified() => {}
         }
+        #[cfg(test)]
+        let _transit = shares.transit.lock().await;
         flush_local(hub);
         let events = peer.outbox.take();
         let bytes = events.iter().map(|(_, event)| event.bytes()).sum();

@@ -327,6 +327,44 @@ async fn shared_subscription_takes_turns_and_gives_on_what_was_not_acknowledged(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_message_that_arrives_after_its_session_has_ended_goes_to_another_member() {
+    async fn until(is_met: impl Fn() -> bool) {
+        let env = Env::real();
+        let deadline = env.now() + Duration::from_secs(20);
+        while !is_met() {
+            assert!(env.now() < deadline, "not in time");
+            env.sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    let node = Node::start().await;
+    let publisher = node.connect("p", 0).await.session;
+    let first = node.connect("a", 0).await.session;
+    let second = node.connect("b", 0).await.session;
+    for session in [&first, &second] {
+        subscribe(session, "$share/g/t/#", QoS::AtLeastOnce).await;
+    }
+    for payload in ["1", "2"] {
+        put(&publisher, "t/a", payload, QoS::AtLeastOnce).await;
+    }
+    // It keeps the first one's membership alive to the end.
+    let held = next(&first).await;
+    assert_eq!(texts(&take(&second, 1).await), ["2"]);
+
+    let shares = &node.mqtt().hub.shares;
+    let transit = shares.transit.lock().await;
+    put(&publisher, "t/a", "3", QoS::AtLeastOnce).await;
+    until(|| shares.has_event_in_transit()).await;
+    let entry = Arc::downgrade(&first.entry);
+    drop(first);
+    until(|| entry.strong_count() == 0).await;
+    drop(transit);
+
+    assert_eq!(texts(&take(&second, 2).await), ["1", "3"]);
+    assert_eq!(texts(&held), ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shared_qos_2_whose_flight_is_not_stored_goes_to_another_member() {
     let node = Node::start().await;
     let publisher = node.connect("p", 0).await.session;
