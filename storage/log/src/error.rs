@@ -321,6 +321,10 @@ pub enum LogError {
     /// The active segment has lost records; see [`crate::OnLoss`]. Its files were not changed.
     #[error("the active segment {0} is missing, truncated or corrupt")]
     ActiveSegmentLost(PathBuf),
+    /// The active segment is sound up to its synced position, but may have lost acknowledged records
+    /// above it. Its files were not changed. [`crate::OnLoss::Fail`] opens it without those records.
+    #[error("the active segment {0} has a corrupt end, or its journal is missing")]
+    TailLost(PathBuf),
     /// A metric of this name is there already.
     #[error("failed to register metrics: {0}")]
     Metrics(#[from] prometheus::Error),

@@ -4,7 +4,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_log::{LogError, OnLoss, OpenOptions, Partition, PartitionSpec};
-use mainstem_metadata::{Command, FeatureLevel, Image, PartitionRecord, ProposeError};
+use mainstem_metadata::{
+    Command, FeatureLevel, Image, PartitionRecord, ProposeError, SegmentFlush,
+};
 use mainstem_record::{Member, PartitionId, SegmentId};
 
 use super::{Host, spec};
@@ -44,7 +46,7 @@ impl Host {
         let log = &self.inner.log;
         let mut options = OpenOptions {
             has_other_copy: spec::follows_remote_segment(image, record, self.me()),
-            on_loss: OnLoss::Fail,
+            ..OpenOptions::default()
         };
         let inherited = record.active().filter(|open| {
             image.feature_level >= FeatureLevel::V3
@@ -57,15 +59,22 @@ impl Host {
             1 => OnLoss::Reject,
             _ => OnLoss::RejectMissing,
         };
+        options.is_in_sync = open.isr.contains(&self.me()) || open.elr.contains(&self.me());
+        // Under a weaker policy, only an intact restart keeps that entry (R3).
+        options.is_intact = options.is_in_sync && open.flush != SegmentFlush::Always;
         let partition = match log.open_partition_with(spec.clone(), options).await {
-            Err(error @ LogError::ActiveSegmentLost(_)) => {
+            Err(error @ (LogError::ActiveSegmentLost(_) | LogError::TailLost(_))) => {
                 tracing::error!(
                     partition = %spec.name, %error,
                     "this replica has lost records; unless another one has them, the partition \
                      continues behind a gap"
                 );
+                options.on_loss = if matches!(error, LogError::TailLost(_)) {
+                    OnLoss::Fail
+                } else {
+                    OnLoss::Salvage
+                };
                 self.report_loss(spec.id, open.id).await?;
-                options.on_loss = OnLoss::Salvage;
                 log.open_partition_with(spec, options).await?
             }
             opened => opened?,

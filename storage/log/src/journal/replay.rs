@@ -130,7 +130,7 @@ pub(crate) async fn replay(
 /// the segments, too, and is lost only if they had not been synced when the power went.
 fn report_if_missing(fs: &dyn Fs, path: &Path, checkpoint: &Checkpoint) -> Result<(), LogError> {
     if !fs.exists(path).map_err(LogError::io(path))? {
-        checkpoint.set_incomplete();
+        checkpoint.set_journal_lost();
         tracing::error!(
             path = %path.display(),
             "journal file of a shard is missing: the most recently acknowledged records may be lost"

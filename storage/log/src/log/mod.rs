@@ -479,6 +479,7 @@ impl Inner {
             progress: self.progress.clone(),
             synced: self.checkpoint.get(spec.id),
             is_checkpoint_incomplete: self.checkpoint.is_incomplete(),
+            is_journal_lost: self.checkpoint.is_journal_lost(),
             dirs: self.dirs.clone(),
         }
     }

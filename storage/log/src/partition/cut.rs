@@ -123,6 +123,7 @@ pub(super) fn recover_options(inner: &Inner) -> RecoverOptions {
         clean: false,
         synced: None,
         is_checkpoint_incomplete: false,
+        is_journal_lost: false,
         log_dir: tools.options.dir.clone(),
         progress: Arc::default(),
         dirs: Arc::default(),

@@ -35,6 +35,11 @@ pub struct OpenOptions {
     pub has_other_copy: bool,
     /// What is done if the active segment has lost records.
     pub on_loss: OnLoss,
+    /// The metadata counts on this replica to have every acknowledged record of the active segment.
+    pub is_in_sync: bool,
+    /// The page cache has survived since the active segment was written, so only its last batch can be
+    /// torn, and only by being short.
+    pub is_intact: bool,
 }
 
 /// What opening a partition does if its active segment has lost records.

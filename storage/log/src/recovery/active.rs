@@ -361,12 +361,22 @@ impl Opening<'_> {
             self.synced
                 .take_if(|it| may_end && scan.position < it.position);
         }
+        if self.salvages()
+            && scan.position >= self.synced_bytes()
+            && let Some(end) = self.sound_end(&*file, &scan_options, &scan)?
+        {
+            // What follows a range that may hide a marker is cut, as by a power cut.
+            scan = salvage::scan_past_corruption(&*file, (&scan_options, end), scan, &mut dedupe)
+                .map_err(LogError::io(&self.path))?
+                .0;
+        }
         self.options
             .progress
             .scanned(scan.position - saved_position);
         if scan.position < self.synced_bytes() && !planted(Bug::CutBelowSynced) {
             return self.damaged((file, len), scan, dedupe);
         }
+        self.check_tail(&*file, &scan_options, &scan)?;
         if scan.position < len {
             let reason = scan.bad.as_ref().map(ToString::to_string);
             tracing::warn!(
@@ -402,6 +412,49 @@ impl Opening<'_> {
             began: self.began,
             is_corrupt,
         })
+    }
+
+    /// The end of the sound batches that follow a corrupt one, where a power cut cannot explain them.
+    fn sound_end(
+        &self,
+        file: &dyn File,
+        options: &ScanOptions,
+        scan: &Scan,
+    ) -> Result<Option<SyncedPoint>, LogError> {
+        if !self.options.open.is_intact {
+            return Ok(None);
+        }
+        salvage::sound_end(file, (options, self.spec.id), scan).map_err(LogError::io(&self.path))
+    }
+
+    /// Fails if acknowledged records above the synced position may be lost, and the owner asks to be told.
+    fn check_tail(
+        &self,
+        file: &dyn File,
+        options: &ScanOptions,
+        scan: &Scan,
+    ) -> Result<(), LogError> {
+        let open = self.options.open;
+        if !matches!(open.on_loss, OnLoss::Reject | OnLoss::RejectMissing) {
+            return Ok(());
+        }
+        let has_sound_rest = self.sound_end(file, options, scan)?.is_some();
+        if has_sound_rest && open.on_loss == OnLoss::Reject {
+            return Err(LogError::ActiveSegmentLost(self.path.clone()));
+        }
+        let is_lost = if open.is_intact {
+            // A kill leaves no batch that has all its bytes and is bad.
+            let mut reader = BatchReader::new(file, options.limit, SEEK_WINDOW_BYTES);
+            let header = reader.header(scan.position);
+            let is_whole = header.map_err(LogError::io(&self.path))?.is_ok();
+            has_sound_rest || is_whole
+        } else {
+            self.options.is_journal_lost && !self.options.clean
+        };
+        if is_lost {
+            return Err(LogError::TailLost(self.path.clone()));
+        }
+        Ok(())
     }
 
     /// What was written before a crash may be in the page cache only, and a sync of the earlier

@@ -59,6 +59,8 @@ pub(crate) struct Checkpoint {
     saved: Mutex<Saved>,
     /// The file or a journal was lost, so segments may have been written that no point names.
     is_incomplete: AtomicBool,
+    /// A journal that was in use is missing, so segments may lack records that no point covers.
+    is_journal_lost: AtomicBool,
     writing: AtomicBool,
     /// Held while the file is written, since two writers would share the temporary file. True once
     /// the log is closed.
@@ -89,6 +91,7 @@ impl Checkpoint {
             env,
             path,
             is_incomplete: AtomicBool::new(saved.is_none()),
+            is_journal_lost: AtomicBool::new(false),
             saved: Mutex::new(saved.unwrap_or_default()),
             writing: AtomicBool::new(false),
             is_closed: Mutex::new(false),
@@ -99,7 +102,12 @@ impl Checkpoint {
         self.is_incomplete.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_incomplete(&self) {
+    pub(crate) fn is_journal_lost(&self) -> bool {
+        self.is_journal_lost.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_journal_lost(&self) {
+        self.is_journal_lost.store(true, Ordering::Release);
         self.is_incomplete.store(true, Ordering::Release);
     }
 

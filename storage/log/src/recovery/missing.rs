@@ -30,8 +30,9 @@ pub(super) fn find(
     if options.fs.exists(&path).map_err(LogError::io(&path))? {
         return Ok(None);
     }
-    // The only replica creates a segment's file before it has the previous segment deleted.
-    let has_deleted_all = on_loss == OnLoss::Reject && spec.segments.len() == 1;
+    // A replica that keeps up creates a segment's file before the previous segment is deleted.
+    let keeps_up = on_loss == OnLoss::Reject || options.open.is_in_sync;
+    let has_deleted_all = keeps_up && spec.segments.len() == 1;
     let existed = options.is_checkpoint_incomplete
         || options.synced.is_some_and(|it| it.segment == active.id)
         || read_point(options, &path, active)?.is_some_and(|it| it.header.bytes > 0)

@@ -71,6 +71,8 @@ pub(crate) struct RecoverOptions {
     pub(crate) synced: Option<SyncedPoint>,
     /// The checkpoint or a journal was lost, so `synced` may know of too little.
     pub(crate) is_checkpoint_incomplete: bool,
+    /// A journal was lost, and with it perhaps the only synced copy of acknowledged records.
+    pub(crate) is_journal_lost: bool,
     /// The directory of the log.
     pub(crate) log_dir: PathBuf,
     pub(crate) progress: Arc<Progress>,

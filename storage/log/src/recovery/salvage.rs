@@ -4,7 +4,7 @@
 use std::{io, ops::Range, path::Path};
 
 use mainstem_env::{File, OpenMode};
-use mainstem_record::{BatchHeader, Offset, PartitionId};
+use mainstem_record::{BatchHeader, Offset, PartitionId, SegmentId};
 
 use super::{
     RecoverOptions,
@@ -104,6 +104,34 @@ pub(super) fn scan_past_corruption(
         scanned = scan(file, options, scanned, dedupe)?;
     }
     Ok((scanned, true))
+}
+
+/// The end of the last sound batch beyond the place where a scan has stopped, if there is one. Blocks.
+pub(super) fn sound_end(
+    file: &dyn File,
+    (options, segment): (&ScanOptions, SegmentId),
+    scanned: &Scan,
+) -> io::Result<Option<SyncedPoint>> {
+    let mut reader = BatchReader::new(file, options.limit, WINDOW_BYTES);
+    let offsets = 1..=SEGMENT_OFFSETS_MAX;
+    let (mut position, mut end) = (scanned.position + 1, None);
+    while position < options.limit {
+        if let Ok(header) = reader.header(position)?
+            && offsets.contains(&header.base_offset.0.saturating_sub(scanned.next.0))
+            && options.rule.has_epoch(&header)
+            && reader.batch(position, &header)?.is_ok()
+        {
+            position += header.size_bytes() as u64;
+            end = Some(SyncedPoint {
+                segment,
+                offset: header.next_offset(),
+                position,
+            });
+        } else {
+            position += 1;
+        }
+    }
+    Ok(end)
 }
 
 /// The position and base offset of the first candidate that is a sound batch above `after`. The checksum

@@ -22,16 +22,34 @@ async fn open(
     spec: PartitionSpec,
     on_loss: OnLoss,
 ) -> Result<(Log, Partition), LogError> {
+    let open = OpenOptions {
+        on_loss,
+        ..OpenOptions::default()
+    };
+    open_with(fs, spec, open).await
+}
+
+/// What an in-sync replica knows after a kill.
+fn intact(on_loss: OnLoss) -> OpenOptions {
+    OpenOptions {
+        on_loss,
+        is_in_sync: true,
+        is_intact: true,
+        ..OpenOptions::default()
+    }
+}
+
+async fn open_with(
+    fs: &SimFs,
+    spec: PartitionSpec,
+    open: OpenOptions,
+) -> Result<(Log, Partition), LogError> {
     let fs: Arc<dyn Fs> = Arc::new(fs.clone());
     let options = LogOptions {
         journal_bytes: 0,
         ..options()
     };
     let (log, _events) = start(&fs, options).await;
-    let open = OpenOptions {
-        on_loss,
-        ..OpenOptions::default()
-    };
     let partition = log.open_partition_with(spec, open).await?;
     Ok((log, partition))
 }
@@ -171,5 +189,47 @@ fn missing_active_segment_is_lost_unless_the_log_ended_just_before_creating_it()
             assert!(is_rejected(&fs, spec(Flush::Always), OnLoss::RejectMissing).await);
         }
         assert!(!is_rejected(&SimFs::new(), spec(Flush::Always), OnLoss::Reject).await);
+    });
+}
+
+#[test]
+fn corrupt_unsynced_batch_is_a_loss_after_a_kill_and_a_short_one_is_not() {
+    run(async {
+        let length = batch(&["a"]).len();
+        let fs = killed(records()).await;
+        remove(&fs, ".snap");
+        remove(&fs, "checkpoint");
+        let path = fs.files(".log").remove(0);
+
+        let short = fs.copy();
+        short.edit(&path, |content| content.truncate(3 * length - 1));
+        let opened = open_with(&short, spec(Flush::Os), intact(OnLoss::Reject)).await;
+        assert_eq!(opened.unwrap().1.ends().log_end, Offset(2));
+
+        let last = fs.copy();
+        last.edit(&path, |content| content[5 * length + 65] ^= 1);
+        let opened = open_with(&last, spec(Flush::Os), intact(OnLoss::Reject)).await;
+        assert!(matches!(opened, Err(LogError::TailLost(_))));
+
+        fs.edit(&path, |content| content[2 * length + 65] ^= 1);
+        let opened = open_with(&fs.copy(), spec(Flush::Os), intact(OnLoss::RejectMissing)).await;
+        assert!(matches!(opened, Err(LogError::TailLost(_))));
+        let opened = open_with(&fs.copy(), spec(Flush::Os), intact(OnLoss::Reject)).await;
+        assert!(matches!(opened, Err(LogError::ActiveSegmentLost(_))));
+        let opened = open_with(&fs, spec(Flush::Os), intact(OnLoss::Salvage)).await;
+        assert_eq!(opened.unwrap().1.ends().log_end, Offset(RECORDS));
+    });
+}
+
+#[test]
+fn in_sync_replica_with_only_deleted_segments_has_lost_the_active_one() {
+    run(async {
+        let fs = killed(records()).await;
+        let mut all_deleted = rolled(RECORDS + 1);
+        all_deleted.segments.remove(0);
+        let in_sync = intact(OnLoss::RejectMissing);
+        let opened = open_with(&fs.copy(), all_deleted.clone(), in_sync).await;
+        assert!(matches!(opened, Err(LogError::ActiveSegmentLost(_))));
+        assert!(!is_rejected(&fs, all_deleted, OnLoss::RejectMissing).await);
     });
 }
