@@ -434,10 +434,18 @@ fn discard(fs: &dyn Fs, named: &std::path::Path) -> io::Result<()> {
     delete_segments(fs, dir, std::slice::from_ref(&path))
 }
 
-/// Syncs a copy. After a failure nothing is known of what it holds, so it goes.
-fn sync(fs: &dyn Fs, file: &dyn File, path: &std::path::Path) -> io::Result<()> {
+/// Syncs a copy. After a failure the file stays, since it may be the last copy, unless it was made beside
+/// the segment's own. Without an index file, the next attempt checks it and writes it again.
+fn sync(fs: &dyn Fs, file: &dyn File, named: &std::path::Path) -> io::Result<()> {
     file.sync_all().inspect_err(|_| {
-        let _ = discard(fs, path);
+        // Chunks are put only into a file with the name of a copy.
+        if named.extension().is_some_and(|e| e == paths::COPY) {
+            let path = named.with_extension("");
+            let _ = match fs.exists(&path) {
+                Ok(true) => delete_file(fs, named),
+                Ok(false) | Err(_) => delete_file(fs, &path.with_extension(paths::INDEX)),
+            };
+        }
     })
 }
 

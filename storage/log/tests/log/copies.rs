@@ -15,7 +15,7 @@ use mainstem_log::{
     PartitionSpec, Read, ReadError, ReplicaAppend, Role, SegmentSpec, Sought, verify::Problem,
 };
 use mainstem_record::{Codec, Offset, TimestampMs};
-use mainstem_simulation::{Dice, Process, SimFs, World, run as simulate};
+use mainstem_simulation::{Dice, Faults, Process, SimFs, World, run as simulate};
 
 use crate::{
     seeded::each_seed,
@@ -826,4 +826,26 @@ fn copies_outlive_crashes_at_every_step() {
     let copied: u64 = each_seed(SEEDS, history).iter().sum();
     println!("{copied} chunks copied");
     assert!(copied > 0);
+}
+
+#[test]
+fn own_file_survives_a_failed_sync() {
+    run(async {
+        let source = source(inline_env(Arc::new(MemFs::new())), &[100]).await;
+        let disk = SimFs::new();
+        let fs: Arc<dyn Fs> = Arc::new(disk.clone());
+        let (_log, target) = open(&fs, replica_spec(&source, |_| false)).await;
+        let spec = source.chain[0];
+        copy(&source, &target, 0).await.unwrap();
+        let whole = bytes_of(&*fs, &spec, "log");
+        target.remove_copy(spec.id).await.unwrap();
+        let known = (source.facts[0].bytes, Some(source.facts[0].digest));
+        let own = target.check_copy(spec.id, known).await.unwrap().unwrap();
+        disk.set_faults(Faults {
+            sync: true,
+            ..Faults::default()
+        });
+        assert!(target.add_copy(own).await.is_err());
+        assert_eq!(bytes_of(&*fs, &spec, "log"), whole);
+    });
 }
