@@ -233,3 +233,25 @@ fn in_sync_replica_with_only_deleted_segments_has_lost_the_active_one() {
         assert!(!is_rejected(&fs, all_deleted, OnLoss::RejectMissing).await);
     });
 }
+
+#[test]
+fn missing_journal_is_a_loss_after_an_unclean_shutdown() {
+    run(async {
+        let disk = SimFs::new();
+        let fs: Arc<dyn Fs> = Arc::new(disk.clone());
+        let (log, _events) = start(&fs, options()).await;
+        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        // The journal is made in the background, once appends ask for it.
+        for _ in 0..100 {
+            let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
+            ticket.await.unwrap();
+        }
+        let disk = disk.process_death();
+        assert!(!disk.files(".ring").is_empty());
+        let whole = open(&disk.copy(), spec(Flush::Always), OnLoss::Reject).await;
+        assert!(whole.is_ok());
+        remove(&disk, ".ring");
+        let opened = open(&disk, spec(Flush::Always), OnLoss::Reject).await;
+        assert!(matches!(opened, Err(LogError::TailLost(_))));
+    });
+}
