@@ -1158,11 +1158,11 @@ components:
         offset: {type: integer}}
 
     MqttRoute:
-      description: A null `key` is the whole MQTT topic.
+      description: A null `key` is the whole MQTT topic. Only a change that may have reordered messages has a `warning`.
       type: object
       required: [filter, topic, key, partitions, from_now]
       properties: {filter: {type: string}, topic: {type: string}, key: {type: [string, 'null']},
-        partitions: {type: integer}, from_now: {type: boolean}}
+        partitions: {type: integer}, from_now: {type: boolean}, warning: {type: string}}
     NewMqttRoute:
       type: object
       additionalProperties: false

@@ -399,6 +399,27 @@ def test_a_narrow_session_finds_its_records_in_sealed_segments(single):
     assert seen(single.session("away"), 6) == expected
 
 
+def test_a_change_warns_only_if_its_former_topic_is_written_meanwhile(single):
+    node, metric = single.operator, "mainstem_mqtt_unordered_route_changes_total"
+    options = ["--filter", single.name + "/{d}", "--admin", f"{node.host}:{node.ports['admin']}"]
+    changes = itertools.cycle([("add", "--topic", single.topic, "--from-now"), ("remove",)])
+    publisher, counted = single.device(node), node.metric(metric)
+
+    def warns(is_busy):
+        command = [binary(), "mqtt", "route", *next(changes), *options]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as changing:
+            while is_busy and changing.poll() is None:
+                assert publisher.publish(f"{single.name}/pump", b"x") == 0
+            _, said = changing.communicate(timeout=2 * LIMIT_S)
+        assert changing.returncode == 0, said
+        return "out of order" in said
+
+    assert not warns(is_busy=False)
+    until(lambda: warns(is_busy=True), "a change that overlaps a publish", 2 * LIMIT_S)
+    assert node.metric(metric) > counted
+    until(lambda: "route change out of order" in node.log_path.read_text(), "the warning")
+
+
 @pytest.mark.long
 def test_nothing_is_lost_while_routes_change_under_load(three):
     name, route = f"{three.name}/pump", three.name + "/{d}"

@@ -22,6 +22,7 @@ pub(crate) struct MqttMetrics {
     pub(crate) received: [IntCounter; 3],
     pub(crate) sent: [IntCounter; 3],
     pub(crate) overflow: IntCounter,
+    pub(crate) unordered_route_changes: IntCounter,
     /// The sum of the drops that cost a whole message.
     pub(crate) messages_dropped: AtomicU64,
     /// QoS 0 for a subscriber that is too far behind.
@@ -95,6 +96,11 @@ impl MqttMetrics {
              Kafka topic.",
         )?;
         registry.register(Box::new(overflow.clone()))?;
+        let unordered_route_changes = IntCounter::new(
+            "mainstem_mqtt_unordered_route_changes_total",
+            "Times that this node found that a change of MQTT routes may have reordered messages.",
+        )?;
+        registry.register(Box::new(unordered_route_changes.clone()))?;
         let sessions_expired = IntCounter::new(
             "mainstem_mqtt_sessions_expired_total",
             "Offline MQTT sessions that reached their session expiry interval.",
@@ -137,6 +143,7 @@ impl MqttMetrics {
             received: by_qos(&received),
             sent: by_qos(&sent),
             overflow,
+            unordered_route_changes,
             messages_dropped: AtomicU64::new(0),
             dropped_queue_full: reason("queue_full"),
             dropped_backlog: reason("backlog_limit"),

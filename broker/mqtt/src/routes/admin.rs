@@ -11,7 +11,7 @@ use mainstem_metadata::{
 };
 
 use super::{
-    boundary::{End, others},
+    boundary::{End, Former, others},
     explain::RouteDecision,
     stored, validate,
 };
@@ -54,6 +54,8 @@ pub struct RouteInfo {
     pub partitions: i32,
     /// Whether it was added regardless of stored data.
     pub from_now: bool,
+    /// Only in the result of a change: says that it may have reordered messages.
+    pub warning: Option<String>,
 }
 
 pub(super) fn invalid(message: impl Into<String>) -> AdminError {
@@ -77,6 +79,7 @@ impl RouteInfo {
             key: route.pattern.key_template().map(str::to_owned),
             partitions: present.unwrap_or(route.partitions),
             from_now: route.from_now,
+            warning: None,
         }
     }
 }
@@ -117,6 +120,8 @@ impl Routes {
             let (core, router) = (&self.hub.core, &self.hub.router);
             let pattern = validate::pattern(&new.filter, new.key.as_deref())?;
             let _turn = router.changing.lock().await;
+            let former = Former::Unrouted(pattern.plain());
+            let before = router.former_ends(former, End::Committed).await;
             for attempt in 0..ATTEMPTS_MAX {
                 let image = self.present_image().await?;
                 let mut active = image.mqtt_routes.active();
@@ -132,13 +137,12 @@ impl Routes {
                 };
                 let Some(version) = version else { continue };
                 router.audit(caller, "add-route", &new.filter, &new.topic);
-                router.complete(version).await;
+                let warning = router.complete_watched(version, former, before).await;
                 let image = core.image();
                 let mut all = image.mqtt_routes.all().iter();
                 let added = all.find(|route| route.added.version == version);
-                return added
-                    .map(|route| RouteInfo::of(&image, route))
-                    .ok_or_else(contended);
+                let info = RouteInfo::of(&image, added.ok_or_else(contended)?);
+                return Ok(RouteInfo { warning, ..info });
             }
             Err(contended())
         })
@@ -165,10 +169,13 @@ impl Routes {
                 let message = format!("no route has the filter {filter}");
                 AdminError::new(ErrorCode::ResourceNotFound, message)
             })?;
+            let former = Former::Named(&route.topic);
+            let before = router.former_ends(former, End::Committed).await;
             let version = self.end(route).await?;
             router.audit(caller, "remove-route", filter, &route.topic);
-            router.complete(version).await;
-            Ok(RouteInfo::of(&image, route))
+            let warning = router.complete_watched(version, former, before).await;
+            let info = RouteInfo::of(&image, route);
+            Ok(RouteInfo { warning, ..info })
         })
     }
 

@@ -1,6 +1,9 @@
 //! Completes a change of the routes: waits for the other nodes, and then records where the Kafka topics
 //! that lost MQTT topics have ended. Any node does that for a change whose proposer did not.
 //!
+//! Publishes do not wait for a change, so one by the former route can be overtaken by one by the new.
+//! A change during which that may have happened is reported.
+//!
 //! ```text
 //! MQTT_ROUTES call   version, the metadata version to wait for (u64)   -> version
 //! ```
@@ -34,6 +37,20 @@ const VERSION: u8 = 1;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change is left to its proposer, and the pause between two attempts.
 const SETTLE_AFTER: Duration = Duration::from_secs(10);
+
+/// What is said of a change that may have reordered messages.
+const REORDERED: &str = "MQTT subscribers may get messages from the time of this route change out \
+                         of order: a former Kafka topic was written to, or a partition or a node \
+                         did not answer";
+
+/// The Kafka topics that publishes went to before a change.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Former<'a> {
+    /// Those that hold the MQTT topics of this plain filter without a route.
+    Unrouted(&'a str),
+    /// The one of this name.
+    Named(&'a str),
+}
 
 /// Which end of a partition a boundary takes, so that no acknowledged record is on the wrong side.
 #[derive(Debug, Clone, Copy)]
@@ -93,6 +110,10 @@ impl Router {
             for version in open {
                 if unsettled(&self.core.image()).contains(&version) {
                     self.complete(version).await;
+                    // Nobody has watched the former topics for all this time.
+                    if !unsettled(&self.core.image()).contains(&version) {
+                        self.report_reordering(version);
+                    }
                 }
             }
         }
@@ -122,12 +143,60 @@ impl Router {
         Ok(offsets)
     }
 
-    /// Completes the change that was committed at `version`. It holds even if this fails.
-    pub(super) async fn complete(&self, version: u64) {
-        self.spread(version).await;
+    fn former_topics<'i>(&self, image: &'i Image, former: Former<'_>) -> Vec<&'i Topic> {
+        let topics = image.topics_by_id.values().map(|topic| &**topic);
+        topics
+            .filter(|topic| match former {
+                Former::Unrouted(filter) => {
+                    !topic.internal && self.holds_by_default(image, filter, topic)
+                }
+                Former::Named(name) => topic.name == name,
+            })
+            .collect()
+    }
+
+    /// The present ends of the `former` topics, if their leaders tell them in time.
+    pub(super) async fn former_ends(&self, former: Former<'_>, end: End) -> Option<TopicOffsets> {
+        let image = self.core.image();
+        let topics = self.former_topics(&image, former);
+        let measuring = Box::pin(self.measure(&topics, end));
+        let measured = self.core.env.timeout(APPLY_TIMEOUT, measuring).await;
+        measured.ok()?.ok()
+    }
+
+    /// Completes this node's change, `before` which the `former` topics had these committed ends.
+    /// Returns a warning if it may have reordered messages.
+    pub(super) async fn complete_watched(
+        &self,
+        version: u64,
+        former: Former<'_>,
+        before: Option<TopicOffsets>,
+    ) -> Option<String> {
+        let is_complete = self.complete(version).await;
+        if is_complete && before.is_some() {
+            let after = self.former_ends(former, End::Written).await;
+            if after == before {
+                return None;
+            }
+        }
+        self.report_reordering(version);
+        Some(REORDERED.to_owned())
+    }
+
+    fn report_reordering(&self, version: u64) {
+        self.metrics.unordered_route_changes.inc();
+        tracing::warn!(version, "{}", REORDERED);
+    }
+
+    /// Completes the change that was committed at `version`. It holds even if this fails. Returns
+    /// whether it was settled after every node had confirmed it.
+    async fn complete(&self, version: u64) -> bool {
+        let is_confirmed = self.spread(version).await;
         if let Err(error) = self.settle(version).await {
             tracing::warn!(%error, "failed to record where an MQTT route changed; retrying later");
+            return false;
         }
+        is_confirmed
     }
 
     async fn settle(&self, boundary: u64) -> Result<(), AdminError> {
@@ -149,12 +218,17 @@ impl Router {
     }
 
     /// Waits until every live broker and gateway has applied the metadata up to `version`, or is late.
-    pub(super) async fn spread(&self, version: u64) {
-        self.until_applied(version).await;
+    /// Returns whether all have confirmed it, and none is fenced.
+    pub(super) async fn spread(&self, version: u64) -> bool {
+        let mut is_confirmed = self.until_applied(version).await;
         let Some(access) = self.core.access() else {
-            return;
+            return is_confirmed;
         };
         let image = self.core.image();
+        is_confirmed &= !image
+            .brokers
+            .values()
+            .any(|it| it.roles.serves_clients() && it.fenced && !it.lost);
         let brokers = image.brokers.values();
         let live = brokers.filter(|it| it.roles.serves_clients() && !it.fenced && !it.lost);
         for node in live.map(|broker| broker.id) {
@@ -167,8 +241,10 @@ impl Router {
             let call = peers.call(node, Service::MQTT_ROUTES, body.finish(), APPLY_TIMEOUT);
             if let Err(error) = call.await {
                 tracing::debug!(%node, %error, "node did not confirm a change of MQTT routes");
+                is_confirmed = false;
             }
         }
+        is_confirmed
     }
 
     /// Whether this node, with its authorizer, has reached `version` in time.
