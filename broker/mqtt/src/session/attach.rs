@@ -158,6 +158,7 @@ impl Hub {
             return Err(ConnectError::Unavailable);
         }
         let session_present = self.take_over(entry, request.clean_start).await;
+        let session_present = session_present.ok_or(ConnectError::Unavailable)?;
         if !session_present && !self.start_anew(entry, expiry_s > 0).await {
             self.end_session(entry).await;
             return Err(ConnectError::Unavailable);

@@ -18,7 +18,11 @@ use super::{
     SessionEntry, State,
     records::{Key, SessionRecord},
 };
-use crate::{Will, hub::Hub, limits::RETRY_PAUSE};
+use crate::{
+    PublishError, Will,
+    hub::Hub,
+    limits::{OVERDUE_WILL_PAUSE, RETRY_PAUSE},
+};
 
 /// The bits of [`DueWill::flags`]: it may have a record of its own; it needs none any more.
 const RECORDED: u8 = 1;
@@ -113,11 +117,11 @@ impl State {
 // === impl Hub ===
 
 impl Hub {
-    /// Enqueues the records of the due wills, before a new connection replaces the session's record. The
-    /// caller holds `control`.
-    pub(super) async fn record_due_wills(&self, entry: &SessionEntry) {
+    /// Stores the records of the due wills, before a new connection replaces the session's record. Each is
+    /// retried until it or its will is stored. `false` if this node stops first. The caller holds `control`.
+    pub(super) async fn record_due_wills(&self, entry: &SessionEntry) -> bool {
         if self.core.image().feature_level < FeatureLevel::V3 {
-            return;
+            return true;
         }
         let (epoch, due_wills) = {
             let state = entry.state.lock();
@@ -125,11 +129,22 @@ impl Hub {
         };
         // One batch for each, because a will can be large.
         for due in due_wills {
-            let build = |_: &mut State| Vec::from_iter(due.record(&entry.client_id));
-            if let Err(error) = self.write(entry, epoch, build).await {
+            loop {
+                let build = |_: &mut State| Vec::from_iter(due.record(&entry.client_id));
+                let Err(error) = self.write_durable(entry, epoch, build).await else {
+                    break;
+                };
                 tracing::warn!(client_id = %entry.client_id, %error, "failed to persist a due will");
+                if !matches!(error, PublishError::Transient(_)) {
+                    break;
+                }
+                let pause = self.core.env.sleep(OVERDUE_WILL_PAUSE);
+                if self.core.stop.run_until_cancelled(pause).await.is_none() {
+                    return false;
+                }
             }
         }
+        true
     }
 
     /// A will is stored or rejected. Returns when no later owner would publish it from a record of its

@@ -101,12 +101,13 @@ impl Hub {
     }
 
     /// Ends the connection that has the session now, if one has, and publishes the will that is
-    /// due. Returns whether the session goes on. The caller holds `control`.
+    /// due. Returns whether the session goes on, or `None` if its record must not be replaced. The caller
+    /// holds `control`.
     pub(super) async fn take_over(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         is_clean: bool,
-    ) -> bool {
+    ) -> Option<bool> {
         self.fence(entry);
         let (goes_on, will) = {
             let mut state = entry.state.lock();
@@ -119,10 +120,10 @@ impl Hub {
         if let Some(pending) = self.wind_up(entry, will) {
             // A partition that is down must not keep the client out: its publishes wait instead.
             let waited = self.core.env.timeout(TAKEOVER_WAIT, pending.wait()).await;
-            if waited.is_err() {
-                Box::pin(self.record_due_wills(entry)).await;
+            if waited.is_err() && !Box::pin(self.record_due_wills(entry)).await {
+                return None;
             }
         }
-        goes_on
+        Some(goes_on)
     }
 }
