@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use mainstem_record::{PartitionId, TimestampMs};
+
 use crate::{
     Publish, PublishError, Rejection, Sender,
     drops::Dropped,
@@ -47,6 +49,7 @@ impl Hub {
             must_keep_retain: false,
         };
         let (mut turns, mut pause) = (&self.sessions.will_turns, RETRY_PAUSE);
+        let (since, mut failed_in) = (TimestampMs(self.core.env.wall_ms()), None);
         let error = loop {
             // Closed never: the semaphore lives as long as the hub.
             let turn = turns.acquire().await;
@@ -56,6 +59,7 @@ impl Hub {
             if self.is_will_revoked(caller, user) {
                 return true;
             }
+            let partition = self.qos2_partition(due);
             let attempt = async {
                 // The client may be back at another node, which has published the will before its "online".
                 self.confirm_claim(entry).await?;
@@ -71,7 +75,11 @@ impl Hub {
                 .await;
             let timed_out = || PublishError::Transient("timed out waiting for replicas".to_owned());
             match attempted.unwrap_or_else(|_| Err(timed_out())) {
-                Ok(()) => return true,
+                Ok(()) => {
+                    drop(turn);
+                    self.check_will_retry(due, failed_in, since).await;
+                    return true;
+                }
                 Err(PublishError::Fenced) => return false,
                 Err(PublishError::Transient(_))
                     if self.core.env.now() < due_at + WILL_RETRY_FOR => {}
@@ -87,6 +95,7 @@ impl Hub {
                 Err(error) => break error,
             }
             drop(turn);
+            failed_in = failed_in.or(partition).or_else(|| self.qos2_partition(due));
             tokio::select! {
                 biased;
                 () = self.core.stop.cancelled() => return false,
@@ -101,5 +110,27 @@ impl Hub {
         self.metrics
             .record_drop(Dropped::Will, &caller.client_id, 1, &error);
         true
+    }
+
+    /// Where a will goes now, if it has QoS 2 and that is decided.
+    fn qos2_partition(&self, due: &DueWill) -> Option<PartitionId> {
+        due.identity()?;
+        self.publisher
+            .known_partition(&self.core.image(), &due.will.topic)
+    }
+
+    /// A will is stored. Reports it if an attempt that failed in a partition may have stored it as well.
+    async fn check_will_retry(
+        &self,
+        due: &DueWill,
+        failed_in: Option<PartitionId>,
+        since: TimestampMs,
+    ) {
+        let Some(id) = failed_in else { return };
+        if self.qos2_partition(due) == failed_in {
+            self.core.check_qos2_retry(id, since).await;
+        } else {
+            self.core.report_qos2_retry(id, "route_changed");
+        }
     }
 }

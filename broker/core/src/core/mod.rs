@@ -105,6 +105,8 @@ pub struct Core {
     pub stop: CancellationToken,
     /// Which partitions this node leads and holds.
     pub replication: Replication,
+    /// Retries of QoS 2 that their partition may not have recognised.
+    pub unverified_qos2_retries: prometheus::IntCounter,
     /// Partitions of internal topics that could not be read back, with the reason.
     failed: RwLock<HashMap<PartitionId, String>>,
     topic_configs: Arc<TopicConfigs>,
@@ -157,6 +159,12 @@ impl Core {
     pub fn start(deps: BrokerDeps) -> BoxFuture<'static, Result<Arc<Self>, BrokerError>> {
         Box::pin(async move {
             let tier = Tier::open(&deps).await?;
+            let unverified_qos2_retries = prometheus::IntCounter::new(
+                "mainstem_mqtt_unverified_retries_total",
+                "Retries of QoS 2 publishes or wills by this node that may have been stored twice.",
+            )?;
+            deps.registry
+                .register(Box::new(unverified_qos2_retries.clone()))?;
             let topic_configs = TopicConfigs::new(deps.config.clone(), deps.metadata.clone());
             let topic_configs = Arc::new(topic_configs);
             let listeners = deps.listeners.into_iter();
@@ -188,6 +196,7 @@ impl Core {
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
                 replication,
+                unverified_qos2_retries,
                 failed: RwLock::default(),
                 topic_configs,
                 producer_ids: Mutex::default(),

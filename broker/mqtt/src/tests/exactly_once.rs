@@ -60,7 +60,15 @@ async fn resend_after_a_crash_is_stored_once_though_its_session_was_evicted() {
     send(&before, 2).await;
     node.crash().await;
     let partition = partition(&node, "t");
+    let core = node.mqtt().hub.core.clone();
+    let topic = core.image().topic("t").cloned().expect("the topic");
+    let id = delivery::partitions_of(&topic).next().expect("a partition");
+    let since = TimestampMs(core.env.wall_ms());
+    core.check_qos2_retry(id, since).await;
+    assert_eq!(core.unverified_qos2_retries.get(), 0);
     evict(&partition).await;
+    core.check_qos2_retry(id, since).await;
+    assert_eq!(core.unverified_qos2_retries.get(), 1);
     let end = partition.ends().committed_end;
     let after = node.connect("p", 1000).await.session;
     for packet_id in [1, 2, 3] {

@@ -18,7 +18,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use mainstem_env::Env;
 use mainstem_log::{AppendChain, AppendError};
-use mainstem_record::PartitionId;
+use mainstem_record::{PartitionId, TimestampMs};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -64,6 +64,8 @@ struct Waiting {
     /// That of its writer, which breaks if the queue gives this append up.
     chain: Option<AppendChain>,
     reply: oneshot::Sender<Outcome>,
+    /// If it is the last QoS 2 publish of a retry: when it was received.
+    retried_since: Option<TimestampMs>,
     /// Held until it is answered.
     _room: OwnedSemaphorePermit,
 }
@@ -124,6 +126,7 @@ impl Forwarder {
             item,
             chain,
             reply,
+            retried_since: None,
             _room: room,
         });
         drop(inbox);

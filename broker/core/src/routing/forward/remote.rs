@@ -208,6 +208,7 @@ impl Worker {
                 return self.failed(error);
             }
             if let Some(waiting) = appends.pop_front() {
+                self.check_retry(&waiting);
                 waiting.answer(outcome);
             }
             self.progressed_at = now;
@@ -234,11 +235,16 @@ impl Worker {
     /// Returns `first` and all that is in flight behind it to the front of the queue. With `unknown` they
     /// may be stored, so those without an acknowledgement fail with it: their promise is at most once.
     fn requeue(&mut self, first: VecDeque<Waiting>, unknown: Option<AppendError>) {
+        let behind = self.queue.len();
         for waiting in first.into_iter().chain(self.pipeline.abandon()).rev() {
             match (waiting.item.ack, unknown) {
                 (Ack::None, Some(error)) => waiting.answer(Err(error)),
                 _ => self.queue.push_front(waiting),
             }
+        }
+        if unknown.is_some() {
+            let count = self.queue.len() - behind;
+            self.mark_retry(count);
         }
     }
 }

@@ -14,7 +14,7 @@ use mainstem_log::{Ack, AppendChain, AppendError};
 use super::{Forwarder, Waiting, remote::Pipeline};
 use crate::{
     core::Core,
-    routing::{AccessTicket, Enqueued, FollowUp, Leader},
+    routing::{AccessTicket, Enqueued, FollowUp, Leader, wire::Payload},
 };
 
 /// For how long appends are retried while none is answered: longer than a failover takes.
@@ -225,21 +225,51 @@ impl Worker {
             }
             if let Some(error) = outcome.err().filter(AppendError::is_transient) {
                 self.chain.fail(error);
+                let count = self.in_flight.len();
                 for InFlight { waiting, .. } in self.in_flight.drain(..).rev() {
                     self.queue.push_front(waiting);
                 }
+                self.mark_retry(count);
                 return Poll::Ready(self.failed(error));
             }
             if let Some(InFlight {
                 waiting, follow_up, ..
             }) = self.in_flight.pop_front()
             {
+                self.check_retry(&waiting);
                 // What is done with a retained one may take long, and needs no room in the queue.
                 self.core.finish(outcome, follow_up, waiting.reply);
             }
             next = Poll::Ready(WorkerStep::Go);
         }
         next
+    }
+
+    /// The first `count` appends of the queue may be stored already. Marks their last QoS 2 publish, so that
+    /// one check covers them all.
+    pub(super) fn mark_retry(&mut self, count: usize) {
+        for waiting in self.queue.iter_mut().take(count).rev() {
+            if let Payload::Record {
+                qos2: Some(_),
+                timestamp,
+                ..
+            } = &waiting.item.payload
+            {
+                waiting.retried_since = Some(*timestamp);
+                return;
+            }
+        }
+    }
+
+    /// The leader has answered an append. If that ends a retry, checks whether it could recognise repeats.
+    pub(super) fn check_retry(&self, waiting: &Waiting) {
+        if let Some(since) = waiting.retried_since {
+            let (core, id) = (self.core.clone(), self.forwarder.id);
+            self.core.spawn("retried appends", async move {
+                let check = core.check_qos2_retry(id, since);
+                let _ = core.stop.run_until_cancelled(check).await;
+            });
+        }
     }
 
     /// The first append has failed with a transient `error`, and all are back in the queue.
