@@ -11,6 +11,7 @@ use super::{
     Session, SessionEntry, StartAt, State,
     grants::PresentEnds,
     inbox::{Feed, Mode, QueueLimits},
+    late_join::Interrupted,
     store,
     takeover::Handover,
 };
@@ -206,7 +207,11 @@ impl Hub {
         let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound.keys().copied().collect();
         inbound_qos2.sort_unstable();
         entry.state.lock().inbox.set_window(request.receive_maximum);
+        let interrupted = Interrupted::take(&mut entry.state.lock());
         self.attach_feeds(entry);
+        if let Some(interrupted) = interrupted {
+            interrupted.restart(self, entry);
+        }
         if !entry.state.lock().deferred.is_empty() {
             Box::pin(self.attach_deferred(entry)).await;
         }

@@ -1,9 +1,15 @@
 //! A subscription whose join has timed out gets the retained messages that its node knows at once, and the
 //! others late (I-MQTT-8). One task for each session repeats the join until it succeeds, and then queues a
-//! second job for what has reached the index meanwhile and does not come live.
+//! second job for what has reached the index meanwhile and does not come live. The same task
+//! starts the jobs anew that a session had at its former owner.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
+use mainstem_broker_mapping::QoS;
 use mainstem_record::{Offset, PartitionId};
 
 use super::{RetainedJob, SessionEntry, State, Subscription};
@@ -33,6 +39,21 @@ pub(super) struct LateJobs {
     pub(super) jobs: BTreeMap<Arc<str>, RetainedJob>,
 }
 
+/// The subscriptions of a session whose retained messages were cut short, as it gets a connection.
+pub(super) struct Interrupted {
+    filters: BTreeSet<Arc<str>>,
+    cursors: HashMap<PartitionId, Offset>,
+}
+
+/// From where the feeds of such a session bring every message.
+#[derive(Debug)]
+pub(super) struct Resumed {
+    /// For QoS 1 and 2.
+    cursors: HashMap<PartitionId, Offset>,
+    /// For QoS 0.
+    live_starts: BTreeMap<PartitionId, Offset>,
+}
+
 /// Splits each of `jobs`, whose join has timed out, into a first and a late one.
 pub(super) fn defer(
     hub: &Arc<Hub>,
@@ -47,7 +68,21 @@ pub(super) fn defer(
     });
     let live_starts = Some(state.inbox.live_starts());
     let of_repeated = Arc::new(Unjoined { cut, live_starts });
-    let late = state.inbox.late_jobs.get_or_insert_with(|| {
+    let late = late_jobs(hub, entry, state);
+    for job in jobs {
+        let unjoined = if job.is_new { &of_new } else { &of_repeated };
+        job.unjoined = Some(unjoined.clone());
+        late.jobs.insert(job.subscription.full.clone(), job.late());
+    }
+}
+
+/// The late jobs of a session. The first call starts their task.
+fn late_jobs<'a>(
+    hub: &Arc<Hub>,
+    entry: &Arc<SessionEntry>,
+    state: &'a mut State,
+) -> &'a mut LateJobs {
+    state.inbox.late_jobs.get_or_insert_with(|| {
         let task = hub.next_number();
         let joining = Box::pin(hub.clone().keep_joining(entry.clone(), task));
         let joining = hub.core.stop.clone().run_until_cancelled_owned(joining);
@@ -56,12 +91,7 @@ pub(super) fn defer(
         });
         let jobs = BTreeMap::new();
         Box::new(LateJobs { task, jobs })
-    });
-    for job in jobs {
-        let unjoined = if job.is_new { &of_new } else { &of_repeated };
-        job.unjoined = Some(unjoined.clone());
-        late.jobs.insert(job.subscription.full.clone(), job.late());
-    }
+    })
 }
 
 /// The late jobs, as long as the session exists and they belong to `task`.
@@ -69,6 +99,62 @@ fn jobs_of(state: &mut State, task: u64) -> Option<&mut BTreeMap<Arc<str>, Retai
     let is_gone = state.gone;
     let late = state.inbox.late_jobs.as_mut()?;
     (late.task == task && !is_gone).then_some(&mut late.jobs)
+}
+
+// === impl Interrupted ===
+
+impl Interrupted {
+    /// Call it before the feeds take the cursors.
+    pub(super) fn take(state: &mut State) -> Option<Self> {
+        Some(Self {
+            filters: state.inbox.take_interrupted()?,
+            cursors: state.cursors.clone(),
+        })
+    }
+
+    /// Gives each subscription a late job for all its retained messages, so that CONNACK waits for no join.
+    pub(super) fn restart(self, hub: &Arc<Hub>, entry: &Arc<SessionEntry>) {
+        let Self { filters, cursors } = self;
+        let state = &mut *entry.state.lock();
+        let live_starts = state.inbox.live_starts();
+        let resumed = Arc::new(Resumed {
+            cursors,
+            live_starts,
+        });
+        state
+            .inbox
+            .retain_jobs(|job| !filters.contains(&job.subscription.full));
+        for filter in filters {
+            let subscription = state.subscriptions.get(&filter).cloned();
+            if let Some(subscription) = subscription.filter(|it| it.is_plain() && it.is_granted()) {
+                let mut job = RetainedJob::new(subscription, false);
+                job.resumed = Some(resumed.clone());
+                late_jobs(hub, entry, state).jobs.insert(filter, job);
+            }
+        }
+    }
+}
+
+// === impl Resumed ===
+
+impl Resumed {
+    /// Whether a feed brings the record of a retained message, which the subscription gets at `qos`.
+    pub(super) fn is_live(
+        &self,
+        subscription: &Subscription,
+        entry: &RetainedEntry,
+        qos: QoS,
+    ) -> bool {
+        let is_reached = |start: &Offset| entry.offset >= *start;
+        subscription.covers(entry.partition, entry.offset)
+            && match qos {
+                QoS::AtMostOnce => self
+                    .live_starts
+                    .get(&entry.partition)
+                    .is_some_and(is_reached),
+                _ => self.cursors.get(&entry.partition).is_none_or(is_reached),
+            }
+    }
 }
 
 // === impl Unjoined ===

@@ -367,6 +367,7 @@ impl State {
             feeds,
             inflight: inflight.collect(),
             replays: self.inbox.replay_records(),
+            retained: self.inbox.owed_record(),
         }
     }
 }

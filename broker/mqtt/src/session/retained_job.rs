@@ -11,7 +11,7 @@ use mainstem_metadata::Topic;
 
 use super::{
     Session, SessionEntry, State, Subscription,
-    late_join::{Unjoined, defer},
+    late_join::{Resumed, Unjoined, defer},
 };
 use crate::{
     Delivery,
@@ -40,6 +40,8 @@ pub(crate) struct RetainedJob {
     pub(super) unjoined: Option<Arc<Unjoined>>,
     /// It delivers what has come late for that join, which the first job leaves out.
     is_late: bool,
+    /// Present if it starts anew what an earlier connection has left unfinished.
+    pub(super) resumed: Option<Arc<Resumed>>,
     /// A read has failed, or a feed is to go first. Other messages are delivered until it is retried.
     is_paused: bool,
     /// How often in a row it has paused for a feed.
@@ -121,6 +123,7 @@ impl RetainedJob {
             walk: Walk::default(),
             unjoined: None,
             is_late: false,
+            resumed: None,
             is_paused: false,
             feed_pauses: 0,
         }
@@ -143,6 +146,9 @@ impl RetainedJob {
 
     /// Whether a message is this job's to deliver, and not that of the subscription's other job.
     fn is_mine(&self, retained: &Retained, entry: &RetainedEntry) -> bool {
+        if let Some(resumed) = &self.resumed {
+            return !resumed.is_live(&self.subscription, entry, self.delivery(entry).qos);
+        }
         let Some(unjoined) = &self.unjoined else {
             return true;
         };

@@ -23,6 +23,8 @@ enum Step {
     Replay(Box<ReplayReader>),
     /// Queue retained messages.
     Retained(RetainedJob),
+    /// All retained messages are sent, which the next checkpoint is to say.
+    RetainedSent,
     /// All that waited has expired or is denied: there is room for more.
     Again,
     /// Wait; for a pause at most if a feed waits at a change of the routes.
@@ -85,6 +87,7 @@ impl Session {
                     Box::pin(self.deliver_retained(job)).await;
                     tokio::task::yield_now().await;
                 }
+                Step::RetainedSent => self.hub.sessions.mark_dirty(&self.entry),
                 Step::Again => {}
                 Step::Wait { is_held } => {
                     let _waiting = Waiting(&self.entry);
@@ -151,6 +154,9 @@ impl Session {
             return Step::Event(SessionEvent::SlowConsumer);
         }
         state.inbox.settle_retained();
+        if state.inbox.settle_owed() {
+            return Step::RetainedSent;
+        }
         let retained = &self.hub.retained;
         let is_held = state.inbox.hold_feeds(|id| retained.is_last_value(id));
         if state.inbox.room() > 0 {

@@ -14,7 +14,7 @@ use mainstem_broker_mapping::{
 };
 use mainstem_broker_security::MqttRights;
 use mainstem_log::Ends;
-use mainstem_metadata::{Image, Topic};
+use mainstem_metadata::{FeatureLevel, Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
 use super::{
@@ -96,6 +96,7 @@ fn remove(client_id: &str, state: &mut State, filter: &str) -> Option<Arc<Subscr
     let total = total_cost(client_id, state);
     let removed = state.set_subscription(filter, None)?;
     state.inbox.remove_replay(filter);
+    state.inbox.forget_owed(filter);
     let total = total.saturating_sub(cost(client_id, &removed));
     state.subscription_bytes = Some((total, state.subscriptions_version));
     Some(removed)
@@ -169,7 +170,13 @@ impl Hub {
         }
         answers.resize(asked, Err(QUOTA_EXCEEDED));
         if !jobs.is_empty() {
-            entry.state.lock().inbox.expect_retained();
+            let mut state = entry.state.lock();
+            state.inbox.settle_owed();
+            state.inbox.expect_retained();
+            if state.is_persistent() && image.feature_level >= FeatureLevel::V3 {
+                let filters = jobs.iter().map(|job| job.subscription.full.clone());
+                state.inbox.owe_retained(filters);
+            }
         }
         for (at, subscription) in added.iter().enumerate() {
             pace(at).await;

@@ -164,3 +164,34 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
     assert_eq!(late[0].message.topic, "t/cleared");
     assert_drained(&publisher, &subscriber, "t/other").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn persistent_session_gets_its_unsent_retained_messages_after_a_crash() {
+    let (mut node, publisher) = start().await;
+    while node.metadata.image().feature_level < mainstem_metadata::FeatureLevel::V3 {
+        Env::real().sleep(Duration::from_millis(10)).await;
+    }
+    for topic in ["t/a", "t/b", "u/unasked"] {
+        let stored = store(&publisher, retained(topic, topic)).await;
+        stored.expect("stored");
+    }
+    let subscriber = node.connect("s", 3600).await.session;
+    let without = SubscribeFilter {
+        retain_handling: 2,
+        ..filter("u/#", QoS::AtLeastOnce)
+    };
+    let filters = vec![filter("t/#", QoS::AtLeastOnce), without];
+    subscriber.subscribe(filters).await.expect("subscribed");
+    node.crash().await;
+
+    let publisher = node.connect("p", 0).await.session;
+    let stored = store(&publisher, retained("t/c", "t/c")).await;
+    stored.expect("stored");
+    let subscriber = node.connect("s", 3600).await.session;
+    let mut got = texts(&take(&subscriber, 3).await);
+    got.sort();
+    assert_eq!(got, ["t/a", "t/b", "t/c"]);
+    assert_drained(&publisher, &subscriber, "t/other").await;
+    let record = subscriber.entry.state.lock().outbound_record();
+    assert_eq!(record.retained, Vec::<String>::new());
+}

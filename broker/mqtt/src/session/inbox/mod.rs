@@ -26,6 +26,7 @@ mod backlog;
 mod flow;
 mod lane;
 mod overtakers;
+mod owed;
 mod replays;
 mod topics;
 mod turns;
@@ -87,6 +88,8 @@ pub(crate) struct Inbox {
     pub(crate) retained_jobs: VecDeque<RetainedJob>,
     /// Those that this node does not know yet.
     pub(super) late_jobs: Option<Box<LateJobs>>,
+    /// Whose they are; `None` unless that is to be stored.
+    owed: Option<Box<owed::Owed>>,
     /// Memberships of share groups that get new credit when there is room.
     pub(crate) uncredited: Vec<Weak<Member>>,
 }
@@ -120,6 +123,7 @@ impl Inbox {
             flights: 0,
             retained_jobs: VecDeque::new(),
             late_jobs: None,
+            owed: None,
             uncredited: Vec::new(),
         }
     }
@@ -343,6 +347,7 @@ impl Inbox {
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
         self.park_replays();
+        self.interrupt_owed();
         for delivery in self.own.clear() {
             match &delivery.token.origin {
                 Origin::Retained => self.own.enqueue(delivery),

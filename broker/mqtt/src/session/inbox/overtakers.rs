@@ -13,7 +13,7 @@ pub(super) struct Overtakers {
     /// By a hash of the topic, so that long topics take no more memory.
     latest: HashMap<u64, Latest>,
     /// A SUBSCRIBE has not queued its jobs yet.
-    is_expected: bool,
+    pub(super) is_expected: bool,
     /// Nor has the task of the late jobs.
     is_late_expected: bool,
     /// The feeds wait until the retained messages are queued, so that no more topics have to be noted.

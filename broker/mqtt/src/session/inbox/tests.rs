@@ -141,7 +141,7 @@ impl World {
         self.durable = OutboundRecord {
             feeds: self.inbox.positions(),
             inflight: inflight.collect(),
-            replays: Vec::new(),
+            ..OutboundRecord::default()
         };
     }
 
@@ -244,7 +244,7 @@ impl World {
                 self.resume(OutboundRecord {
                     feeds: positions,
                     inflight: flights,
-                    replays: Vec::new(),
+                    ..OutboundRecord::default()
                 });
             }
             Step::Crash => {

@@ -14,7 +14,8 @@
 //!                         and when it first came
 //! 3 client             -> outbound: per partition the lowest offset not yet sent, and what is in
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
-//!                         the replays: each one's filter, FROM and positions
+//!                         the replays: each one's filter, FROM and positions; then, from feature
+//!                         level 3, the filters that have retained messages to come, if any
 //! 4, 8, 9              -> share groups: see `share/records.rs`
 //! 5 client             -> a claim: who owns the session, and its term; then, unless
 //!                         it is anonymous, its user
@@ -155,6 +156,8 @@ pub(crate) struct OutboundRecord {
     pub(crate) inflight: Vec<FlightRecord>,
     /// Here, so that their positions are written together with their flights.
     pub(crate) replays: Vec<ReplayRecord>,
+    /// The subscriptions that have not got all their retained messages (`inbox/owed.rs`).
+    pub(crate) retained: Vec<String>,
 }
 
 /// The progress of a `$replay` subscription.
@@ -384,12 +387,18 @@ impl OutboundRecord {
                 writer.varint(u64::from(*id));
             }
         }
-        if !self.replays.is_empty() {
+        if !self.replays.is_empty() || !self.retained.is_empty() {
             writer.varint(self.replays.len() as u64);
         }
         for replay in &self.replays {
             writer.text(&replay.filter).i64(replay.from_ms);
             write_positions(&mut writer, &replay.positions);
+        }
+        if !self.retained.is_empty() {
+            writer.varint(self.retained.len() as u64);
+        }
+        for filter in &self.retained {
+            writer.text(filter);
         }
         writer.finish()
     }
@@ -402,6 +411,10 @@ impl OutboundRecord {
             replays: match reader.rest().is_empty() {
                 true => Vec::new(),
                 false => reader.list(read_replay)?,
+            },
+            retained: match reader.rest().is_empty() {
+                true => Vec::new(),
+                false => reader.list(|r| r.text().map(str::to_owned))?,
             },
         })
     }
