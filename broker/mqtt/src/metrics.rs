@@ -23,6 +23,8 @@ pub(crate) struct MqttMetrics {
     pub(crate) sent: [IntCounter; 3],
     pub(crate) overflow: IntCounter,
     pub(crate) unordered_route_changes: IntCounter,
+    /// Publishes read from the overflow topic after their first level has left it.
+    pub(crate) moved_level: IntCounter,
     /// The sum of the drops that cost a whole message.
     pub(crate) messages_dropped: AtomicU64,
     /// QoS 0 for a subscriber that is too far behind.
@@ -90,22 +92,29 @@ impl MqttMetrics {
             "Messages dropped instead of delivered to MQTT clients, by reason.",
             "reason",
         )?;
-        let overflow = IntCounter::new(
+        let counter = |name: &str, help: &str| {
+            let counter = IntCounter::new(name, help)?;
+            registry.register(Box::new(counter.clone()))?;
+            Ok::<_, prometheus::Error>(counter)
+        };
+        let overflow = counter(
             "mainstem_mqtt_overflow_total",
             "MQTT messages routed to the overflow topic because their first topic level has no \
              Kafka topic.",
         )?;
-        registry.register(Box::new(overflow.clone()))?;
-        let unordered_route_changes = IntCounter::new(
+        let unordered_route_changes = counter(
             "mainstem_mqtt_unordered_route_changes_total",
             "Times that this node found that a change of MQTT routes may have reordered messages.",
         )?;
-        registry.register(Box::new(unordered_route_changes.clone()))?;
-        let sessions_expired = IntCounter::new(
+        let moved_level = counter(
+            "mainstem_mqtt_moved_level_messages_total",
+            "Messages read from the overflow topic whose first topic level has moved to a Kafka \
+             topic of its own. Subscribers may get them out of order.",
+        )?;
+        let sessions_expired = counter(
             "mainstem_mqtt_sessions_expired_total",
             "Offline MQTT sessions that reached their session expiry interval.",
         )?;
-        registry.register(Box::new(sessions_expired.clone()))?;
         let by_qos = |counters: &IntCounterVec| {
             ["0", "1", "2"].map(|qos| counters.with_label_values(&[qos]))
         };
@@ -144,6 +153,7 @@ impl MqttMetrics {
             sent: by_qos(&sent),
             overflow,
             unordered_route_changes,
+            moved_level,
             messages_dropped: AtomicU64::new(0),
             dropped_queue_full: reason("queue_full"),
             dropped_backlog: reason("backlog_limit"),

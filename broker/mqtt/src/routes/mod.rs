@@ -39,6 +39,7 @@ use mainstem_metadata::{
 use mainstem_record::PartitionId;
 use parking_lot::Mutex;
 
+pub(crate) use self::unrecorded::moved_level;
 pub use self::{
     admin::{NewRoute, RouteInfo, Routes},
     explain::{RouteDecision, RouteRule},

@@ -7,7 +7,7 @@
 use std::{ops::ControlFlow, sync::Arc};
 
 use mainstem_broker_core::{ErrorCode, Isolation, routing::Lookup};
-use mainstem_broker_mapping::topic::split_first_level;
+use mainstem_broker_mapping::{may_have_own_topic, topic::split_first_level};
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_log::Read;
 use mainstem_metadata::{Image, RouteTarget, apply::has_room_for_route};
@@ -21,6 +21,18 @@ use crate::{
     limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
     retained::advanced,
 };
+
+/// The first level of a publish in the overflow topic, if that level has left it other than by a route: the
+/// search did not see a publish in flight, or its result could not be recorded.
+pub(crate) fn moved_level<'a>(image: &Image, mqtt_topic: &'a str) -> Option<&'a str> {
+    let (level, _) = split_first_level(mqtt_topic);
+    image.topic(level)?;
+    let is_own = match image.routes.get(level) {
+        Some(route) => route.target != RouteTarget::Overflow,
+        None => may_have_own_topic(level) && !has_room_for_route(image),
+    };
+    (is_own && image.mqtt_routes.find(mqtt_topic).is_none()).then_some(level)
+}
 
 // === impl Router ===
 
