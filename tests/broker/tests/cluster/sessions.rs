@@ -69,7 +69,7 @@ fn new_leader_stores_no_publish_whose_claim_it_cannot_check() {
                 .partitions
                 .front()?
                 .active()?;
-            (open.isr.len() == 3).then(|| open.replicas.iter().copied().collect())
+            (open.isr.len() == 3).then(|| open.replicas.to_vec())
         });
         let lost: Vec<BrokerId> = replicated.await.1;
         let others = (1..=7).map(BrokerId).filter(|id| !lost.contains(id));

@@ -108,11 +108,7 @@ pub(super) fn run(seed: u64) -> Report {
     mainstem_simulation::run(seed, |world| async move {
         let run = Run::with_configs(&world, seed, |count, flags| {
             let low = disks::LOW_SPACE_BYTES.to_string();
-            let own = [
-                ("mainstem.low.space.bytes", low.as_str()),
-                // A short file that compaction has replaced is reported as corrupt until it is deleted.
-                ("log.segment.delete.delay.ms", "10000"),
-            ];
+            let own = [("mainstem.low.space.bytes", low.as_str())];
             node::configs(count, &[flags, &own].concat())
         });
         run.begin().await;
