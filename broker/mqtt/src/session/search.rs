@@ -12,7 +12,7 @@ use mainstem_record::{Offset, PartitionId, TimestampMs};
 use super::Session;
 use crate::{
     PublishError,
-    delivery::{Reading, Scan, scan},
+    delivery::{Reading, Scan, inspect},
     limits::{CATCH_UP_READ_BYTES, CLOCK_SKEW_MS_MAX, SEARCH_PAUSE, SEARCH_WAIT},
 };
 
@@ -89,7 +89,7 @@ impl Session {
             metrics: &self.hub.metrics,
         };
         let (session, mut found) = (self.entry.state.lock().id, Vec::new());
-        scan(&how, chunk, from, &mut String::new(), |scanned| {
+        inspect(&how, chunk, from, &mut String::new(), |scanned| {
             let own = scanned.view.qos2().filter(|it| it.session == session);
             found.extend(own.map(|it| it.sequence));
             ControlFlow::Continue(())
