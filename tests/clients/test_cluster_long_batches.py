@@ -82,7 +82,10 @@ def test_long_batches_arrive_whole_while_leaders_fail(make_cluster, end_cluster,
     assert not load.errors
     records = kafka_clients.Confluent(cluster, tmp_path).consume([TOPIC])[TOPIC]
     assert len(records) == len(load.places)
-    assert {int(record.key): (record.partition, record.offset) for record in records} == load.places
+    stored = {int(record.key): (record.partition, record.offset) for record in records}
+    # librdkafka reports no offset for a batch that it knows to be stored only because a later one is.
+    told = {key: (partition, stored[key][1] if offset is None else offset) for key, (partition, offset) in load.places.items()}
+    assert stored == told
     assert all(record.value == value(int(record.key)) for record in records)
     end_cluster(cluster)
     for node in cluster.nodes.values():

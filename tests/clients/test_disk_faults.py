@@ -1,12 +1,12 @@
 """A broker whose disk is full or stalled says so, hands over its partitions, and returns by itself."""
 
+import shutil
 from contextlib import contextmanager
 
 import pytest
 from confluent_kafka.admin import NewTopic
 
 from harness import disk
-from harness.cluster import Cluster
 from harness.disk import filled
 from harness.tier import consume, numbered, produce
 from harness.tier_objects import admin_of
