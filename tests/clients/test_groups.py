@@ -7,14 +7,14 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.members import KINDS, Group, Kind
+from harness.members import KINDS, START_LIMIT_S, Group, Kind
 from harness.wait import until
 
 RESTARTABLE = True
 PARTITIONS = 12
 # Some waits include the start of a JVM.
 LIMIT_S = 60
-pytestmark = pytest.mark.timeout(240)
+pytestmark = pytest.mark.timeout(480)
 
 
 @pytest.fixture
@@ -135,6 +135,7 @@ def resume_after_a_restart(kind, broker, topic, name, load):
     again = Group(kind, broker, name, topic, PARTITIONS)
     try:
         again.join("after")
+        again.wait_balanced("one member after the restart")
         assert_all_read(again, fresh)
         assert {row[:2] for row in again.records()} == set(fresh), "old records were read again"
         again.leave("after")
@@ -162,14 +163,15 @@ def test_a_cooperative_rebalance_leaves_the_others_partitions_alone(broker, topi
 def test_a_static_member_comes_back_without_a_rebalance(broker, topic, kind):
     group = Group(kind, broker, f"static-{kind}", topic, PARTITIONS)
     try:
-        # Long enough that a killed member is still expected back.
-        stays = group.join("a", session_ms=25_000, instance="instance-a")
-        group.join("b", session_ms=25_000, instance="instance-b")
+        # Long enough that a killed member is still expected back when its successor has started.
+        session_ms = START_LIMIT_S * 1000
+        stays = group.join("a", session_ms=session_ms, instance="instance-a")
+        group.join("b", session_ms=session_ms, instance="instance-b")
         group.wait_balanced("two static members")
         share = group.shares()
         changes = len(stays.events)
         group.kill("b")
-        group.join("b", session_ms=25_000, instance="instance-b")
+        group.join("b", session_ms=session_ms, instance="instance-b")
         group.wait_balanced("the static member is back")
         assert group.shares() == share, "the shares have changed"
         assert len(stays.events) == changes, f"the other member saw {stays.events[changes:]}"

@@ -5,15 +5,21 @@
 records, so what is committed has been told.
 """
 
+import contextlib
 import sys
 import threading
 from dataclasses import dataclass
 from pathlib import Path
 
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import AdminClient
+
 from . import process
 from .wait import until
 
 HERE = Path(__file__).resolve().parent.parent
+# From the start of a program to its first JoinGroup. On a busy machine a JVM needs 40 s for it.
+START_LIMIT_S = 120
 
 
 @dataclass(frozen=True)
@@ -89,6 +95,7 @@ class Group:
         self.partitions = partitions
         self.members = {}
         self.gone = []
+        self.member_ids = set()
 
     def join(self, name, **options):
         self.members[name] = Member(self.kind, self.broker, self.name, self.topic, name, **options)
@@ -120,7 +127,30 @@ class Group:
         return every == list(range(self.partitions)) and max(sizes) - min(sizes) <= 1
 
     def wait_balanced(self, what, limit_s=40.0):
+        """`limit_s` is for the rebalance: it counts from when every program has asked to join."""
+        self._wait_started(what)
         until(self.is_balanced, lambda: f"{what}: {self.shares()}{self._logs()}", limit_s)
+
+    def _wait_started(self, what):
+        """Waits until the coordinator has listed a member id for each program, present or gone."""
+        programs = len(self.members) + len(self.gone)
+        if len(self.member_ids) >= programs:
+            return
+        admin = AdminClient({"bootstrap.servers": self.broker.bootstrap})
+
+        def all_listed():
+            # The group and its coordinator need not exist before the first member asks for them.
+            with contextlib.suppress(KafkaException):
+                group = admin.describe_consumer_groups([self.name], request_timeout=10)[self.name].result()
+                self.member_ids.update(member.member_id for member in group.members)
+            return len(self.member_ids) >= programs
+
+        until(
+            all_listed,
+            lambda: f"{what}: only {sorted(self.member_ids)} have asked to join{self._logs()}",
+            START_LIMIT_S,
+            every_s=0.2,
+        )
 
     def _logs(self):
         return "".join(
