@@ -22,7 +22,7 @@ enum Step {
     /// A replay is behind: start a task that reads the log for it.
     Replay(Box<ReplayReader>),
     /// Queue retained messages.
-    Retained(RetainedJob),
+    Retained(Box<RetainedJob>),
     /// All retained messages are sent, which the next checkpoint is to say.
     RetainedSent,
     /// All that waited has expired or is denied: there is room for more.
@@ -84,7 +84,7 @@ impl Session {
                     self.hub.core.spawn("mqtt replay", reading);
                 }
                 Step::Retained(job) => {
-                    Box::pin(self.deliver_retained(job)).await;
+                    Box::pin(self.deliver_retained(*job)).await;
                     tokio::task::yield_now().await;
                 }
                 Step::RetainedSent => self.hub.sessions.mark_dirty(&self.entry),
@@ -162,7 +162,7 @@ impl Session {
         if state.inbox.room() > 0 {
             renew_credit(&mut state.inbox, window);
             if let Some(job) = state.inbox.first_retained().filter(|job| job.is_ready()) {
-                return Step::Retained(job.clone());
+                return Step::Retained(Box::new(job.clone()));
             }
         }
         if may_read && state.inbox.room() > 0 && !state.inbox.has_first_batch() {
@@ -178,7 +178,7 @@ impl Session {
                 .front()
                 .filter(|job| job.is_ready())
             {
-                return Step::Retained(job.clone());
+                return Step::Retained(Box::new(job.clone()));
             }
         }
         if !state.inbox.has_deliverable(window) {
