@@ -129,13 +129,13 @@ pub struct Replication {
 /// Registers this node in its role.
 async fn register(
     registration: Registration<'_>,
-) -> Result<(Member, IncarnationFile, Option<Gateway>), ReplicationError> {
+) -> Result<(Member, IncarnationFile, bool, Option<Gateway>), ReplicationError> {
     if registration.config.cluster.roles.is_gateway() {
         let (gateway, file) = Gateway::register(registration).await?;
-        return Ok((gateway.me, file, Some(gateway)));
+        return Ok((gateway.me, file, false, Some(gateway)));
     }
-    let (me, file) = registration.register().await?;
-    Ok((me, file, None))
+    let (me, file, is_intact) = registration.register().await?;
+    Ok((me, file, is_intact, None))
 }
 
 // === impl Replication ===
@@ -156,7 +156,7 @@ impl Replication {
                 listeners: deps.listeners,
                 peer: deps.peer_address,
             };
-            let (me, incarnation_file, gateway) = register(registration).await?;
+            let (me, incarnation_file, is_intact, gateway) = register(registration).await?;
             let placer = Placer::new(deps.env.clone(), deps.metadata.clone());
             let parts = HostParts {
                 env: deps.env.clone(),
@@ -165,6 +165,7 @@ impl Replication {
                 policies: deps.policies.clone(),
                 me,
                 incarnation_file,
+                is_intact,
                 placer: placer.clone(),
             };
             let host = Host::new(parts, &deps.config);

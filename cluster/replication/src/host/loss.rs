@@ -63,6 +63,11 @@ impl Host {
         // Under a weaker policy, only an intact restart keeps that entry (R3).
         options.is_intact = options.is_in_sync && open.flush != SegmentFlush::Always;
         let partition = match log.open_partition_with(spec.clone(), options).await {
+            // Only a journal is missing, and the segment's file has all that was in it.
+            Err(LogError::TailLost(_)) if self.inner.is_intact && !options.is_intact => {
+                options.on_loss = OnLoss::Fail;
+                log.open_partition_with(spec, options).await?
+            }
             Err(error @ (LogError::ActiveSegmentLost(_) | LogError::TailLost(_))) => {
                 tracing::error!(
                     partition = %spec.name, %error,

@@ -96,6 +96,7 @@ pub(crate) struct HostParts {
     pub(crate) policies: Arc<dyn Policies>,
     pub(crate) me: Member,
     pub(crate) incarnation_file: IncarnationFile,
+    pub(crate) is_intact: bool,
     pub(crate) placer: Placer,
 }
 
@@ -106,6 +107,8 @@ struct Inner {
     policies: Arc<dyn Policies>,
     me: Member,
     incarnation_file: IncarnationFile,
+    /// Whether the page cache has survived the restart (R2).
+    is_intact: bool,
     placer: Placer,
     timers: Timers,
     /// Held while a partition is rolled because its log asks for it.
@@ -151,6 +154,7 @@ impl Host {
             policies: parts.policies,
             me: parts.me,
             incarnation_file: parts.incarnation_file,
+            is_intact: parts.is_intact,
             placer: parts.placer,
             timers: timers(config),
             rolling: tokio::sync::Mutex::default(),

@@ -32,11 +32,13 @@ pub(crate) struct Registration<'a> {
 
 impl Registration<'_> {
     /// Begins a new life. What the data directory proves of the last one goes with it, and the new
-    /// one is noted before anything is acknowledged in it.
+    /// one is noted before anything is acknowledged in it. Also returns whether the restart is intact (R2).
     ///
     /// # Errors
     /// The directory cannot be used, or metadata refuses for good.
-    pub(crate) async fn register(self) -> Result<(Member, IncarnationFile), ReplicationError> {
+    pub(crate) async fn register(
+        self,
+    ) -> Result<(Member, IncarnationFile, bool), ReplicationError> {
         let broker = BrokerId(self.config.node_id);
         let incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir).await?;
         // Repeated with the same id until it has an answer: it changes nothing twice (R1).
@@ -58,10 +60,12 @@ impl Registration<'_> {
                 Err(error) => return Err(error.into()),
             }
         };
+        let claim = incarnation_file.claim(self.metadata.image().brokers.get(&broker));
         incarnation_file.begin(incarnation).await?;
         tracing::info!(incarnation = incarnation.0, "broker registered");
         self.share_min_insync().await?;
-        Ok((Member::new(broker, incarnation), incarnation_file))
+        let me = Member::new(broker, incarnation);
+        Ok((me, incarnation_file, claim.intact.is_some()))
     }
 
     /// Makes the `min.insync.replicas` of the configuration file the cluster's, if it has none yet:
