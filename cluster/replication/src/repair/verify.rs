@@ -14,8 +14,8 @@ use crate::wire::{Asked, CopyAnswer, CopyQuestion};
 const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
 impl<H: Copies> Repair<H> {
-    /// Whether `copy` is surplus, and the copies that make it so were just read and are sound. Whoever
-    /// finds its own corrupt repairs it, and `copy` is still there for that.
+    /// Whether `copy` is surplus, and the copies that make it so were just read and are sound. A broker that
+    /// finds its own copy corrupt repairs it, and `copy` is still there for that.
     pub(crate) async fn is_dispensable(&self, copy: &SurplusCopy) -> bool {
         let (image, id) = (self.inner.host.image(), copy.partition);
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
