@@ -226,3 +226,52 @@ impl Sessions {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{net::SocketAddr, time::Duration};
+
+    use mainstem_broker_core::{Caller, Protocol};
+    use mainstem_metadata::TopicOrigin;
+
+    use super::*;
+    use crate::{Disconnect, SessionEvent, tests::cluster::Cluster};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn append_under_a_lost_claim_is_rejected_after_its_node_has_claimed_anew() {
+        let cluster = Box::pin(Cluster::start()).await;
+        let needs_claim = |node: &i32| !cluster.hub(*node).sessions.owners.needs_no_claim("d");
+        let node = (1..=3).find(needs_claim).expect("a node that claims");
+        let (hub, other) = (cluster.hub(node), node % 3 + 1);
+        let (env, limit) = (&hub.core.env, Duration::from_secs(20));
+        let id = cluster.topic_of("t", node, TopicOrigin::Admin).await;
+        let first = cluster.connect(node, "d", 0).await.session;
+        let lost = first.entry.guard();
+        let term = lost.claim.expect("a claim").term;
+
+        // Another node takes the session without a release, as from a node that stalls.
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let caller = Caller::anonymous(Protocol::Mqtt, address, "d");
+        let taker = cluster.hub(other);
+        let taken = taker.take_session(&lost.client, term + 1, Some(&caller), None);
+        assert!(taken.await.is_ok());
+        let event = env.timeout(limit, first.next(1)).await;
+        assert!(matches!(event, Ok(SessionEvent::TakenOver)));
+        let second = cluster.connect(other, "d", 0).await.session;
+        second.disconnect(Disconnect::LOST).await;
+        let ended = async {
+            while hub.sessions.owners.claim("d").is_some() {
+                env.sleep(Duration::from_millis(10)).await;
+            }
+        };
+        env.timeout(limit, ended).await.expect("the session ends");
+
+        let third = cluster.connect(node, "d", 0).await.session;
+        let present = third.entry.guard();
+        let partition = hub.core.partition(id).expect("open");
+        let mut fence = Fence::new(&hub.sessions, &partition);
+        let rejected = Err(AppendError::InvalidProducerEpoch);
+        assert_eq!(fence.check(&lost).await, rejected);
+        assert_eq!(fence.check(&present).await, Ok(()));
+    }
+}

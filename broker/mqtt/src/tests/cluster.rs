@@ -10,7 +10,7 @@ use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex};
 use super::*;
 
 /// Three nodes, numbered from 1.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     pub(super) nodes: BTreeMap<i32, RunningNode>,
     _dir: tempfile::TempDir,
 }
@@ -52,7 +52,7 @@ async fn start_node(
 }
 
 impl Cluster {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let copy_rate = Config::default().cluster.copy_bytes_per_second;
         Box::pin(Self::start_with(copy_rate)).await
     }
@@ -90,12 +90,16 @@ impl Cluster {
         &self.nodes[&node].core
     }
 
+    pub(crate) fn hub(&self, node: i32) -> &Arc<Hub> {
+        &self.nodes[&node].mqtt.hub
+    }
+
     /// A topic with one partition that `node` leads.
     async fn topic(&self, name: &str, node: i32) {
         self.topic_of(name, node, TopicOrigin::Admin).await;
     }
 
-    pub(super) async fn topic_of(&self, name: &str, node: i32, origin: TopicOrigin) -> PartitionId {
+    pub(crate) async fn topic_of(&self, name: &str, node: i32, origin: TopicOrigin) -> PartitionId {
         let new = NewTopic {
             name: name.to_owned(),
             partitions: 1,
@@ -113,7 +117,7 @@ impl Cluster {
         id
     }
 
-    pub(super) async fn connect(&self, node: i32, client: &str, expiry_s: u32) -> Connected {
+    pub(crate) async fn connect(&self, node: i32, client: &str, expiry_s: u32) -> Connected {
         self.connect_with(node, client, expiry_s, |_| ()).await
     }
 

@@ -2,7 +2,7 @@
 
 mod broken;
 mod bursts;
-mod cluster;
+pub(crate) mod cluster;
 mod counts;
 mod dictionary;
 mod exactly_once;
