@@ -83,6 +83,23 @@ def test_lowering_retention_bytes_trims_the_active_segment_on_every_replica(make
     end_cluster(cluster)
 
 
+@pytest.mark.long
+def test_too_few_in_sync_replicas_hold_a_trim_back_and_the_log_names_the_remedy(make_cluster, end_cluster):
+    cluster = make_cluster("trim-under-min", 3, SETTINGS)
+    cluster.create_topic("t", 1, config={"min.insync.replicas": "3"})
+    produce(cluster, "t", numbered(RECORDS))
+    leader = cluster.nodes[cluster.topic("t")[0].leader]
+    follower = next(node for node in cluster.brokers() if node is not leader)
+    follower.stop()
+    alter(leader, "t", LOWERED)
+    until(lambda: "lower the topic's min.insync.replicas" in leader.log_path.read_text(), "the warning", 90)
+    assert largest_segment(leader) > 2 * LIMIT_BYTES
+    alter(leader, "t", {"min.insync.replicas": "2"})
+    wait_freed(leader)
+    follower.start()
+    end_cluster(cluster)
+
+
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_a_trim_waits_for_an_open_transaction_and_keeps_its_outcome(make_broker, is_committed):
     node = make_broker(f"trim-transaction-{is_committed}", SETTINGS, restartable=True)

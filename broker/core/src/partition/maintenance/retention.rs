@@ -95,8 +95,18 @@ impl Core {
             segments.find(|segment| segment.base == span.base)
         };
         // A failure is logged, and it is tried again at the next check.
-        self.roll(partition.id(), find()?.id).await.ok()?;
-        find()?.end
+        let id = partition.id();
+        if self.roll(id, find()?.id).await.is_ok() {
+            return find()?.end;
+        }
+        if !self.replication.has_min_insync(id) {
+            tracing::warn!(
+                partition = %self.partition_name(id),
+                "retention cannot free the active segment while too few replicas are in sync; \
+                 bring one back, or lower the topic's min.insync.replicas until space is free"
+            );
+        }
+        None
     }
 
     /// Deletes the records below `end`, where a segment begins or ends. Returns whether that succeeded.
