@@ -420,7 +420,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: mainstem, instance: a}
             exp_annotations:
-              summary: Node a may have stored QoS 2 messages twice.
+              summary: Node a may have stored or sent QoS 2 messages twice.
               description: See "Repeated messages" in Mainstem's docs/monitoring.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#repeated-messages
       - {eval_time: 25m, alertname: MainstemMqttMessagesRepeated, exp_alerts: []}

@@ -221,7 +221,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Node {{ $labels.instance }} may have stored QoS 2 messages twice."
+          summary: "Node {{ $labels.instance }} may have stored or sent QoS 2 messages twice."
           description: See "Repeated messages" in Mainstem's docs/monitoring.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#repeated-messages
 

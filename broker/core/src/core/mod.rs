@@ -161,7 +161,7 @@ impl Core {
             let tier = Tier::open(&deps).await?;
             let unverified_qos2_retries = prometheus::IntCounter::new(
                 "mainstem_mqtt_unverified_retries_total",
-                "Retries of QoS 2 publishes or wills by this node that may have been stored twice.",
+                "Retries by this node that may have stored or sent a QoS 2 message twice.",
             )?;
             deps.registry
                 .register(Box::new(unverified_qos2_retries.clone()))?;

@@ -5,7 +5,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -52,6 +55,7 @@ pub(super) struct Resumed {
     cursors: HashMap<PartitionId, Offset>,
     /// For QoS 0.
     live_starts: BTreeMap<PartitionId, Offset>,
+    is_reported: AtomicBool,
 }
 
 /// Splits each of `jobs`, whose join has timed out, into a first and a late one.
@@ -120,6 +124,7 @@ impl Interrupted {
         let resumed = Arc::new(Resumed {
             cursors,
             live_starts,
+            is_reported: AtomicBool::new(false),
         });
         state
             .inbox
@@ -138,6 +143,19 @@ impl Interrupted {
 // === impl Resumed ===
 
 impl Resumed {
+    /// Warns, once, that a retained message is queued at QoS 2. How far the earlier connection had got
+    /// is not stored, so the client may have it.
+    pub(super) fn report_repeat(&self, hub: &Hub, client_id: &str) {
+        if !self.is_reported.swap(true, Ordering::Relaxed) {
+            hub.core.unverified_qos2_retries.inc();
+            tracing::warn!(
+                %client_id,
+                reason = "retained_restarted",
+                "an interrupted session may get retained messages twice at QoS 2"
+            );
+        }
+    }
+
     /// Whether a feed brings the record of a retained message, which the subscription gets at `qos`.
     pub(super) fn is_live(
         &self,

@@ -257,6 +257,12 @@ impl Session {
         let taken = entries
             .take_while(|entry| job.offer(&self.hub.retained, state, entry))
             .count();
+        let is_qos2 = |entry: &RetainedEntry| job.delivery(entry).qos == QoS::ExactlyOnce;
+        if let Some(resumed) = &job.resumed
+            && stride.entries[..taken].iter().any(is_qos2)
+        {
+            resumed.report_repeat(&self.hub, &self.entry.client_id);
+        }
         let Some(queued) = job.queued(state) else {
             return;
         };

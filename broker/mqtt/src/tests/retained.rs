@@ -194,4 +194,26 @@ async fn persistent_session_gets_its_unsent_retained_messages_after_a_crash() {
     assert_drained(&publisher, &subscriber, "t/other").await;
     let record = subscriber.entry.state.lock().outbound_record();
     assert_eq!(record.retained, Vec::<String>::new());
+    assert_eq!(node.mqtt().hub.core.unverified_qos2_retries.get(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retained_messages_that_start_anew_at_qos_2_are_reported_once() {
+    let (mut node, publisher) = start().await;
+    while node.metadata.image().feature_level < mainstem_metadata::FeatureLevel::V3 {
+        Env::real().sleep(Duration::from_millis(10)).await;
+    }
+    for (topic, packet_id) in [("t/a", 1), ("t/b", 2)] {
+        let exact = Publish {
+            retain: true,
+            ..publish(topic, topic, QoS::ExactlyOnce, packet_id)
+        };
+        store(&publisher, exact).await.expect("stored");
+    }
+    let subscriber = node.connect("s", 3600).await.session;
+    subscribe(&subscriber, "t/#", QoS::ExactlyOnce).await;
+    node.crash().await;
+    let subscriber = node.connect("s", 3600).await.session;
+    take(&subscriber, 2).await;
+    assert_eq!(node.mqtt().hub.core.unverified_qos2_retries.get(), 1);
 }
