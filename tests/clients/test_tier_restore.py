@@ -259,6 +259,19 @@ def test_packs_stand_in_for_a_damaged_manifest_and_a_nameless_topic_is_left_alon
     assert topic_names(node) == {"orders", "fleet"} and store.objects(prefix) == before
 
 
+def test_retention_keeps_a_pack_that_was_restored_only_in_part(store, start):
+    prefix = next(key for key in manifests(store, "orders") if "/0/" in key).rsplit("/", 1)[0]
+    partial, *whole = (key for key in store.objects(prefix) if key.endswith(".pack"))
+    # A further segment, whose header is corrupt.
+    store.put(partial, store.get(partial) + b"rubbish" * 1000)
+    node = start(store)
+    restore(node)
+    tier_objects.alter(node, "orders", {"retention.ms": "1"})
+    until(lambda: "keeping a corrupt pack" in node.log_path.read_text(), "the warning", LIMIT_S)
+    until(lambda: not set(whole) & set(store.objects()), "the other packs are deleted", LIMIT_S)
+    assert partial in store.objects()
+
+
 @pytest.mark.long
 def test_of_two_topics_with_one_name_the_newer_returns_and_a_second_restore_jumps_further(store, start, tmp_path):
     first = start(store)

@@ -1,7 +1,8 @@
 //! The packs that a restore has taken over from another cluster.
 //!
 //! A restore reads a pack that no manifest names only up to its first corrupt header. The records after
-//! it may be sound, and no broker has them, so the sweep leaves such a pack to the operator.
+//! it may be sound, and no broker has them, so the sweep leaves such a pack to the operator. That holds too
+//! when retention releases the segments that were restored from it.
 
 use std::collections::BTreeSet;
 
@@ -17,6 +18,11 @@ pub(super) struct Inherited {
     packs: Vec<(Key, u64)>,
 }
 
+/// Whether `key` is such a pack. Only a restore takes `seq` past a multiple of the gap.
+pub(super) fn is_inherited(key: Key, committed: u64) -> bool {
+    key.kind == Kind::Pack && key.seq / SEQ_GAP < committed / SEQ_GAP
+}
+
 impl Inherited {
     pub(super) fn new(committed: u64) -> Self {
         Self {
@@ -29,8 +35,7 @@ impl Inherited {
         let Some(key) = Key::parse(&name.text) else {
             return;
         };
-        // Only a restore takes `seq` past a multiple of the gap.
-        if key.kind == Kind::Pack && key.seq / SEQ_GAP < self.committed / SEQ_GAP {
+        if is_inherited(key, self.committed) {
             self.packs.push((key, bytes));
         }
     }

@@ -16,7 +16,7 @@ use mainstem_tier::{Flaw, Key, Manifest, ObjectError, Store, StoreError};
 
 pub(super) use self::{deletions::Deletions, topics::empty_deleted_topics};
 use self::{
-    inherited::Inherited,
+    inherited::{Inherited, is_inherited},
     survey::{Name, Survey},
 };
 use super::upload::{Catalog, Failure, NextRun, View, Worker, round};
@@ -34,6 +34,8 @@ pub(super) struct SweepState {
     explained: BTreeSet<Key>,
     /// The tier end before it was taken back. The segments below it are uploaded again at once.
     rewound_from: Option<Offset>,
+    /// Until when readers may need the released packs that are left to the sweep.
+    needed_until: Duration,
 }
 
 /// Calls `visit` with the name and the size of each of our objects under `prefix`.
@@ -100,6 +102,19 @@ impl Worker {
         self.sweep.due = self.sweep.due.map(|due| due.min(soon));
     }
 
+    /// Queues what the commit of `seq` has released. Packs from before a restore are left to the sweep,
+    /// which reads their headers first.
+    pub(super) fn delete_released(&mut self, seq: u64, mut released: BTreeSet<Key>) {
+        let due = self.core.env.now().saturating_add(self.delete_delay());
+        let count = released.len();
+        released.retain(|key| !is_inherited(*key, seq));
+        if released.len() < count {
+            self.sweep.needed_until = due;
+            self.sweep_soon();
+        }
+        self.deletions.extend(due, released);
+    }
+
     pub(super) async fn sweep_if_due(
         &mut self,
         view: &View,
@@ -163,8 +178,8 @@ impl Worker {
         self.sweep.leftovers = leftovers;
         let untiered = view.record.untiered().last().and_then(|last| last.end);
         let untiered = untiered.filter(|_| view.topic.is_tiered());
-        self.deletions
-            .add_orphans(now.saturating_add(delay), untiered, orphans);
+        let due = now.saturating_add(delay).max(self.sweep.needed_until);
+        self.deletions.add_orphans(due, untiered, orphans);
         if damage.is_some() {
             self.sweep_soon();
         }

@@ -166,8 +166,7 @@ impl Worker {
         match answer {
             _ if current == Some(&proposal.commit.manifest) => {
                 self.metrics.committed.inc();
-                let due = self.core.env.now().saturating_add(self.delete_delay());
-                self.deletions.extend(due, proposal.released);
+                self.delete_released(proposal.commit.seq, proposal.released);
                 self.adopt(proposal.catalog).await;
                 Ok(())
             }
