@@ -38,6 +38,20 @@ impl RouteOrder {
         handovers
     }
 
+    /// For a dispatcher: whether the offsets that it has just `learned` of begin before a change by which
+    /// `partition` has lost MQTT topics. No subscriber has waited for them. Says so once for each change.
+    pub(crate) fn is_late(
+        &mut self,
+        image: &Image,
+        partition: PartitionId,
+        learned: &Range<Offset>,
+    ) -> bool {
+        let unread = |id: PartitionId| (id == partition).then(|| learned.clone());
+        let is_late = self.handovers(image, unread).is_some();
+        self.passed = image.mqtt_routes.version();
+        is_late
+    }
+
     /// A feed has gone back.
     pub(crate) fn reset(&mut self) {
         self.passed = 0;

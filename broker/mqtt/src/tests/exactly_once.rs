@@ -7,7 +7,7 @@ use mainstem_record::{EncodedRecord, TimestampMs};
 use super::*;
 
 /// A node at the latest feature level, which writes no periodic checkpoints.
-async fn start() -> Node {
+pub(super) async fn start() -> Node {
     let mut config = Config::default();
     config.mqtt.cursor_checkpoint_ms = 3_600_000;
     let node = Node::start_with(config).await;

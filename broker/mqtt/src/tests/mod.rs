@@ -10,6 +10,7 @@ mod limits;
 mod one_node;
 mod remote_read;
 mod retained;
+mod routes;
 mod waiting;
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
