@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use mainstem_metadata::{Image, mqtt_routes::MqttRoute};
 use mainstem_record::{PartitionId, TimestampMs};
 
 use crate::{
@@ -11,6 +12,22 @@ use crate::{
     limits::{OVERDUE_WILL_PAUSE, RETRY_PAUSE, WILL_RETRY_FOR},
     session::{DueWill, SessionEntry},
 };
+
+/// Whether a route may have moved `mqtt_topic`, and records from before that are still stored.
+fn may_have_moved(image: &Image, mqtt_topic: &str) -> bool {
+    let has_moved = |route: &MqttRoute| {
+        let change = route.last_change();
+        let has_earlier_records = change.offsets.iter().any(|(id, ends)| {
+            image.topic_by_id(*id).is_some_and(|topic| {
+                let mut partitions = topic.partitions.iter().zip(ends);
+                partitions.any(|(partition, end)| partition.log_start < *end)
+            })
+        });
+        // Without `from_now`, an addition has moved no stored record's topic.
+        (route.from_now || !route.is_active()) && (has_earlier_records || !change.is_settled)
+    };
+    image.mqtt_routes.first(mqtt_topic, has_moved).is_some()
+}
 
 impl Hub {
     /// Publishes a will that was due at `due_at`. What may pass is retried until it is stored. Many that are
@@ -119,15 +136,20 @@ impl Hub {
             .known_partition(&self.core.image(), &due.will.topic)
     }
 
-    /// A will is stored. Reports it if an attempt that failed in a partition may have stored it as well.
+    /// A will is stored. Reports it if an attempt that failed in a partition, or an earlier owner of the
+    /// session, may have stored it as well. When and where that owner tried is not known.
     async fn check_will_retry(
         &self,
         due: &DueWill,
         failed_in: Option<PartitionId>,
         since: TimestampMs,
     ) {
-        let Some(id) = failed_in else { return };
-        if self.qos2_partition(due) == failed_in {
+        let present = self.qos2_partition(due);
+        let Some(id) = failed_in.or(present.filter(|_| due.is_inherited())) else {
+            return;
+        };
+        let is_moved = due.is_inherited() && may_have_moved(&self.core.image(), &due.will.topic);
+        if present == Some(id) && !is_moved {
             self.core.check_qos2_retry(id, since).await;
         } else {
             self.core.report_qos2_retry(id, "route_changed");

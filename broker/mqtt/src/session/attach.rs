@@ -179,6 +179,7 @@ impl Hub {
             state.user = user;
             self.grant_stored(&mut state);
             state.will = request.will.clone().map(Box::new);
+            state.is_will_inherited = false;
             state.is_released = false;
             state.handover = match request.hands_over {
                 true => Handover::NotAsked,

@@ -24,9 +24,11 @@ use crate::{
     limits::{OVERDUE_WILL_PAUSE, RETRY_PAUSE},
 };
 
-/// The bits of [`DueWill::flags`]: it may have a record of its own; it needs none any more.
+/// The bits of [`DueWill::flags`]: it may have a record of its own; it needs none any more; it comes from
+/// an earlier owner.
 const RECORDED: u8 = 1;
 const OVER: u8 = 2;
+const INHERITED: u8 = 4;
 
 /// The will of a connection that has ended.
 pub(crate) struct DueWill {
@@ -53,7 +55,7 @@ impl DueWill {
             user,
             session: record.id,
             epoch: record.epoch,
-            flags: AtomicU8::new(RECORDED),
+            flags: AtomicU8::new(RECORDED | INHERITED),
         })
     }
 
@@ -66,6 +68,11 @@ impl DueWill {
             epoch: self.epoch,
             sequence: u64::from(self.epoch),
         })
+    }
+
+    /// Whether an earlier owner of the session may have stored it.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.flags.load(Ordering::SeqCst) & INHERITED != 0
     }
 
     pub(super) fn is_recorded(&self) -> bool {
@@ -107,7 +114,7 @@ impl State {
             user: self.user.clone(),
             session: self.id,
             epoch: self.connection_epoch,
-            flags: AtomicU8::new(0),
+            flags: AtomicU8::new(if self.is_will_inherited { INHERITED } else { 0 }),
         });
         self.due_wills.push(due.clone());
         due

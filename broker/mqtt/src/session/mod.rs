@@ -135,6 +135,8 @@ pub(crate) struct State {
     undeleted: Vec<bytes::Bytes>,
     /// The will of the present or the last connection, until it is published or dropped.
     pub(crate) will: Option<Box<Will>>,
+    /// That will was read from the session's record.
+    is_will_inherited: bool,
     /// The wills that are being published, oldest first.
     due_wills: Vec<Arc<DueWill>>,
     /// Who connected last.
@@ -287,6 +289,7 @@ impl State {
             was_persistent: false,
             undeleted: Vec::new(),
             will: None,
+            is_will_inherited: false,
             due_wills: Vec::new(),
             caller,
             user,

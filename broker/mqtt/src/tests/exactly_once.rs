@@ -88,14 +88,12 @@ fn will(qos: QoS) -> Will {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn will_that_its_record_still_has_after_a_crash_is_stored_once() {
-    let mut node = start().await;
+/// Stores a QoS 2 will, and writes nothing of its session afterwards.
+async fn store_will(node: &Node) -> Session {
     let watcher = node.connect("w", 0).await.session;
     subscribe(&watcher, "t/#", QoS::ExactlyOnce).await;
     let with_will = |request: &mut ConnectRequest| request.will = Some(will(QoS::ExactlyOnce));
     let device = node.connect_with("d", 1000, with_will).await.session;
-    // The will is stored, and nothing is written of the session afterwards.
     let due = {
         let mut state = device.entry.state.lock();
         let will = state.will.take().expect("a will");
@@ -105,10 +103,39 @@ async fn will_that_its_record_still_has_after_a_crash_is_stored_once() {
     let now = hub.core.env.now();
     assert!(hub.publish_will(&device.entry, &due, now).await);
     assert_eq!(texts(&take(&watcher, 1).await), ["off"]);
+    device
+}
+
+/// Has the next owner publish that will. Returns how many retries it has reported.
+async fn crash_and_return(node: &mut Node) -> u64 {
     node.crash().await;
     let back = node.connect("d", 1000).await.session;
     put(&back, "t/state", "on", QoS::AtLeastOnce).await;
+    node.mqtt().hub.core.unverified_qos2_retries.get()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn will_that_its_record_still_has_after_a_crash_is_stored_once() {
+    let mut node = start().await;
+    let _device = store_will(&node).await;
+    assert_eq!(crash_and_return(&mut node).await, 0);
     assert_eq!(partition(&node, "t").ends().committed_end.0, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn will_that_a_later_owner_publishes_after_a_route_change_is_reported() {
+    let mut node = start().await;
+    let _device = store_will(&node).await;
+    super::routes::add_route(&node, true).await;
+    assert_eq!(crash_and_return(&mut node).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn will_that_a_later_owner_publishes_after_an_eviction_is_reported() {
+    let mut node = start().await;
+    let _device = store_will(&node).await;
+    evict(&partition(&node, "t")).await;
+    assert_eq!(crash_and_return(&mut node).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
