@@ -109,7 +109,8 @@ impl MqttMetrics {
         let moved_level = counter(
             "mainstem_mqtt_moved_level_messages_total",
             "Messages read from the overflow topic whose first topic level has moved to a Kafka \
-             topic of its own. Subscribers may get them out of order.",
+             topic of its own, and reopened levels that have left messages there. Subscribers may \
+             get them out of order, or skip those of a reopened level.",
         )?;
         let sessions_expired = counter(
             "mainstem_mqtt_sessions_expired_total",

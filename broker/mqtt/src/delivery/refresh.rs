@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker_core::Isolation;
 use mainstem_broker_mapping as mapping;
+use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
@@ -15,6 +16,7 @@ use crate::{hub::Hub, session::StartAt};
 struct TopicState {
     partitions: usize,
     is_readable: bool,
+    may_have_been_closed: bool,
     isolation: Isolation,
     /// The version at which the last route into it was added.
     last_route: Option<u64>,
@@ -51,6 +53,7 @@ impl Hub {
                 TopicState {
                     partitions: topic.partitions.len(),
                     is_readable,
+                    may_have_been_closed: self.router.may_have_been_closed(topic),
                     isolation: self.delivery.isolation(topic),
                     last_route: routes.last().map(|route| route.added.version),
                 },
@@ -148,6 +151,39 @@ impl Hub {
             groups.retain_feeds(image, |partition| is_open(&partition.topic));
         }
         self.add_all_feeds(image, &opened);
+        self.follow_closed_levels(image, before, now);
+    }
+
+    /// The publishes of a level go to the overflow topic while its own topic is closed. Has its subscribers
+    /// follow them there, and reports it if they stop looking for them.
+    fn follow_closed_levels(
+        self: &Arc<Self>,
+        image: &Image,
+        before: &BTreeMap<TopicId, TopicState>,
+        now: &BTreeMap<TopicId, TopicState>,
+    ) {
+        let Some(overflow) = image.topic(OVERFLOW_TOPIC) else {
+            return;
+        };
+        let (mut has_closed, mut left) = (false, Vec::new());
+        for (id, seen) in now {
+            let Some((old, topic)) = before.get(id).zip(image.topic_by_id(*id)) else {
+                continue;
+            };
+            has_closed |= old.is_readable && !seen.is_readable;
+            if old.may_have_been_closed
+                && !seen.may_have_been_closed
+                && mapping::was_always_own(image, &topic.name)
+            {
+                left.push(topic.name.clone());
+            }
+        }
+        if has_closed {
+            self.add_all_feeds(image, &[(overflow.clone(), StartAt::Left)]);
+        }
+        if !left.is_empty() {
+            self.router.report_left_behind(left);
+        }
     }
 
     /// Gives everybody who wants one of `topics` and does not follow it a feed of it.
