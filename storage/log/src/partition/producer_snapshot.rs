@@ -54,6 +54,9 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
             .inbox
             .ask(&inner.shared, Control::ProducerState)
             .await?;
+        // After a roll in between, it is the state of the next segment.
+        let chain = inner.shared.chain.read();
+        led = led.filter(|_| chain.last().is_some_and(|last| last.id == id));
     }
     let options = inner.tools.options.clone();
     let made = (options.index_interval_bytes, segment.created_wall_ms);

@@ -196,8 +196,8 @@ impl Partition {
     }
 
     /// What the partition remembers of producers and QoS 2 sessions where segment `id` begins, for
-    /// [`Partition::install_producer_state`] of another replica. It is had where the segment is led, and
-    /// where the segment before it is held.
+    /// [`Partition::install_producer_state`] of another replica. It is had where the segment is led or
+    /// still empty, and where the segment before it is held.
     ///
     /// # Errors
     /// [`PartitionError::NoProducerState`]; [`PartitionError`].

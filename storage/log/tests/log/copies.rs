@@ -446,6 +446,27 @@ fn replica_that_missed_a_segment_asks_what_to_remember_also_after_a_restart() {
 }
 
 #[test]
+fn follower_without_the_previous_segment_passes_on_the_producer_state() {
+    run(async {
+        let fs = || -> Arc<dyn Fs> { Arc::new(MemFs::new()) };
+        let source = source(inline_env(fs()), &[100, 100]).await;
+        let active = source.chain[2].id;
+        let (_log, follower) = replica_that_missed_a_segment(&source, &fs()).await;
+        assert!(follower.producer_state(active).await.is_err());
+        let state = source.partition.producer_state(active).await.unwrap();
+        follower.install_producer_state(state).await.unwrap();
+
+        let (_log, new) = open(&fs(), replica_spec(&source, |_| false)).await;
+        let state = follower.producer_state(active).await.unwrap();
+        new.install_producer_state(state).await.unwrap();
+        new.set_role(Role::Leader(Commit::Own)).await.unwrap();
+        let again = batch_of(&[(vec![b'x'; 100], 1)], Some((1, 0, 0)), Codec::None);
+        let appended = new.append(append(again)).await.unwrap().await;
+        assert!(appended.unwrap().duplicate);
+    });
+}
+
+#[test]
 fn fenced_replica_without_its_last_sealed_segment_needs_the_state_of_another_copy() {
     run(async {
         let env = || inline_env(Arc::new(MemFs::new()));

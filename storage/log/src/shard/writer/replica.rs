@@ -295,11 +295,14 @@ impl Writer {
         self.active.as_ref().map(Active::freeze)
     }
 
-    /// What is remembered where the active segment begins, if it is led here.
+    /// What is remembered where the active segment begins, if it is led here or still empty. A new
+    /// leader may have no other source than a follower that lacks the previous segment too.
     pub(crate) fn base_producer_state(&self) -> Option<Arc<ProducerState>> {
-        self.base_producer_state
-            .clone()
-            .filter(|_| self.active.is_some())
+        let base = self.active.as_ref()?.segment.base;
+        self.base_producer_state.clone().or_else(|| {
+            let is_known = self.staged_end() == base && !self.needs_producer_state();
+            is_known.then(|| Arc::new(self.shared.dedupe.lock().clone()))
+        })
     }
 
     /// Takes over what is remembered where the active segment begins. Nothing was appended to it.
