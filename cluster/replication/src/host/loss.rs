@@ -60,8 +60,13 @@ impl Host {
             _ => OnLoss::RejectMissing,
         };
         options.is_in_sync = open.isr.contains(&self.me()) || open.elr.contains(&self.me());
-        // Under a weaker policy, only an intact restart keeps that entry (R3).
-        options.is_intact = options.is_in_sync && open.flush != SegmentFlush::Always;
+        // Under a weaker policy, only an intact restart keeps that entry (R3). Under `always` a power cut
+        // keeps it too, and may lie before any restart but the first since the segment was led here.
+        let me = self.me();
+        let led_last = open.leader == me.broker
+            && open.leader_incarnation.0.saturating_add(1) == me.incarnation.0;
+        options.is_intact = options.is_in_sync
+            && (open.flush != SegmentFlush::Always || (self.inner.is_intact && led_last));
         let partition = match log.open_partition_with(spec.clone(), options).await {
             // Only a journal is missing, and the segment's file has all that was in it.
             Err(LogError::TailLost(_)) if self.inner.is_intact && !options.is_intact => {

@@ -9,7 +9,7 @@ use std::{
 use mainstem_env::{File, Fs, OpenMode};
 use mainstem_record::{Offset, PartitionName, TimestampMs};
 
-use super::{RecoverOptions, salvage, sealed::read_contents};
+use super::{RecoverOptions, salvage, sealed::read_contents, torn};
 use crate::{
     directory::paths,
     error::LogError,
@@ -381,7 +381,8 @@ impl Opening<'_> {
             let reason = scan.bad.as_ref().map(ToString::to_string);
             tracing::warn!(
                 partition = %self.options.partition, path = %self.path.display(),
-                position = scan.position, cut_bytes = len - scan.position, reason,
+                offset = scan.next.0, position = scan.position, cut_bytes = len - scan.position,
+                reason,
                 "truncating a torn write above the synced position"
             );
             file.set_len(scan.position)
@@ -443,11 +444,8 @@ impl Opening<'_> {
             return Err(LogError::ActiveSegmentLost(self.path.clone()));
         }
         let is_lost = if open.is_intact {
-            // A kill leaves no batch that has all its bytes and is bad.
-            let mut reader = BatchReader::new(file, options.limit, SEEK_WINDOW_BYTES);
-            let header = reader.header(scan.position);
-            let is_whole = header.map_err(LogError::io(&self.path))?.is_ok();
-            has_sound_rest || is_whole
+            has_sound_rest
+                || !torn::is_prefix(file, options, scan).map_err(LogError::io(&self.path))?
         } else {
             self.options.is_journal_lost && !self.options.clean
         };

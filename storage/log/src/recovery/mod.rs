@@ -21,6 +21,7 @@ pub(crate) mod progress;
 mod replaced;
 pub(crate) mod salvage;
 mod sealed;
+mod torn;
 
 pub(crate) use sealed::{good_header, rebuild_index};
 

@@ -222,6 +222,42 @@ fn corrupt_unsynced_batch_is_a_loss_after_a_kill_and_a_short_one_is_not() {
 }
 
 #[test]
+fn corrupt_header_of_the_last_batch_is_a_loss_after_a_kill_and_no_prefix_is() {
+    run(async {
+        let length = batch(&["a"]).len();
+        let fs = killed(records()).await;
+        remove(&fs, ".snap");
+        remove(&fs, "checkpoint");
+        let path = fs.files(".log").remove(0);
+        // The file ends with `kept` bytes of the last two batches, in which byte `at` is corrupt.
+        let is_lost = async |kept: usize, at: Option<usize>| {
+            let fs = fs.copy();
+            fs.edit(&path, |content| {
+                content.truncate(4 * length + kept);
+                if let Some(at) = at {
+                    content[4 * length + at] ^= 0x80;
+                }
+            });
+            match open_with(&fs, spec(Flush::Os), intact(OnLoss::Reject)).await {
+                Ok(_) => false,
+                Err(LogError::TailLost(_)) => true,
+                Err(error) => panic!("{error}"),
+            }
+        };
+        for kept in 0..=length {
+            assert!(!is_lost(kept, None).await, "{kept} bytes");
+        }
+        for at in 0..length {
+            assert!(is_lost(length, Some(at)).await, "byte {at}");
+        }
+        // A length that reaches beyond the file, before a torn write.
+        for torn in [1, 8, length - 1] {
+            assert!(is_lost(length + torn, Some(10)).await, "{torn} bytes");
+        }
+    });
+}
+
+#[test]
 fn in_sync_replica_with_only_deleted_segments_has_lost_the_active_one() {
     run(async {
         let fs = killed(records()).await;

@@ -249,6 +249,22 @@ fn a_corrupt_batch_in_the_active_segment_costs_its_record_only() {
     reads(&node, SPOILT, CORRUPT + 1, 2 * RECORDS);
 }
 
+#[test]
+fn a_corrupt_batch_above_the_synced_position_is_no_torn_write_after_a_kill() {
+    const LAST: i64 = 2 * RECORDS - 1;
+    let mut node = used_node();
+    node.kill();
+    let path = segment(&node, LAST);
+    // As for a batch that was synced in its segment just before the kill, no other file knows of it.
+    remove(&what_can_be_made_again(&node.data_dir()));
+    let mut bytes = fs::read(&path).expect("a file");
+    *bytes.last_mut().expect("a batch") ^= 1;
+    fs::write(&path, bytes).expect("written");
+    node.start_again();
+    continues_behind_a_gap(&node, &path);
+    reads(&node, SPOILT, 0, LAST);
+}
+
 fn active_is_lost(node: &Node, path: &Path) {
     continues_behind_a_gap(node, path);
     reads(node, SPOILT, 0, RECORDS);
