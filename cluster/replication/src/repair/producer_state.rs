@@ -50,6 +50,13 @@ pub(super) enum FetchError {
     NotTiered,
 }
 
+impl FetchError {
+    /// Whether the broker has responded that it lacks the state.
+    fn is_rejection(&self) -> bool {
+        matches!(self, Self::Ask(AskError::Call(CallError::Rejected { .. })))
+    }
+}
+
 impl<H: Copies> Repair<H> {
     /// Makes the object store the last source of producer state. Only the first call counts.
     pub(crate) fn set_tiered_indexes(&self, indexes: Box<dyn TieredIndexes>) {
@@ -171,12 +178,14 @@ pub(super) async fn fetch_for_tail<H: Copies>(
     };
     let image = inner.host.image();
     let record = image.partition(place.0);
-    if !record.is_some_and(|record| follows_tiered(record)) {
+    let is_tiered = record.is_some_and(|record| follows_tiered(record));
+    if !is_tiered && !error.is_rejection() {
         return Err(error);
     }
     match ask_all(inner, place).await {
         Round::Installed => Ok(()),
-        Round::RejectedByAll | Round::Unanswered => ask_store(inner, place).await,
+        Round::RejectedByAll | Round::Unanswered if is_tiered => ask_store(inner, place).await,
+        Round::RejectedByAll | Round::Unanswered => Err(error),
     }
 }
 
@@ -247,10 +256,7 @@ async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -
                 return Round::Installed;
             }
             Err(error) => {
-                if !matches!(
-                    error,
-                    FetchError::Ask(AskError::Call(CallError::Rejected { .. }))
-                ) {
+                if !error.is_rejection() {
                     round = Round::Unanswered;
                 }
                 tracing::debug!(

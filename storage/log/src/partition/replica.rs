@@ -197,7 +197,7 @@ impl Partition {
 
     /// What the partition remembers of producers and QoS 2 sessions where segment `id` begins, for
     /// [`Partition::install_producer_state`] of another replica. It is had where the segment is led or
-    /// still empty, and where the segment before it is held.
+    /// still empty, where it was installed since the start, and where the segment before it is held.
     ///
     /// # Errors
     /// [`PartitionError::NoProducerState`]; [`PartitionError`].

@@ -467,6 +467,45 @@ fn follower_without_the_previous_segment_passes_on_the_producer_state() {
 }
 
 #[test]
+fn follower_with_records_passes_on_the_producer_state_at_their_base() {
+    run(async {
+        let fs = || -> Arc<dyn Fs> { Arc::new(MemFs::new()) };
+        let numbered =
+            |sequence| batch_of(&[(vec![b'x'; 100], 1)], Some((1, 0, sequence)), Codec::None);
+        let source = source(inline_env(fs()), &[100, 100]).await;
+        let empty = source.chain[2];
+        let (_log, follower) = replica_that_missed_a_segment(&source, &fs()).await;
+        let state = source.partition.producer_state(empty.id).await.unwrap();
+        follower.install_producer_state(state).await.unwrap();
+        let (end, active) = (Some(empty.base), segment_spec(3, empty.base.0));
+        follower.seal_begin().await.unwrap();
+        let sealed = SegmentSpec { end, ..empty };
+        follower.advance(sealed, active).await.unwrap();
+        let mut batch = numbered(1).to_vec();
+        mainstem_record::stamp(&mut batch, active.base, active.epoch);
+        let followed = ReplicaAppend {
+            segment: active.id,
+            at: active.base,
+            batches: batch.into(),
+            ack: Ack::Durable,
+        };
+        let ticket = follower.append_replica(followed).await.unwrap();
+        ticket.await.unwrap();
+
+        let mut spec = replica_spec(&source, |_| false);
+        spec.segments[2] = active;
+        let (_log, new) = open(&fs(), spec).await;
+        let state = follower.producer_state(active.id).await.unwrap();
+        new.install_producer_state(state).await.unwrap();
+        new.set_role(Role::Leader(Commit::Own)).await.unwrap();
+        for (sequence, is_duplicate) in [(0, true), (1, false)] {
+            let appended = new.append(append(numbered(sequence))).await.unwrap().await;
+            assert_eq!(appended.unwrap().duplicate, is_duplicate);
+        }
+    });
+}
+
+#[test]
 fn fenced_replica_without_its_last_sealed_segment_needs_the_state_of_another_copy() {
     run(async {
         let env = || inline_env(Arc::new(MemFs::new()));

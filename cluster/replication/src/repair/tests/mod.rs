@@ -140,6 +140,29 @@ fn fenced_replica_copies_the_tail_of_another() {
 }
 
 #[test]
+fn fenced_replica_asks_others_for_the_producer_state_that_the_source_of_a_tail_lacks() {
+    run(2, |world| async move {
+        let meta = Meta::default();
+        let nodes = three(&world, &meta).await;
+        nodes[0].produce(10).await;
+        nodes[0].seal().await;
+        nodes[1].follow().await;
+        nodes[1].part().set_role(Role::Fenced).await.unwrap();
+        *nodes[1].host.certificate.lock() = Some(Offset(1));
+        assert!(nodes[1].part().needs_producer_state());
+        let order = CopyOrder {
+            partition: partition(),
+            segment: meta.record().active().expect("open").id,
+            from: first(3),
+            at: Offset(1),
+        };
+        let copied = nodes[1].repair.copy_tails(&[order]).await;
+        assert!(copied[0].outcome.is_ok());
+        assert!(!nodes[1].part().needs_producer_state());
+    });
+}
+
+#[test]
 fn corrupt_copy_is_rebuilt_at_the_cost_of_one_chunk() {
     run(3, |world| async move {
         let meta = Meta::default();

@@ -75,7 +75,7 @@ pub(crate) struct Writer {
     waiters: VecDeque<Waiter>,
     /// Appends that wait for the high watermark, in order.
     committing: VecDeque<Waiter>,
-    /// What is remembered where the active segment begins, while it is led here for others.
+    /// What is remembered where the active segment begins, if it is led here for others or was installed.
     base_producer_state: Option<Arc<ProducerState>>,
     /// Who waits for the frozen segment to be synced in its own file.
     freezing: Vec<oneshot::Sender<Result<Frozen, PartitionError>>>,

@@ -286,8 +286,10 @@ impl Writer {
                 .store(true, Ordering::Release);
         }
         let leads = self.role == Role::Leader(Commit::External);
+        // An empty segment leaves no index file that would have the state.
+        let keeps = leads || (self.is_at_base() && self.base_producer_state.is_some());
         self.base_producer_state =
-            Some(producer_state).filter(|_| leads && !self.needs_producer_state());
+            Some(producer_state).filter(|_| keeps && !self.needs_producer_state());
     }
 
     /// The active segment as it is now, synced or not.
@@ -295,8 +297,8 @@ impl Writer {
         self.active.as_ref().map(Active::freeze)
     }
 
-    /// What is remembered where the active segment begins, if it is led here or still empty. A new
-    /// leader may have no other source than a follower that lacks the previous segment too.
+    /// What is remembered where the active segment begins, if that was installed, or the segment is led
+    /// here or still empty. A follower that lacks the previous segment may be the only source.
     pub(crate) fn base_producer_state(&self) -> Option<Arc<ProducerState>> {
         let base = self.active.as_ref()?.segment.base;
         self.base_producer_state.clone().or_else(|| {
@@ -315,11 +317,11 @@ impl Writer {
         }
         let log_start = self.shared.ends().log_start;
         producer_state.transactions.spanning.remove_below(log_start);
+        self.base_producer_state = Some(Arc::new(producer_state.clone()));
         *self.shared.dedupe.lock() = producer_state;
         self.shared
             .needs_producer_state
             .store(false, Ordering::Release);
-        self.keep_base_producer_state();
         if self.move_stable(&mut self.shared.state.write().ends) {
             self.shared.wake();
         }
