@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from differential.batches import Record, batch
-from differential.cases.shapes import records
+from differential.cases.shapes import position, records
 from harness.kafka_connection import errors, values
 from harness.wait import until
 from test_cluster_elections import LIMIT_S, call, create, described, stored, wait_for
@@ -110,11 +110,22 @@ def test_a_follower_without_its_last_sealed_segment_still_knows_the_producers(ma
     cluster = start(make_cluster, "snapshot-sealed", min_insync_replicas="1", segment_ms="1")
     one, two, three = cluster.brokers()
     producer = {"producer_id": 7, "producer_epoch": 0}
+
+    def roll(times):
+        due = described(one, "t")[0]["leader_epoch"] + times
+        until(lambda: append([one], b"filler") and described(one, "t")[0]["leader_epoch"] >= due, "it rolls", LIMIT_S)
+
+    def leader_serves_old():
+        leader = described(two, "t")[0]["leader_id"]
+        fetched = call(cluster.nodes[leader], "Fetch v12", **position("t")) if leader > 1 else {}
+        return any(OLD in batches for batches in values(fetched, "records") if batches)
+
     append([one], OLD, base_sequence=0, **producer)
+    # So that the snapshot has all of the segment with OLD.
+    roll(1)
     take_snapshot(two)
     offset = append([one], NEW, base_sequence=1, **producer)
-    epoch = described(one, "t")[0]["leader_epoch"]
-    until(lambda: append([one], b"filler") and described(one, "t")[0]["leader_epoch"] > epoch + 1, "it rolls", LIMIT_S)
+    roll(2)
     wait_in_sync(one)
     put_back(two)
     wait_for(one, "t", lambda it: it["isr_nodes"] == [1], "broker 2 has left the ISR")
@@ -122,7 +133,7 @@ def test_a_follower_without_its_last_sealed_segment_still_knows_the_producers(ma
     wait_in_sync(one)
     one.kill()
     assert append([two, three], NEW, base_sequence=1, **producer) == offset
-    assert OLD in stored(cluster.nodes[described(two, "t")[0]["leader_id"]], "t")
+    until(leader_serves_old, "the leader serves the first record", LIMIT_S, every_s=0.1)
     end_cluster(cluster)
 
 
