@@ -210,7 +210,7 @@ pub(crate) const SHARE_TAKE_KEPT_FOR: Duration = Duration::from_secs(120);
 /// How long a SUBACK or a take waits for the coordinator of a share group: longer than a failover takes.
 pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
 
-/// How long a filter without wildcards waits for the ends of the partitions that its topic is not published to.
+/// How long a subscription waits for the ends of the partitions that its topics are not published to.
 pub(crate) const OTHER_PARTITIONS_WAIT: Duration = Duration::from_millis(500);
 
 /// The open transactions that a new subscription or share group lists, counted once in each partition.

@@ -24,6 +24,15 @@ const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long subscriptions go without a check after one has failed: without a quorum, each would wait.
 const METADATA_CHECK_BACKOFF: Duration = Duration::from_secs(30);
 
+/// The last check that the metadata is fresh.
+#[derive(Default)]
+pub(super) struct MetadataCheck {
+    began: Duration,
+    is_fresh: bool,
+    /// When a subscription checks again.
+    next: Duration,
+}
+
 // === impl Retained ===
 
 impl Retained {
@@ -114,7 +123,7 @@ impl Retained {
         if indexes.is_empty() {
             return true;
         }
-        let is_fresh = self.confirm_metadata().await;
+        let is_fresh = self.confirm_metadata(false).await;
         let is_reached = self.store.reach_all(indexes).await;
         self.find_deleted_topics().await;
         is_fresh && is_reached
@@ -135,21 +144,26 @@ impl Retained {
     }
 
     /// A node that was cut off may still take itself for a leader or an in-sync replica, and so its logs
-    /// for complete. One check of the metadata serves all callers for a while.
-    async fn confirm_metadata(&self) -> bool {
+    /// for complete. One check of the metadata serves all callers for a while. A successful one serves a caller
+    /// that `needs_latest` only if it began after the call.
+    pub(crate) async fn confirm_metadata(&self, needs_latest: bool) -> bool {
         let env = &self.core.env;
         let asked = env.now();
-        let mut check = self.next_metadata_check.lock().await;
-        let (next_check, is_fresh) = &mut *check;
-        if asked >= *next_check {
-            *is_fresh = self.has_fresh_metadata().await;
-            let pause = match *is_fresh {
+        let mut check = self.metadata_check.lock().await;
+        if asked >= check.next || (needs_latest && check.is_fresh && asked >= check.began) {
+            let began = env.now();
+            let is_fresh = self.has_fresh_metadata().await;
+            let pause = match is_fresh {
                 true => METADATA_CHECK_INTERVAL,
                 false => METADATA_CHECK_BACKOFF,
             };
-            *next_check = env.now() + pause;
+            *check = MetadataCheck {
+                began,
+                is_fresh,
+                next: env.now() + pause,
+            };
         }
-        *is_fresh
+        check.is_fresh
     }
 
     /// Updates and returns the deleted Kafka topics that still have entries. An entry may arrive

@@ -37,7 +37,6 @@ mod walk;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use mainstem_broker_core::{BrokerError, Core, coordinator::InternalTopic};
@@ -48,8 +47,8 @@ use tokio::sync::Notify;
 
 pub(super) use self::records::with_user;
 use self::{
-    admit::Admitted, cache::Cache, derive::LastValueTopics, index::Index, source::Source,
-    store::Store,
+    admit::Admitted, apply::MetadataCheck, cache::Cache, derive::LastValueTopics, index::Index,
+    source::Source, store::Store,
 };
 pub(crate) use self::{
     admit::Candidate,
@@ -76,8 +75,8 @@ pub(crate) struct Retained {
     deleted_topics: Mutex<BTreeSet<TopicId>>,
     /// The partitions for which no leader has answered a join, and for which none waits.
     unanswered: Mutex<BTreeSet<PartitionId>>,
-    /// When a subscription next checks that the metadata is fresh, and whether it was; locked during the check.
-    next_metadata_check: tokio::sync::Mutex<(Duration, bool)>,
+    /// Locked during a check.
+    metadata_check: tokio::sync::Mutex<MetadataCheck>,
     /// Wakes the sweep.
     sweep: Notify,
 }
@@ -166,7 +165,7 @@ impl Retained {
             last_value_topics: Mutex::default(),
             deleted_topics: Mutex::default(),
             unanswered: Mutex::default(),
-            next_metadata_check: tokio::sync::Mutex::default(),
+            metadata_check: tokio::sync::Mutex::default(),
             sweep: Notify::new(),
         }))
     }

@@ -259,6 +259,15 @@ impl Router {
         image.routes.contains_key(MARK_LEVEL) || self.is_full(image)
     }
 
+    /// Whether `image` shows that no publish of a filter's first level has gone to the overflow topic: the level is
+    /// undecided, and its decision would have been recorded first.
+    pub(super) fn has_never_overflowed(&self, image: &Image, filter: &str) -> bool {
+        let (level, _) = topic::split_first_level(filter);
+        mapping::may_have_own_topic(level)
+            && !image.routes.contains_key(level)
+            && !self.may_have_overflowed(image)
+    }
+
     /// The name of the Kafka topic that a publish would go to, without deciding or creating anything.
     pub(super) fn planned_route<'a>(&self, image: &'a Image, mqtt_topic: &'a str) -> &'a str {
         if let Some(route) = image.mqtt_routes.find(mqtt_topic) {

@@ -6,12 +6,15 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker_mapping::{QoS, topic};
-use mainstem_metadata::Topic;
+use mainstem_broker_mapping::{QoS, RecordKey, topic};
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::PartitionId;
 
 use super::{
     Session, SessionEntry, State, Subscription,
     late_join::{Resumed, Unjoined, defer},
+    starts::may_be_routed,
 };
 use crate::{
     Delivery,
@@ -86,29 +89,66 @@ pub(super) async fn queue_retained(
 
 impl Hub {
     /// Waits, within limits, until this node knows the retained messages of `filters` among the records that
-    /// are committed by now (I-MQTT-8). A filter without wildcards needs only the partition of its topic.
-    /// Returns whether the node knows them.
+    /// are committed by now (I-MQTT-8). Returns whether the node knows them.
     pub(crate) async fn join_retained(&self, filters: &[&str]) -> bool {
         let image = self.core.image();
-        let (mut partitions, mut levels) = (BTreeSet::new(), BTreeSet::new());
-        for filter in filters {
-            let exact = Some(filter).filter(|filter| !filter.contains(['+', '#']));
-            if exact.is_some_and(|name| topic::is_reserved(name)) {
-                continue;
-            }
-            let known = exact.and_then(|name| self.publisher.known_partition(&image, name));
-            partitions.extend(known);
-            levels.extend(known.is_none().then(|| topic::split_first_level(filter).0));
-        }
-        for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
-            let is_relevant = |level: &&str| self.is_relevant(&image, level, topic);
-            if levels.iter().any(is_relevant) && self.is_readable(topic) {
-                partitions.extend(partitions_of(topic));
-            }
+        let mut partitions = self.partitions_to_join(&image, filters, false);
+        let may_skip = image.topic(OVERFLOW_TOPIC).is_some()
+            && partitions != self.partitions_to_join(&image, filters, true);
+        // Another node may have just sent a first level to the overflow topic.
+        if may_skip && self.retained.confirm_metadata(true).await {
+            partitions = self.partitions_to_join(&self.core.image(), filters, true);
         }
         let is_joined = Box::pin(self.retained.join(filters, partitions)).await;
         let is_asked = |topic: &Topic| filters.iter().any(|it| self.is_relevant(&image, it, topic));
         self.retained.join_last_values(filters, is_asked).await && is_joined
+    }
+
+    /// The partitions that may have publishes for `filters`. A filter without wildcards needs only that of its
+    /// topic. `is_latest`: `image` has all that was decided before the subscription went live.
+    fn partitions_to_join(
+        &self,
+        image: &Image,
+        filters: &[&str],
+        is_latest: bool,
+    ) -> BTreeSet<PartitionId> {
+        let may_hold = |filter: &str, topic: &Topic| {
+            let is_ruled_out = is_latest
+                && topic.name == OVERFLOW_TOPIC
+                && self.router.has_never_overflowed(image, filter);
+            !is_ruled_out && self.is_relevant(image, filter, topic) && self.is_readable(topic)
+        };
+        let (mut partitions, mut levels) = (BTreeSet::new(), BTreeSet::new());
+        for &filter in filters {
+            let exact = Some(filter).filter(|filter| !filter.contains(['+', '#']));
+            if exact.is_some_and(topic::is_reserved) {
+                continue;
+            }
+            let (level, key) = topic::split_first_level(filter);
+            if let Some(id) = exact.and_then(|name| self.publisher.known_partition(image, name)) {
+                partitions.insert(id);
+            } else if may_be_routed(image, filter) {
+                levels.insert(level);
+            } else {
+                // Its level is undecided or takes no publishes: the key's partition in either Kafka topic.
+                for (name, key) in [(level, key), (OVERFLOW_TOPIC, Some(filter))] {
+                    if let Some(topic) = image.topic(name)
+                        && !topic.internal
+                        && may_hold(filter, topic)
+                    {
+                        let index = RecordKey::plain(key).partition(topic.partitions.len());
+                        let topic = topic.id;
+                        partitions.insert(PartitionId { topic, index });
+                    }
+                }
+            }
+        }
+        for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
+            if levels.iter().any(|&level| may_hold(level, topic)) {
+                partitions.extend(partitions_of(topic));
+            }
+        }
+        partitions
     }
 }
 

@@ -12,6 +12,7 @@ use mainstem_broker_core::{
     routing::{Leader, Reader},
 };
 use mainstem_broker_mapping::{RecordKey, topic::split_first_level};
+use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_log::OpenAtEnd;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
@@ -42,6 +43,11 @@ struct Start {
     partition: PartitionId,
     offset: Offset,
     open: Vec<OpenTransaction>,
+}
+
+/// Whether a filter has wildcards, or names a topic that a route matches or has matched.
+pub(super) fn may_be_routed(image: &Image, filter: &str) -> bool {
+    filter.contains(['+', '#']) || image.mqtt_routes.first(filter, |_| true).is_some()
 }
 
 // === impl Starts ===
@@ -111,28 +117,30 @@ impl Hub {
         known: &KnownStarts,
     ) -> Result<Starts, PublishError> {
         let (level, _) = split_first_level(filter);
-        let own = self.own_partition(image, filter);
         let is_enough = |it: &Starts| {
-            own.map_or(it.unanswered.is_empty(), |own| {
-                !it.unanswered.contains(&own)
-            })
+            let mut unanswered = it.unanswered.iter();
+            !unanswered.any(|id| self.depends_on(image, filter, *id))
         };
-        let own = match known.get(level) {
+        let asked = match known.get(level) {
             Some(starts) if is_enough(starts) => return Ok(starts.clone()),
-            // For all partitions, so that a level is asked for twice at most.
-            Some(_) => None,
-            None => own,
+            // For the whole level, so that it is asked for twice at most.
+            Some(_) => format!("{level}/#"),
+            None => filter.to_owned(),
         };
-        let mut starts = Box::pin(self.starts_beside(image, filter, own)).await?;
+        let mut starts = Box::pin(self.starts(image, &asked)).await?;
         starts.offsets = entry.state.lock().share_starts(starts.offsets);
         Ok(starts)
     }
 
-    /// Where a subscription that is made now begins in the partitions that its filter may match,
-    /// exposed or not.
-    pub(crate) async fn starts(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
-        let own = self.own_partition(image, filter);
-        Box::pin(self.starts_beside(image, filter, own)).await
+    /// Whether a subscription cannot begin without the end of a partition that it follows. In the others a lower
+    /// bound will do, which misses nothing even if `image` is outdated.
+    pub(crate) fn depends_on(&self, image: &Image, filter: &str, id: PartitionId) -> bool {
+        let overflow = image.topic(OVERFLOW_TOPIC).map(|topic| topic.id);
+        match self.own_partition(image, filter) {
+            Some(own) => own == id,
+            None if overflow == Some(id.topic) => !self.router.has_never_overflowed(image, filter),
+            None => may_be_routed(image, filter),
+        }
     }
 
     /// The partition that publishes go to, if the filter has no wildcard.
@@ -150,20 +158,15 @@ impl Hub {
         })
     }
 
-    /// Depends only on the `own` partition, if there is one. The others need starts too, because a Kafka
-    /// producer may write a key to any partition.
-    async fn starts_beside(
-        &self,
-        image: &Image,
-        filter: &str,
-        own: Option<PartitionId>,
-    ) -> Result<Starts, PublishError> {
+    /// Where a subscription that is made now begins in the partitions that its filter may match, exposed or not.
+    /// Those that it does not depend on need starts too, because a Kafka producer may write a key to any partition.
+    pub(crate) async fn starts(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
         let (mut all, mut others, mut may_ask) = (Vec::new(), Vec::new(), true);
         let relevant =
             |topic: &&Arc<Topic>| !topic.internal && self.is_relevant(image, filter, topic);
         for topic in image.topics_by_id.values().filter(relevant) {
             for id in partitions_of(topic) {
-                match own.is_none_or(|own| own == id) || self.core.leads(id) {
+                match self.core.leads(id) || self.depends_on(image, filter, id) {
                     true => all.extend(self.start_in(topic, id, &mut may_ask).await?),
                     false => others.push(self.start_soon(topic, id)),
                 }

@@ -295,7 +295,7 @@ impl Lifecycle<'_> {
         if exists {
             self.open_partitions().await;
         } else {
-            let new = hub.starts(&hub.core.image(), filter_of(&group.name)).await;
+            let new = Box::pin(hub.starts(&hub.core.image(), filter_of(&group.name))).await;
             let new = new.map_err(|_| ErrorCode::LeaderNotAvailable)?;
             let starts: Vec<_> = new
                 .offsets

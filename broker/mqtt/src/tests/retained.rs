@@ -1,6 +1,13 @@
 //! What keeps `__mqtt_retained` right: the sweep, and the isolation of a corrupt partition.
 
-use mainstem_broker_core::coordinator::{InternalTopic, KeyValue};
+use std::collections::BTreeMap;
+
+use mainstem_broker_core::{
+    coordinator::{InternalTopic, KeyValue},
+    topics::{NewTopic, Replicas},
+};
+use mainstem_broker_mapping::MARK_LEVEL;
+use mainstem_metadata::{RouteTarget, TopicOrigin};
 use mainstem_record::{PartitionId, PartitionIndex};
 
 use super::*;
@@ -145,11 +152,7 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
         put(&publisher, "t/other", "x", QoS::AtLeastOnce).await;
     }
     let hub = &node.mqtt().hub;
-    let id = PartitionId {
-        topic: hub.core.image().topic("t").expect("created").id,
-        index: PartitionIndex(0),
-    };
-    hub.retained.lose_leader(id);
+    let id = lose_leader(&node, "t", 0);
     let subscriber = node.connect("s", 0).await.session;
     subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
     assert_eq!(texts(&take(&subscriber, 3).await), ["old"; 3]);
@@ -163,6 +166,86 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
     assert_eq!(texts(&late), ["", "new"]);
     assert_eq!(late[0].message.topic, "t/cleared");
     assert_drained(&publisher, &subscriber, "t/other").await;
+}
+
+/// A partition of a Kafka topic, whose leader answers no join from now on.
+fn lose_leader(node: &Node, topic: &str, index: i32) -> PartitionId {
+    let hub = &node.mqtt().hub;
+    let id = PartitionId {
+        topic: hub.core.image().topic(topic).expect("created").id,
+        index: PartitionIndex(index),
+    };
+    hub.retained.lose_leader(id);
+    id
+}
+
+/// Asserts whether a subscription waits for a partition without a leader: for its start, and for its join.
+async fn assert_waits(node: &Node, filter: &str, id: PartitionId, waits: bool) {
+    let hub = &node.mqtt().hub;
+    let depends = hub.depends_on(&hub.core.image(), filter, id);
+    let is_joined = hub.join_retained(&[filter]).await;
+    assert_eq!((depends, !is_joined), (waits, waits), "{filter}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undecided_level_waits_for_the_overflow_topic_only_if_it_may_be_there() {
+    let (node, publisher) = start().await;
+    put(&publisher, "_x/a", "x", QoS::AtLeastOnce).await;
+    let id = lose_leader(&node, "mqtt.messages", 0);
+    for filter in ["new/a", "new/#"] {
+        assert_waits(&node, filter, id, false).await;
+    }
+    for filter in ["_x/a", "_x/#", "+/a", "#"] {
+        assert_waits(&node, filter, id, true).await;
+    }
+    for (decided, filters) in [
+        ("new", ["new/a", "new/#"]),
+        (MARK_LEVEL, ["any/a", "any/#"]),
+    ] {
+        let command = Command::DecideRoute {
+            level: decided.to_owned(),
+            target: RouteTarget::Overflow,
+        };
+        node.metadata.propose(command).await.expect("decided");
+        for filter in filters {
+            assert_waits(&node, filter, id, true).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topic_of_an_undecided_level_waits_for_no_other_key_and_no_other_route() {
+    let node = super::exactly_once::start().await;
+    let new = NewTopic {
+        name: "t".to_owned(),
+        partitions: 3,
+        replicas: Replicas::Default,
+        origin: TopicOrigin::Admin,
+        configs: BTreeMap::new(),
+    };
+    let core = &node.mqtt().hub.core;
+    core.ensure_topic(new).await.expect("created");
+    // By the murmur2 hash, the key `f` belongs to partition 0, and `a` to partition 1.
+    let id = lose_leader(&node, "t", 0);
+    for (filter, waits) in [("t/a", false), ("t/f", true), ("t/#", true)] {
+        assert_waits(&node, filter, id, waits).await;
+    }
+
+    let route = NewRoute {
+        filter: "new/routed/#".to_owned(),
+        topic: "r".to_owned(),
+        key: None,
+        partitions: None,
+        from_now: false,
+    };
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, address, "operator");
+    let routes = node.mqtt().routes();
+    routes.add(&caller, &route).await.expect("added");
+    let id = lose_leader(&node, "r", 0);
+    for (filter, waits) in [("new/a", false), ("new/routed/a", true), ("new/#", true)] {
+        assert_waits(&node, filter, id, waits).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
