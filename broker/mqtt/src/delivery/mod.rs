@@ -8,6 +8,7 @@
 
 mod broadcast;
 mod catch_up;
+mod closed;
 mod dispatcher;
 mod history;
 mod horizon;
@@ -30,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use self::{history::ReplayGate, horizon::Horizon};
+use self::{closed::ClosedLevels, history::ReplayGate, horizon::Horizon};
 use crate::{
     Delivery, SubscriptionIds,
     hub::Hub,
@@ -60,6 +61,7 @@ pub(crate) struct Deliverer {
     pub(crate) dispatchers: Arc<Dispatchers>,
     pub(crate) replays: Arc<ReplayGate>,
     pub(crate) stalled: Arc<StallBudget>,
+    pub(crate) closed: Arc<ClosedLevels>,
 }
 
 /// Where a delivery comes from.
@@ -171,6 +173,7 @@ impl Deliverer {
             dispatchers: Arc::default(),
             replays: Arc::new(ReplayGate::new(metrics.replays.clone(), config.replays_max)),
             stalled: Arc::new(StallBudget::new(config.stalled_bytes_max)),
+            closed: Arc::default(),
         }
     }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker_core::Isolation;
 use mainstem_broker_mapping as mapping;
-use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_config::MqttAccess;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
@@ -16,7 +16,8 @@ use crate::{hub::Hub, session::StartAt};
 struct TopicState {
     partitions: usize,
     is_readable: bool,
-    may_have_been_closed: bool,
+    /// Whether the publishes of its level go to the overflow topic.
+    is_closed: bool,
     isolation: Isolation,
     /// The version at which the last route into it was added.
     last_route: Option<u64>,
@@ -53,7 +54,7 @@ impl Hub {
                 TopicState {
                     partitions: topic.partitions.len(),
                     is_readable,
-                    may_have_been_closed: self.router.may_have_been_closed(topic),
+                    is_closed: self.router.access(topic) == MqttAccess::None,
                     isolation: self.delivery.isolation(topic),
                     last_route: routes.last().map(|route| route.added.version),
                 },
@@ -150,8 +151,8 @@ impl Hub {
             let groups = &self.shares.coordinator;
             groups.retain_feeds(image, |partition| is_open(&partition.topic));
         }
-        self.add_all_feeds(image, &opened);
         self.follow_closed_levels(image, before, now);
+        self.add_all_feeds(image, &opened);
     }
 
     /// The publishes of a level go to the overflow topic while its own topic is closed. Has its subscribers
@@ -162,32 +163,25 @@ impl Hub {
         before: &BTreeMap<TopicId, TopicState>,
         now: &BTreeMap<TopicId, TopicState>,
     ) {
-        let Some(overflow) = image.topic(OVERFLOW_TOPIC) else {
-            return;
-        };
-        let (mut has_closed, mut left) = (false, Vec::new());
+        let (mut closed, mut reopened) = (Vec::new(), Vec::new());
         for (id, seen) in now {
             let Some((old, topic)) = before.get(id).zip(image.topic_by_id(*id)) else {
                 continue;
             };
-            has_closed |= old.is_readable && !seen.is_readable;
-            if old.may_have_been_closed
-                && !seen.may_have_been_closed
-                && mapping::was_always_own(image, &topic.name)
-            {
-                left.push(topic.name.clone());
+            // The subscribers of other levels always follow the overflow topic.
+            if old.is_closed != seen.is_closed && mapping::was_always_own(image, &topic.name) {
+                match seen.is_closed {
+                    true => closed.push(topic.name.clone()),
+                    false => reopened.push(topic.name.clone()),
+                }
             }
         }
-        if has_closed {
-            self.add_all_feeds(image, &[(overflow.clone(), StartAt::Left)]);
-        }
-        if !left.is_empty() {
-            self.router.report_left_behind(left);
-        }
+        self.follow_closed(image, &closed);
+        self.note_reopened(reopened);
     }
 
     /// Gives everybody who wants one of `topics` and does not follow it a feed of it.
-    fn add_all_feeds(self: &Arc<Self>, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
+    pub(super) fn add_all_feeds(self: &Arc<Self>, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
         if topics.is_empty() {
             return;
         }

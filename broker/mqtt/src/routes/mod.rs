@@ -125,13 +125,8 @@ impl Router {
         // Records of this first level may be in the overflow topic, unless it is settled that they
         // are in a topic of its own.
         let own = image.topic(first);
-        own.is_none_or(|own| self.may_have_been_closed(own)) || !was_always_own(image, first)
-    }
-
-    /// Whether a topic is closed to MQTT or has `mqtt.access` set. The metadata has no other trace of a
-    /// time in which the publishes of its level went to the overflow topic.
-    pub(super) fn may_have_been_closed(&self, topic: &Topic) -> bool {
-        topic.configs.contains_key("mqtt.access") || self.access(topic) == MqttAccess::None
+        let is_exposed = own.is_some_and(|own| self.access(own) != MqttAccess::None);
+        !(is_exposed && was_always_own(image, first))
     }
 
     /// The Kafka topic of an MQTT topic, if it is decided and takes publishes.
@@ -207,7 +202,7 @@ impl Router {
         self.overflow_notices.note(level, why, self.core.env.now());
     }
 
-    fn access(&self, topic: &Topic) -> MqttAccess {
+    pub(super) fn access(&self, topic: &Topic) -> MqttAccess {
         mapping::access(topic, &self.core.topic_config(topic))
     }
 

@@ -93,7 +93,7 @@ impl Router {
                         tracing::warn!(
                             first_level = %level,
                             "subscribers may skip what was published while this level's Kafka \
-                             topic was closed to MQTT; set mqtt.access on the topic to deliver it"
+                             topic was closed to MQTT; it is stored in mqtt.messages"
                         );
                     }
                 }

@@ -384,25 +384,20 @@ impl Hub {
             }
             let start_of = |partition: PartitionId| {
                 let left = state.cursors.get(&partition).copied();
-                left.unwrap_or_else(|| {
+                left.or_else(|| {
                     // Not there when any of them was made: it belongs to them from its beginning.
                     let starts = relevant.iter().map(|sub| {
-                        let first = || {
-                            mainstem_broker_mapping::first_offset(
-                                image,
-                                &sub.filter,
-                                topic,
-                                partition,
-                            )
-                        };
-                        sub.start(partition).unwrap_or_else(first)
+                        let first =
+                            || self.first_offset(image, &sub.filter, (topic, partition), start);
+                        sub.start(partition).or_else(first)
                     });
-                    starts.min().unwrap_or(Offset::ZERO)
+                    // A start that is not known yet is the lowest.
+                    starts.min().flatten()
                 })
             };
             missing
                 .into_iter()
-                .map(|partition| (partition, start_of(partition)))
+                .filter_map(|partition| Some((partition, start_of(partition)?)))
                 .collect::<Vec<_>>()
         };
         for (partition, left) in starts {

@@ -6,7 +6,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
-use mainstem_broker_mapping::{self as mapping, Handovers, QoS, topic};
+use mainstem_broker_mapping::{Handovers, QoS, topic};
 use mainstem_config::ShareStrategy;
 use mainstem_log::Chunk;
 use mainstem_metadata::{Image, Topic};
@@ -87,6 +87,9 @@ impl Group {
             if !state.is_following || state.feeds.contains_key(&partition) {
                 continue;
             }
+            let Some(first) = hub.first_offset(image, filter, (topic, partition), start) else {
+                continue;
+            };
             let (Ok(reader), Ok((position, interest))) =
                 (hub.core.reader(partition), hub.follow(topic, partition))
             else {
@@ -98,10 +101,7 @@ impl Group {
             };
             let (ends, ledger) = (reader.ends(), &mut state.ledger);
             let cursor = ledger.fetch_offset(partition).filter(|_| !state.is_new);
-            ledger.add_partition(
-                partition,
-                mapping::first_offset(image, filter, topic, partition),
-            );
+            ledger.add_partition(partition, first);
             ledger.rewind(partition, hub.left_off(Offset(i64::MAX), &ends));
             if start == StartAt::End {
                 ledger.skip_to(partition, ends.committed_end);

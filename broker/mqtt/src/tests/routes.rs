@@ -1,6 +1,6 @@
 //! MQTT topics whose messages lie in two Kafka topics.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use mainstem_metadata::mqtt_routes::{RouteChange, TopicOffsets};
 use mainstem_record::Offset;
@@ -70,46 +70,45 @@ async fn set_access(node: &Node, access: Option<&str>) {
     node.metadata.propose(command).await.expect("altered");
 }
 
-/// A node with the topic `t` and the overflow topic, and a publisher.
-async fn start_with_topics() -> (Node, Session) {
+async fn until(what: &str, is_met: impl Fn() -> bool) {
+    let (env, limit) = (Env::real(), Duration::from_secs(20));
+    let waiting = async {
+        while !is_met() {
+            env.sleep(Duration::from_millis(10)).await;
+        }
+    };
+    env.timeout(limit, waiting).await.expect(what);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscriber_follows_a_closed_topic_without_the_messages_of_an_earlier_closure() {
     let node = start().await;
+    let hub = &node.mqtt().hub;
     let publisher = node.connect("p", 0).await.session;
     for topic in ["t/a", "_x/a"] {
         put(&publisher, topic, "earlier", QoS::AtLeastOnce).await;
     }
-    (node, publisher)
-}
+    for (client, reopened_as) in [("first", None), ("second", Some("both"))] {
+        let subscriber = node.connect(client, 0).await.session;
+        subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
+        assert_drained(&publisher, &subscriber, "t/a").await;
+        set_access(&node, Some("none")).await;
+        put(&publisher, "t/a", client, QoS::AtLeastOnce).await;
+        assert_eq!(texts(&take(&subscriber, 1).await), [client]);
+        subscriber.disconnect(Disconnect::LOST).await;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publish_to_a_closed_topic_reaches_a_subscriber_that_returns_after_it_has_opened() {
-    let (node, publisher) = start_with_topics().await;
-    let away = node.connect("s", 1000).await.session;
-    subscribe(&away, "t/#", QoS::AtLeastOnce).await;
-    away.disconnect(Disconnect::LOST).await;
-    set_access(&node, Some("none")).await;
-    put(&publisher, "t/a", "meanwhile", QoS::AtLeastOnce).await;
-    set_access(&node, Some("both")).await;
-    let back = node.connect("s", 1000).await.session;
-    assert_eq!(texts(&take(&back, 1).await), ["meanwhile"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn closed_topic_is_followed_to_the_overflow_topic_and_reported_if_it_loses_its_config() {
-    let (node, publisher) = start_with_topics().await;
-    let subscriber = node.connect("s", 0).await.session;
-    subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
-    assert_drained(&publisher, &subscriber, "t/a").await;
-    set_access(&node, Some("none")).await;
-    assert_drained(&publisher, &subscriber, "t/a").await;
-
-    let reported = &node.mqtt().hub.metrics.moved_level;
-    let before = reported.get();
-    set_access(&node, None).await;
-    let (env, limit) = (Env::real(), Duration::from_secs(20));
-    let rising = async {
-        while reported.get() == before {
-            env.sleep(Duration::from_millis(10)).await;
-        }
-    };
-    env.timeout(limit, rising).await.expect("it is reported");
+        // The message must not share its millisecond with the end of the closure.
+        let published_ms = hub.core.env.wall_ms();
+        until("the clock moves", || hub.core.env.wall_ms() > published_ms).await;
+        let reported = hub.metrics.moved_level.get();
+        set_access(&node, reopened_as).await;
+        let reopened_ms = &hub.delivery.closed.reopened_ms;
+        let is_seen = || reopened_ms.load(Ordering::SeqCst) > published_ms;
+        until("the node sees that it is open", is_seen).await;
+        let is_reported = || hub.metrics.moved_level.get() > reported;
+        until("it is reported", is_reported).await;
+    }
+    let image = hub.core.image();
+    let overflow = image.topic("mqtt.messages").expect("it exists");
+    assert!(!hub.is_relevant(&image, "t/#", overflow));
 }
