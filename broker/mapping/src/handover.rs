@@ -41,6 +41,36 @@ pub fn shares_topics(image: &Image, route: &MqttRoute, topic: &Topic) -> bool {
             || routes.any(|other| filter::overlaps(other.pattern.plain(), plain)))
 }
 
+/// Whether a change of the routes may have taken MQTT topics from a Kafka topic. An addition takes none from
+/// another route, because the first match wins.
+pub fn may_have_lost_topics(image: &Image, kafka_topic: &str) -> bool {
+    image.mqtt_routes.all().iter().any(|route| {
+        if route.topic == kafka_topic {
+            return !route.is_active();
+        }
+        let (level, _) = split_first_level(route.pattern.plain());
+        matches!(level, "+" | "#") || [level, OVERFLOW_TOPIC].contains(&kafka_topic)
+    })
+}
+
+/// Whether a publish lies behind the change that took its MQTT topic from this Kafka topic. No subscriber
+/// waits for it.
+pub fn is_late_publish(
+    image: &Image,
+    mqtt_topic: &str,
+    (kafka_topic, partition): (&str, PartitionId),
+    offset: Offset,
+) -> bool {
+    let routes = &image.mqtt_routes;
+    let held = |route: &MqttRoute| route.held_at(kafka_topic, partition, offset);
+    if let Some(route) = routes.first(mqtt_topic, held) {
+        return route.topic != kafka_topic;
+    }
+    let has_led_here = |route: &MqttRoute| route.topic == kafka_topic && !route.is_active();
+    split_first_level(mqtt_topic).0 != kafka_topic
+        && routes.first(mqtt_topic, has_led_here).is_some()
+}
+
 // === impl Change ===
 
 impl Change<'_> {

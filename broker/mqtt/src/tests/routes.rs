@@ -16,10 +16,13 @@ pub(super) async fn add_route(node: &Node, from_now: bool) {
         partitions: None,
         from_now,
     };
-    let address = SocketAddr::from(([127, 0, 0, 1], 1));
-    let caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, address, "operator");
-    let routes = node.mqtt().routes();
+    let (routes, caller) = (node.mqtt().routes(), operator());
     routes.add(&caller, &new).await.expect("added");
+}
+
+fn operator() -> Caller {
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, address, "operator")
 }
 
 async fn alter_routes(node: &Node, change: RouteChange) {
@@ -56,6 +59,43 @@ async fn record_from_before_a_route_change_that_comes_after_it_is_reported() {
         }
         let metrics = &node.mqtt().hub.metrics;
         assert_eq!(metrics.unordered_route_changes.get(), reports);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publish_by_the_former_route_after_a_change_is_delivered_and_reported() {
+    for is_removal in [false, true] {
+        let node = start().await;
+        let hub = &node.mqtt().hub;
+        if is_removal {
+            add_route(&node, false).await;
+        }
+        let publisher = node.connect("p", 0).await.session;
+        let subscriber = node.connect("s", 0).await.session;
+        subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
+        assert_drained(&publisher, &subscriber, "t/a").await;
+        let former = publisher.destination("t/a").await.expect("routed");
+        if is_removal {
+            let (routes, caller) = (node.mqtt().routes(), operator());
+            routes.remove(&caller, "t/#").await.expect("removed");
+        } else {
+            add_route(&node, true).await;
+        }
+        let reported = hub.metrics.unordered_route_changes.get();
+        assert_drained(&publisher, &subscriber, "t/a").await;
+        assert_eq!(hub.metrics.unordered_route_changes.get(), reported);
+
+        let late = publish("t/a", "late", QoS::AtLeastOnce, 1);
+        let ack = mainstem_log::Ack::Durable;
+        let append = hub
+            .publisher
+            .append_of(&late, &former, ("p", None), None, ack)
+            .expect("encoded");
+        let partition = hub.publisher.partition(&former, "t/a").expect("open");
+        let enqueued = hub.publisher.enqueue(&partition, append, None, None);
+        let _enqueued = enqueued.await.expect("enqueued");
+        assert_eq!(texts(&take(&subscriber, 1).await), ["late"]);
+        assert!(hub.metrics.unordered_route_changes.get() > reported);
     }
 }
 
