@@ -2,11 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_metadata::{Image, mqtt_routes::MqttRoute};
+use mainstem_broker_mapping::QoS;
+use mainstem_metadata::{FeatureLevel, Image, mqtt_routes::MqttRoute};
 use mainstem_record::{PartitionId, TimestampMs};
 
 use crate::{
-    Publish, PublishError, Rejection, Sender,
+    Publish, PublishError, Rejection, Sender, Will,
     drops::Dropped,
     hub::Hub,
     limits::{OVERDUE_WILL_PAUSE, RETRY_PAUSE, WILL_RETRY_FOR},
@@ -129,6 +130,18 @@ impl Hub {
         true
     }
 
+    /// The partitions of a QoS 2 will's Kafka topic, or 1. Its record keeps them for a later owner,
+    /// because the metadata does not say whether a topic has grown.
+    pub(crate) fn will_partitions(&self, will: &Will) -> u32 {
+        let image = self.core.image();
+        if will.qos != QoS::ExactlyOnce || image.feature_level < FeatureLevel::V3 {
+            return 1;
+        }
+        let topic = image.topic(self.router.planned_route(&image, &will.topic));
+        let count = topic.and_then(|topic| u32::try_from(topic.partitions.len()).ok());
+        count.unwrap_or(1)
+    }
+
     /// Where a will goes now, if it has QoS 2 and that is decided.
     fn qos2_partition(&self, due: &DueWill) -> Option<PartitionId> {
         due.identity()?;
@@ -149,10 +162,12 @@ impl Hub {
             return;
         };
         let is_moved = due.is_inherited() && may_have_moved(&self.core.image(), &due.will.topic);
-        if present == Some(id) && !is_moved {
-            self.core.check_qos2_retry(id, since).await;
-        } else {
+        if present != Some(id) || is_moved {
             self.core.report_qos2_retry(id, "route_changed");
+        } else if due.is_inherited() && due.partitions != self.will_partitions(&due.will) {
+            self.core.report_qos2_retry(id, "partitions_added");
+        } else {
+            self.core.check_qos2_retry(id, since).await;
         }
     }
 }

@@ -33,6 +33,8 @@ const INHERITED: u8 = 4;
 /// The will of a connection that has ended.
 pub(crate) struct DueWill {
     pub(crate) will: Box<Will>,
+    /// See [`SessionRecord::will_partitions`].
+    pub(crate) partitions: u32,
     pub(crate) caller: Caller,
     pub(crate) user: Option<Arc<User>>,
     /// The id of the connection's session, and the connection's owner epoch.
@@ -51,6 +53,7 @@ impl DueWill {
     ) -> Option<Self> {
         Some(Self {
             will: Box::new(record.will?),
+            partitions: record.will_partitions,
             caller,
             user,
             session: record.id,
@@ -94,6 +97,7 @@ impl DueWill {
             expiry_s: 0,
             offline_since_ms: None,
             will: Some((*self.will).clone()),
+            will_partitions: self.partitions,
             user: self.user.as_deref().map(|user| (user.clone(), address)),
         };
         (!is_over).then(|| KeyValue {
@@ -110,6 +114,7 @@ impl State {
     pub(crate) fn make_due(&mut self, will: Box<Will>) -> Arc<DueWill> {
         let due = Arc::new(DueWill {
             will,
+            partitions: self.will_partitions,
             caller: self.caller.clone(),
             user: self.user.clone(),
             session: self.id,

@@ -137,6 +137,8 @@ pub(crate) struct State {
     pub(crate) will: Option<Box<Will>>,
     /// That will was read from the session's record.
     is_will_inherited: bool,
+    /// See [`SessionRecord::will_partitions`].
+    will_partitions: u32,
     /// The wills that are being published, oldest first.
     due_wills: Vec<Arc<DueWill>>,
     /// Who connected last.
@@ -290,6 +292,7 @@ impl State {
             undeleted: Vec::new(),
             will: None,
             is_will_inherited: false,
+            will_partitions: 1,
             due_wills: Vec::new(),
             caller,
             user,
@@ -344,6 +347,7 @@ impl State {
             expiry_s: self.expiry_s,
             offline_since_ms: (!self.online).then_some(self.offline_since_ms),
             will: self.will.as_deref().cloned(),
+            will_partitions: self.will_partitions,
             user: self
                 .user
                 .as_deref()

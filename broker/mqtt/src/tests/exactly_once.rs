@@ -1,8 +1,11 @@
 //! QoS 2 and wills across a crash, where the partition's state or a group's checkpoint is not enough.
 
+use std::collections::BTreeMap;
+
+use mainstem_broker_core::topics::{NewTopic, Replicas};
 use mainstem_log::{Ack, Append, Partition, Qos2Id};
-use mainstem_metadata::FeatureLevel;
-use mainstem_record::{EncodedRecord, TimestampMs};
+use mainstem_metadata::{FeatureLevel, NewSegment, SegmentFlush, TopicOrigin};
+use mainstem_record::{EncodedRecord, SegmentId, TimestampMs};
 
 use super::*;
 
@@ -128,6 +131,47 @@ async fn will_that_a_later_owner_publishes_after_a_route_change_is_reported() {
     let _device = store_will(&node).await;
     super::routes::add_route(&node, true).await;
     assert_eq!(crash_and_return(&mut node).await, 1);
+}
+
+/// Gives the topic `t`, which is created if need be, one more partition.
+async fn add_partition(node: &Node) {
+    let core = &node.mqtt().hub.core;
+    let new = || NewTopic {
+        name: "t".to_owned(),
+        partitions: 1,
+        replicas: Replicas::Default,
+        origin: TopicOrigin::Admin,
+        configs: BTreeMap::new(),
+    };
+    let topic = core.ensure_topic(new()).await.expect("the topic");
+    let segment = NewSegment {
+        id: SegmentId(Uuid::from_bytes(core.env.random_uuid())),
+        replicas: Vec::new(),
+        leader: None,
+        flush: SegmentFlush::Always,
+    };
+    let command = Command::CreatePartitions {
+        topic: topic.id,
+        expected_count: 1,
+        add: vec![segment],
+    };
+    node.metadata.propose(command).await.expect("added");
+    core.ensure_topic(new()).await.expect("open");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn will_that_a_later_owner_publishes_is_reported_if_its_topic_has_grown_since() {
+    for grows_later in [false, true] {
+        let mut node = start().await;
+        if !grows_later {
+            add_partition(&node).await;
+        }
+        let _device = store_will(&node).await;
+        if grows_later {
+            add_partition(&node).await;
+        }
+        assert_eq!(crash_and_return(&mut node).await, u64::from(grows_later));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

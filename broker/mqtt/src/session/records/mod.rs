@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will;
-//!                         then, unless it is anonymous, its user and address
+//!                         then, unless it is anonymous, its user and address. From feature level 3,
+//!                         a will's QoS byte 3 means QoS 2, followed by its topic's partition count
 //! 1 client, filter     -> a subscription: options, and where it began in each partition; then, from
 //!                         feature level 3, the transactions that were open there, if any were
 //! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether
@@ -45,6 +46,9 @@ use crate::{Will, delivery::InProgress};
 /// The format of all values that are not [`packed`].
 const FORMAT: u8 = 1;
 
+/// In place of a will's QoS: 2, and the partition count of its Kafka topic follows.
+const QOS2_PARTITIONED: u8 = 3;
+
 /// The kinds of records.
 pub(super) const SESSION: u8 = 0;
 pub(super) const SUBSCRIPTION: u8 = 1;
@@ -82,6 +86,8 @@ pub(crate) struct SessionRecord {
     /// When its connection ended, in milliseconds since the Unix epoch; `None` while it has one.
     pub(crate) offline_since_ms: Option<i64>,
     pub(crate) will: Option<Will>,
+    /// The partitions that the Kafka topic of a QoS 2 will had at CONNECT; otherwise 1.
+    pub(crate) will_partitions: u32,
     /// Whose it is, and from where it last connected; `None` if it is anonymous.
     pub(crate) user: Option<(User, IpAddr)>,
 }
@@ -262,7 +268,11 @@ impl SessionRecord {
             w.i64(since);
         });
         writer.optional(self.will.as_ref(), |w, will| {
-            w.text(&will.topic).bytes(&will.payload).u8(will.qos as u8);
+            w.text(&will.topic).bytes(&will.payload);
+            match self.will_partitions {
+                1 => w.u8(will.qos as u8),
+                count => w.u8(QOS2_PARTITIONED).u32(count),
+            };
             w.u8(will.retain.into()).u32(will.delay_s);
             will.properties.write(w);
         });
@@ -277,7 +287,7 @@ impl SessionRecord {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut reader = open(bytes)?;
+        let (mut reader, mut will_partitions) = (open(bytes)?, 1);
         Some(Self {
             id: reader.id()?,
             epoch: reader.u32()?,
@@ -287,12 +297,19 @@ impl SessionRecord {
                 Some(Will {
                     topic: r.text()?.to_owned(),
                     payload: Bytes::copy_from_slice(r.bytes()?),
-                    qos: QoS::read(r)?,
+                    qos: match r.u8()? {
+                        QOS2_PARTITIONED => {
+                            will_partitions = r.u32()?;
+                            QoS::ExactlyOnce
+                        }
+                        bits => QoS::from_bits(bits)?,
+                    },
                     retain: r.bool()?,
                     delay_s: r.u32()?,
                     properties: MessageProperties::read(r)?,
                 })
             })?,
+            will_partitions,
             user: match User::read_trailing(&mut reader)? {
                 Some(user) => Some((user, read_address(&mut reader)?)),
                 None => None,
