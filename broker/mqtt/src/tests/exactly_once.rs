@@ -80,6 +80,45 @@ async fn resend_after_a_crash_is_stored_once_though_its_session_was_evicted() {
     assert_eq!(partition.ends().committed_end, end.next());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn search_for_a_resend_counts_no_drops() {
+    let mut node = start().await;
+    let route = NewRoute {
+        filter: "t/routed".to_owned(),
+        topic: "r".to_owned(),
+        key: None,
+        partitions: None,
+        from_now: false,
+    };
+    let caller = super::routes::operator();
+    let added = node.mqtt().routes().add(&caller, &route).await;
+    added.expect("added");
+    let send = async |session: &Session, packet_id| {
+        let taken = session.publish(publish("t/a", "x", QoS::ExactlyOnce, packet_id));
+        taken.await.expect("taken").await.expect("stored");
+    };
+    let before = node.connect("q", 1000).await.session;
+    send(&before, 1).await;
+    // As from a Kafka producer. A delivery would count it as routed elsewhere.
+    let record = EncodedRecord::new(Some(b"routed".as_slice()), None, []);
+    let append = Append::Records {
+        records: vec![(record, TimestampMs(Env::real().wall_ms()))],
+        ack: Ack::Durable,
+    };
+    let produced = partition(&node, "t").append(append).await;
+    produced.expect("enqueued").await.expect("stored");
+    send(&before, 2).await;
+    node.crash().await;
+    let partition = partition(&node, "t");
+    evict(&partition).await;
+    let end = partition.ends().committed_end;
+    let dropped = &node.mqtt().hub.metrics.dropped_routed;
+    let counted = dropped.get();
+    send(&node.connect("q", 1000).await.session, 2).await;
+    assert_eq!(partition.ends().committed_end, end);
+    assert_eq!(dropped.get(), counted);
+}
+
 fn will(qos: QoS) -> Will {
     Will {
         topic: "t/state".into(),

@@ -20,7 +20,7 @@ pub(super) async fn add_route(node: &Node, from_now: bool) {
     routes.add(&caller, &new).await.expect("added");
 }
 
-fn operator() -> Caller {
+pub(super) fn operator() -> Caller {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
     Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, address, "operator")
 }
