@@ -29,7 +29,7 @@ fn partition(node: &Node, topic: &str) -> Partition {
 }
 
 /// Has so many other sessions publish that the partition evicts the earlier ones.
-async fn evict(partition: &Partition) {
+pub(super) async fn evict(partition: &Partition) {
     let mut last = None;
     for number in 0..=65_536_u128 {
         let id = Qos2Id {

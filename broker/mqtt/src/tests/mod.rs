@@ -6,6 +6,7 @@ pub(crate) mod cluster;
 mod counts;
 mod dictionary;
 mod exactly_once;
+mod forwarded_retry;
 mod limits;
 mod one_node;
 mod remote_read;

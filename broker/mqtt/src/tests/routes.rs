@@ -110,7 +110,7 @@ async fn set_access(node: &Node, access: Option<&str>) {
     node.metadata.propose(command).await.expect("altered");
 }
 
-async fn until(what: &str, is_met: impl Fn() -> bool) {
+pub(super) async fn until(what: &str, is_met: impl Fn() -> bool) {
     let (env, limit) = (Env::real(), Duration::from_secs(20));
     let waiting = async {
         while !is_met() {

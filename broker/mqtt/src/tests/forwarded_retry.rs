@@ -1,0 +1,60 @@
+//! A forwarded QoS 2 publish whose first attempt has no known outcome.
+
+use mainstem_broker_core::routing::Leader;
+use mainstem_log::{Ack, Append, QOS2_HEADER, Qos2Id};
+use mainstem_metadata::{FeatureLevel, TopicOrigin};
+use mainstem_peers::{Handler, PeerIdentity, Service};
+use mainstem_record::{EncodedRecord, TimestampMs};
+
+use super::{cluster::Cluster, exactly_once::evict, routes::until, *};
+
+/// Gives one forwarded batch a malformed response, and has its node serve the later ones.
+struct MalformedOnce(Arc<Hub>);
+
+impl Handler for MalformedOnce {
+    fn call<'a>(
+        &'a self,
+        _from: &'a PeerIdentity,
+        _body: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, mainstem_peers::Rejection>> {
+        Box::pin(async move {
+            let appender = Arc::downgrade(&self.0.leader);
+            self.0.core.serve_appends(appender);
+            Ok(Bytes::new())
+        })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_retry_is_reported_if_its_partition_has_evicted_sessions() {
+    let cluster = Box::pin(Cluster::start()).await;
+    let (sender, leader) = (cluster.core(1), cluster.core(2));
+    let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::V3;
+    until("the latest feature level", || (1..=3).all(is_latest)).await;
+    let id = cluster.topic_of("t", 2, TopicOrigin::Admin).await;
+    let knows_leader = || matches!(sender.leader(id), Leader::At(_));
+    until("the sender knows the leader", knows_leader).await;
+    evict(&leader.partition(id).expect("open")).await;
+
+    let handler = Arc::new(MalformedOnce(cluster.hub(2).clone()));
+    let peers = leader.access().expect("a cluster").peers();
+    peers.serve(Service::PRODUCE, handler);
+    let qos2 = Qos2Id {
+        session: [7; 16],
+        epoch: 1,
+        sequence: 0,
+    };
+    let value = qos2.to_header();
+    let append = Append::Record {
+        record: EncodedRecord::new(None, None, [(QOS2_HEADER.as_bytes(), Some(&value[..]))]),
+        attributes: 0,
+        timestamp: TimestampMs(sender.env.wall_ms()),
+        qos2: Some(qos2),
+        ack: Ack::Durable,
+    };
+    let writer = sender.queued_writer(id).expect("a queue");
+    let ticket = writer.append(append).await.expect("enqueued");
+    ticket.await.expect("stored");
+    let is_reported = || sender.unverified_qos2_retries.get() > 0;
+    until("the retry is reported", is_reported).await;
+}
