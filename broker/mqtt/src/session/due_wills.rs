@@ -186,3 +186,23 @@ impl Hub {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::exactly_once::{start, will};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn due_will_whose_record_cannot_be_stored_keeps_a_new_connection_out() {
+        let node = start().await;
+        let device = node.connect("d", 1000).await.session;
+        let (hub, entry) = (&device.hub, &device.entry);
+        let will = Box::new(will(QoS::AtLeastOnce));
+        let _due = entry.state.lock().make_due(will);
+        assert!(Box::pin(hub.record_due_wills(entry)).await);
+
+        hub.core.close().await;
+        hub.core.log.close().await.expect("the log closes");
+        assert!(!Box::pin(hub.record_due_wills(entry)).await);
+    }
+}

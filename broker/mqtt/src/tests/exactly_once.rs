@@ -10,7 +10,7 @@ use mainstem_record::{EncodedRecord, SegmentId, TimestampMs};
 use super::*;
 
 /// A node at the latest feature level, which writes no periodic checkpoints.
-pub(super) async fn start() -> Node {
+pub(crate) async fn start() -> Node {
     let mut config = Config::default();
     config.mqtt.cursor_checkpoint_ms = 3_600_000;
     let node = Node::start_with(config).await;
@@ -119,7 +119,7 @@ async fn search_for_a_resend_counts_no_drops() {
     assert_eq!(dropped.get(), counted);
 }
 
-fn will(qos: QoS) -> Will {
+pub(crate) fn will(qos: QoS) -> Will {
     Will {
         topic: "t/state".into(),
         payload: Bytes::from_static(b"off"),

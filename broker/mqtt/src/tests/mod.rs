@@ -5,7 +5,7 @@ mod bursts;
 pub(crate) mod cluster;
 mod counts;
 mod dictionary;
-mod exactly_once;
+pub(crate) mod exactly_once;
 mod forwarded_retry;
 mod limits;
 mod one_node;
@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::*;
 
 /// A node whose metadata outlives its crashes.
-struct Node {
+pub(crate) struct Node {
     dir: tempfile::TempDir,
     metadata: Metadata,
     running: Option<RunningNode>,
@@ -80,7 +80,7 @@ impl Node {
             Some(RunningNode::start(self.dir.path(), &self.metadata, &self.config).await);
     }
 
-    async fn connect(&self, client_id: &str, expiry_s: u32) -> Connected {
+    pub(crate) async fn connect(&self, client_id: &str, expiry_s: u32) -> Connected {
         self.connect_with(client_id, expiry_s, |_| ()).await
     }
 
