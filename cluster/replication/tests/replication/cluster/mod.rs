@@ -5,7 +5,8 @@ mod node;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use mainstem_metadata::SegmentFlush;
+use mainstem_env::Fs;
+use mainstem_metadata::{FeatureLevel, SegmentFlush};
 use mainstem_record::{BrokerId, Offset};
 use mainstem_replication::Lag;
 use mainstem_simulation::run;
@@ -252,5 +253,51 @@ fn a_replica_that_is_gone_for_good_is_replaced_though_nothing_is_written() {
         cluster.until("another one is a replica", is_replaced).await;
         acked.insert(0, cluster.put(id, "after").await.last_offset);
         until_equal(&cluster, &acked).await;
+    });
+}
+
+/// The page cache has survived, so the segment's file has all that the journal had.
+#[test]
+fn follower_without_its_journal_stays_eligible_after_a_kill() {
+    run(4, move |world| async move {
+        let mut cluster = Cluster::start(world, 3, SegmentFlush::Always).await;
+        let is_latest = || {
+            let mut nodes = cluster.nodes.values();
+            nodes.all(|node| node.metadata.image().feature_level >= FeatureLevel::V3)
+        };
+        cluster.until("the latest feature level", is_latest).await;
+        cluster.create_topic_on(2, 1, 2).await;
+        let id = partition(0);
+        // The journal is created in the background, once appends ask for it.
+        for _ in 0..20 {
+            cluster.put(id, "record").await;
+            cluster.env.sleep(Duration::from_millis(100)).await;
+        }
+        let open = |cluster: &Cluster, node: i32| {
+            let image = cluster.nodes[&node].metadata.image();
+            let open = image.partition(id).and_then(|record| record.active());
+            let open = open.expect("an open segment");
+            let eligible = open.isr.iter().chain(&open.elr);
+            (open.id, eligible.map(|it| it.broker.0).collect::<Vec<_>>())
+        };
+        let leader = cluster.leader(id).expect("led").id;
+        let (segment, eligible) = open(&cluster, leader);
+        let follower = eligible.into_iter().find(|node| *node != leader);
+        let follower = follower.expect("an in-sync follower");
+
+        // Without its leader, the segment stays open.
+        cluster.kill(leader);
+        let (starts, kept, disk) = cluster.kill(follower);
+        let journals = disk.files(".ring");
+        assert!(!journals.is_empty());
+        for path in journals {
+            disk.remove_file(&path).expect("removed");
+        }
+        cluster.restart(follower, (starts, kept, disk)).await;
+        let is_held = || cluster.nodes[&follower].replication.held(id).is_some();
+        cluster.until("it has opened the log", is_held).await;
+        let (present, eligible) = open(&cluster, follower);
+        assert_eq!(present, segment);
+        assert!(eligible.contains(&follower), "{eligible:?}");
     });
 }
