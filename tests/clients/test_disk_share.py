@@ -1,6 +1,7 @@
 """The disk share of the topics that publishes create yields to what an operator sets, and reports what it deletes."""
 
 import pytest
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 from harness import disk
 from harness.api import Api
@@ -65,3 +66,32 @@ def test_only_topics_without_the_operators_retention_lose_records(node):
     for topic, shown in (("untouched", "1"), ("forever", "-")):
         head = CommandLine(node).text("topic", "describe", topic).splitlines()[0]
         assert head.endswith(f" disk_share_percent={shown}")
+
+
+@pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")
+def test_a_repeated_retention_exempts_and_no_change_puts_a_topic_back(tmp_path):
+    node = Broker(tmp_path / "node", {"mqtt.created.topic.retention.ms": -1})
+    try:
+        node.start()
+        api, device, admin = Api(node), Device(node), AdminClient({"bootstrap.servers": node.bootstrap})
+        topics = ["untouched", "same", "limited", "replaced", "deleted", "uncompacted"]
+        device.start()
+        for topic in topics:
+            device.publish(f"{topic}/1", b"first")
+        device.drop()
+
+        alter(node, "same", {"retention.ms": "-1"})
+        alter(node, "limited", {"retention.ms": str(365 * DAY_MS)})
+        alter(node, "replaced", {"retention.bytes": "-1"})
+        replaced = ConfigResource("topic", "replaced", set_config={"segment.ms": str(DAY_MS)})
+        admin.alter_configs([replaced])[replaced].result(30)
+        alter(node, "deleted", {"retention.bytes": "1000000000"})
+        entry = ConfigEntry("retention.bytes", None, incremental_operation=AlterConfigOpType.DELETE)
+        deleted = ConfigResource("topic", "deleted", incremental_configs=[entry])
+        admin.incremental_alter_configs([deleted])[deleted].result(30)
+        alter(node, "uncompacted", {"cleanup.policy": "compact"})
+        alter(node, "uncompacted", {"cleanup.policy": "delete"})
+
+        assert [it for it in topics if api.get("/topics/show", name=it)["disk_share_percent"]] == ["untouched"]
+    finally:
+        node.kill()

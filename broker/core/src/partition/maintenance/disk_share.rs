@@ -28,19 +28,26 @@ pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
     applies.then_some(mqtt.created_topics_disk_percent)
 }
 
-/// The config that takes `topic` out of the share, if its configs `after` a change raise its `retention.ms`.
+/// The config that takes or keeps `topic` out of the share, given its configs `after` a change and
+/// those that the change has `set`. No change puts a topic back into the share.
 ///
 /// The metadata does not keep the retention that a topic was created with, and the broker's default
 /// may change. So the topic gets, as its own, the `retention.bytes` that it has in effect.
 pub(crate) fn exemption(
     core: &Core,
     topic: &Topic,
+    set: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
 ) -> Option<(String, String)> {
     let config = core.resolve_topic_config(after, topic.internal);
+    let before_ms = core.topic_config(topic).retention_ms;
+    let is_lowered = (0..before_ms).contains(&config.retention_ms);
+    let leaves = is_longer(config.retention_ms, before_ms)
+        || (set.contains_key("retention.ms") && !is_lowered);
+    let stays_out = config.cleanup.delete && percent_of(core, topic).is_none();
     let is_needed = topic.origin == TopicOrigin::Mqtt
         && !after.contains_key(RETENTION_BYTES)
-        && is_longer(config.retention_ms, core.topic_config(topic).retention_ms);
+        && (leaves || stays_out);
     is_needed.then(|| {
         (
             RETENTION_BYTES.to_owned(),

@@ -133,7 +133,7 @@ impl Core {
         check_feature_level(image, &set)?;
         let topic = topic?;
         self.check_tiering(Some(&topic), &after)?;
-        if let Some((name, value)) = disk_share::exemption(self, &topic, &after) {
+        if let Some((name, value)) = disk_share::exemption(self, &topic, &set, &after) {
             delete.retain(|it| *it != name);
             set.insert(name, value);
         }
