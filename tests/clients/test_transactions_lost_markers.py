@@ -83,7 +83,7 @@ def test_leader_ends_the_transaction_as_its_coordinator_did_or_names_it(make_bro
     until(lambda: node.metric(TORN, transactional_id="torn", partition="torn-1"), "the torn transaction", LIMIT_S)
     for name in names:
         expect(node.bootstrap, name, 2, committed[name])
-    assert node.metric(TORN) == node.metric(TORN, transactional_id="torn")
+    assert not any(node.metric(TORN, transactional_id=name) for name in ("whole", "continued", "aborted"))
 
 
 def test_hanging_transaction_whose_outcome_is_forgotten_does_not_share_the_next_one(make_broker):
@@ -104,3 +104,32 @@ def test_hanging_transaction_whose_outcome_is_forgotten_does_not_share_the_next_
     producer.commit()
     expect(node.bootstrap, "t", 1, [(0, "next")])
     until(lambda: node.metric(TORN, transactional_id="t", partition="t-0"), "the unknown outcome", LIMIT_S)
+
+
+@pytest.mark.long
+def test_coordinator_names_a_commit_that_a_partition_has_lost_with_its_marker(make_broker):
+    node = make_broker("lost-commit", restartable=True)
+    names = ("idle", "busy", "undone")
+    create(node, names)
+    producers, sizes = {}, {}
+    for name in names:
+        producer = producers[name] = Librdkafka(node.bootstrap, name)
+        producer.write(name, [(1, f"first credit of {name}")])
+        producer.commit()
+        producer.write(name, [(0, "debit")])
+        sizes |= size_with(node, f"first credit of {name}")
+        producer.send(name, [(1, "lost with the marker")])
+        end = producer.abort if name == "undone" else producer.commit
+        end()
+        # The next epoch's record also stores how the transaction has ended.
+        producers[name] = Librdkafka(node.bootstrap, name)
+    cut_power(node, sizes)
+    until(lambda: node.metric("mainstem_cluster_lossy_seals_total"), "the unclean recovery", LIMIT_S)
+
+    # This outcome replaces the one that the coordinator has kept for the partition.
+    producers["busy"].write("busy", [(1, "next")])
+    producers["busy"].commit()
+    until(lambda: node.metric(TORN, transactional_id="busy", partition="busy-1"), "the replaced commit", LIMIT_S)
+    until(lambda: node.metric(TORN, transactional_id="idle", partition="idle-1"), "the latest commit", LIMIT_S)
+    assert not node.metric(TORN, transactional_id="undone")
+    assert not node.metric(TORN, partition="idle-0")

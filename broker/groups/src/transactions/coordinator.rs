@@ -44,7 +44,7 @@ pub(super) struct Coordinator {
     pub(super) table: Table,
     pub(super) timers: Timers<Arc<Entry>>,
     pub(super) markers: Arc<Markers>,
-    metrics: Metrics,
+    pub(super) metrics: Metrics,
 }
 
 /// The right to change an entry.
@@ -341,6 +341,8 @@ impl Coordinator {
         if marker.commit {
             self.report_cuts(&entry, &state);
         }
+        // This outcome replaces earlier ones, which the periodic check may not have seen yet.
+        let state = self.report_losses(&entry, &state).unwrap_or(state);
         let Some(completed) = state.completed(&spans, self.core.env.wall_ms()) else {
             return;
         };

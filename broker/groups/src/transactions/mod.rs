@@ -7,6 +7,7 @@
 //!      ├─ table.rs     the ids in memory
 //!      ├─ upkeep.rs    loading, timeouts, expiry
 //!      ├─ gaps.rs      transactions that an unclean recovery may have cut
+//!      ├─ losses.rs    committed transactions whose records it has taken
 //!      ├─ store.rs     the records of `__transaction_state`, in Kafka's format
 //!      └─ markers.rs   sending and appending markers
 //!   rpc.rs             verification and markers between nodes
@@ -22,6 +23,7 @@
 mod admin;
 mod coordinator;
 mod gaps;
+mod losses;
 mod machine;
 mod markers;
 mod metrics;

@@ -30,6 +30,8 @@ impl Coordinator {
     /// Starts the background tasks.
     pub(super) fn start(self: &Arc<Self>) {
         follow_leadership(self);
+        let losses = self.clone().watch_losses();
+        self.core.spawn("transaction losses", losses);
         let this = self.clone();
         self.core.spawn("transaction timers", async move {
             let tick = |entry, due| this.tick(entry, due);

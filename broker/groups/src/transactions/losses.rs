@@ -1,0 +1,87 @@
+//! Committed transactions whose last records an unclean recovery has taken from a partition.
+//!
+//! The partition may have no trace of such a transaction, so only its coordinator can tell: it
+//! compares the offsets that it has kept with the gaps in the metadata.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker_core::partition::maintenance::wait;
+use mainstem_metadata::Image;
+use mainstem_record::PartitionId;
+
+use super::{
+    coordinator::Coordinator,
+    gaps::precedes_gap,
+    machine::{Outcome, Span, State},
+    table::Entry,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Coordinator {
+    /// Reports the losses of all ids of this node. An id that is busy waits for the next check.
+    pub(super) async fn watch_losses(self: Arc<Self>) {
+        while wait(&self.core, CHECK_INTERVAL).await {
+            for entry in self.entries_with_losses() {
+                let Ok(_turn) = entry.turn.try_lock() else {
+                    continue;
+                };
+                let Some(next) = entry.state().and_then(|it| self.report_losses(&entry, &it))
+                else {
+                    continue;
+                };
+                match self.until_stop(self.store(&entry, Some(&*next))).await {
+                    Some(Ok(())) => self.install(&entry, next),
+                    Some(Err(_)) => {}
+                    None => return,
+                }
+            }
+        }
+    }
+
+    fn entries_with_losses(&self) -> Vec<Arc<Entry>> {
+        let image = self.core.image();
+        let topics = image.topics_by_id.values();
+        let mut records = topics.flat_map(|topic| topic.partitions.iter());
+        if !records.any(|record| precedes_gap(record, record.log_start)) {
+            return Vec::new();
+        }
+        self.table.select(|entry| {
+            let state = entry.state();
+            state.is_some_and(|state| !lost_commits(&image, &state).is_empty())
+        })
+    }
+
+    /// Names the id's commits that have lost records, and returns the state in which they count as
+    /// aborted in those partitions. A leader aborts what is left of them either way, and no later
+    /// coordinator reports them again. `None` if there are none.
+    pub(super) fn report_losses(&self, entry: &Entry, state: &State) -> Option<Arc<State>> {
+        let lost = lost_commits(&self.core.image(), state);
+        if lost.is_empty() {
+            return None;
+        }
+        let producer_id = state.producer.id.0;
+        let mut next = state.clone();
+        for (id, span) in lost {
+            let partition = self.core.partition_name(id).to_string();
+            tracing::error!(
+                transactional_id = %entry.id, %partition, producer_id, first_offset = span.first.0,
+                reason = "records_lost",
+                "a committed transaction has lost records"
+            );
+            let labels = [entry.id.to_string(), producer_id.to_string(), partition];
+            self.metrics.note_torn(labels, self.core.env.wall_ms());
+            Arc::make_mut(&mut next.ended.0).insert(id, (span, Outcome::Abort));
+        }
+        Some(Arc::new(next))
+    }
+}
+
+/// The commits whose last offset lies in a gap. One that retention has deleted does not.
+fn lost_commits(image: &Image, state: &State) -> Vec<(PartitionId, Span)> {
+    let lost = state.ended.0.iter().filter_map(|(&id, &(span, outcome))| {
+        let last = span.last..span.last.next();
+        (outcome == Outcome::Commit && image.count_offsets(id, last) == 0).then_some((id, span))
+    });
+    lost.collect()
+}
