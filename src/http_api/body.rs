@@ -3,7 +3,7 @@
 //! A parsed value can take far more memory than its JSON. So a body is limited in values as well as in
 //! bytes, and is charged to a budget for what it may become, before any of it is read.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
@@ -19,6 +19,11 @@ pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
 pub(super) const LIST_BODY_BYTES_MAX: usize = 64 << 20;
 /// A body may have one value for so many bytes of its maximum size.
 pub(super) const VALUE_BYTES: usize = 32;
+/// The longest string that an error of the parser quotes. A route's filter fits however it is escaped,
+/// as it must, because the parser checks it.
+const QUOTED_BYTES_MAX: usize = 8 << 10;
+/// Stands for a longer string. It must pass wherever one does, so it is also valid base64.
+const MASK: &[u8] = br#""VeryLongText""#;
 /// How long a body may wait for the budget, and then how long it may take to arrive.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -30,24 +35,50 @@ pub(super) struct Budgets {
 
 /// Parses a body of at most `values_max` values.
 pub(super) fn parse<T: DeserializeOwned>(json: &[u8], values_max: usize) -> Result<T, Rejection> {
-    if count_values(json) > values_max {
+    let (values, long_strings) = scan(json);
+    if values > values_max {
         return Err(Rejection::TooManyValues(values_max));
+    }
+    // An error of serde quotes a misplaced string whole, at up to six times its size. So the shape is
+    // checked without the long strings first.
+    if !long_strings.is_empty() {
+        serde_json::from_slice::<T>(&masked(json, long_strings)).map_err(invalid)?;
     }
     serde_json::from_slice(json).map_err(invalid)
 }
 
-/// The items of all lists and the fields of all objects. An empty list or object counts as having one.
-fn count_values(json: &[u8]) -> usize {
-    let (mut count, mut is_in_string, mut bytes) = (0, false, json.iter());
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => is_in_string = !is_in_string,
-            b'\\' => _ = bytes.next(),
-            b',' | b'[' | b'{' if !is_in_string => count += 1,
+/// Counts the items of all lists and the fields of all objects, and finds the long strings, with their
+/// quotes. An empty list or object counts as having one value.
+fn scan(json: &[u8]) -> (usize, Vec<Range<usize>>) {
+    let (mut values, mut long_strings) = (0, Vec::new());
+    let (mut string_start, mut bytes) = (None, json.iter().enumerate());
+    while let Some((at, byte)) = bytes.next() {
+        match (byte, string_start) {
+            (b'"', None) => string_start = Some(at),
+            (b'"', Some(start)) => {
+                string_start = None;
+                let end = at + 1;
+                if end - start > QUOTED_BYTES_MAX {
+                    long_strings.push(start..end);
+                }
+            }
+            (b'\\', _) => _ = bytes.next(),
+            (b',' | b'[' | b'{', None) => values += 1,
             _ => {}
         }
     }
-    count
+    (values, long_strings)
+}
+
+/// A copy with [`MASK`] for each of these strings. Spaces keep the columns that an error names.
+fn masked(json: &[u8], strings: Vec<Range<usize>>) -> Vec<u8> {
+    let mut copy = json.to_vec();
+    for Range { start, end } in strings {
+        let mask_start = end - MASK.len();
+        copy[start..mask_start].fill(b' ');
+        copy[mask_start..end].copy_from_slice(MASK);
+    }
+    copy
 }
 
 fn invalid(error: impl std::fmt::Display) -> Rejection {
@@ -103,11 +134,26 @@ impl Budgets {
 
 #[cfg(test)]
 mod tests {
-    use super::count_values;
+    use super::{QUOTED_BYTES_MAX, parse, scan};
 
     #[test]
     fn values_are_counted_outside_of_strings() {
-        assert_eq!(count_values(br#"{"a":[1,2,3],"b":{"c":null}}"#), 6);
-        assert_eq!(count_values(br#"["[,{\",","\\",0]"#), 3);
+        assert_eq!(scan(br#"{"a":[1,2,3],"b":{"c":null}}"#).0, 6);
+        assert_eq!(scan(br#"["[,{\",","\\",0]"#).0, 3);
+    }
+
+    #[test]
+    fn a_long_string_is_parsed_whole_and_never_quoted() {
+        let long = "\"ü\\".repeat(QUOTED_BYTES_MAX);
+        let json = serde_json::to_vec(&(&long, "short")).expect("encoded");
+        let parsed: (String, String) = parse(&json, 2).expect("valid");
+        assert_eq!(parsed.0, long);
+
+        let error = parse::<(u8, String)>(&json, 2).expect_err("no number");
+        assert!(error.to_string().contains("\"VeryLongText\", expected u8"));
+
+        let error = parse::<(String, u8)>(&json, 2).expect_err("no number");
+        let plain = serde_json::from_slice::<(String, u8)>(&json).expect_err("no number");
+        assert_eq!(error.to_string(), format!("invalid body: {plain}"));
     }
 }

@@ -20,7 +20,7 @@ const CHALLENGES: [&str; 2] = [
 ];
 
 /// An error may quote the request, and its response outlives the request's part of the budget.
-const ERROR_BYTES_MAX: usize = 128 << 10;
+const ERROR_BYTES_MAX: usize = 16 << 10;
 
 pub(super) type Reply = Result<Response, Rejection>;
 
@@ -142,7 +142,12 @@ impl Rejection {
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
         let (status, mut error) = (self.status(), self.to_string());
-        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+        if error.len() > ERROR_BYTES_MAX {
+            // The reason may come before or after the quote.
+            let head = error.floor_char_boundary(ERROR_BYTES_MAX / 2);
+            let tail = error.floor_char_boundary(error.len() - ERROR_BYTES_MAX / 2);
+            error.replace_range(head..tail, "...");
+        }
         let index = match self {
             // Plain text, as all that `/readyz` says.
             Self::Starting(_) => return (status, error + "\n").into_response(),

@@ -38,9 +38,21 @@ def test_a_long_list_is_rejected_before_it_is_allocated(broker, path, body, stat
     assert peak_mib(broker) - before < 150
 
 
-def test_an_error_quotes_little_of_the_request(broker):
-    status, _, answer = Api(broker).exchange("POST", "/api/v1/mqtt/publish", b'{"' + b"x" * MIB + b'":1}')
-    assert status == 400 and len(answer) < MIB // 4
+@pytest.mark.parametrize(
+    ("path", "body", "reason"),
+    [
+        ("mqtt/publish", b'{"topic":"t/a","qos":"%s"}', b"expected u8"),
+        ("mqtt/publish", b'{"%s":1}', b"unknown field"),
+        ("mqtt/publish", b'{"payload":"%s"}', b"unknown variant"),
+        ("records/produce", b'{"topic":"t","records":["%s"]}', b"invalid type"),
+        ("records/produce", b'{"topic":"%s","records":[{}]}', b"at most 249"),
+    ],
+)
+def test_an_error_quotes_little_of_the_request(broker, path, body, reason):
+    before = peak_mib(broker)
+    status, _, answer = Api(broker).exchange("POST", f"/api/v1/{path}", body % (b"\x7f" * 16 * MIB))
+    assert peak_mib(broker) - before < 100
+    assert status == 400 and reason in answer and len(answer) < 1000, answer[:200]
 
 
 def test_a_third_large_body_waits_for_its_turn_and_a_small_one_does_not(broker):

@@ -31,6 +31,8 @@ use super::{
 const BATCH_BYTES: usize = 1 << 20;
 /// The size of a record, which must fit a call between nodes as base64.
 const RECORD_BYTES_MAX: usize = 11 << 20;
+/// A longer topic name is rejected before errors and audit events copy it. No Kafka string is longer.
+const NAME_BYTES_MAX: usize = 32 << 10;
 /// What a record's length, timestamp and offset add to a batch, at most.
 const RECORD_FRAME_BYTES: usize = 16;
 /// The partitions that are appended to at a time.
@@ -153,6 +155,10 @@ impl Operator {
 
     /// Creates a missing topic as a producer's Metadata request would.
     async fn topic_to_write(&self, caller: &Caller, name: &str) -> Result<Arc<Topic>, Error> {
+        if name.len() > NAME_BYTES_MAX {
+            let text = "a topic name has at most 249 characters";
+            return Err(Error::Invalid(text.to_owned()));
+        }
         let topic = match self.find_topic(caller, Operation::Write, name).await {
             Err(Error::NotFound(missing)) if self.core().config.kafka.auto_create_topics => {
                 let may_create = self.authorize_topic(caller, op::CreateTopic, name);

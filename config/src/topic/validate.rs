@@ -5,13 +5,16 @@ use std::collections::BTreeMap;
 use super::{TopicConfig, topic_key};
 use crate::value::ConfigKind;
 
+/// How much of a value an error quotes.
+const QUOTED_CHARS_MAX: usize = 1024;
+
 /// A topic config that cannot be taken.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid value {value:?} for {key}: {reason}")]
 pub struct InvalidValue {
     /// The key as given.
     pub key: String,
-    /// The value as given.
+    /// The value as given, or the start of a very long one.
     pub value: String,
     /// What is wrong and what is allowed.
     pub reason: String,
@@ -30,7 +33,7 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
         if let Err(reason) = result {
             invalid.push(InvalidValue {
                 key: key.clone(),
-                value: value.clone(),
+                value: value.chars().take(QUOTED_CHARS_MAX).collect(),
                 reason,
             });
         }
