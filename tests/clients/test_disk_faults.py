@@ -72,6 +72,36 @@ def test_a_broker_with_a_full_disk_hands_over_and_returns(cluster):
 
 
 @pytest.mark.long
+def test_a_broker_without_inodes_hands_over_and_creates_its_partition_later(make_cluster, end_cluster):
+    if why := disk.unavailable():
+        pytest.skip(why)
+    cluster = make_cluster("inodes", 3, SETTINGS)
+    node = cluster.nodes[1]
+    node.disk = disk.Disk(node.directory, inodes=1024)
+    node.stop()
+    shutil.move(node.data_dir / "log", node.disk.root)
+    (node.data_dir / "log").symlink_to(node.disk.root / "log")
+    node.start()
+    cluster.wait_formed()
+    cluster.create_topic("shared", 3, config=FLUSHED)
+    write_and_read(cluster, "shared", 0)
+    until(lambda: cluster.led_by("shared", 1), "it leads", LIMIT_S, every_s=0.2)
+    ballast = node.disk.root / "ballast"
+    ballast.mkdir()
+    disk.use_up_inodes(ballast)
+    admin = admin_of(cluster.nodes[2])
+    # Many partitions, since a roll in the background may free a few inodes.
+    admin.create_topics([NewTopic("alone", 16, replica_assignment=[[1]] * 16)])["alone"].result(LIMIT_S)
+    wait_fault(node, "full")
+    until(lambda: not cluster.led_by("shared", 1), "others lead", LIMIT_S, every_s=0.2)
+    write_and_read(cluster, "shared", 1)
+    shutil.rmtree(ballast)
+    wait_returned(cluster, node, "shared")
+    write_and_read(cluster, "alone", 0)
+    end_cluster(cluster)
+
+
+@pytest.mark.long
 def test_a_broker_with_a_stalled_disk_hands_over_and_returns(cluster):
     # The controller would lose its office, and be fenced for that.
     node = cluster.nodes[2 if cluster.controller() == 3 else 3]

@@ -7,7 +7,9 @@ a real one.
 
 import atexit
 import contextlib
+import errno
 import fcntl
+import itertools
 import os
 import re
 import shutil
@@ -59,7 +61,7 @@ class Disk:
     # Processes in namespaces have a copy of all mounts. Only below a shared one do they lose it with us: a
     # file system that is still mounted somewhere is not read anew.
 
-    def __init__(self, directory, size=_SIZE):
+    def __init__(self, directory, size=_SIZE, inodes=None):
         self.image = Path(directory) / "disk.img"
         # The id of the process tells later ones whether anybody still needs it.
         self.place = Path(directory) / f"disk.{os.getpid()}"
@@ -69,7 +71,7 @@ class Disk:
         run("mount", "--make-shared", str(self.place))
         with open(self.image, "wb") as image:
             image.truncate(size)
-        run("mkfs.ext4", "-q", "-F", str(self.image))
+        run("mkfs.ext4", "-q", "-F", *(["-N", str(inodes)] if inodes else []), str(self.image))
         self._mount()
         atexit.register(self.close)
 
@@ -102,3 +104,13 @@ def filled(node, free_bytes):
         yield
     finally:
         ballast.unlink()
+
+
+def use_up_inodes(directory):
+    """Creates empty files in `directory` until its file system has no inodes left."""
+    try:
+        for number in itertools.count():
+            (directory / str(number)).touch()
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise

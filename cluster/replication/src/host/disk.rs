@@ -1,7 +1,11 @@
 //! Watches this broker's disk, and reports its state to the operator and in the metadata. The controller
 //! then moves the open segments of a broker with a fault to others.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io::ErrorKind,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use mainstem_config::Config;
 use mainstem_log::IoCounts;
@@ -48,6 +52,16 @@ impl Host {
         Ok(state)
     }
 
+    /// Counts the error of a partition's file operation if it is for lack of space, and returns whether
+    /// it is. The free bytes show neither a lack of inodes nor a user's quota.
+    pub(super) fn count_if_space_error(&self, kind: ErrorKind) -> bool {
+        let is_space_error = matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+        if is_space_error {
+            self.inner.space_errors.fetch_add(1, Ordering::Relaxed);
+        }
+        is_space_error
+    }
+
     async fn sample_disk(
         self,
         config: Arc<Config>,
@@ -62,6 +76,7 @@ impl Host {
             let metadata = self.metadata().health();
             let sample = Sample {
                 available_bytes: space.map(|space| space.available),
+                space_errors: self.inner.space_errors.load(Ordering::Relaxed),
                 has_failed: metadata.store_failed
                     || log.health().iter().any(|it| it.failure.is_some()),
                 metadata: IoCounts {

@@ -50,7 +50,7 @@ mod start;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
-    sync::atomic::AtomicBool,
+    sync::atomic::{AtomicBool, AtomicU64},
     time::Duration,
 };
 
@@ -118,6 +118,8 @@ struct Inner {
     hosted: RwLock<HashMap<PartitionId, Arc<Hosted>>>,
     /// Partitions that do not work, with the reason.
     failed: RwLock<BTreeMap<PartitionId, String>>,
+    /// How often a partition could not be opened or go on to its next segment for lack of space.
+    space_errors: AtomicU64,
     /// Held while a partition of the set is opened or removed.
     doors: [tokio::sync::Mutex<()>; DOORS],
     /// Segments that this node helps to seal without being a replica (R23).
@@ -161,6 +163,7 @@ impl Host {
             seal_backoff: Duration::from_millis(config.cluster.segment_seal_backoff_ms),
             hosted: RwLock::default(),
             failed: RwLock::default(),
+            space_errors: AtomicU64::new(0),
             doors: std::array::from_fn(|_| tokio::sync::Mutex::new(())),
             recruited: Mutex::default(),
             inherited: Mutex::new(inherited),

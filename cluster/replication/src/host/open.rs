@@ -2,27 +2,30 @@
 
 use std::sync::Arc;
 
-use mainstem_log::LogError;
+use mainstem_log::{LogError, PartitionError};
 use mainstem_metadata::{Image, PartitionRecord};
 use mainstem_record::PartitionId;
 
-use super::{DOORS, Host, Hosted, spec};
+use super::{DOORS, Host, Hosted, loss::NotOpened, spec};
 
 // === impl Host ===
 
 impl Host {
     /// Opens a partition, or remembers why it does not work: damage in one never stops the rest.
+    /// Only a lack of space is an error, which the caller retries.
     pub(super) async fn open(
         &self,
         image: &Image,
         id: PartitionId,
         record: &PartitionRecord,
-    ) -> Option<Arc<Hosted>> {
+    ) -> Result<Option<Arc<Hosted>>, PartitionError> {
         let _door = self.door(id).lock().await;
         if let Some(hosted) = self.hosted(id) {
-            return Some(hosted);
+            return Ok(Some(hosted));
         }
-        let topic = image.topic_by_id(id.topic)?;
+        let Some(topic) = image.topic_by_id(id.topic) else {
+            return Ok(None);
+        };
         let recruited = self.is_recruited(id, record);
         let settings = self.settings_of(topic, record);
         let me = self.me();
@@ -42,16 +45,23 @@ impl Host {
                 hosted.state.lock().synced = unreported.map(|it| it.id).collect();
                 self.set_aside_at_open(&hosted, record).await;
                 self.inner.hosted.write().insert(id, hosted.clone());
-                Some(hosted)
+                Ok(Some(hosted))
             }
             Err(error) => {
-                let topic = &topic.name;
-                tracing::error!(
-                    %topic, partition = %image.partition_name(id), %error,
-                    "partition failed to open"
-                );
-                self.mark_failed(id, error.to_string());
-                None
+                let (topic, reason) = (&topic.name, error.to_string());
+                if self.failure(id).as_ref() != Some(&reason) {
+                    tracing::error!(
+                        %topic, partition = %image.partition_name(id), %error,
+                        "partition failed to open"
+                    );
+                }
+                self.mark_failed(id, reason);
+                if let NotOpened::Log(LogError::Io { source, .. }) = &error
+                    && self.count_if_space_error(source.kind())
+                {
+                    return Err(PartitionError::Io(source.kind()));
+                }
+                Ok(None)
             }
         }
     }

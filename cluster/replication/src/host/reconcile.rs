@@ -174,7 +174,7 @@ impl Host {
         };
         let hosted = match self.hosted(id) {
             Some(hosted) => Some(hosted),
-            None => self.open(&image, id, record).await,
+            None => self.open(&image, id, record).await?,
         };
         let Some(hosted) = hosted else {
             // Its failure is remembered.
@@ -185,6 +185,9 @@ impl Host {
         match &done {
             Ok(()) => self.forget_if_reconciled(&hosted),
             Err(NotReconciled::Log(error)) => {
+                if let PartitionError::Io(kind) = error {
+                    self.count_if_space_error(*kind);
+                }
                 let reason = error.to_string();
                 if self.failure(id).as_ref() != Some(&reason) {
                     tracing::warn!(

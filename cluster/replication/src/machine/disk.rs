@@ -11,6 +11,10 @@ use mainstem_metadata::DiskFault;
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// A shard's writes must fail in so many samples, with no success between them.
 const FAILING_SAMPLES: u32 = 4;
+/// Space errors make a disk full once so many samples have had some, with fewer than
+/// [`SPACE_ERROR_GAP_SAMPLES`] in a row that had none. Retries are about one sample apart.
+const SPACE_ERROR_SAMPLES: u32 = 4;
+const SPACE_ERROR_GAP_SAMPLES: u32 = 4;
 /// A fault ends after so many samples without a symptom: 5 s, and after relapses up to 320 s. A broker
 /// that has handed everything over writes nothing, so only its return shows whether the disk works.
 const QUIET_SAMPLES_MIN: u32 = 10;
@@ -23,6 +27,8 @@ const RELAPSE_SAMPLES: u32 = 1200;
 pub struct Sample {
     /// Its free bytes; `None` if they cannot be read.
     pub available_bytes: Option<u64>,
+    /// How often the files of a partition could not be created for lack of bytes, inodes or quota.
+    pub space_errors: u64,
     /// Whether a shard or the metadata store has failed, which lasts until a restart.
     pub has_failed: bool,
     /// The writes of the metadata store.
@@ -38,6 +44,7 @@ pub struct DiskMonitor {
     stall_samples: u32,
     shards: Vec<ShardHistory>,
     metadata: IoHistory,
+    space_errors: SpaceErrorHistory,
     fault: Option<DiskFault>,
     /// Samples since the last symptom, and how many end a fault.
     quiet: u32,
@@ -50,6 +57,14 @@ struct ShardHistory {
     failed_writes: u64,
     /// Samples with failed writes since the last success.
     failing: u32,
+}
+
+#[derive(Debug, Default)]
+struct SpaceErrorHistory {
+    last: u64,
+    /// Samples with errors since the last long gap, and samples since the last error.
+    failing: u32,
+    gap: u32,
 }
 
 /// One kind of I/O.
@@ -71,6 +86,7 @@ impl DiskMonitor {
             stall_samples: u32::try_from(samples).unwrap_or(u32::MAX).max(1),
             shards: Vec::new(),
             metadata: IoHistory::default(),
+            space_errors: SpaceErrorHistory::default(),
             fault: None,
             quiet: u32::MAX,
             quiet_needed: QUIET_SAMPLES_MIN,
@@ -116,7 +132,8 @@ impl DiskMonitor {
                 .saturating_add(self.low_space_bytes / 2),
             _ => self.low_space_bytes,
         };
-        let is_full = sample.available_bytes.is_some_and(|it| it < needed);
+        let keeps_failing = self.space_errors.take(sample.space_errors);
+        let is_full = keeps_failing || sample.available_bytes.is_some_and(|it| it < needed);
         if is_failing {
             Some(DiskFault::Failed)
         } else if is_stalled {
@@ -142,6 +159,21 @@ impl ShardHistory {
         let has_failed = now.failed_writes > before;
         self.failing = self.failing.saturating_add(u32::from(has_failed));
         has_failed && self.failing >= FAILING_SAMPLES
+    }
+}
+
+// === impl SpaceErrorHistory ===
+
+impl SpaceErrorHistory {
+    /// Returns whether the errors keep coming.
+    fn take(&mut self, now: u64) -> bool {
+        let has_failed = now > std::mem::replace(&mut self.last, now);
+        self.gap = u32::from(!has_failed) * self.gap.saturating_add(1);
+        if self.gap >= SPACE_ERROR_GAP_SAMPLES {
+            self.failing = 0;
+        }
+        self.failing = self.failing.saturating_add(u32::from(has_failed));
+        has_failed && self.failing >= SPACE_ERROR_SAMPLES
     }
 }
 
@@ -197,6 +229,20 @@ mod tests {
         assert!((0..RELAPSE_SAMPLES).all(|_| monitor.sample(&free(100)).is_none()));
         monitor.sample(&free(0));
         assert_eq!(lasts(&mut monitor, &free(150)), 9);
+    }
+
+    #[test]
+    fn disk_with_free_bytes_is_full_only_while_space_errors_keep_coming() {
+        let mut monitor = monitor();
+        let errors = |space_errors| Sample {
+            space_errors,
+            ..free(1000)
+        };
+        for count in [50, 51, 52, 52, 52, 52, 52, 53, 53, 54, 55] {
+            assert_eq!(monitor.sample(&errors(count)), None);
+        }
+        assert_eq!(monitor.sample(&errors(56)), Some(DiskFault::Full));
+        assert_eq!(lasts(&mut monitor, &errors(56)), 9);
     }
 
     #[test]
