@@ -203,6 +203,10 @@ impl RestoreArguments {
         written.and_then(|()| write(None)).map_err(|error| {
             CommandError::rejected(format!("{error}; repeat the restore with --resume"))
         })?;
+        output::warn(
+            "the backup cannot tell which offsets were used after it: if another cluster was \
+             restored from it and then recovered uncleanly, reset consumers that keep their own offsets",
+        );
         summary.show(&self.options, "restored")
     }
 }

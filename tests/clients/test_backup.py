@@ -36,8 +36,8 @@ def answered(cluster, what, **fields):
     return until(response, f"a response to {what} without errors", LIMIT_S, every_s=0.1)
 
 
-def end_of(cluster):
-    latest = [{"name": "orders", "partitions": [{"partition_index": 0, "timestamp": -1}]}]
+def end_of(cluster, topic="orders"):
+    latest = [{"name": topic, "partitions": [{"partition_index": 0, "timestamp": -1}]}]
     return next(values(answered(cluster, "ListOffsets v1", replica_id=-1, topics=latest), "offset"))
 
 
@@ -115,6 +115,9 @@ def test_no_restore_uses_an_offset_again(backup, make_cluster, end_cluster):
         node.restart()
         base = end_of(cluster)
         assert base > position
+        # The old cluster may have created this topic after the backup.
+        cluster.create_topic("young", 1, 1)
+        assert end_of(cluster, "young") == base
         ops.write_history(cluster, "orders", range(5))
         for start in (COMMITTED, position):
             assert ops.next_offsets(cluster, "orders", start, 5) == list(range(base, base + 5))

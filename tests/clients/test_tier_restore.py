@@ -19,7 +19,7 @@ from harness.kafka_clients import Confluent, Java
 from harness.secured import basic
 from harness.wait import until
 
-GAP = 1 << 32
+GAP_MIN = 1 << 42
 LIMIT_S = tier.LIMIT_S
 VALUES = tier.numbered(120)
 
@@ -47,6 +47,11 @@ def topic_names(node):
 
 def tier_end(node, topic, partition=0):
     return tier.status(node, topic)[partition].tier_end
+
+
+def base_of(node, topic):
+    """Where a restored or new topic continues, as long as it has dropped no segment."""
+    return tier.status(node, topic)[0].local_start
 
 
 def read_all(target, topic, tmp_path, kind=Confluent):
@@ -152,18 +157,29 @@ def test_a_topic_keeps_its_id_configs_and_offsets_and_continues_above_the_gap(ol
     admin, resource = AdminClient(restored.librdkafka()), ConfigResource("topic", "orders")
     assert admin.describe_configs([resource])[resource].result(LIMIT_S)["retention.ms"].value == "987654321"
     first, empty = tier.status(restored, "orders")
-    end = first.tier_end
-    assert end >= 100 and (first.log_start, first.local_start) == (0, end + GAP)
-    assert (empty.log_start, empty.local_start, empty.tier_bytes) == (0, GAP, 0)
+    end, base = first.tier_end, first.local_start
+    assert end >= 100 and first.log_start == 0 and base >= end + GAP_MIN
+    assert (empty.log_start, empty.local_start, empty.tier_bytes) == (0, base, 0)
     assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end])
 
     more = tier.numbered(60, first=1000)
     tier.produce(restored, "orders", more)
     tier.produce(restored, "orders", more, partition=1)
-    tier.wait_dropped(restored, "orders", end + GAP + 1)
-    tier.wait_dropped(restored, "orders", GAP + 1, partition=1)
+    tier.wait_dropped(restored, "orders", base + 1)
+    tier.wait_dropped(restored, "orders", base + 1, partition=1)
     restored.restart()
-    assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end]) + rows(more, end + GAP) + rows(more, GAP, 1)
+    assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end]) + rows(more, base) + rows(more, base, 1)
+
+
+def test_partitions_that_the_store_lacks_start_above_the_gap(store, start):
+    node = start(store)
+    restore(node, "--topic", "ledger")
+    tier.create_topic(node, "young")
+    admin = AdminClient(node.librdkafka())
+    admin.create_partitions([NewPartitions("ledger", 2)])["ledger"].result(LIMIT_S)
+    until(lambda: len(tier.status(node, "ledger")) == 2, "the new partition", LIMIT_S)
+    base, added = (row.local_start for row in tier.status(node, "ledger"))
+    assert base_of(node, "young") == added == base >= GAP_MIN
 
 
 def test_read_committed_skips_aborted_records_and_passes_a_lost_marker(restored):
@@ -179,12 +195,12 @@ def test_read_committed_skips_aborted_records_and_passes_a_lost_marker(restored)
 
 def test_mqtt_routes_return_and_a_replay_crosses_the_gap(restored):
     assert "site/+/temp" in route(restored, "list")
-    end, client = tier_end(restored, "fleet"), Client(restored)
+    end, base, client = tier_end(restored, "fleet"), base_of(restored, "fleet"), Client(restored)
     client.store("site/8/temp", [b"new"])
     client.subscribe("$replay/earliest/site/+/temp")
     assert client.payloads_until(b"new") == VALUES[:end]
     client.close()
-    assert tier.consume(restored, "fleet", 1, end + GAP) == [b"new"]
+    assert tier.consume(restored, "fleet", 1, base) == [b"new"]
 
 
 def test_a_restored_topic_takes_retained_messages_and_goes_on_tiering(restored):
@@ -281,13 +297,13 @@ def test_of_two_topics_with_one_name_the_newer_returns_and_a_second_restore_jump
     tier.create_topic(first, "orders")
     newer = tier.numbered(60, first=5000)
     tier.produce(first, "orders", newer)
-    tier.wait_tiered(first, "orders", 30)
+    tier.wait_tiered(first, "orders", base + 30)
     first.kill()
 
     second = start(store)
     assert "an older topic named orders" in restore(second).stderr
-    assert read_all(second, "orders", tmp_path) == rows(newer[: tier_end(second, "orders")])
-    assert tier.status(second, "fleet")[0].local_start == base + GAP
+    assert read_all(second, "orders", tmp_path) == rows(newer[: tier_end(second, "orders") - base], base)
+    assert tier.status(second, "fleet")[0].local_start >= base + GAP_MIN
     assert "an older topic named orders" in restore(second).stderr
 
 
@@ -340,7 +356,7 @@ def test_clients_that_outlive_the_cluster_continue_at_the_new_one(make_store, st
     node.kill()
     shutil.rmtree(node.data_dir)
     restore(node.start())
-    base = tier_end(node, "lasting") + GAP
+    base = base_of(node, "lasting")
     exchange(VALUES[60:70])
     consumer.close()
     assert sorted(set(seen)) == [*enumerate(VALUES[:60]), *enumerate(VALUES[60:70], base)]
@@ -430,10 +446,11 @@ def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
     client.close()
     assert sorted(replayed, key=lambda value: int(value[:9]) // 10_000) == [value for _, _, value in expected]
 
+    base = base_of(new.nodes[1], "events")
     more = tier.numbered(1000, first=90_000, size=2000)
     tier.produce(new, "events", more, **{"batch.size": 100_000})
-    tier.wait_dropped(new.nodes[1], "events", ends[0] + GAP + 1)
-    assert read_all(new, "events", tmp_path) == sorted(expected + rows(more, ends[0] + GAP))
+    tier.wait_dropped(new.nodes[1], "events", base + 1)
+    assert read_all(new, "events", tmp_path) == sorted(expected + rows(more, base))
     assert all(node.status()["degraded"] == [] for node in new.nodes.values())
     end_cluster(new)
 
@@ -449,5 +466,5 @@ def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
         assert "lowered the replication factor from 3" in slow.stderr.read()
     assert slow.returncode == 0
     tier.produce(alone, "events", [b"last"])
-    tiered = tier_end(alone, "events") - ends[0] - GAP
+    tiered = tier_end(alone, "events") - base
     assert tier.consume(alone, "events", ends[0] + tiered + 1) == [*written[0][: ends[0]], *more[:tiered], b"last"]

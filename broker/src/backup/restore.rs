@@ -7,14 +7,14 @@ use bytes::Bytes;
 use mainstem_broker_core::{
     Caller, TopicError,
     coordinator::{InternalTopic, KeyValue},
-    topics::{EPOCH_GAP, History},
+    topics::{EPOCH_GAP, History, restored_base},
 };
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
     Command, FeatureLevel, Image, RestoreState, RestoredTopic, RouteTarget,
     mqtt_routes::RouteChange, security::QuotaChange,
 };
-use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, UNCLEAN_GAP};
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -25,11 +25,6 @@ use crate::Broker;
 const ITEMS_PER_COMMAND: usize = 1_000;
 /// How far producer ids jump, beyond those that were given out after the backup.
 const PRODUCER_ID_GAP: i64 = 1 << 32;
-/// By how many offsets the gap grows with each millisecond of the backup's age. No partition takes
-/// records that fast, so the gap also covers those of an earlier restore of the same backup.
-const GAP_PER_MS: i64 = 1 << 12;
-/// The age beyond which the gap does not grow, 35 years: offsets stay exact in JavaScript.
-const AGE_MS_MAX: i64 = 1 << 40;
 
 /// The first step of a restore.
 #[derive(Serialize, Deserialize)]
@@ -56,6 +51,12 @@ fn not_empty(what: &str) -> TopicError {
     invalid(format!(
         "this cluster is in use: {what}; restore into a new, empty cluster"
     ))
+}
+
+fn base_above(catalog: &Catalog, now_ms: i64) -> Offset {
+    let ends = catalog.topics.iter().flat_map(|topic| &topic.ends);
+    let highest = ends.map(|&(end, _)| end).max();
+    restored_base(highest.unwrap_or(Offset::ZERO), catalog.time_ms, now_ms)
 }
 
 // === impl Broker ===
@@ -95,9 +96,14 @@ impl Broker {
             run,
             is_finished: false,
         };
+        let base = base_above(catalog, self.core.env.wall_ms());
         let metadata = &self.core.metadata;
         metadata
-            .propose(Command::SetRestore { expected, state })
+            .propose(Command::SetRestore {
+                expected,
+                state,
+                offset_floor: Some(base),
+            })
             .await?;
         let mut warnings = Vec::new();
         for topic in catalog
@@ -105,7 +111,9 @@ impl Broker {
             .iter()
             .filter(|it| image.topic(&it.name).is_none())
         {
-            let restored = self.restore_backed_up(topic, begin, &mut warnings).await;
+            let restored = self
+                .restore_backed_up(topic, begin, base, &mut warnings)
+                .await;
             restored
                 .map_err(|error| invalid(format!("topic {}: {}", topic.name, error.message)))?;
         }
@@ -206,6 +214,7 @@ impl Broker {
         &self,
         topic: &CatalogTopic,
         begin: &Begin,
+        base: Offset,
         warnings: &mut Vec<String>,
     ) -> Result<(), TopicError> {
         let brokers = self
@@ -226,10 +235,8 @@ impl Broker {
             configs.remove("remote.storage.enable");
             warnings.push(format!("topic {name}: created without tiering"));
         }
-        let age_ms = (self.core.env.wall_ms()).saturating_sub(begin.catalog.time_ms);
-        let gap = UNCLEAN_GAP + age_ms.clamp(0, AGE_MS_MAX) * GAP_PER_MS;
-        let histories = topic.ends.iter().map(|&(end, epoch)| History {
-            base: Offset(end.0.saturating_add(gap)),
+        let histories = topic.ends.iter().map(|&(_, epoch)| History {
+            base,
             epoch: LeaderEpoch(epoch.0.saturating_add(EPOCH_GAP)),
             // Every old position continues at the first new record, without a reset.
             log_start: Offset::ZERO,
@@ -317,6 +324,7 @@ impl Broker {
                 is_finished: true,
                 ..before
             },
+            offset_floor: None,
         };
         self.core.metadata.propose(command).await?;
         Ok(())

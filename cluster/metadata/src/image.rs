@@ -55,8 +55,8 @@ pub struct Image {
     pub topics_by_id: OrdMap<TopicId, Arc<Topic>>,
     /// The leader epochs at which topics with reused names start.
     pub epoch_floors: EpochFloors,
-    /// After a lost majority, an offset above all that the lost nodes may have used. New partitions and
-    /// unclean recoveries continue at or above it.
+    /// After a lost majority or a restore, an offset above all that the lost nodes may have used. New
+    /// partitions and unclean recoveries continue at or above it.
     pub offset_floor: Option<Offset>,
     /// The next producer id that has not been given to a broker.
     pub next_producer_id: i64,

@@ -71,7 +71,12 @@ impl RestoreArguments {
             return Err(CommandError::rejected(error));
         }
         if status.topics.is_empty() {
-            output::warn("the store has no topic to restore");
+            output::warn("the store has no topic to restore, so new topics may use old offsets");
+        } else if status.topics.iter().any(|it| it.restored) {
+            output::warn(
+                "topics that this cluster created before the restore, or creates below feature \
+                 level 3, may use offsets of the old cluster: reset their consumers",
+            );
         }
         Ok(code)
     }

@@ -23,7 +23,7 @@ pub(crate) use self::{
 pub use self::{
     create::{NewTopic, Replicas},
     grow::NewPartitionsRequest,
-    restore::{EPOCH_GAP, History},
+    restore::{EPOCH_GAP, History, restored_base},
 };
 use crate::{
     Core,

@@ -22,6 +22,28 @@ use crate::{
 /// seen, and every roll of the old cluster has raised it.
 pub const EPOCH_GAP: i32 = 1 << 20;
 
+/// The least that offsets jump: 1,000 unclean recoveries, or three recoveries of a lost majority.
+const OFFSET_GAP: i64 = 1 << 42;
+/// By how many offsets a restore continues higher for each millisecond that it comes later. No partition
+/// takes records that fast.
+const OFFSETS_PER_MS: i64 = 1 << 12;
+/// The time span beyond which the gap does not grow, 35 years: offsets stay exact in JavaScript.
+const SPAN_MS_MAX: i64 = 1 << 40;
+/// The start of 2025, which precedes every restore.
+const CLOCK_START_MS: i64 = 1_735_689_600_000;
+
+/// The offset at which all partitions continue after a restore at `now_ms`, from a backup or a store whose
+/// highest offset was `highest` at `written_ms`.
+///
+/// It is one for all, because the recovery of a lost majority lifts every partition above the highest.
+/// Nothing need tell a restore about an earlier one, so the offset grows with the age of the source, and
+/// with the clock for an earlier restore from another source.
+pub fn restored_base(highest: Offset, written_ms: i64, now_ms: i64) -> Offset {
+    let since = |ms: i64| now_ms.saturating_sub(ms).clamp(0, SPAN_MS_MAX) * OFFSETS_PER_MS;
+    let above_source = highest.plus(OFFSET_GAP + since(written_ms));
+    above_source.max(Offset(since(CLOCK_START_MS)))
+}
+
 /// A [`RestoredPartition`] that is not placed yet.
 #[derive(Clone, Debug)]
 pub struct History {
@@ -82,5 +104,21 @@ impl Core {
         }
         let created = self.find_topic(&self.image(), &TopicRef::Id(topic.id))?;
         Ok(Committed::whole(created))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_restore_continues_higher_from_any_source() {
+        let now = CLOCK_START_MS + (1 << 36);
+        let first = restored_base(Offset(100), now - 1_000_000, now);
+        assert!(restored_base(Offset(200), now, now + 1) > first);
+        // The source is the restored cluster, which may have recovered a lost majority since.
+        let second = restored_base(first, now, now + 1);
+        assert!(second > first.plus(1 << 41));
+        assert!(restored_base(first, now, now + 2) > second);
     }
 }

@@ -175,7 +175,11 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::MarkTierStore => Ok(tier::mark_store(image)),
         Command::ForgetTieredTopic { id } => Ok(tier::forget_topic(image, *id)),
         Command::RestoreTopic { topic } => restore::topic(image, topic),
-        Command::SetRestore { expected, state } => restore::set(image, *expected, *state),
+        Command::SetRestore {
+            expected,
+            state,
+            offset_floor,
+        } => restore::set(image, *expected, *state, *offset_floor),
         Command::AllocateProducerIds { count } => allocate_producer_ids(image, *count),
         Command::DecideRoute { level, target } => decide_route(image, level, *target),
         Command::AlterMqttRoutes { change } => mqtt_routes::alter(image, change),

@@ -53,6 +53,11 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     if has_history {
         next.tier.first_producer_id = next.tier.first_producer_id.max(topic.first_producer_id);
     }
+    if image.feature_level >= FeatureLevel::V3 {
+        // R45: the old cluster may have had partitions that are not restored.
+        let base = topic.partitions.iter().map(|it| it.base).max();
+        next.offset_floor = next.offset_floor.max(base);
+    }
     *image = next;
     Ok(Applied::TopicCreated)
 }
@@ -94,10 +99,12 @@ pub(super) fn set(
     image: &mut Image,
     expected: Option<crate::RestoreState>,
     state: crate::RestoreState,
+    offset_floor: Option<Offset>,
 ) -> Result<Applied, ApplyError> {
     if image.restore != expected && image.restore != Some(state) {
         return Err(ApplyError::RestoreChanged);
     }
     image.restore = Some(state);
+    image.offset_floor = image.offset_floor.max(offset_floor);
     Ok(Applied::ConfigsAltered)
 }

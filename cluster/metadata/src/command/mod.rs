@@ -402,6 +402,9 @@ pub enum Command {
         expected: Option<crate::RestoreState>,
         /// The new one.
         state: crate::RestoreState,
+        /// Raises the image's offset floor, for the partitions that the backup lacks.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        offset_floor: Option<Offset>,
     },
     /// Takes a block of producer ids. Answers [`Applied::ProducerIds`].
     AllocateProducerIds {
@@ -455,9 +458,13 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::SetDiskState { .. } | Self::MarkCorrupt { .. } | Self::ReportLoss { .. } => {
-                FeatureLevel::V3
-            }
+            Self::SetDiskState { .. }
+            | Self::MarkCorrupt { .. }
+            | Self::ReportLoss { .. }
+            | Self::SetRestore {
+                offset_floor: Some(_),
+                ..
+            } => FeatureLevel::V3,
             Self::ReplaceSegments { new, .. } if new.observed.is_some() => FeatureLevel::V2,
             Self::AddComplete { copies } | Self::MarkDurable { copies }
                 if copies.iter().any(|copy| copy.observed.is_some()) =>

@@ -5,7 +5,7 @@ use mainstem_metadata::{
     Command, Hole, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord, Topic,
     mqtt_routes::RouteChange,
 };
-use mainstem_record::{LeaderEpoch, Offset, TopicId, UNCLEAN_GAP};
+use mainstem_record::{LeaderEpoch, Offset, TopicId};
 use mainstem_tier::{Key, Marker, Origin, Recovered, TopicDescription};
 
 use super::{
@@ -57,7 +57,9 @@ impl Restore {
         for topic in plan.topics {
             ids.push(topic.id);
             let name = topic.description.name.clone();
-            let restored = self.restore_topic(topic, plan.first_producer_id).await;
+            let restored = self
+                .restore_topic(topic, plan.first_producer_id, plan.base)
+                .await;
             restored.map_err(|error| rejected(format!("topic {name}: {}", error.message)))?;
         }
         Ok(ids)
@@ -106,6 +108,7 @@ impl Restore {
         &self,
         topic: StoredTopic,
         first_producer_id: i64,
+        base: Offset,
     ) -> Result<(), TopicError> {
         let (image, mut description) = (self.core.image(), topic.description);
         self.keep_retention(&mut description, topic.details.retention);
@@ -115,7 +118,7 @@ impl Restore {
         };
         let writes = topic.partitions.into_iter();
         let writes = writes.map(|it| {
-            self.write_manifest(it, &description, origin.clone())
+            self.write_manifest(it, &description, origin.clone(), base)
                 .boxed()
         });
         let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
@@ -172,12 +175,13 @@ impl Restore {
         recovered: Recovered,
         description: &TopicDescription,
         origin: Origin,
+        base: Offset,
     ) -> Result<History, TopicError> {
         let mut manifest = recovered.manifest;
         for flaw in recovered.flaws {
             self.warn(format!("topic {}: damage {flaw}", description.name));
         }
-        let (end, base) = (manifest.end(), recovered.reached.plus(UNCLEAN_GAP));
+        let end = manifest.end();
         let epoch = LeaderEpoch(manifest.epoch().0.saturating_add(crate::topics::EPOCH_GAP));
         let seq = recovered.seq.saturating_add(SEQ_GAP);
         let mut gaps = recovered.gaps.into_iter().peekable();
