@@ -446,15 +446,18 @@ fn replica_that_missed_a_segment_asks_what_to_remember_also_after_a_restart() {
 }
 
 #[test]
-fn follower_without_the_previous_segment_passes_on_the_producer_state() {
+fn follower_without_the_previous_segment_passes_on_the_producer_state_after_a_restart() {
     run(async {
         let fs = || -> Arc<dyn Fs> { Arc::new(MemFs::new()) };
         let source = source(inline_env(fs()), &[100, 100]).await;
         let active = source.chain[2].id;
-        let (_log, follower) = replica_that_missed_a_segment(&source, &fs()).await;
+        let disk = fs();
+        let (log, follower) = replica_that_missed_a_segment(&source, &disk).await;
         assert!(follower.producer_state(active).await.is_err());
         let state = source.partition.producer_state(active).await.unwrap();
         follower.install_producer_state(state).await.unwrap();
+        log.close().await.unwrap();
+        let (_log, follower) = open(&disk, replica_spec(&source, |at| at == 0)).await;
 
         let (_log, new) = open(&fs(), replica_spec(&source, |_| false)).await;
         let state = follower.producer_state(active).await.unwrap();
