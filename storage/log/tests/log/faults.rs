@@ -445,10 +445,12 @@ fn what_a_failed_sync_has_lost_is_written_again_before_a_repeat_is_acknowledged(
 
 /// A sync fails, other replicas seal the segment, and the process starts anew on the same page cache. It
 /// opens the segment as one that it `held`, or finds it in its own file. Then the power is cut.
-async fn values_sealed_after_a_failed_sync(held: bool) -> Vec<String> {
+async fn outlasts_a_failed_sync_when_sealed(held: bool) -> bool {
+    // Several sectors, because setting the length of a file makes its last one dirty again.
+    let value = "a".repeat(2000);
     let fs = SimFs::new();
     let (_log, partition, _events) = open(&fs, Flush::Os).await;
-    assert_eq!(put(&partition, "a").await, Ok(0));
+    assert_eq!(put(&partition, &value).await, Ok(0));
     fs.set_faults(Faults {
         sync: true,
         ..Faults::default()
@@ -479,17 +481,17 @@ async fn values_sealed_after_a_failed_sync(held: bool) -> Vec<String> {
         partition.add_copy(copy).await.unwrap();
     }
     let (_log, partition) = reopen(&fs.power_cut(0), true).await;
-    values(&partition).await
+    values(&partition).await == [value]
 }
 
 #[test]
 fn what_a_failed_sync_has_lost_is_written_again_in_a_sealed_segment() {
-    assert_eq!(run(values_sealed_after_a_failed_sync(true)), ["a"]);
+    assert!(run(outlasts_a_failed_sync_when_sealed(true)));
 }
 
 #[test]
 fn what_a_failed_sync_has_lost_is_written_again_before_it_counts_as_a_copy() {
-    assert_eq!(run(values_sealed_after_a_failed_sync(false)), ["a"]);
+    assert!(run(outlasts_a_failed_sync_when_sealed(false)));
 }
 
 #[test]
