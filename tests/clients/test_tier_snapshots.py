@@ -68,6 +68,7 @@ def test_a_lost_commit_that_changed_only_configs_stops_deletions_until_they_are_
     create_topic(node, "t", config=tier.KEPT_TOPIC)
     objects = Objects(node, store, "t")
     seq = seq_of(objects.wait_one_manifest())
+    produce(node, "t", numbered(1))
     take_snapshot(node, tmp_path / "snapshot")
     longer = {"retention.ms": "999999999999"}
     alter(node.start(), "t", longer)
@@ -78,8 +79,18 @@ def test_a_lost_commit_that_changed_only_configs_stops_deletions_until_they_are_
     node.settings.update(store.settings({"log.segment.delete.delay.ms": "0"}))
     assert "ahead of the metadata" in tier.wait_degraded(node.start(), "t-0")
     assert objects.keys() == before
+
+    alter(node, "t", {"retention.ms": "1"})
+    # The third deletion from this topic shows that a whole round of retention has passed.
+    create_topic(node, "clock", config={**tier.KEPT_TOPIC, "retention.ms": "1"})
+    for end in (1, 2, 3):
+        produce(node, "clock", numbered(1))
+        tier.wait_status(node, "clock", lambda row, end=end: row.log_start == end, "has expired")
+    assert tier.status(node, "t")[0].log_start == 0
+
     alter(node, "t", longer)
     until(lambda: not node.status()["degraded"], "the metadata has caught up", LIMIT_S)
+    assert consume(node, "t", 1) == numbered(1)
     node.stop()
 
 

@@ -24,6 +24,9 @@ impl Core {
     /// One round, by time and size.
     pub(crate) async fn apply_retention(&self) {
         for partition in self.led_partitions() {
+            if self.is_store_ahead(partition.id()) {
+                continue;
+            }
             self.shrink_if_oversized(&partition).await;
             let mut last = self.last_expired(&partition);
             if let Some(active) = last.filter(|span| span.end.is_none()) {

@@ -46,6 +46,11 @@ impl Core {
         let offsets = (record.log_start, tiered.end.min(front.base));
         cover(&history.unwrap_or_default(), offsets, tiered.max_timestamp)
     }
+
+    /// Whether the store is known to be ahead of the metadata, which may then lack a longer retention.
+    pub(crate) fn is_store_ahead(&self, id: PartitionId) -> bool {
+        self.tier().is_some_and(|tier| tier.uploads.is_ahead(id))
+    }
 }
 
 #[cfg(test)]

@@ -82,6 +82,9 @@ impl Worker {
         let is_replaced = named.is_some_and(|key| !survey.has_manifest(key));
         let catalog = self.catalog.clone().filter(|it| it.object.is_some());
         let committed = catalog.as_ref().map(|it| &it.manifest.topic);
+        // An older retention may have moved the log start before the store was found ahead. To resume
+        // would delete the records that the lost change was to keep.
+        let was_ahead = self.handle.state.lock().is_ahead;
         for (key, bytes) in survey.next_commit() {
             if self.sweep.explained.contains(&key) {
                 continue;
@@ -93,6 +96,7 @@ impl Worker {
                 Kind::Manifest => Manifest::load(&*self.store, key, None).await.map(|next| {
                     is_lost = is_replaced
                         || next.log_start() > record.log_start
+                        || (was_ahead && next.log_start() < record.log_start)
                         || has_lost_change(&view.topic, committed, &next.topic);
                     entries.extend(next.entries().iter().filter(|it| it.pack.seq == key.seq));
                 }),

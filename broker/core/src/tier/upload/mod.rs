@@ -175,6 +175,11 @@ impl Uploads {
         led.map(|(id, _)| *id).collect()
     }
 
+    /// Whether this node leads the partition, and has found the store ahead of the metadata.
+    pub(super) fn is_ahead(&self, id: PartitionId) -> bool {
+        self.handle(id).is_some_and(|it| it.state.lock().is_ahead)
+    }
+
     /// How many of the partitions that this node leads have found the store ahead of the metadata.
     pub(super) fn count_ahead(&self) -> u64 {
         let workers = self.workers.lock();
