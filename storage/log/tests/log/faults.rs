@@ -447,7 +447,7 @@ fn what_a_failed_sync_has_lost_is_written_again_before_a_repeat_is_acknowledged(
 /// opens the segment as one that it `held`, or finds it in its own file. Then the power is cut.
 async fn outlasts_a_failed_sync_when_sealed(held: bool) -> bool {
     // Several sectors, because setting the length of a file makes its last one dirty again.
-    let value = "a".repeat(2000);
+    let value = "a".repeat(1000);
     let fs = SimFs::new();
     let (_log, partition, _events) = open(&fs, Flush::Os).await;
     assert_eq!(put(&partition, &value).await, Ok(0));
