@@ -7,7 +7,7 @@ use std::{
 };
 
 use mainstem_log::{DamageKind, Moved, Partition, PartitionError};
-use mainstem_metadata::{Image, SegmentCopy, SegmentState};
+use mainstem_metadata::{Image, PartitionRecord, SegmentCopy, SegmentState};
 use mainstem_record::{PartitionId, SegmentId};
 use tokio::sync::mpsc;
 
@@ -40,6 +40,8 @@ pub(super) struct Worker<H: Copies> {
     looked_at: BTreeSet<SegmentId>,
     /// What is whole and synced here, until metadata says so too.
     synced: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
+    /// What has left `synced` because metadata lists it, for as long as it does.
+    listed: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
     damaged: BTreeMap<PartitionId, BTreeMap<SegmentId, DamageKind>>,
     /// What [`Repair::request`] has named between the last two looks.
     requested: BTreeMap<PartitionId, SegmentId>,
@@ -76,6 +78,7 @@ impl<H: Copies> Worker<H> {
             failed: BTreeMap::new(),
             looked_at: BTreeSet::new(),
             synced: BTreeMap::new(),
+            listed: BTreeMap::new(),
             damaged: BTreeMap::new(),
             requested: BTreeMap::new(),
             done: mpsc::channel(COPIES_MAX),
@@ -148,6 +151,7 @@ impl<H: Copies> Worker<H> {
         let found = image.topic_by_id(id.topic).zip(image.partition(id));
         let (Some((topic, record)), Some(log)) = (found, host.log(id)) else {
             self.synced.remove(&id);
+            self.listed.remove(&id);
             self.show_missing();
             return;
         };
@@ -156,6 +160,7 @@ impl<H: Copies> Worker<H> {
                 log.tell_max_timestamp(sealed.id, sealed.max_timestamp);
             }
         }
+        self.look_for_unlisted(id, record);
         self.report_synced(&image, &log);
         let (segments, sound) = (log.segments(), BTreeMap::new());
         let view = View {
@@ -253,6 +258,24 @@ impl<H: Copies> Worker<H> {
         gauge.set(i64::try_from(missing).unwrap_or(i64::MAX));
     }
 
+    /// Has repaired copies reported again that metadata no longer lists: the removal of the copy that
+    /// one has replaced may be applied after the repair (R34).
+    fn look_for_unlisted(&mut self, id: PartitionId, record: &PartitionRecord) {
+        let Some(listed) = self.listed.remove(&id) else {
+            return;
+        };
+        let me = self.repair.inner.host.me();
+        let segments = record.segments.iter();
+        let own = segments.filter(|it| listed.contains(&it.id) && it.replicas.contains(&me.broker));
+        for sealed in own {
+            if sealed.complete.iter().any(|copy| copy.member() == me) {
+                self.listed.entry(id).or_default().insert(sealed.id);
+            } else if !self.repair.inner.is_corrupt_here(sealed.id) {
+                self.synced.entry(id).or_default().insert(sealed.id);
+            }
+        }
+    }
+
     /// Says of what is whole here what metadata does not know yet (R32, R34).
     fn report_synced(&mut self, image: &Image, log: &Partition) {
         let (host, id) = (&self.repair.inner.host, log.id());
@@ -272,7 +295,10 @@ impl<H: Copies> Worker<H> {
             };
             let copy = SegmentCopy::of(image, id, sealed, me);
             match sealed.complete.iter().find(|copy| copy.member() == me) {
-                Some(known) if known.durable && !known.corrupt => return false,
+                Some(known) if known.durable && !known.corrupt => {
+                    self.listed.entry(id).or_default().insert(*segment);
+                    return false;
+                }
                 Some(_) => host.mark_durable(copy),
                 None => host.add_complete(copy),
             }

@@ -7,7 +7,7 @@ mod tier;
 use std::time::Duration;
 
 use mainstem_log::{Ack, Chunk, ReplicaAppend, Role, Sought};
-use mainstem_metadata::{Command, FeatureLevel};
+use mainstem_metadata::{Command, FeatureLevel, RemoveCopy};
 use mainstem_record::{BrokerId, Offset, TimestampMs};
 use mainstem_simulation::{Dice, World, run};
 
@@ -97,6 +97,33 @@ fn replicas_that_lack_a_sealed_segment_copy_it_and_become_complete() {
         for node in &nodes[1..] {
             assert_eq!(node.metric("mainstem_repair_copied_bytes_total"), total);
         }
+    });
+}
+
+#[test]
+fn a_repaired_copy_is_listed_again_after_a_late_removal() {
+    run(1, |world| async move {
+        let meta = Meta::default();
+        let nodes = three(&world, &meta).await;
+        nodes[0].produce(10).await;
+        nodes[0].seal().await;
+        for node in &nodes[1..] {
+            node.follow().await;
+        }
+        until(&nodes[0], || is_whole(&meta)).await;
+        // The worker sees that its copy is listed.
+        nodes[0].process.env.sleep(Duration::from_secs(1)).await;
+        let copies = vec![RemoveCopy {
+            partition: partition(),
+            segment: meta.sealed()[0].id,
+            member: nodes[1].me(),
+            corrupt: true,
+        }];
+        meta.apply(&Command::RemoveComplete { copies });
+        assert!(!is_whole(&meta));
+        until(&nodes[0], || is_whole(&meta)).await;
+        check(&meta, &nodes).await;
+        assert_eq!(copies_of(&nodes[1]), 1);
     });
 }
 
