@@ -9,7 +9,7 @@ use std::{
 use mainstem_broker::{Isolation, TopicRef, op};
 use mainstem_broker_core::rights::UNCHECKED;
 use mainstem_metadata::{
-    Image, PartitionRecord, SegmentRecord, SegmentState, Topic,
+    Image, PartitionRecord, SegmentRecord, SegmentState, Topic, TopicOrigin,
     invariants::{check_chain, check_change},
 };
 use mainstem_record::{
@@ -217,6 +217,10 @@ pub(super) fn ails(nodes: &Nodes) -> Option<String> {
         let topic = image.topic_by_id(id.topic)?;
         let name = &topic.name;
         let wanted = match record.assigned().len() {
+            // It does not grow, and has fewer if a broker was declared lost when it was created.
+            0 if topic.origin == TopicOrigin::Admin => {
+                REPLICAS.min(record.replication_factor(topic))
+            }
             0 => REPLICAS,
             assigned => assigned.min(count),
         };
