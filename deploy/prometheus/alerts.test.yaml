@@ -175,6 +175,22 @@ tests:
               runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#early-deletion
       - {eval_time: 75m, alertname: MainstemEarlyDeletion, exp_alerts: []}
 
+  - name: An early deletion before the first scrape fires
+    interval: 1m
+    input_series:
+      - series: mainstem_log_disk_share_deleted_bytes_total{job="mainstem", instance="a"}
+        values: 4096x70
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: MainstemEarlyDeletion
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a deletes records before their topic's retention.
+              description: See "Early deletion" in Mainstem's docs/monitoring.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/monitoring.md#early-deletion
+      - {eval_time: 65m, alertname: MainstemEarlyDeletion, exp_alerts: []}
+
   - name: Only a fills fast with little left; b is steady, and c is mostly empty
     interval: 1m
     input_series:

@@ -122,7 +122,9 @@ groups:
           runbook_url: https://example.invalid/mainstem/blob/main/docs/operations.md#disk-faults
 
       - alert: MainstemEarlyDeletion
-        expr: increase(mainstem_log_disk_share_deleted_bytes_total[1h]) > 0
+        expr: |
+          increase(mainstem_log_disk_share_deleted_bytes_total[1h]) > 0
+          or (mainstem_log_disk_share_deleted_bytes_total > 0 unless mainstem_log_disk_share_deleted_bytes_total offset 1h)
         labels:
           severity: critical
         annotations:

@@ -94,6 +94,31 @@ def test_a_lost_commit_that_changed_only_configs_stops_deletions_until_they_are_
     node.stop()
 
 
+@pytest.mark.long
+def test_records_that_expired_for_lack_of_a_lost_config_change_are_reported(make_broker, make_store, tmp_path):
+    store = make_store("lost-retention")
+    node = make_broker("lost-retention", store.settings(ON_DEMAND | SLOW_DELETES), restartable=True)
+    create_topic(node, "t", config=tier.KEPT_TOPIC)
+    objects = Objects(node, store, "t")
+    seq = seq_of(objects.wait_one_manifest())
+    until(lambda: node.metric("mainstem_tier_commits_total"), "the metadata has the manifest too", LIMIT_S)
+    produce(node, "t", numbered(1))
+    take_snapshot(node, tmp_path / "snapshot")
+    longer = {"retention.ms": "999999999999"}
+    alter(node.start(), "t", longer)
+    until(lambda: seq_of(objects.keys(".manifest")[-1]) > seq, "the change is in the store", LIMIT_S)
+    put_back(node, tmp_path / "snapshot")
+
+    store.stop()
+    alter(node.start(), "t", {"retention.ms": "1"})
+    tier.wait_status(node, "t", lambda row: row.log_start == 1, "has expired")
+    alter(node, "t", longer)
+    store.start()
+    until(lambda: node.metric("mainstem_log_disk_share_deleted_bytes_total"), "the deletion is counted", LIMIT_S)
+    until(lambda: "deleted records before the topic's retention" in node.log_path.read_text(), "the warning")
+    node.stop()
+
+
 def test_an_unnamed_pack_stays_until_its_segments_are_tiered_again(make_broker, make_store, tmp_path):
     store = make_store("unnamed")
     node = make_broker("unnamed", store.settings(ON_DEMAND | SLOW_DELETES), restartable=True)

@@ -107,6 +107,8 @@ pub struct Core {
     pub replication: Replication,
     /// Retries of QoS 2 that their partition may not have recognised.
     pub unverified_qos2_retries: prometheus::IntCounter,
+    /// Bytes deleted before their topic's retention. The disk share registers it.
+    pub(crate) early_deleted_bytes: prometheus::IntCounter,
     /// Partitions of internal topics that could not be read back, with the reason.
     failed: RwLock<HashMap<PartitionId, String>>,
     topic_configs: Arc<TopicConfigs>,
@@ -165,6 +167,11 @@ impl Core {
             )?;
             deps.registry
                 .register(Box::new(unverified_qos2_retries.clone()))?;
+            let early_deleted_bytes = prometheus::IntCounter::new(
+                "mainstem_log_disk_share_deleted_bytes_total",
+                "Bytes deleted before their topic's retention: to keep the topics that MQTT created \
+                 within their share of the disk, or after a lost config change.",
+            )?;
             let topic_configs = TopicConfigs::new(deps.config.clone(), deps.metadata.clone());
             let topic_configs = Arc::new(topic_configs);
             let listeners = deps.listeners.into_iter();
@@ -197,6 +204,7 @@ impl Core {
                 stop: CancellationToken::new(),
                 replication,
                 unverified_qos2_retries,
+                early_deleted_bytes,
                 failed: RwLock::default(),
                 topic_configs,
                 producer_ids: Mutex::default(),

@@ -10,7 +10,10 @@ use mainstem_metadata::{PartitionRecord, Topic};
 use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError, TopicDescription, read_entries};
 
 use super::{Deletions, survey::Survey};
-use crate::tier::upload::{Failure, View, Worker};
+use crate::tier::{
+    describe::Details,
+    upload::{Failure, View, Worker},
+};
 
 /// Whether the metadata has sealed exactly this segment, or has deleted its offsets.
 fn is_known(record: &PartitionRecord, entry: &Entry) -> bool {
@@ -32,6 +35,27 @@ fn has_lost_change(
         && !next.configs.iter().eq(&topic.configs);
     has_other_configs
         || usize::try_from(next.partitions).is_ok_and(|it| it > topic.partitions.len())
+}
+
+/// The bytes of `next` that the log start has passed, if `next` has raised the retention. Pages count in
+/// full, and records that were not tiered as one byte.
+fn passed_bytes(
+    record: &PartitionRecord,
+    committed: Option<&TopicDescription>,
+    next: &Manifest,
+) -> Option<u64> {
+    let limits = |topic: &TopicDescription| {
+        let details: Details = serde_json::from_str(&topic.details).ok()?;
+        let retention = details.retention?;
+        Some([retention.ms, retention.bytes].map(|it| u64::try_from(it).unwrap_or(u64::MAX)))
+    };
+    let (old, new) = (limits(committed?)?, limits(&next.topic)?);
+    let is_raised = new[0] > old[0] || new[1] > old[1];
+    let pages = next.pages().iter().map(|it| (it.base, it.bytes));
+    let spans = pages.chain(next.entries().iter().map(|it| (it.base, it.bytes)));
+    let passed = spans.filter(|(base, _)| *base < record.log_start);
+    let bytes: u64 = passed.map(|(_, bytes)| bytes).sum();
+    (is_raised && next.log_start() < record.log_start).then_some(bytes.max(1))
 }
 
 impl Worker {
@@ -85,6 +109,7 @@ impl Worker {
         // An older retention may have moved the log start before the store was found ahead. To resume
         // would delete the records that the lost change was to keep.
         let was_ahead = self.handle.state.lock().is_ahead;
+        let mut passed: Option<u64> = None;
         for (key, bytes) in survey.next_commit() {
             if self.sweep.explained.contains(&key) {
                 continue;
@@ -98,6 +123,7 @@ impl Worker {
                         || next.log_start() > record.log_start
                         || (was_ahead && next.log_start() < record.log_start)
                         || has_lost_change(&view.topic, committed, &next.topic);
+                    passed = passed.max(passed_bytes(record, committed, &next));
                     entries.extend(next.entries().iter().filter(|it| it.pack.seq == key.seq));
                 }),
             };
@@ -108,7 +134,21 @@ impl Worker {
             if let Err(error @ ObjectError::Unavailable(_)) = read {
                 return Err(error.into());
             }
-            self.sweep.explained.insert(key);
+            // A retry must find it again.
+            if passed.is_none() {
+                self.sweep.explained.insert(key);
+            }
+        }
+        // An interrupted commit of a longer retention looks the same, so this must not stop the partition.
+        if let Some(bytes) = passed {
+            self.core.early_deleted_bytes.inc_by(bytes);
+            tracing::warn!(
+                partition = %self.core.partition_name(self.id),
+                bytes,
+                log_start = record.log_start.0,
+                "deleted records before the topic's retention, if the metadata was put back: the log \
+                 start has passed an uncommitted manifest with a longer retention"
+            );
         }
         self.sweep.explained = BTreeSet::new();
         Ok(false)
