@@ -33,9 +33,6 @@ impl Hub {
     pub(super) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         self.sessions.online.remove(&entry.number);
         let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
-        for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
-            self.relist(entry, Some(subscription), None);
-        }
         self.metrics.subscriptions.sub(subscriptions.len() as i64);
         let (returned, is_persistent, in_flight) = {
             let mut state = entry.state.lock();
@@ -48,6 +45,11 @@ impl Hub {
             state.offline_since_ms = self.core.env.wall_ms();
             (state.inbox.detach(), state.is_persistent(), in_flight)
         };
+        // I-MQTT-1: only after the positions are taken. That of a live feed moves with the dispatcher,
+        // also past records that were not pushed because the session was not in the trie.
+        for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
+            self.relist(entry, Some(subscription), None);
+        }
         entry.handover.notify_waiters();
         self.metrics.inflight.sub(in_flight as i64);
         if is_persistent {
