@@ -54,7 +54,7 @@ pub struct RouteInfo {
     pub partitions: i32,
     /// Whether it was added regardless of stored data.
     pub from_now: bool,
-    /// Only in the result of a change: says that it may have reordered messages.
+    /// Only in the result of a change: says that subscribers may get messages out of order, or skip some.
     pub warning: Option<String>,
 }
 
@@ -122,8 +122,10 @@ impl Routes {
             let _turn = router.changing.lock().await;
             let former = Former::Unrouted(pattern.plain());
             let before = router.former_ends(former, End::Committed).await;
+            let mut first_table = None;
             for attempt in 0..ATTEMPTS_MAX {
                 let image = self.present_image().await?;
+                let table = first_table.get_or_insert_with(|| image.mqtt_routes.clone());
                 let mut active = image.mqtt_routes.active();
                 let same =
                     active.find(|route| route.pattern == pattern && route.topic == new.topic);
@@ -139,6 +141,7 @@ impl Routes {
                 router.audit(caller, "add-route", &new.filter, &new.topic);
                 let warning = router.complete_watched(version, former, before).await;
                 let image = core.image();
+                let warning = router.report_dropped(version, table, &image, warning);
                 let mut all = image.mqtt_routes.all().iter();
                 let added = all.find(|route| route.added.version == version);
                 let info = RouteInfo::of(&image, added.ok_or_else(contended)?);

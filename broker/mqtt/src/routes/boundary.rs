@@ -22,7 +22,7 @@ use mainstem_broker_mapping::shares_topics;
 use mainstem_broker_security::AdminError;
 use mainstem_metadata::{
     Command, Image, Topic,
-    mqtt_routes::{MqttRoute, RouteChange, TopicOffsets},
+    mqtt_routes::{MqttRoute, RouteChange, RouteTable, TopicOffsets},
 };
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId};
@@ -42,6 +42,11 @@ const SETTLE_AFTER: Duration = Duration::from_secs(10);
 const REORDERED: &str = "MQTT subscribers may get messages from the time of this route change out \
                          of order: a former Kafka topic was written to, or a partition or a node \
                          did not answer";
+
+/// What is said of an addition that has made room in a full list.
+const DROPPED: &str = "removed routes were dropped from the full list of routes: MQTT subscribers \
+                       skip any unread publish that reached such a route's Kafka topic after the \
+                       route's removal";
 
 /// The Kafka topics that publishes went to before a change.
 #[derive(Debug, Clone, Copy)]
@@ -181,6 +186,27 @@ impl Router {
         }
         self.report_reordering(version);
         Some(REORDERED.to_owned())
+    }
+
+    /// Adds to `warning` if `image` lacks a route of the table `before`, and still has its Kafka topic.
+    pub(super) fn report_dropped(
+        &self,
+        version: u64,
+        before: &RouteTable,
+        image: &Image,
+        warning: Option<String>,
+    ) -> Option<String> {
+        let has_dropped = before.all().iter().any(|route| {
+            let mut kept = image.mqtt_routes.to_topic(&route.topic).iter();
+            image.topic(&route.topic).is_some()
+                && !kept.any(|it| it.added.version == route.added.version)
+        });
+        if !has_dropped {
+            return warning;
+        }
+        self.metrics.unordered_route_changes.inc();
+        tracing::warn!(version, "{}", DROPPED);
+        Some(warning.map_or_else(|| DROPPED.to_owned(), |it| format!("{it}; {DROPPED}")))
     }
 
     fn report_reordering(&self, version: u64) {

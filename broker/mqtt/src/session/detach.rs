@@ -285,3 +285,33 @@ impl Drop for Unlist<'_> {
         self.hub.sessions.entries.remove(self.entry);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        QoS,
+        tests::{exactly_once::start, subscribe},
+    };
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn positions_are_taken_while_the_session_is_still_in_the_trie() {
+        let node = start().await;
+        let device = node.connect("d", 1000).await.session;
+        subscribe(&device, "t/#", QoS::AtLeastOnce).await;
+        let (hub, entry) = (&device.hub, &device.entry);
+        let (runtime, env) = (tokio::runtime::Handle::current(), &hub.core.env);
+        let deadline = env.now() + Duration::from_secs(20);
+        std::thread::scope(|scope| {
+            let _frozen = hub.trie.read();
+            scope.spawn(|| {
+                let _entered = runtime.enter();
+                hub.detach(entry);
+            });
+            while entry.state.lock().online {
+                assert!(env.now() < deadline, "it leaves the trie first");
+                std::thread::yield_now();
+            }
+        });
+    }
+}

@@ -205,7 +205,7 @@ async fn put(session: &Session, topic: &str, payload: &str, qos: QoS) {
     }
 }
 
-async fn subscribe(session: &Session, name: &str, qos: QoS) {
+pub(crate) async fn subscribe(session: &Session, name: &str, qos: QoS) {
     let granted = session
         .subscribe(vec![filter(name, qos)])
         .await

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
-use mainstem_metadata::mqtt_routes::{RouteChange, TopicOffsets};
+use mainstem_metadata::{
+    apply::MQTT_ROUTE_OFFSETS_MAX,
+    mqtt_routes::{RouteChange, TopicOffsets},
+};
 use mainstem_record::Offset;
 
 use super::{exactly_once::start, *};
@@ -96,6 +99,41 @@ async fn publish_by_the_former_route_after_a_change_is_delivered_and_reported() 
         let _enqueued = enqueued.await.expect("enqueued");
         assert_eq!(texts(&take(&subscriber, 1).await), ["late"]);
         assert!(hub.metrics.unordered_route_changes.get() > reported);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn addition_that_drops_removed_routes_is_reported() {
+    let node = start().await;
+    add_route(&node, false).await;
+    let image = node.metadata.image();
+    let mut route = (*image.mqtt_routes.all()[0]).clone();
+    // Offsets fill the list in one change.
+    let ends = vec![Offset::ZERO; MQTT_ROUTE_OFFSETS_MAX];
+    let mut removed = route.added.clone();
+    removed.offsets = TopicOffsets::from([(image.topic("r").expect("the topic").id, ends)]);
+    route.removed = Some(removed);
+    let filling = RouteChange::Restore {
+        expected: image.mqtt_routes.version(),
+        route: Box::new(route),
+        existing: None,
+    };
+    alter_routes(&node, filling).await;
+
+    let reports = &node.mqtt().hub.metrics.unordered_route_changes;
+    let (routes, caller) = (node.mqtt().routes(), operator());
+    for (filter, drops) in [("u/#", true), ("v/#", false)] {
+        let new = NewRoute {
+            filter: filter.to_owned(),
+            topic: "r".to_owned(),
+            key: None,
+            partitions: None,
+            from_now: true,
+        };
+        let reported = reports.get();
+        let warning = routes.add(&caller, &new).await.expect("added").warning;
+        assert_eq!(warning.is_some_and(|it| it.contains("dropped")), drops);
+        assert!(!drops || reports.get() > reported);
     }
 }
 
