@@ -227,7 +227,8 @@ impl Session {
         let has_pinned = sent.iter().any(|(_, delivery)| is_pinned(delivery));
         let (is_exact, takes) = {
             let mut state = self.entry.state.lock();
-            if state.epoch != self.epoch {
+            // A takeover detaches before it raises the epoch, and the cursors then include these.
+            if state.epoch != self.epoch || !state.online {
                 return Err(PublishError::Fenced);
             }
             for (packet_id, delivery) in &sent {
