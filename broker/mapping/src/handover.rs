@@ -53,18 +53,18 @@ pub fn may_have_lost_topics(image: &Image, kafka_topic: &str) -> bool {
     })
 }
 
-/// Whether a publish lies behind the change that took its MQTT topic from this Kafka topic. No subscriber
-/// waits for it.
+/// Whether a publish lies behind the change that took its MQTT topic from this Kafka topic, or gave it
+/// another key. No subscriber waits for it.
 pub fn is_late_publish(
     image: &Image,
-    mqtt_topic: &str,
+    (mqtt_topic, key): (&str, Option<&[u8]>),
     (kafka_topic, partition): (&str, PartitionId),
     offset: Offset,
 ) -> bool {
     let routes = &image.mqtt_routes;
     let held = |route: &MqttRoute| route.held_at(kafka_topic, partition, offset);
     if let Some(route) = routes.first(mqtt_topic, held) {
-        return route.topic != kafka_topic;
+        return route.topic != kafka_topic || key != Some(route.pattern.key(mqtt_topic).as_bytes());
     }
     let has_led_here = |route: &MqttRoute| route.topic == kafka_topic && !route.is_active();
     split_first_level(mqtt_topic).0 != kafka_topic

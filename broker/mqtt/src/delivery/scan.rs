@@ -74,8 +74,9 @@ pub(crate) fn scan(
     let is_former = may_have_lost_topics(scan.image, scan.kafka_topic);
     let (place, mut has_late) = ((scan.kafka_topic, scan.partition), false);
     let skipped = inspect(scan, chunk, from, topic, |scanned| {
+        let names = (scanned.topic, scanned.view.key());
         has_late |= is_former
-            && is_late_publish(scan.image, scanned.topic, place, scanned.offset)
+            && is_late_publish(scan.image, names, place, scanned.offset)
             && scanned.view.publisher().is_some();
         if is_overflow
             && let Some(level) = moved_level(scan.image, scanned.topic)

@@ -67,7 +67,7 @@ async fn record_from_before_a_route_change_that_comes_after_it_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publish_by_the_former_route_after_a_change_is_delivered_and_reported() {
-    for is_removal in [false, true] {
+    for (is_removal, has_new_key) in [(false, false), (true, false), (true, true)] {
         let node = start().await;
         let hub = &node.mqtt().hub;
         if is_removal {
@@ -81,6 +81,16 @@ async fn publish_by_the_former_route_after_a_change_is_delivered_and_reported() 
         if is_removal {
             let (routes, caller) = (node.mqtt().routes(), operator());
             routes.remove(&caller, "t/#").await.expect("removed");
+            if has_new_key {
+                let new = NewRoute {
+                    filter: "t/{device}".to_owned(),
+                    topic: "r".to_owned(),
+                    key: Some("{device}".to_owned()),
+                    partitions: None,
+                    from_now: true,
+                };
+                routes.add(&caller, &new).await.expect("added");
+            }
         } else {
             add_route(&node, true).await;
         }
