@@ -26,7 +26,7 @@ pub use budget::{TURN_BYTES, charge_work};
 pub use clock::{Clock, RealClock};
 pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space};
 pub use memfs::MemFs;
-pub use net::{FileSender, Listener, Net, RealNet, Stream};
+pub use net::{FileSender, Listener, Net, Pacer, RealNet, Stream};
 pub use random::{Random, RealRandom, SeededRandom};
 pub use scheduler::{Scheduler, SchedulerOptions};
 pub use tasks::{RealTasks, Tasks};

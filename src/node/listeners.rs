@@ -209,7 +209,8 @@ impl ClientListeners {
         })?;
         let mut serving = Serving::default();
         for (bound, listener) in self.mqtt {
-            let bound = audited(bound, broker, Protocol::Mqtt);
+            let mut bound = audited(bound, broker, Protocol::Mqtt);
+            bound.pace(mqtt.pacer());
             serving
                 .mqtt
                 .push(bound.serve(env, &net, mqtt.handler_of(&listener)));

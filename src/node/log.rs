@@ -75,6 +75,7 @@ fn log_options(deps: &NodeDeps) -> LogOptions {
         journal_bytes: storage.journal_bytes,
         journal_total_bytes_max: storage.journal_total_bytes_max,
         journal_linger: Duration::from_millis(storage.journal_linger_ms),
+        forwarded_linger: Duration::from_millis(config.mqtt.linger_ms),
         index_interval_bytes: storage.index_interval_bytes,
         low_space_bytes: storage.low_space_bytes,
         producer_expiry: Duration::from_millis(

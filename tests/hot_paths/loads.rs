@@ -1,5 +1,7 @@
 //! The clients of each hot path.
 
+use std::time::Duration;
+
 use mainstem_tests::{kafka, mqtt};
 
 use crate::node::CountedNode;
@@ -8,6 +10,8 @@ const PAYLOAD: &[u8] = &[b'x'; 64];
 const MQTT_3_1_1: u8 = 4;
 const PUBLISH: u8 = 3;
 const PUBACK: u8 = 4;
+/// They publish a millisecond apart, so each one pauses for longer than 100 ms.
+const DEVICES: u32 = 120;
 
 /// Sends one request or burst, and waits for everything that it causes.
 pub(crate) type Step = Box<dyn FnMut()>;
@@ -20,6 +24,8 @@ pub(crate) enum Load {
         burst: u16,
         subscribers: u8,
     },
+    /// Each of many devices publishes once at QoS 1, and a Kafka consumer fetches their records.
+    Fleet,
     /// One record per request.
     Produce,
     /// One batch per request.
@@ -38,7 +44,16 @@ impl Load {
     pub(crate) fn messages_per_step(self) -> u32 {
         match self {
             Self::Mqtt { burst, .. } => burst.into(),
+            Self::Fleet => DEVICES,
             Self::Produce | Self::Fetch => 1,
+        }
+    }
+
+    /// Requests, bursts or rounds of the fleet in a pass.
+    pub(crate) fn steps(self) -> u32 {
+        match self {
+            Self::Fleet => 2,
+            _ => 20,
         }
     }
 
@@ -53,6 +68,7 @@ impl Load {
                 burst,
                 subscribers,
             } => mqtt_step(node, &topic, qos, burst, subscribers),
+            Self::Fleet => fleet_step(node, client, topic),
             Self::Produce => Box::new(move || assert_eq!(client.produce(&topic, -1, &batch).0, 0)),
             Self::Fetch => {
                 assert_eq!(client.produce(&topic, -1, &batch), (0, 0));
@@ -95,5 +111,33 @@ fn mqtt_step(node: &CountedNode, level: &str, qos: u8, burst: u16, subscribers: 
         for _ in 0..burst * u16::from(qos) {
             assert_eq!(publisher.receive().expect("a PUBACK").kind(), PUBACK);
         }
+    })
+}
+
+fn fleet_step(node: &CountedNode, mut consumer: kafka::Connection, topic: String) -> Step {
+    let connect = |n| mqtt::Connection::session(node.mqtt, &format!("device-{n}"), MQTT_3_1_1);
+    let mut devices: Vec<_> = (0..DEVICES).map(connect).collect();
+    let publish = mqtt::publish(
+        MQTT_3_1_1,
+        2,
+        format!("{topic}/device").as_bytes(),
+        1,
+        PAYLOAD,
+    );
+    let mut offset = 0;
+    Box::new(move || {
+        for device in &mut devices {
+            device.send(&publish);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        for device in &mut devices {
+            assert_eq!(device.receive().expect("a PUBACK").kind(), PUBACK);
+        }
+        let (error, batches) = consumer.fetch(&topic, offset, 1 << 20);
+        let payloads = batches
+            .windows(PAYLOAD.len() + 1)
+            .filter(|it| it[0] != b'x' && &it[1..] == PAYLOAD);
+        assert_eq!((error, payloads.count()), (0, DEVICES as usize));
+        offset += i64::from(DEVICES);
     })
 }

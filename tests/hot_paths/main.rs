@@ -23,12 +23,12 @@ const BUDGETS: &[(Load, f64, f64)] = &[
     (Load::mqtt(1, 32, 1), 5.6, 0.4),
     (Load::mqtt(0, 32, 10), 6.6, 0.7),
     (Load::mqtt(1, 32, 10), 27.0, 1.3),
+    // A device's packet takes a read and a write. Its wake-up and its batch are shared.
+    (Load::Fleet, 20.0, 3.2),
     (Load::Produce, 25.0, 6.0),
     (Load::Fetch, 26.0, 5.0),
 ];
 
-/// Requests or bursts in a pass.
-const STEPS: u32 = 20;
 /// The first passes create the topic and grow buffers.
 const PASSES_MIN: u32 = 4;
 /// A path that is over its budget gets this many passes before it fails.
@@ -40,12 +40,13 @@ fn hot_paths_stay_within_their_budgets() {
     let mut exceeded = Vec::new();
     for (number, &(load, allocations_max, calls_max)) in BUDGETS.iter().enumerate() {
         let mut step = load.connect(&node, &format!("path-{number}"));
-        let per_message = |count: u64| count as f64 / f64::from(STEPS * load.messages_per_step());
+        let per_message =
+            |count: u64| count as f64 / f64::from(load.steps() * load.messages_per_step());
         let (mut allocations, mut calls) = (f64::MAX, f64::MAX);
         let mut is_within = false;
         for pass in 1..=PASSES_MAX {
             let before = node.counts();
-            (0..STEPS).for_each(|_| step());
+            (0..load.steps()).for_each(|_| step());
             let after = node.counts();
             allocations = allocations.min(per_message(after.allocations - before.allocations));
             calls = calls.min(per_message(after.system_calls - before.system_calls));

@@ -137,6 +137,8 @@ async fn serve(env: Env, data_dir: &str) -> Node {
         ("mqtt.listen", "127.0.0.1:0"),
         ("mqtt.ws.listen", "127.0.0.1:0"),
         ("mainstem.flush", "os"),
+        // The longest, so that a pass finds many packets however slow the machine is.
+        ("mqtt.linger.ms", "50"),
         ("mainstem.io.shards", shards.as_str()),
     ];
     let flags = flags

@@ -4,7 +4,7 @@ mod opening;
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use mainstem_env::{BoxFuture, Env, Listener, Stream};
+use mainstem_env::{BoxFuture, Env, Listener, Pacer, Stream};
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
@@ -80,6 +80,7 @@ pub struct Bound {
     listener: Box<dyn Listener>,
     options: ListenerOptions,
     on_rejected_certificate: CertificateCallback,
+    pacer: Option<Pacer>,
 }
 
 /// A listener at work. Cheap to clone; it goes on when all clones are dropped, until
@@ -125,6 +126,7 @@ struct Acceptor {
     listener: Box<dyn Listener>,
     shared: Arc<Shared>,
     handler: Handler,
+    pacer: Option<Pacer>,
     /// The next pause after an error.
     backoff: Duration,
     _accepting: TaskTrackerToken,
@@ -174,6 +176,7 @@ impl Bound {
                 listener,
                 options,
                 on_rejected_certificate: Box::new(|_, _| {}),
+                pacer: None,
             })
         })
     }
@@ -186,6 +189,11 @@ impl Bound {
         self.on_rejected_certificate = Box::new(callback);
     }
 
+    /// Has `pacer` pace the reads of the connections whose data comes seldom.
+    pub fn pace(&mut self, pacer: Option<&Pacer>) {
+        self.pacer = pacer.cloned();
+    }
+
     /// Accepts from now on; each connection is served by a task that runs `handler`.
     pub fn serve(self, env: &Env, metrics: &NetMetrics, handler: Handler) -> Listening {
         let Self {
@@ -193,6 +201,7 @@ impl Bound {
             listener,
             options,
             on_rejected_certificate,
+            pacer,
         } = self;
         let name = options.name;
         let drain = CancellationToken::new();
@@ -220,6 +229,7 @@ impl Bound {
             listener,
             shared: Arc::clone(&shared),
             handler,
+            pacer,
             backoff: BACKOFF_MIN,
             _accepting: shared.accepting.token(),
         };
@@ -406,7 +416,10 @@ impl Acceptor {
             .await
         {
             match result {
-                Ok((stream, peer)) => {
+                Ok((mut stream, peer)) => {
+                    if let Some(pacer) = &self.pacer {
+                        stream.pace(pacer);
+                    }
                     self.backoff = BACKOFF_MIN;
                     self.accepted(stream, peer);
                 }

@@ -24,6 +24,8 @@ pub struct LogOptions {
     pub journal_total_bytes_max: u64,
     /// While only [`crate::Ack::Unhurried`] appends wait, syncs of a journal begin this far apart.
     pub journal_linger: Duration,
+    /// How far apart writes are that hold only [`crate::Ack::Deferrable`] appends.
+    pub forwarded_linger: Duration,
     /// One index entry is made per this many bytes of a segment.
     pub index_interval_bytes: u32,
     /// Below this much free space appends are refused; internal topics go on to a quarter of it.
@@ -64,6 +66,7 @@ impl LogOptions {
             journal_bytes: 64 << 20,
             journal_total_bytes_max: 256 << 20,
             journal_linger: Duration::from_millis(1),
+            forwarded_linger: Duration::ZERO,
             index_interval_bytes: 4096,
             low_space_bytes: 256 << 20,
             producer_expiry: Duration::from_secs(24 * 60 * 60),

@@ -224,7 +224,9 @@ impl Item {
         let ack: u8 = match self.ack {
             Ack::None => 0,
             Ack::Written => 1,
-            Ack::Durable | Ack::Unhurried => 2,
+            // Both this code and `routed` are of feature level 3.
+            Ack::Unhurried | Ack::Deferrable if self.routed.is_some() => 3,
+            Ack::Durable | Ack::Unhurried | Ack::Deferrable => 2,
         };
         let first = ack | self.doubt.map_or(0, |_| IS_IN_DOUBT);
         if let Some(routed) = &self.routed {
@@ -297,6 +299,7 @@ impl Item {
             0 => Ack::None,
             1 => Ack::Written,
             2 => Ack::Durable,
+            3 => Ack::Deferrable,
             _ => return None,
         };
         let guard = reader.optional(|r| {

@@ -86,7 +86,7 @@ impl Session {
         count
     }
 
-    /// Lets the sync of `append` wait for those of other clients, if this one has not published for a while.
+    /// Lets `append` wait for those of other clients, if this one has not published for a while.
     pub(super) fn mark_unhurried(&self, append: &mut Append) {
         if let Append::Record { timestamp, ack, .. } = append {
             let last_ms = self.published_at_ms.swap(timestamp.0, Ordering::Relaxed);

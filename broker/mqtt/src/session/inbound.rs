@@ -146,9 +146,7 @@ impl Session {
                 self.forget(publish.packet_id, turn.sequence);
             }
         })?;
-        if forwarded.is_none() {
-            self.mark_unhurried(&mut append);
-        }
+        self.mark_unhurried(&mut append);
         let count = match forwarded {
             Some(_) if followers.len() == 0 || !self.hub.core.forwards_bursts() => 1,
             _ => self.extend(&mut append, (&publish, &destination), followers),

@@ -157,6 +157,10 @@ impl<'s> Shell<'s> {
                 if self.takeover == Takeover::None && superseded.as_mut().poll(task).is_ready() {
                     self.takeover = Takeover::Reading;
                     self.throttle.lift();
+                    if let Some(pacer) = &self.context.pacer {
+                        // What has arrived must be read before the session is handed over.
+                        pacer.pass();
+                    }
                     if session.is_kicked() {
                         self.end(End::Kicked);
                     }

@@ -53,7 +53,7 @@ use std::sync::Arc;
 
 use mainstem_broker::{Broker, STORED_PACKET_BYTES_MAX, USER_PROPERTIES_MAX};
 use mainstem_config::{Config, MqttListener, MqttTransport, UserFrom};
-use mainstem_env::Env;
+use mainstem_env::{Env, Pacer};
 use mainstem_net::{Connection, Handler, NetMetrics};
 
 use crate::codec::Limits;
@@ -115,6 +115,19 @@ pub(crate) struct Context {
     pub(crate) connect_bytes_max: u32,
     /// Bytes of the largest other packet.
     pub(crate) packet_bytes_max: u32,
+    /// `None` if every packet is read at once.
+    pub(crate) pacer: Option<Pacer>,
+}
+
+fn start_pacer(env: &Env, linger_ms: u64) -> Option<Pacer> {
+    if linger_ms == 0 {
+        return None;
+    }
+    let period = std::time::Duration::from_millis(linger_ms);
+    env.net.pacer(env, period).unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to set up mqtt.linger.ms: every packet is read at once");
+        None
+    })
 }
 
 // === impl Transport ===
@@ -179,6 +192,7 @@ impl MqttProtocol {
                 .map(|_| std::time::Duration::from_millis(deps.config.cluster.session_timeout_ms)),
             connect_bytes_max: wire(connect_bytes_max.min(packet_bytes_max)),
             packet_bytes_max: wire(packet_bytes_max),
+            pacer: start_pacer(&deps.env, mqtt.linger_ms),
             env: deps.env,
             config: deps.config,
             broker: deps.broker,
@@ -186,6 +200,11 @@ impl MqttProtocol {
         let context = Arc::new(context);
         sys::start(&context, deps.net);
         Ok(Self { context })
+    }
+
+    /// What its listeners [pace](mainstem_net::Bound::pace) their connections with.
+    pub fn pacer(&self) -> Option<&Pacer> {
+        self.context.pacer.as_ref()
     }
 
     /// What a listener with the node's rules for logins hands its connections to.

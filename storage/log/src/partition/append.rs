@@ -143,6 +143,9 @@ pub enum Ack {
     /// As [`Ack::Durable`], for a client that appends so seldom that its sync may wait for
     /// [`crate::LogOptions::journal_linger`].
     Unhurried,
+    /// As [`Ack::Unhurried`], and its write may wait for [`crate::LogOptions::forwarded_linger`], to share a
+    /// batch with those of other nodes' clients.
+    Deferrable,
 }
 
 /// Which QoS 2 publish a record is.

@@ -3,10 +3,11 @@
 //!
 //! It takes everything that waits, stages it by partition, makes one vectored write per segment,
 //! publishes, and completes who waits. Syncs run beside it, except that for a waiter who is
-//! alone. Writes never wait for more appends: batches come from load.
+//! alone. Batches come from load: only the writes of [`deferral`] wait for more appends.
 
 pub(crate) mod acks;
 pub(crate) mod activity;
+mod deferral;
 pub(crate) mod inbox;
 mod rounds;
 pub(crate) mod syncer;
@@ -45,6 +46,7 @@ use crate::{
     },
 };
 
+use deferral::Deferral;
 use rounds::{Completion, Linger, Rounds};
 
 /// How many messages are taken out of the inbox at once.
@@ -244,9 +246,11 @@ impl Shard {
     /// Runs until the log is closed or all its handles are gone.
     pub(crate) async fn run(mut self) {
         let mut messages = Vec::new();
+        let mut deferral = Deferral::new(self.core.options.forwarded_linger);
         let mut timer: Option<(Duration, mainstem_env::BoxFuture<'static, ()>)> = None;
         loop {
-            let deadline = self.core.next_deadline();
+            let deadlines = [self.core.next_deadline(), deferral.deadline()];
+            let deadline = deadlines.into_iter().flatten().min();
             if timer.as_ref().map(|(at, _)| *at) != deadline {
                 timer = deadline.map(|at| {
                     let sleep = self.core.env.sleep(at.saturating_sub(self.core.env.now()));
@@ -265,10 +269,16 @@ impl Shard {
             self.core.look_at_clock();
             match turn {
                 Turn::Completion(over) => self.over(over),
-                Turn::Messages(0) => break,
-                Turn::Messages(_) => self.drain(&mut messages).await,
-                Turn::HighWatermarkUpdates => {}
+                Turn::Messages(0) if messages.is_empty() => break,
+                // Nothing more can come.
+                Turn::Messages(0) => deferral = Deferral::new(Duration::ZERO),
+                Turn::Messages(_) | Turn::HighWatermarkUpdates => {}
                 Turn::Timer => timer = None,
+            }
+            if !messages.is_empty()
+                && deferral.releases(messages.iter().map(Message::ack), self.core.now)
+            {
+                self.drain(&mut messages).await;
             }
             self.high_watermarks();
             self.timers();

@@ -271,7 +271,7 @@ impl Worker {
         for waiting in std::mem::take(&mut self.queue) {
             match waiting.item.ack {
                 Ack::None => waiting.answer(Err(AppendError::NotLeader)),
-                Ack::Written | Ack::Durable | Ack::Unhurried => self.queue.push_back(waiting),
+                _ => self.queue.push_back(waiting),
             }
         }
     }

@@ -244,6 +244,14 @@ impl Health {
 // === impl Message ===
 
 impl Message {
+    /// `None` unless it is an append.
+    pub(crate) fn ack(&self) -> Option<Ack> {
+        match self {
+            Self::Append(message) => Some(message.ack),
+            Self::Control(..) | Self::Close(_) => None,
+        }
+    }
+
     /// Bytes that it will need on the disk, about.
     pub(crate) fn bytes(&self) -> u64 {
         match self {

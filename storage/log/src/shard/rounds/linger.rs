@@ -45,7 +45,7 @@ impl Linger {
     /// An append has begun to wait for a sync.
     pub(crate) fn arrived(&mut self, ack: Ack) {
         self.waiting = self.waiting.max(match ack {
-            Ack::Unhurried => Waiting::AllUnhurried,
+            Ack::Unhurried | Ack::Deferrable => Waiting::AllUnhurried,
             _ => Waiting::Urgent,
         });
     }

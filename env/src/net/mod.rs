@@ -1,14 +1,20 @@
 //! Listening and connecting.
 
+mod pacer;
+mod socket;
+
 use std::{
     io,
     net::SocketAddr,
     os::fd::{AsFd, OwnedFd},
+    time::Duration,
 };
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::{BoxFuture, FilePosition};
+pub use self::pacer::Pacer;
+use self::socket::Socket;
+use crate::{BoxFuture, Env, FilePosition};
 
 /// How many connections wait in the kernel until we accept them.
 const BACKLOG_CONNECTIONS: u32 = 4096;
@@ -19,6 +25,10 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {
     fn file_sender(&self) -> Option<FileSender> {
         None
     }
+
+    /// Lets `pacer` delay reads for as long as data comes seldom. Only an accepted socket heeds it, and one task
+    /// must poll both of its directions.
+    fn pace(&mut self, _pacer: &Pacer) {}
 }
 
 /// Sends bytes of files into a [`Stream`] without copying them, in order with what is written to that. The
@@ -53,6 +63,10 @@ pub trait Net: Send + Sync {
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         let parsed = address.parse().map_err(io::Error::other);
         Box::pin(async { Ok(vec![parsed?]) })
+    }
+    /// Starts a pacer whose passes are `period` apart; `None` if this network has no use for one.
+    fn pacer(&self, _env: &Env, _period: Duration) -> io::Result<Option<Pacer>> {
+        Ok(None)
     }
 }
 
@@ -139,6 +153,10 @@ impl Net for RealNet {
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
     }
+
+    fn pacer(&self, env: &Env, period: Duration) -> io::Result<Option<Pacer>> {
+        Pacer::start(env, period).map(Some)
+    }
 }
 
 // === impl TcpListener ===
@@ -151,7 +169,7 @@ impl Listener for TcpListener {
             if !cfg!(target_os = "linux") {
                 stream.set_nodelay(true)?;
             }
-            Ok((Box::new(stream) as Box<dyn Stream>, peer))
+            Ok((Box::new(Socket::new(stream)) as Box<dyn Stream>, peer))
         })
     }
 

@@ -1,0 +1,210 @@
+//! An accepted socket, which moves between the runtime and a [`Pacer`] as its client's rate changes.
+
+use std::{
+    io::{self, IoSlice, Write},
+    net::{Shutdown, TcpStream},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::{Duration, Instant},
+};
+
+use rustix::net::RecvFlags;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::{
+    FileSender, Stream,
+    pacer::{Pacer, Readiness, Registration},
+};
+
+/// A client that pauses this long between packets loses little of its rate to a pass's wait.
+const PAUSE: Duration = Duration::from_millis(100);
+/// A socket is paced after this many pauses in a row, so that exchanges of a few packets do not move it each time.
+const PAUSES_MIN: u8 = 2;
+/// A paced socket is read through the stack, since safe code cannot read into the caller's uninitialised memory.
+const READ_BYTES_MAX: usize = 16 << 10;
+
+/// Both directions must be polled by one task.
+pub(super) struct Socket {
+    state: State,
+    /// `None`: it is never paced.
+    pacer: Option<Pacer>,
+    read_at: Option<Instant>,
+    pauses: u8,
+}
+
+enum State {
+    Prompt(tokio::net::TcpStream),
+    Paced(TcpStream, Registration),
+    /// The runtime did not take it back.
+    Lost,
+}
+
+// === impl Socket ===
+
+impl Socket {
+    pub(super) fn new(stream: tokio::net::TcpStream) -> Self {
+        Self {
+            state: State::Prompt(stream),
+            pacer: None,
+            read_at: None,
+            pauses: 0,
+        }
+    }
+
+    /// After a read that has left nothing behind.
+    fn note_arrival(&mut self, context: &Context<'_>) {
+        if self.pacer.is_none() {
+            return;
+        }
+        #[expect(clippy::disallowed_methods, reason = "this is the injected network")]
+        let now = Instant::now();
+        self.pauses = match self.read_at.replace(now) {
+            Some(last) if now - last >= PAUSE => self.pauses.saturating_add(1),
+            _ => 0,
+        };
+        if (self.pauses >= PAUSES_MIN) != matches!(self.state, State::Paced(..)) {
+            self.change_queue(context);
+        }
+    }
+
+    #[cold]
+    fn change_queue(&mut self, context: &Context<'_>) {
+        let prompt = |stream| tokio::net::TcpStream::from_std(stream).map(State::Prompt);
+        let changed = match (std::mem::replace(&mut self.state, State::Lost), &self.pacer) {
+            (State::Prompt(stream), Some(pacer)) => {
+                stream
+                    .into_std()
+                    .and_then(|stream| match pacer.register(&stream) {
+                        Ok(registration) => Ok(State::Paced(stream, registration)),
+                        Err(_) => prompt(stream),
+                    })
+            }
+            (State::Paced(stream, registration), _) => {
+                registration.remove(&stream).and_then(|()| prompt(stream))
+            }
+            (state, _) => Ok(state),
+        };
+        self.state = changed.unwrap_or(State::Lost);
+        // The task may wait for the other direction in the former queue.
+        context.waker().wake_by_ref();
+    }
+
+    /// Only the runtime waits for room in a socket.
+    fn write_paced(
+        &mut self,
+        context: &Context<'_>,
+        write: impl FnOnce(&TcpStream) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        let State::Paced(stream, _) = &self.state else {
+            return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
+        };
+        match write(stream) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.pauses = 0;
+                self.change_queue(context);
+                Poll::Pending
+            }
+            written => Poll::Ready(written),
+        }
+    }
+}
+
+fn read_paced(
+    (stream, registration): (&TcpStream, &Registration),
+    context: &mut Context<'_>,
+    buffer: &mut ReadBuf<'_>,
+) -> Poll<io::Result<()>> {
+    let budget = ready!(tokio::task::coop::poll_proceed(context));
+    loop {
+        let readiness = ready!(registration.poll_take(context));
+        let mut scratch = [std::mem::MaybeUninit::uninit(); READ_BYTES_MAX];
+        let room = buffer.remaining().min(READ_BYTES_MAX);
+        let read = match rustix::net::recv(stream, &mut scratch[..room], RecvFlags::empty()) {
+            Err(rustix::io::Errno::AGAIN) => continue,
+            read => read.map(|((bytes, _), _)| bytes),
+        };
+        let is_all = read.as_ref().is_ok_and(|it| (1..room).contains(&it.len()));
+        if !is_all || readiness == Readiness::Closed {
+            registration.give_back(readiness);
+        }
+        budget.made_progress();
+        buffer.put_slice(read?);
+        return Poll::Ready(Ok(()));
+    }
+}
+
+impl Stream for Socket {
+    fn file_sender(&self) -> Option<FileSender> {
+        match (&self.state, &self.pacer) {
+            (State::Prompt(stream), None) => stream.file_sender(),
+            _ => None,
+        }
+    }
+
+    fn pace(&mut self, pacer: &Pacer) {
+        self.pacer = Some(pacer.clone());
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
+        ready!(match &mut self.state {
+            State::Prompt(stream) => Pin::new(stream).poll_read(context, buffer),
+            State::Paced(stream, at) => read_paced((stream, at), context, buffer),
+            State::Lost => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+        })?;
+        // A new queue learns only later of bytes that wait, so it is not changed while there may be some.
+        if (1..room.min(READ_BYTES_MAX)).contains(&(room - buffer.remaining())) {
+            self.note_arrival(context);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.state {
+            State::Prompt(stream) => Pin::new(stream).poll_write(context, bytes),
+            _ => self.write_paced(context, |mut stream| stream.write(bytes)),
+        }
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.state {
+            State::Prompt(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            _ => self.write_paced(context, |mut stream| stream.write_vectored(slices)),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.state {
+            State::Prompt(stream) => Pin::new(stream).poll_shutdown(context),
+            State::Paced(stream, _) => Poll::Ready(stream.shutdown(Shutdown::Write)),
+            State::Lost => Poll::Ready(Ok(())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,109 @@
+//! When a shard lets the messages that it has taken wait for more.
+//!
+//! Each node collects the publishes of its quiet clients for a period. Without this, the leader would write a batch
+//! for each node in each period. So what other nodes forward waits for the leader's own share, or for the period's
+//! end. Any other message ends the wait.
+
+use std::time::Duration;
+
+use crate::partition::append::Ack;
+
+/// By this much the leader's own share may be late, since timers have this resolution.
+const SLACK: Duration = Duration::from_millis(1);
+/// So many appends are a batch that is worth its write.
+const APPENDS_MAX: usize = 256;
+
+pub(super) struct Deferral {
+    period: Duration,
+    /// When unhurried appends were last written.
+    written_at: Option<Duration>,
+    /// The end of the current wait.
+    until: Option<Duration>,
+}
+
+// === impl Deferral ===
+
+impl Deferral {
+    /// With a `period` of zero nothing waits.
+    pub(super) fn new(period: Duration) -> Self {
+        Self {
+            period,
+            written_at: None,
+            until: None,
+        }
+    }
+
+    /// When the shard must ask [`Deferral::releases`] again.
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        self.until
+    }
+
+    /// Whether the messages that wait are served now. `acks` has `None` for one that is no append.
+    pub(super) fn releases(
+        &mut self,
+        mut acks: impl ExactSizeIterator<Item = Option<Ack>> + Clone,
+        now: Duration,
+    ) -> bool {
+        let recent = self.written_at.filter(|at| now < *at + self.period);
+        let until = self.until.or(recent.map(|at| at + self.period + SLACK));
+        self.until = until.filter(|until| {
+            now < *until
+                && acks.len() < APPENDS_MAX
+                && acks.clone().all(|ack| ack == Some(Ack::Deferrable))
+        });
+        let is_unhurried = |ack| matches!(ack, Some(Ack::Unhurried | Ack::Deferrable));
+        if self.until.is_none() && acks.any(is_unhurried) {
+            self.written_at = Some(now);
+        }
+        self.until.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FORWARDED: Option<Ack> = Some(Ack::Deferrable);
+
+    fn releases(deferral: &mut Deferral, acks: &[Option<Ack>], ms: u64) -> bool {
+        deferral.releases(acks.iter().copied(), Duration::from_millis(ms))
+    }
+
+    /// With a period of 10 ms, and an append that waits until 111 ms.
+    fn waiting() -> Deferral {
+        let mut deferral = Deferral::new(Duration::from_millis(10));
+        assert!(releases(&mut deferral, &[Some(Ack::Durable)], 99));
+        assert!(releases(&mut deferral, &[FORWARDED], 100), "a lone one");
+        assert!(!releases(&mut deferral, &[FORWARDED], 101));
+        deferral
+    }
+
+    #[test]
+    fn forwarded_appends_wait_for_the_end_of_the_period() {
+        let mut deferral = waiting();
+        assert_eq!(deferral.deadline(), Some(Duration::from_millis(111)));
+        assert!(!releases(&mut deferral, &[FORWARDED; 2], 110));
+        assert!(releases(&mut deferral, &[FORWARDED; 2], 111));
+        assert_eq!(deferral.deadline(), None);
+        assert!(releases(&mut deferral, &[FORWARDED], 121));
+    }
+
+    #[test]
+    fn any_other_message_ends_the_wait() {
+        for other in [
+            None,
+            Some(Ack::None),
+            Some(Ack::Durable),
+            Some(Ack::Unhurried),
+        ] {
+            assert!(releases(&mut waiting(), &[FORWARDED, other], 102));
+        }
+        assert!(releases(&mut waiting(), &[FORWARDED; APPENDS_MAX], 102));
+    }
+
+    #[test]
+    fn nothing_waits_without_a_period() {
+        let mut deferral = Deferral::new(Duration::ZERO);
+        assert!((0..2).all(|_| releases(&mut deferral, &[FORWARDED], 100)));
+    }
+}
