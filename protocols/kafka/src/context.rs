@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     api::{APIS, Api},
-    fetch::session::FetchSessions,
+    fetch::{kept::Kept, session::FetchSessions},
     memory::MemoryPool,
     metrics::Metrics,
     rejections::{ErrorLog, Rejection},
@@ -58,6 +58,8 @@ pub(crate) struct Call<'a> {
     pub(crate) has_fetched: bool,
     /// For a Fetch: whether the node has the memory to let it wait for records.
     pub(crate) may_park: bool,
+    /// What the last Fetch of its connection has left.
+    pub(crate) kept: &'a Kept,
     /// See [`Call::view`].
     pub(crate) view: OnceLock<Option<GatewayView>>,
 }

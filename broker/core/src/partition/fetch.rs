@@ -226,6 +226,18 @@ impl FetchPartition {
         self.isolation.end_of(&self.partition.ends())
     }
 
+    /// Its ends, if a read from `from` is known to find neither records nor an error.
+    pub fn ends_if_caught_up(&self, from: Offset, last_fetched_epoch: LeaderEpoch) -> Option<Ends> {
+        let Source::Local(partition) = &self.partition else {
+            return None;
+        };
+        let ends = partition.ends_if_readable(from)?;
+        let is_caught_up = from == self.isolation.end_of(&ends)
+            && (last_fetched_epoch == LeaderEpoch::NONE
+                || self.check_divergence(from, last_fetched_epoch).is_ok());
+        is_caught_up.then_some(ends)
+    }
+
     /// Whether `from` lies before the open segment, as that is now.
     pub fn is_before_open_segment(&self, from: Offset) -> bool {
         let image = self.core.image();

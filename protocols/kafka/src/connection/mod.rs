@@ -48,6 +48,7 @@ use crate::{
     api::{self, APIS, Api},
     chain::Chain,
     context::{Call, Context},
+    fetch::kept::Kept,
     frame::{Frame, FrameError, FrameLimits, FrameReader},
     gateway::{self, Job, Upstreams},
     handlers,
@@ -168,6 +169,7 @@ struct Shared {
     origin: Option<Origin>,
     drain: CancellationToken,
     in_flight: InFlight,
+    kept: Kept,
 }
 
 /// The reading half.
@@ -300,6 +302,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
                 biased;
                 () = self.shared.drain.cancelled() => return Err(End::Drain),
                 frame = self.frames.next() => frame?,
+                never = self.shared.kept.expire(&self.shared.context.env) => match never {},
             };
             if let Some(mechanism) = session.renewable_by()
                 && login::is_handshake(&frame.bytes)
@@ -329,6 +332,9 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         // The writer lives as long as this half, so the queue is open.
         let place = self.answers.reserve().await.map_err(|_| End::Drain)?;
         let key = request.api().key;
+        if key != ApiKey::Fetch {
+            shared.kept.clear();
+        }
         if key != ApiKey::Produce {
             shared.in_flight.idle().await;
         }
@@ -408,6 +414,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         if pause.is_zero() {
             return;
         }
+        self.shared.kept.clear();
         let context = &self.shared.context;
         let idle = Duration::from_millis(context.config.kafka.connections_idle_ms);
         let sleep = context.env.sleep(pause.min(idle));
@@ -426,6 +433,7 @@ impl Shared {
             // Its own, since a request may cancel it.
             drain: drain.child_token(),
             in_flight: InFlight::default(),
+            kept: Kept::default(),
         }
     }
 
@@ -442,6 +450,7 @@ impl Shared {
             throttle: Throttle::new(client.meter.as_ref()),
             has_fetched: client.has_fetched,
             may_park: false,
+            kept: &self.kept,
             view: OnceLock::new(),
         }
     }

@@ -2,4 +2,5 @@
 //! responses as chains of slices. Nothing here reads a log.
 
 pub(crate) mod encode;
+pub(crate) mod kept;
 pub(crate) mod session;

@@ -7,6 +7,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::Arc,
     time::Duration,
 };
@@ -128,6 +129,22 @@ pub(crate) struct Checkout {
     /// Everything is told, not only news.
     full: bool,
     session: Session,
+    /// What a request without a session wants, unless it names a partition twice.
+    listed: Vec<Wanted>,
+}
+
+/// Whether no partition is named twice. It may err towards `false`.
+fn are_distinct(wanted: &[Wanted]) -> bool {
+    let mut keys = Vec::with_capacity(wanted.len());
+    for run in wanted.chunk_by(|one, next| one.topic == next.topic) {
+        let mut hasher = DefaultHasher::new();
+        run[0].topic.hash(&mut hasher);
+        let topic = hasher.finish();
+        keys.extend(run.iter().map(|wanted| (topic, wanted.index)));
+    }
+    // This sort takes linear time for a rotated list.
+    keys.sort();
+    keys.windows(2).all(|pair| pair[0] != pair[1])
 }
 
 // === impl Session ===
@@ -179,7 +196,7 @@ impl Session {
 
     /// Records a partition's response. Returns whether an incremental response must carry it.
     fn record_response(&mut self, place: u64, response: &PartitionResponse) -> bool {
-        let Some(mut entry) = self.entries.remove(&place) else {
+        let Some(entry) = self.entries.get_mut(&place) else {
             return true;
         };
         let records = response.bytes() > 0;
@@ -198,10 +215,12 @@ impl Session {
         // Who had something, or has failed, goes to the end: nobody starves behind a busy partition, or
         // behind one whose records other brokers are asked for in vain.
         let goes_last = records || response.error != 0;
-        let place = if goes_last { self.take_place() } else { place };
-        self.places
-            .insert((entry.wanted.topic.clone(), entry.wanted.index), place);
-        self.entries.insert(place, entry);
+        if goes_last && let Some(entry) = self.entries.remove(&place) {
+            let place = self.take_place();
+            self.places
+                .insert((entry.wanted.topic.clone(), entry.wanted.index), place);
+            self.entries.insert(place, entry);
+        }
         news
     }
 }
@@ -231,7 +250,10 @@ impl FetchSessions {
                 if self.is_owner(&request) {
                     self.remove(request.id);
                 }
-                let session = Session::new(request.by_id, wanted);
+                let (session, listed) = match request.epoch == EPOCH_FINAL && are_distinct(&wanted) {
+                    true => (Session::default(), wanted),
+                    false => (Session::new(request.by_id, wanted), Vec::new()),
+                };
                 let id = match request.epoch {
                     EPOCH_INITIAL => self.allot(request.principal, session.entries.len()),
                     _ => NO_SESSION,
@@ -241,6 +263,7 @@ impl FetchSessions {
                     id,
                     full: true,
                     session,
+                    listed,
                 })
             }
             _ => self.resume(request, wanted, forgotten),
@@ -286,6 +309,7 @@ impl FetchSessions {
             id: if empty { NO_SESSION } else { request.id },
             full: empty,
             session,
+            listed: Vec::new(),
         })
     }
 
@@ -378,16 +402,20 @@ impl Cache {
 impl Checkout {
     /// What is to be read, in this order, each with its place in the session.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = (u64, &Wanted)> {
-        self.session
-            .entries
-            .iter()
-            .map(|(place, entry)| (*place, &entry.wanted))
+        let entries = self.session.entries.iter();
+        let entries = entries.map(|(place, entry)| (*place, &entry.wanted));
+        entries.chain((0..).zip(&self.listed))
+    }
+
+    /// How many partitions are to be read.
+    pub(crate) fn count(&self) -> usize {
+        self.session.entries.len() + self.listed.len()
     }
 
     /// Without a session, nothing needs to be kept once the request's reads are set up.
     pub(crate) fn release_if_sessionless(&mut self) {
         if self.id == NO_SESSION {
-            self.session = Session::default();
+            (self.session, self.listed) = Default::default();
         }
     }
 

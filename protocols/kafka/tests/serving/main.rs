@@ -6,5 +6,6 @@ mod harness;
 mod min_bytes;
 mod records;
 mod remote_read;
+mod repeated_fetch;
 mod robustness;
 mod versions;

@@ -158,6 +158,15 @@ impl Partition {
         self.inner.shared.ends()
     }
 
+    /// [`Partition::ends`], if it is open and `from` is in its local range.
+    pub fn ends_if_readable(&self, from: Offset) -> Option<Ends> {
+        let state = *self.inner.shared.state.read();
+        let is_readable = state.status == shared::Status::Open
+            && reader::check_range(&state, from).is_ok()
+            && reader::check_local(&state, from).is_ok();
+        is_readable.then_some(state.ends)
+    }
+
     /// Appends. Waits for room, which a rolling partition has only so much of; when it returns, the
     /// append has its place in the order, and the ticket tells what becomes of it.
     ///

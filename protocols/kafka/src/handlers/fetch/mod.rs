@@ -153,8 +153,8 @@ fn response(
         }
         bytes += partition.bytes();
         let records = count_records(&partition.records);
-        metrics.fetched_records.inc_by(records);
         if records > 0 {
+            metrics.fetched_records.inc_by(records);
             let core = call.context.broker.core();
             if let Ok(topic) = core.find_topic(&core.image(), &key.topic_ref()) {
                 core.traffic

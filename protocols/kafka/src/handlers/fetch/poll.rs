@@ -16,6 +16,7 @@ use crate::{
     context::Call,
     fetch::{
         encode::PartitionResponse,
+        kept::{Source, Sources},
         session::{Checkout, TopicKey},
     },
     memory::RESERVE_BYTES,
@@ -50,6 +51,10 @@ pub(super) struct Poll<'a> {
     lease: Option<ByteLease>,
     /// The last read got no lease, so it was cut to the connection's reserve.
     is_short_of_memory: bool,
+    /// What the connection had kept; `None` if this fetch is to leave nothing.
+    kept: Option<Sources>,
+    /// One place for each reading, unless the fetch is waiting.
+    subscriptions: Vec<Option<FetchSubscription>>,
 }
 
 // === impl Poll ===
@@ -62,10 +67,25 @@ impl<'a> Poll<'a> {
         checkout: &Checkout,
         check: &mut ReadCheck<'_>,
     ) -> Self {
+        let count = checkout.count();
+        let kept = call.kept.take(call.broker(), limits.isolation, count);
+        // Which replica serves a rack depends on the offset.
+        let mut kept = kept.filter(|_| limits.rack.is_none());
+        let mut subscriptions = Vec::with_capacity(count);
         let readings = checkout.wanted().map(|(place, wanted)| {
             let permit = check.topic(&wanted.topic);
             let mut reading = Reading::new(place, wanted, permit, limits.rack.clone());
-            reading.resolve(call, limits.isolation);
+            let sources = kept.as_mut().filter(|_| reading.is_permitted());
+            match sources.and_then(|sources| sources.find(wanted)) {
+                Some(found) => {
+                    reading.source = Ok(found.partition);
+                    subscriptions.push(found.subscription);
+                }
+                None => {
+                    reading.resolve(call, limits.isolation);
+                    subscriptions.push(None);
+                }
+            }
             reading
         });
         let readings = readings.collect();
@@ -75,6 +95,8 @@ impl<'a> Poll<'a> {
             readings,
             lease: None,
             is_short_of_memory: false,
+            kept,
+            subscriptions,
         }
     }
 
@@ -84,12 +106,10 @@ impl<'a> Poll<'a> {
         if self.limits.wait.is_zero() || self.is_enough() {
             return;
         }
-        let notify = Arc::new(Notify::new());
-        let subscribe = |reading: &Reading| Some(reading.source.as_ref().ok()?.subscribe(&notify));
-        let subscriptions: Vec<_> = self.readings.iter().map(subscribe).collect();
+        let notify = self.kept.as_ref().map(Sources::notify).unwrap_or_default();
+        let mut look = self.subscribe(&notify);
+        let subscriptions = take(&mut self.subscriptions);
         let mut deadline = self.call.context.env.sleep(self.limits.wait);
-        // Subscribed first and looked second: what came in between is seen here.
-        let mut look = self.readings.iter().any(Reading::moved);
         loop {
             if look && self.look(&subscriptions).await {
                 break;
@@ -98,6 +118,7 @@ impl<'a> Poll<'a> {
             // A parked fetch must not keep the node's memory for records from those that can be answered.
             if self.lease.take().is_some() || self.is_short_of_memory {
                 self.readings.iter_mut().for_each(Reading::discard);
+                self.kept = None;
             }
             let metrics = &self.call.context.metrics;
             let _parked = metrics.park();
@@ -106,15 +127,31 @@ impl<'a> Poll<'a> {
                 () = self.call.drain.cancelled() => break,
                 () = notify.notified() => metrics.fetch_wakeups.inc(),
                 () = &mut deadline => {
-                    // Less than was asked for is better than nothing.
-                    if self.readings.iter().any(Reading::moved) {
+                    // Less than was asked for is better than nothing. While its partitions are to be kept,
+                    // it has no thresholds, and any record would have woken it.
+                    if self.kept.is_none() && self.readings.iter().any(Reading::moved) {
                         self.read_all().await;
                     }
                     break;
                 }
             }
         }
-        drop(subscriptions);
+        self.subscriptions = subscriptions;
+    }
+
+    /// Subscribes to the partitions that have no subscription yet. Returns whether one of them has moved
+    /// since it was read.
+    fn subscribe(&mut self, notify: &Arc<Notify>) -> bool {
+        let mut has_moved = false;
+        for (reading, subscription) in self.readings.iter().zip(&mut self.subscriptions) {
+            if subscription.is_none()
+                && let Ok(source) = &reading.source
+            {
+                *subscription = Some(source.subscribe(notify));
+                has_moved |= reading.moved();
+            }
+        }
+        has_moved
     }
 
     /// Returns whether the wait is over. `subscriptions` has a place for each reading.
@@ -134,6 +171,7 @@ impl<'a> Poll<'a> {
                 return true;
             }
         }
+        self.kept = None;
         let places = subscriptions.iter().zip(before).zip(self.shares());
         for ((subscription, before), share) in places {
             if let Some((subscription, before)) = subscription.as_ref().zip(before) {
@@ -192,6 +230,7 @@ impl<'a> Poll<'a> {
             }
         }
         // Not woken by new data: a partition was cut, failed or is gone. Look anew.
+        self.kept = None;
         for reading in &mut self.readings {
             reading.resolve(call, isolation);
         }
@@ -230,6 +269,10 @@ impl<'a> Poll<'a> {
     /// Reads every partition in order, within the limits. The first batch of the first partition
     /// that has one is returned whatever its size (KIP-74).
     async fn read_all(&mut self) {
+        let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
+        for reading in &mut self.readings {
+            reading.answer_if_caught_up(aborted_list);
+        }
         let bytes_max = self.lease_memory();
         self.read_here(bytes_max, true).await;
         if self.read_remote(bytes_max).await {
@@ -250,6 +293,9 @@ impl<'a> Poll<'a> {
         for (done, reading) in self.readings.iter_mut().enumerate() {
             if done > 0 && done.is_multiple_of(PARTITIONS_PER_CHARGE) {
                 charge_work(CHARGE_BYTES).await;
+            }
+            if reading.is_caught_up {
+                continue;
             }
             let wanted = reading.partition_bytes_max();
             let fits = wanted.saturating_add(reserved) <= remaining;
@@ -316,8 +362,9 @@ impl<'a> Poll<'a> {
     /// node's memory, the others go on in steps of their connection's reserve.
     fn lease_memory(&mut self) -> usize {
         (self.lease, self.is_short_of_memory) = (None, false);
-        let available = self.readings.iter().map(Reading::available);
-        let wanted = available
+        let unread = self.readings.iter().filter(|it| !it.is_caught_up);
+        let wanted = unread
+            .map(Reading::available)
             .fold(0, usize::saturating_add)
             .min(self.limits.bytes_max);
         if wanted <= RESERVE_BYTES {
@@ -334,10 +381,22 @@ impl<'a> Poll<'a> {
     pub(super) fn into_responses(
         self,
     ) -> (Vec<(u64, TopicKey, PartitionResponse)>, Option<ByteLease>) {
-        let partitions = self
-            .readings
-            .into_iter()
-            .map(|reading| (reading.place, reading.wanted.topic, reading.response));
-        (partitions.collect(), self.lease)
+        let mut responses = Vec::with_capacity(self.readings.len());
+        let readings = self.readings.into_iter().zip(self.subscriptions);
+        let sources = readings.filter_map(|(reading, subscription)| {
+            let is_served = reading.response.error == 0;
+            let topic = reading.wanted.topic.clone();
+            responses.push((reading.place, topic, reading.response));
+            Some(Source {
+                partition: reading.source.ok().filter(|_| is_served)?,
+                wanted: reading.wanted,
+                subscription,
+            })
+        });
+        match self.kept {
+            Some(taken) => self.call.kept.put(taken, sources),
+            None => sources.for_each(drop),
+        }
+        (responses, self.lease)
     }
 }

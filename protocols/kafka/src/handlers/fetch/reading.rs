@@ -49,6 +49,8 @@ pub(super) struct Reading {
     /// The offset after the records in the response.
     next: Offset,
     pub(super) remote: RemoteRead,
+    /// [`Reading::answer_if_caught_up`] has made the response, so there is nothing to read.
+    pub(super) is_caught_up: bool,
     pub(super) response: PartitionResponse,
 }
 
@@ -71,6 +73,7 @@ impl Reading {
             readable_end: Offset(-1),
             next: Offset(wanted.offset),
             remote: RemoteRead::No,
+            is_caught_up: false,
             response: PartitionResponse::failed(wanted.index, 0),
         }
     }
@@ -173,6 +176,30 @@ impl Reading {
         self.source.as_ref().is_ok_and(|source| {
             source.high_watermark() != self.seen || source.readable_end() != self.readable_end
         })
+    }
+
+    /// Answers for a consumer that has all there is, with one look at the partition. Most partitions of
+    /// most fetches are like that.
+    pub(super) fn answer_if_caught_up(&mut self, aborted_list: bool) {
+        let (from, last_epoch) = (Offset(self.wanted.offset), self.wanted.last_epoch);
+        let is_plain = self.remote == RemoteRead::No && self.rack.is_none();
+        let source = self.source.as_ref().ok().filter(|_| is_plain);
+        let ends = source.and_then(|source| source.ends_if_caught_up(from, LeaderEpoch(last_epoch)));
+        self.is_caught_up = ends.is_some();
+        let Some(ends) = ends else { return };
+        (self.seen, self.readable_end, self.next) = (ends.committed_end, from, from);
+        self.response = PartitionResponse {
+            last_stable_offset: ends.stable_end.0,
+            high_watermark: ends.committed_end.0,
+            log_start: ends.log_start.0,
+            aborted: aborted_list.then(Vec::new),
+            ..PartitionResponse::failed(self.wanted.index, 0)
+        };
+    }
+
+    /// Whether the caller has the right to read it.
+    pub(super) fn is_permitted(&self) -> bool {
+        self.permit.is_ok()
     }
 
     pub(super) async fn read(
