@@ -7,6 +7,7 @@ mod disk;
 mod gaps;
 mod partition;
 mod placement;
+mod reverse_index;
 pub(crate) mod tier;
 mod topic_index;
 
@@ -25,6 +26,7 @@ pub use self::{
         SegmentState,
     },
     placement::{Assignment, BrokerAttributes, Holdings},
+    reverse_index::ReverseIndex,
     tier::{Hole, ManifestRef, TIER_HOLES_MAX, TierRecord, TierState},
     topic_index::TopicIndex,
 };
@@ -77,6 +79,8 @@ pub struct Image {
     pub mqtt_routes: Arc<RouteTable>,
     /// ACLs, quotas and bans.
     pub security: SecurityState,
+    /// What is derived from `routes` and the bans.
+    pub reverse_index: ReverseIndex,
     /// What the cluster knows of its object store.
     pub tier: TierState,
     /// The restore of a backup, once one has begun.

@@ -117,7 +117,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
             add_copies(Arc::make_mut(topic), brokers);
         }
     }
+    let routes: imbl::OrdMap<_, _> = form.routes.into_iter().collect();
     Ok(Image {
+        reverse_index: crate::image::ReverseIndex::of(&routes, &form.security),
         version: form.version,
         cluster_id: form.cluster_id,
         feature_level: form.feature_level,
@@ -149,7 +151,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         mqtt_routes: form.mqtt_routes,
         tier: form.tier,
         restore: form.restore,
-        routes: form.routes.into_iter().collect(),
+        routes,
     })
 }
 

@@ -111,6 +111,8 @@ pub struct Access {
     /// By leader, how many more batches may be forwarded to it now.
     call_credits: DashMap<BrokerId, Arc<Semaphore>>,
     tails: Arc<Tails>,
+    /// See [`Core::take_awaited_topics`].
+    awaited: parking_lot::Mutex<std::collections::BTreeSet<mainstem_record::TopicId>>,
     /// Numbers of batches of appends; they only grow.
     numbers: AtomicU64,
 }
@@ -166,6 +168,7 @@ impl Access {
             forwarders: DashMap::new(),
             call_credits: DashMap::new(),
             tails: Arc::default(),
+            awaited: Default::default(),
             numbers: AtomicU64::new(1),
         }
     }

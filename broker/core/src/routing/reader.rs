@@ -38,6 +38,17 @@ impl Core {
     /// to follow its leader; until that has answered, it is [`ErrorCode::LeaderNotAvailable`], and
     /// [`Core::opened_partitions`] tells when it is worth asking again.
     pub fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
+        match (self.try_reader(id), self.access()) {
+            (Err(ErrorCode::LeaderNotAvailable), Some(access)) => {
+                access.awaited.lock().insert(id.topic);
+                // It may have opened, and the awaited topics been taken, before this one was among them.
+                self.try_reader(id)
+            }
+            (result, _) => result,
+        }
+    }
+
+    fn try_reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
         let here = self.log.partition(id);
         let Some(access) = self.access() else {
             return match here {
@@ -63,6 +74,13 @@ impl Core {
             here,
             tail: Some(tail),
         })
+    }
+
+    /// The topics of which [`Core::reader`] has found a partition not open since the last call. For one caller,
+    /// who asks for them again whenever [`Core::opened_partitions`] has moved.
+    pub fn take_awaited_topics(&self) -> std::collections::BTreeSet<mainstem_record::TopicId> {
+        let awaited = self.access().map(|access| &access.awaited);
+        awaited.map(|it| std::mem::take(&mut *it.lock())).unwrap_or_default()
     }
 
     /// A reader that follows the leader, also before that has answered; see [`Reader::tail_ends`].

@@ -104,6 +104,8 @@ impl Hub {
                 // A new topic is in the metadata before its partitions are open. While this lock is
                 // held, every topic of the image has its partitions open.
                 let topics_stand_still = hub.core.topics_change.lock().await;
+                // Before the image is taken, which then has them all.
+                let awaited = is_again.then(|| hub.core.take_awaited_topics());
                 let image = hub.core.image();
                 let ids = topics_to_look_at(&last, &image);
                 let before: BTreeMap<_, _> =
@@ -113,9 +115,9 @@ impl Hub {
                 if now != before {
                     hub.topics_changed(&image, &before, &now, &all);
                 }
-                if is_again {
+                if let Some(awaited) = awaited {
                     // What could not be followed when it was wanted.
-                    let topics = image.topics_by_id.values().cloned();
+                    let topics = awaited.iter().filter_map(|id| image.topic_by_id(*id).cloned());
                     hub.add_all_feeds(
                         &image,
                         &topics
@@ -167,6 +169,9 @@ impl Hub {
         if closed {
             for entry in &self.sessions.online {
                 let mut state = entry.state.lock();
+                if state.inbox.used().is_none() {
+                    continue;
+                }
                 state.close_feeds(image, |partition| is_open(&partition.topic));
                 state.inbox.close_replay_feeds(
                     |partition| is_open(&partition.topic),

@@ -63,7 +63,7 @@ pub struct Quotas(Arc<Shared>);
 pub struct Meter {
     shared: Arc<Shared>,
     /// Its number in [`Slots`].
-    number: u64,
+    number: usize,
     /// The version of the limits that `limits` is from.
     version: AtomicU64,
     /// One bit for each [`Rate`] that has a limit.

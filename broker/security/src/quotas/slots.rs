@@ -8,8 +8,10 @@ use std::{
     sync::Arc,
 };
 
+use imbl::ordmap::DiffItem;
 use mainstem_broker_core::{Caller, Principal, Protocol};
 use mainstem_metadata::security::SecurityState;
+use slab::Slab;
 
 use super::{TooManyConnections, entities};
 use crate::{QuotaEntity, QuotaKey};
@@ -18,22 +20,23 @@ const KEY: QuotaKey = QuotaKey::MaxConnections;
 
 #[derive(Default)]
 pub(super) struct Slots {
-    next_number: u64,
-    callers: HashMap<u64, Caller>,
-    /// For each owner, how many connections each of its clients has.
-    taken: HashMap<QuotaEntity, HashMap<Client, usize>>,
+    callers: Slab<Caller>,
+    taken: Taken,
 }
+
+/// For each owner, how many connections each of its clients has.
+type Taken = HashMap<QuotaEntity, HashMap<Client, usize>>;
 
 /// What takes one slot.
 #[derive(PartialEq, Eq, Hash)]
 enum Client {
-    Connection(u64),
+    Connection(usize),
     /// The old and the new connection of a takeover are one client.
     Session(Principal, Arc<str>),
 }
 
 impl Client {
-    fn of(number: u64, caller: &Caller) -> Self {
+    fn of(number: usize, caller: &Caller) -> Self {
         match caller.protocol == Protocol::Mqtt && !caller.client_id.is_empty() {
             true => Self::Session(caller.principal.clone(), caller.client_id.clone()),
             false => Self::Connection(number),
@@ -52,6 +55,30 @@ fn limits(
         .chain(of_address)
 }
 
+fn count(taken: &mut Taken, state: &SecurityState, number: usize, caller: &Caller) {
+    for (owner, _) in limits(state, caller) {
+        let clients = taken.entry(owner).or_default();
+        *clients.entry(Client::of(number, caller)).or_default() += 1;
+    }
+}
+
+fn uncount(taken: &mut Taken, state: &SecurityState, number: usize, caller: &Caller) {
+    for (owner, _) in limits(state, caller) {
+        let Entry::Occupied(mut clients) = taken.entry(owner) else {
+            continue;
+        };
+        if let Entry::Occupied(mut count) = clients.get_mut().entry(Client::of(number, caller)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+        if clients.get().is_empty() {
+            clients.remove();
+        }
+    }
+}
+
 // === impl Slots ===
 
 impl Slots {
@@ -60,8 +87,8 @@ impl Slots {
         &mut self,
         state: &SecurityState,
         caller: &Caller,
-    ) -> Result<u64, TooManyConnections> {
-        let number = self.next_number;
+    ) -> Result<usize, TooManyConnections> {
+        let number = self.callers.vacant_key();
         for (owner, limit) in limits(state, caller) {
             if let Some(clients) = self.taken.get(&owner)
                 && clients.len() as f64 >= limit
@@ -74,65 +101,44 @@ impl Slots {
     }
 
     /// As [`Self::take`], whatever the limits.
-    pub(super) fn add(&mut self, state: &SecurityState, caller: &Caller) -> u64 {
-        let number = self.next_number;
-        self.next_number += 1;
-        self.insert(state, number, caller.clone());
+    pub(super) fn add(&mut self, state: &SecurityState, caller: &Caller) -> usize {
+        let number = self.callers.insert(caller.clone());
+        count(&mut self.taken, state, number, caller);
         number
     }
 
-    pub(super) fn caller(&self, number: u64) -> Option<&Caller> {
-        self.callers.get(&number)
+    pub(super) fn caller(&self, number: usize) -> Option<&Caller> {
+        self.callers.get(number)
     }
 
-    pub(super) fn release(&mut self, state: &SecurityState, number: u64) -> Option<Caller> {
-        let caller = self.callers.remove(&number)?;
-        for (owner, _) in limits(state, &caller) {
-            let Entry::Occupied(mut clients) = self.taken.entry(owner) else {
-                continue;
-            };
-            if let Entry::Occupied(mut count) = clients.get_mut().entry(Client::of(number, &caller))
-            {
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
-                }
-            }
-            if clients.get().is_empty() {
-                clients.remove();
-            }
+    pub(super) fn release(&mut self, state: &SecurityState, number: usize) {
+        if let Some(caller) = self.callers.try_remove(number) {
+            uncount(&mut self.taken, state, number, &caller);
         }
-        Some(caller)
     }
 
-    pub(super) fn rename(&mut self, state: &SecurityState, number: u64, client_id: &Arc<str>) {
-        if let Some(mut caller) = self.release(state, number) {
+    pub(super) fn rename(&mut self, state: &SecurityState, number: usize, client_id: &Arc<str>) {
+        if let Some(caller) = self.callers.get_mut(number) {
+            uncount(&mut self.taken, state, number, caller);
             caller.client_id = client_id.clone();
-            self.insert(state, number, caller);
+            count(&mut self.taken, state, number, caller);
         }
     }
 
     /// Counts all connections anew if other entities have this quota in `new` than in `old`.
     pub(super) fn recount(&mut self, old: &SecurityState, new: &SecurityState) {
-        fn limited(state: &SecurityState) -> impl Iterator<Item = &QuotaEntity> {
-            let quotas = state.quotas.iter();
-            quotas.filter_map(|(entity, limits)| limits.contains_key(&KEY).then_some(entity))
-        }
-        if limited(old).eq(limited(new)) {
+        // The difference skips what the two maps share.
+        let has_changed = old.quotas.diff(&new.quotas).any(|item| match item {
+            DiffItem::Add(_, limits) | DiffItem::Remove(_, limits) => limits.contains_key(&KEY),
+            DiffItem::Update { old, new } => old.1.contains_key(&KEY) != new.1.contains_key(&KEY),
+        });
+        if !has_changed {
             return;
         }
         self.taken.clear();
-        for (number, caller) in std::mem::take(&mut self.callers) {
-            self.insert(new, number, caller);
+        for (number, caller) in &self.callers {
+            count(&mut self.taken, new, number, caller);
         }
-    }
-
-    fn insert(&mut self, state: &SecurityState, number: u64, caller: Caller) {
-        for (owner, _) in limits(state, &caller) {
-            let clients = self.taken.entry(owner).or_default();
-            *clients.entry(Client::of(number, &caller)).or_default() += 1;
-        }
-        self.callers.insert(number, caller);
     }
 }
 

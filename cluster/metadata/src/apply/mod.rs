@@ -311,6 +311,7 @@ fn decide_route(
         target,
         since_version: image.version,
     };
+    image.reverse_index.add_level(level, target);
     image.routes.insert(level.to_owned(), route.clone());
     Ok(Applied::RouteDecided { route })
 }

@@ -56,15 +56,18 @@ pub(super) fn alter_bans(
     remove: &[BanTarget],
     now_ms: i64,
 ) -> Result<Applied, ApplyError> {
-    change(image, |state| {
-        let is_over = |until_ms: &Option<i64>| until_ms.is_some_and(|ms| ms <= now_ms);
-        let over = state.bans.iter().filter(|(_, until_ms)| is_over(until_ms));
-        let over: Vec<_> = over.map(|(target, _)| target.clone()).collect();
-        for target in over.iter().chain(remove) {
-            state.bans.remove(target);
+    let mut index = image.reverse_index.clone();
+    let applied = change(image, |state| {
+        for target in index.ended_bans(now_ms).iter().chain(remove) {
+            index.replace_ban(target, state.bans.remove(target).flatten(), None);
         }
-        state.bans.extend(add.iter().cloned());
-    })
+        for (target, until_ms) in add {
+            let old_ms = state.bans.insert(target.clone(), *until_ms).flatten();
+            index.replace_ban(target, old_ms, *until_ms);
+        }
+    })?;
+    image.reverse_index = index;
+    Ok(applied)
 }
 
 /// Edits a copy, which shares its structure, and keeps it if it is within the limits.
@@ -152,6 +155,23 @@ mod tests {
         let two = add_acls(ACLS_MAX..ACLS_MAX + 2);
         assert!(apply(&mut image, 2, &two).is_err());
         assert_eq!(image.security.acls.len(), ACLS_MAX - 1);
+    }
+
+    #[test]
+    fn only_the_last_end_of_a_ban_counts_also_after_a_snapshot() {
+        let mut image = Image {
+            feature_level: FeatureLevel::V2,
+            ..Image::default()
+        };
+        for (name, until_ms) in [("a", 5), ("b", 5), ("c", 50), ("a", 50), ("c", 5)] {
+            apply(&mut image, 1, &ban(name, Some(until_ms), 0)).unwrap();
+        }
+        apply(&mut image, 2, &ban("b", None, 0)).unwrap();
+        let mut read = snapshot::decode(&snapshot::encode(&image).unwrap()).unwrap();
+        assert_eq!(read, image);
+        apply(&mut read, 3, &ban("d", None, 10)).unwrap();
+        let left = ["a", "b", "d"].map(|name| BanTarget::User(name.to_owned()));
+        assert!(read.security.bans.keys().eq(&left));
     }
 
     #[test]

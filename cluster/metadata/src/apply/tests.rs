@@ -163,6 +163,8 @@ fn check_invariants(image: &Image) {
     assert_eq!(image.topics.len(), image.topics_by_id.len());
     let counted = crate::image::TopicIndex::of(image.topics_by_id.values());
     assert_eq!(image.topic_index, counted);
+    let reversed = crate::image::ReverseIndex::of(&image.routes, &image.security);
+    assert_eq!(image.reverse_index, reversed);
     for (name, id) in &image.topics {
         let topic = image.topic_by_id(*id).expect("topic of a name");
         assert_eq!((&topic.name, topic.id), (name, *id));

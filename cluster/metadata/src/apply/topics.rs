@@ -17,7 +17,7 @@ use super::{
 use crate::{
     FeatureLevel,
     command::{Applied, ApplyError, Command, NewSegment, NextSegment},
-    image::{Image, PartitionRecord, RouteTarget, SegmentRecord, Topic},
+    image::{Image, PartitionRecord, SegmentRecord, Topic},
 };
 
 /// Whether Kafka would take it as a topic's name.
@@ -100,13 +100,7 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
         image.epoch_floors.deleted(&topic.name, last);
     }
     // With the records gone, nothing is left that a decision could keep together.
-    let dangling: Vec<String> = image
-        .routes
-        .iter()
-        .filter(|(_, route)| route.target == RouteTarget::OwnTopic(id))
-        .map(|(level, _)| level.clone())
-        .collect();
-    for level in dangling {
+    for level in image.reverse_index.take_levels(id) {
         image.routes.remove(&level);
     }
     super::mqtt_routes::topic_deleted(image, topic.id, &topic.name);
