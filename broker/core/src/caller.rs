@@ -38,7 +38,9 @@ pub struct Caller {
 impl Principal {
     /// Who has proved nothing (Kafka's name for it).
     pub fn anonymous() -> Self {
-        Self(Arc::from(ANONYMOUS))
+        static SHARED: std::sync::LazyLock<Arc<str>> =
+            std::sync::LazyLock::new(|| ANONYMOUS.into());
+        Self(SHARED.clone())
     }
 
     /// The user with this name.

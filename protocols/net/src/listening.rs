@@ -62,7 +62,8 @@ pub struct Connection {
     pub peer: SocketAddr,
     /// Different for each connection of the listeners that share their [`NetMetrics`].
     pub id: u64,
-    /// Cancelled when the connection should finish its work and close.
+    /// Cancelled when the connection should finish its work and close. Other connections share it, so a
+    /// handler that wants to cancel one takes a child of it.
     pub drain: CancellationToken,
     /// What is known of it before its login.
     pub pending: PendingLogin,
@@ -105,7 +106,7 @@ pub(crate) struct Shared {
     accepting: TaskTracker,
     stop: CancellationToken,
     drain: CancellationToken,
-    /// The parents of the connections' tokens, each a child of `drain`.
+    /// The connections' tokens, each a child of `drain`.
     cohorts: Vec<parking_lot::Mutex<Arc<CancellationToken>>>,
     is_rejecting: std::sync::atomic::AtomicBool,
     /// That of the options, until it is changed.
@@ -470,7 +471,7 @@ impl Acceptor {
             stream,
             peer,
             id,
-            drain: cohort.child_token(),
+            drain: CancellationToken::clone(&cohort),
             pending: pending.unwrap_or_default(),
         };
         tracing::debug!(listener, %peer, connection = connection.id, "accepted");

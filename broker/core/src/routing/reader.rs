@@ -80,7 +80,9 @@ impl Core {
     /// who asks for them again whenever [`Core::opened_partitions`] has moved.
     pub fn take_awaited_topics(&self) -> std::collections::BTreeSet<mainstem_record::TopicId> {
         let awaited = self.access().map(|access| &access.awaited);
-        awaited.map(|it| std::mem::take(&mut *it.lock())).unwrap_or_default()
+        awaited
+            .map(|it| std::mem::take(&mut *it.lock()))
+            .unwrap_or_default()
     }
 
     /// A reader that follows the leader, also before that has answered; see [`Reader::tail_ends`].

@@ -117,7 +117,9 @@ impl Hub {
                 }
                 if let Some(awaited) = awaited {
                     // What could not be followed when it was wanted.
-                    let topics = awaited.iter().filter_map(|id| image.topic_by_id(*id).cloned());
+                    let topics = awaited
+                        .iter()
+                        .filter_map(|id| image.topic_by_id(*id).cloned());
                     hub.add_all_feeds(
                         &image,
                         &topics

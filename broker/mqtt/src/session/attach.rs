@@ -45,7 +45,10 @@ impl Hub {
             );
         }
         let caller = Caller {
-            client_id: Arc::from(request.client_id.as_str()),
+            client_id: match *caller.client_id == *request.client_id {
+                true => caller.client_id.clone(),
+                false => Arc::from(request.client_id.as_str()),
+            },
             ..caller.clone()
         };
         let user = match &self.rules {
@@ -268,7 +271,7 @@ impl Hub {
         state.subscriptions_version += 1;
         state.inbound.clear();
         state.cursors.clear();
-        state.inbox = super::inbox::Inbox::new(self.queue_limits());
+        state.inbox = super::inbox::LazyInbox::new(self.queue_limits());
     }
 
     /// The new owner epoch is durable before the client hears of it, if the session is to outlive
@@ -358,7 +361,8 @@ impl Hub {
         topic: &mainstem_metadata::Topic,
         start: StartAt,
     ) {
-        if topic.internal || !self.is_readable(topic) {
+        if topic.internal || entry.state.lock().subscriptions.is_empty() || !self.is_readable(topic)
+        {
             return;
         }
         super::history::add_feeds(self, entry, image, topic);

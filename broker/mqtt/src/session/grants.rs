@@ -197,9 +197,12 @@ impl Hub {
         }
         let returned = {
             let mut state = entry.state.lock();
-            let returned = state.inbox.withdraw_shared(|group| !group.admits(&rights));
+            let returned = state
+                .inbox
+                .used()
+                .map(|it| it.withdraw_shared(|group| !group.admits(&rights)));
             rules.of_session(&mut state).set_granted(&rights);
-            returned
+            returned.unwrap_or_default()
         };
         rules.count_skipped(returned.len());
         for (group, partition, offset) in returned {

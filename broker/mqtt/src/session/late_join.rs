@@ -109,7 +109,7 @@ impl Interrupted {
     /// Call it before the feeds take the cursors.
     pub(super) fn take(state: &mut State) -> Option<Self> {
         Some(Self {
-            filters: state.inbox.take_interrupted()?,
+            filters: state.inbox.used()?.take_interrupted()?,
             cursors: state.cursors.clone(),
         })
     }

@@ -68,7 +68,7 @@ use tokio::sync::Notify;
 pub use self::registry::SESSIONS_TOPIC;
 use self::{
     grants::Narrowed,
-    inbox::{Inbox, QueueLimits},
+    inbox::{LazyInbox, QueueLimits},
     intents::Inbound,
     order::{Appends, Pending},
     records::{Options, OutboundRecord, SessionRecord},
@@ -161,7 +161,7 @@ pub(crate) struct State {
     /// QoS 2 publishes of this owner epoch.
     pub(crate) publishes: u32,
     /// Outbound.
-    pub(crate) inbox: Inbox,
+    pub(crate) inbox: LazyInbox,
     /// Where partitions without a feed go on: all of them while there is no connection.
     pub(crate) cursors: HashMap<PartitionId, Offset>,
     /// How feeds are to begin that wait for their partition's end, which a node without a replica
@@ -301,7 +301,7 @@ impl State {
             last_starts: None,
             inbound: HashMap::new(),
             publishes: 0,
-            inbox: Inbox::new(limits),
+            inbox: LazyInbox::new(limits),
             cursors: HashMap::new(),
             deferred: BTreeMap::new(),
             appends: None,

@@ -37,7 +37,9 @@ struct Waiting<'a>(&'a SessionEntry);
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().inbox.set_waiting(false);
+        if let Some(inbox) = self.0.state.lock().inbox.used() {
+            inbox.set_waiting(false);
+        }
     }
 }
 
@@ -53,8 +55,10 @@ impl Session {
         {
             let mut state = self.entry.state.lock();
             // After a takeover, what was handed out is the next connection's.
-            if state.epoch == self.epoch {
-                state.inbox.forget_handed();
+            if state.epoch == self.epoch
+                && let Some(inbox) = state.inbox.used()
+            {
+                inbox.forget_handed();
             }
         }
         loop {
@@ -145,6 +149,9 @@ impl Session {
         }
         if self.hub.is_closing() {
             return Step::Event(SessionEvent::Shutdown);
+        }
+        if state.inbox.used().is_none() {
+            return Step::Wait { is_held: false };
         }
         let window = state.inbox.ask(window);
         if let Some(step) = self.preliminary_step(&mut state, now_ms) {

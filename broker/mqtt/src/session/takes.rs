@@ -59,7 +59,13 @@ impl Hub {
     /// Gets the answers that an earlier connection has missed. `None` if a group has no coordinator.
     pub(crate) async fn resolve_takes(self: &Arc<Self>, entry: &SessionEntry) -> Option<()> {
         loop {
-            let Some(take) = entry.state.lock().inbox.open_take() else {
+            let Some(take) = entry
+                .state
+                .lock()
+                .inbox
+                .used()
+                .and_then(|it| it.open_take())
+            else {
                 return Some(());
             };
             let resolving = self.shares.members.resolve(self, (&take, &entry.client_id));

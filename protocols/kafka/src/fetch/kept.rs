@@ -121,7 +121,11 @@ impl Sources {
                 && known.topic == wanted.topic
                 && known.current_epoch == wanted.current_epoch
         };
-        let found = self.sources.iter().take(self.steps_left + 1).position(is_it);
+        let found = self
+            .sources
+            .iter()
+            .take(self.steps_left + 1)
+            .position(is_it);
         let steps = found.unwrap_or(self.sources.len());
         self.steps_left = self.steps_left.saturating_sub(steps);
         self.sources.rotate_left(found?);

@@ -250,7 +250,8 @@ impl FetchSessions {
                 if self.is_owner(&request) {
                     self.remove(request.id);
                 }
-                let (session, listed) = match request.epoch == EPOCH_FINAL && are_distinct(&wanted) {
+                let (session, listed) = match request.epoch == EPOCH_FINAL && are_distinct(&wanted)
+                {
                     true => (Session::default(), wanted),
                     false => (Session::new(request.by_id, wanted), Vec::new()),
                 };

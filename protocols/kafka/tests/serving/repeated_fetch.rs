@@ -37,9 +37,18 @@ fn fetch(first: i32, offset: i64, wait_ms: i32) -> FetchRequest {
 /// The error, the high watermark and the values of partition 0. The others must have no records.
 async fn read(client: &mut Client, request: &FetchRequest) -> (i16, i64, Vec<String>) {
     let response = Env::real().timeout(HUNG, client.call(12, request)).await;
-    let mut partitions = response.expect("it is woken").responses.remove(0).partitions;
+    let mut partitions = response
+        .expect("it is woken")
+        .responses
+        .remove(0)
+        .partitions;
     partitions.sort_by_key(|it| it.partition_index);
-    assert!(partitions.iter().map(|it| it.partition_index).eq(0..PARTITIONS));
+    assert!(
+        partitions
+            .iter()
+            .map(|it| it.partition_index)
+            .eq(0..PARTITIONS)
+    );
     assert!(partitions[1..].iter().all(|it| it.high_watermark <= 0));
     let first = &partitions[0];
     let records = first.records.as_ref().expect("never null");

@@ -316,7 +316,10 @@ pub(crate) async fn finish(
         Some(leave) => session.disconnect(leave).await,
         None => drop(session),
     }
-    if writable {
+    // Nothing follows a client's DISCONNECT, so nothing unread can reset the connection. The other
+    // transports have a farewell of their own.
+    let is_over = matches!(end, End::Client { .. }) && transport == Transport::Tcp;
+    if writable && !is_over {
         close(context, stream).await;
     } else {
         drop(stream);

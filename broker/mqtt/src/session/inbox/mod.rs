@@ -25,6 +25,7 @@
 mod backlog;
 mod flow;
 mod lane;
+mod lazy;
 mod overtakers;
 mod owed;
 mod replays;
@@ -47,7 +48,7 @@ use self::{
     lane::{Batch, Lane},
     replays::Replay,
 };
-pub(crate) use self::{backlog::BacklogLimits, flow::StallBudget};
+pub(crate) use self::{backlog::BacklogLimits, flow::StallBudget, lazy::LazyInbox};
 pub(crate) use super::{
     feed::{Feed, Mode, Qos0},
     flight::{Flight, FlightSource},

@@ -184,7 +184,8 @@ impl Reading {
         let (from, last_epoch) = (Offset(self.wanted.offset), self.wanted.last_epoch);
         let is_plain = self.remote == RemoteRead::No && self.rack.is_none();
         let source = self.source.as_ref().ok().filter(|_| is_plain);
-        let ends = source.and_then(|source| source.ends_if_caught_up(from, LeaderEpoch(last_epoch)));
+        let ends =
+            source.and_then(|source| source.ends_if_caught_up(from, LeaderEpoch(last_epoch)));
         self.is_caught_up = ends.is_some();
         let Some(ends) = ends else { return };
         (self.seen, self.readable_end, self.next) = (ends.committed_end, from, from);

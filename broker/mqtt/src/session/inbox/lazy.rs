@@ -1,0 +1,107 @@
+//! An inbox that takes no memory until it is needed: many devices only publish.
+//!
+//! Any use as an [`Inbox`] creates it. The methods here hide those of the same name, and are the ones
+//! that a session without subscriptions calls. They do what an empty inbox would.
+
+use std::{
+    cell::OnceCell,
+    ops::{Deref, DerefMut},
+    sync::Arc,
+};
+
+use mainstem_record::{Offset, PartitionId};
+
+use super::{BacklogLimits, Flight, Inbox, QueueLimits, StallBudget};
+
+#[derive(Debug)]
+pub(crate) struct LazyInbox {
+    inbox: OnceCell<Box<Inbox>>,
+    limits: QueueLimits,
+    /// Of the present connection.
+    budget: Option<Arc<StallBudget>>,
+    window: Option<u16>,
+}
+
+impl LazyInbox {
+    pub(crate) fn new(limits: QueueLimits) -> Self {
+        Self {
+            inbox: OnceCell::new(),
+            limits,
+            budget: None,
+            window: None,
+        }
+    }
+
+    /// The inbox, if it has been created.
+    pub(crate) fn used(&mut self) -> Option<&mut Inbox> {
+        self.inbox.get_mut().map(|inbox| &mut **inbox)
+    }
+
+    pub(crate) fn set_budget(&mut self, budget: Arc<StallBudget>) {
+        match self.used() {
+            Some(inbox) => inbox.set_budget(budget),
+            None => self.budget = Some(budget),
+        }
+    }
+
+    pub(crate) fn set_window(&mut self, window: u16) {
+        match self.used() {
+            Some(inbox) => inbox.set_window(window),
+            None => self.window = Some(window),
+        }
+    }
+
+    pub(crate) fn limit_backlog(&mut self, limits: BacklogLimits) {
+        if self.used().is_some() || limits != BacklogLimits::default() {
+            (**self).limit_backlog(limits);
+        }
+    }
+
+    pub(crate) fn detach(&mut self) -> super::Returned {
+        (self.budget, self.window) = (None, None);
+        self.used().map(Inbox::detach).unwrap_or_default()
+    }
+
+    pub(crate) fn positions(&self) -> Vec<(PartitionId, Offset)> {
+        let inbox = self.inbox.get();
+        inbox.map(|inbox| inbox.positions()).unwrap_or_default()
+    }
+
+    pub(crate) fn inflight(&self) -> Vec<(u16, &Flight)> {
+        let inbox = self.inbox.get();
+        inbox.map(|inbox| inbox.inflight()).unwrap_or_default()
+    }
+
+    pub(crate) fn inflight_count(&self) -> usize {
+        self.inbox.get().map_or(0, |inbox| inbox.inflight_count())
+    }
+
+    pub(crate) fn queued(&self) -> usize {
+        self.inbox.get().map_or(0, |inbox| inbox.queued())
+    }
+}
+
+impl Deref for LazyInbox {
+    type Target = Inbox;
+
+    fn deref(&self) -> &Inbox {
+        self.inbox.get_or_init(|| {
+            let mut inbox = Box::new(Inbox::new(self.limits));
+            if let Some(budget) = &self.budget {
+                inbox.set_budget(budget.clone());
+            }
+            if let Some(window) = self.window {
+                inbox.set_window(window);
+            }
+            inbox
+        })
+    }
+}
+
+impl DerefMut for LazyInbox {
+    #[expect(clippy::expect_used, reason = "it is created in the line before")]
+    fn deref_mut(&mut self) -> &mut Inbox {
+        let _created: &Inbox = self;
+        self.used().expect("`deref` has created it")
+    }
+}
