@@ -1,5 +1,7 @@
 //! The HTTP/1 client of the command line and of the JWKS: one bounded request per connection, plain
-//! or over TLS. It uses no proxy, and only `get` follows redirects.
+//! or over TLS. It uses no proxy, and only `get` follows redirects. Only the login service has a [`pool`].
+
+mod pool;
 
 use std::{
     io,
@@ -25,6 +27,8 @@ use rustls::{
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
+
+pub(crate) use self::pool::login_service;
 
 /// The limits of [`get`].
 const GET_LIMITS: Limits = Limits {
@@ -170,15 +174,7 @@ async fn exchange(
     let failed = |error: hyper::Error| HttpError::Http(error.into());
     let handshake = http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(failed)?;
-    let response = async move {
-        let response = sender.send_request(request.map(Full::new)).await;
-        let (head, body) = response.map_err(failed)?.into_parts();
-        match Limited::new(body, bytes_max).collect().await {
-            Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-            Err(error) if error.is::<LengthLimitError>() => Err(HttpError::TooLarge(bytes_max)),
-            Err(error) => Err(HttpError::Http(error)),
-        }
-    };
+    let response = async move { response_to(&mut sender, request, bytes_max).await };
     let mut response = std::pin::pin!(response);
     tokio::select! {
         response = &mut response => return response,
@@ -186,6 +182,21 @@ async fn exchange(
         _ = connection => {}
     }
     response.await
+}
+
+async fn response_to(
+    sender: &mut http1::SendRequest<Full<Bytes>>,
+    request: Request<Bytes>,
+    bytes_max: usize,
+) -> Result<Response<Bytes>, HttpError> {
+    let response = sender.send_request(request.map(Full::new)).await;
+    let response = response.map_err(|error| HttpError::Http(error.into()))?;
+    let (head, body) = response.into_parts();
+    match Limited::new(body, bytes_max).collect().await {
+        Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
+        Err(error) if error.is::<LengthLimitError>() => Err(HttpError::TooLarge(bytes_max)),
+        Err(error) => Err(HttpError::Http(error)),
+    }
 }
 
 fn handshake_error(error: io::Error) -> HttpError {
@@ -200,6 +211,11 @@ fn handshake_error(error: io::Error) -> HttpError {
 
 impl Url {
     fn parse(url: &str) -> Result<Self, HttpError> {
+        Self::parse_with(url, false)
+    }
+
+    /// `is_insecure` also accepts `http:` on other hosts.
+    fn parse_with(url: &str, is_insecure: bool) -> Result<Self, HttpError> {
         let malformed = || HttpError::Url("expected https://HOST[:PORT]/PATH");
         let url: Uri = url.parse().map_err(|_| malformed())?;
         let (is_https, default_port) = match url.scheme_str() {
@@ -214,7 +230,7 @@ impl Url {
         let host = authority.host();
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
-        if !is_https && !is_loopback {
+        if !is_https && !is_loopback && !is_insecure {
             return Err(HttpError::Url("http: is allowed only on loopback"));
         }
         let port = match authority.as_str() == host {

@@ -4,7 +4,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 use crate::{
     table::section,
-    value::{Allowed, BOOLEAN, OPTIONAL_PATH, Setting, int_from, ints, long_from},
+    value::{Allowed, BOOLEAN, OPTIONAL_PATH, Setting, int_from, ints, long_from, words},
 };
 
 /// A SASL mechanism.
@@ -19,6 +19,20 @@ pub enum SaslMechanism {
     /// RFC 7628, with a JWT.
     OauthBearer,
 }
+
+/// How the response of the login service is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponseMode {
+    /// By its status and its JSON body, as in EMQX 5.
+    Emqx,
+    /// By its status alone.
+    Status,
+}
+
+words!(ResponseMode {
+    "emqx" => ResponseMode::Emqx,
+    "status" => ResponseMode::Status,
+});
 
 section! {
     /// What concerns authentication and authorization.
@@ -35,7 +49,7 @@ section! {
         /// Further principals that no ACL restricts, as `User:a;User:b`.
         "super.users" => super_users: String = String::new(), String,
             Allowed::Matching(are_super_users, "User:NAME entries separated by semicolons, or empty");
-        /// The SASL mechanisms of Kafka listeners. OAUTHBEARER needs a JWKS.
+        /// The SASL mechanisms of Kafka listeners. OAUTHBEARER needs a JWKS or a JWT secret.
         "sasl.enabled.mechanisms" => mechanisms: Vec<SaslMechanism> =
             vec![SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512], List,
             Allowed::Any("one or more of PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER");
@@ -74,7 +88,8 @@ section! {
         /// of `User:*`, as a `topic` line overrides a `pattern deny` in Mosquitto.
         "mqtt.allow.user.exception" => mqtt_allow_user_exception: bool = false, Boolean, BOOLEAN;
         /// Whether an MQTT client whose user name is that of no stored user counts as one without
-        /// credentials, as in Mosquitto without a password file. It has no effect with a JWKS.
+        /// credentials, as in Mosquitto without a password file. It has no effect with tokens or a
+        /// login service.
         "mqtt.allow.unknown.user" => mqtt_allow_unknown_user: bool = false, Boolean, BOOLEAN;
         /// The client ids that an MQTT user may choose: `%u` is its name, `*` any text.
         "mqtt.client.id.pattern" => mqtt_client_id_pattern: String = "*".to_owned(), String,
@@ -97,6 +112,33 @@ section! {
             Allowed::Matching(|text| !text.is_empty(), "the name of a claim");
         /// Seconds by which the issuer's clock may differ from this node's.
         "sasl.oauthbearer.clock.skew.seconds" => token_clock_skew_s: u32 = 30, Int, ints(0, 86_400);
+        /// The file whose first line, of 32 bytes or more, is the secret that verifies HS256 tokens.
+        "mainstem.auth.jwt.secret.file" => jwt_secret_file: Option<PathBuf> = None, String, OPTIONAL_PATH;
+        /// The claim that holds a token's MQTT rules, in EMQX's format; empty: none does.
+        "mainstem.auth.jwt.acl.claim" => jwt_acl_claim: Option<String> = None, String,
+            Allowed::Any("the name of a claim, or empty");
+        /// The claim that lists a token's roles; empty: none does.
+        "mainstem.auth.jwt.roles.claim" => jwt_roles_claim: Option<String> = None, String,
+            Allowed::Any("the name of a claim, or empty");
+        /// The login service, which checks the MQTT and SASL PLAIN passwords of users that are not
+        /// stored; empty: none.
+        "mainstem.auth.http.url" => http_url: Option<String> = None, String,
+            Allowed::Matching(is_service_url, "an https: URL, an http: URL on loopback or with insecure, or empty");
+        /// How its response is read: `emqx` reads a JSON body, and `status` admits on every 2xx status.
+        "mainstem.auth.http.response" => http_response: ResponseMode = ResponseMode::Emqx, String,
+            Allowed::OneOf(&["emqx", "status"]);
+        /// The file with further headers of its requests, one `Name: value` on each line.
+        "mainstem.auth.http.headers.file" => http_headers_file: Option<PathBuf> = None, String, OPTIONAL_PATH;
+        /// The PEM file of the CAs that vouch for it; empty: the system's.
+        "mainstem.auth.http.ca.file" => http_ca_file: Option<PathBuf> = None, String, OPTIONAL_PATH;
+        /// Milliseconds that one call of the login service may take.
+        "mainstem.auth.http.timeout.ms" => http_timeout_ms: u64 = 5_000, Long, ints(1, 3_600_000);
+        /// The maximum number of calls in flight from this node. Further logins wait.
+        "mainstem.auth.http.max.requests" => http_requests_max: usize = 64, Int, ints(1, 10_000);
+        /// Milliseconds for which an allowed request is answered from the cache; 0: never.
+        "mainstem.auth.http.cache.ms" => http_cache_ms: u64 = 60_000, Long, ints(0, 86_400_000);
+        /// Milliseconds for which a denied request is answered from the cache; 0: never.
+        "mainstem.auth.http.deny.cache.ms" => http_deny_cache_ms: u64 = 5_000, Long, ints(0, 86_400_000);
         /// The file that audit events are appended to, as JSON lines; empty: the node's log.
         "mainstem.audit.file" => audit_file: Option<PathBuf> = None, String, OPTIONAL_PATH;
     }
@@ -109,6 +151,11 @@ impl SecurityConfig {
     /// The principals of `super.users`, each as `User:NAME`.
     pub fn super_user_principals(&self) -> impl Iterator<Item = &str> {
         principals(&self.super_users)
+    }
+
+    /// Whether a JWT can log in.
+    pub fn has_tokens(&self) -> bool {
+        self.jwks_url.is_some() || self.jwt_secret_file.is_some()
     }
 }
 
@@ -173,23 +220,28 @@ fn are_audiences(text: &str) -> bool {
 
 /// A node starts although its issuer is down, so a URL that can never work is rejected here.
 fn is_jwks_url(text: &str) -> bool {
-    if text.is_empty() || text.starts_with("file:") {
-        return true;
-    }
-    let Some((scheme, rest)) = text.split_once("://") else {
-        return false;
-    };
+    text.is_empty() || text.starts_with("file:") || is_protected(text) == Some(true)
+}
+
+fn is_service_url(text: &str) -> bool {
+    text.is_empty() || is_protected(text).is_some()
+}
+
+/// Whether a URL has `https:` or is on loopback; `None` if it is no well-formed HTTP URL.
+pub(crate) fn is_protected(text: &str) -> Option<bool> {
+    let (scheme, rest) = text.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() => host,
-        Some(_) if !authority.ends_with(']') => return false,
+        Some(_) if !authority.ends_with(']') => return None,
         _ => authority,
     };
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     let is_loopback = host == "localhost" || address.is_ok_and(|address| address.is_loopback());
     let is_well_formed =
         !host.is_empty() && !host.contains('@') && !text.contains(char::is_whitespace);
-    is_well_formed && (scheme == "https" || (scheme == "http" && is_loopback))
+    let is_http = is_well_formed && matches!(scheme, "http" | "https");
+    is_http.then_some(scheme == "https" || is_loopback)
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ pub(crate) fn respell(key: &BrokerKey, text: &str) -> Result<Option<String>, Str
             "mainstem.bootstrap.user"
             | "mainstem.tier.url"
             | "mainstem.backup.url"
+            | "mainstem.auth.http.url"
             | "sasl.oauthbearer.jwks.endpoint.url" => Ok(None),
             name if name.ends_with(".listen") => address(text),
             _ => Ok(Some(word(&key.allowed, text))),

@@ -118,6 +118,7 @@ pub(super) fn check(call: &Call) -> Reply {
         principal: Principal(principal.into()),
         host: query.host.map(|host| host.to_canonical()),
         client_id: query.client_id.as_deref().map(Arc::from),
+        login_rights: None,
     };
     let check = |target| security.authorizer().check(&subject, operation, target);
     let mut decision = check(target);

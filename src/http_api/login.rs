@@ -70,7 +70,7 @@ pub(super) async fn authorize(
             return Err(LoginError::BadCredentials.into());
         }
     };
-    caller.principal = login.principal.clone();
+    login.apply(caller);
     let admitted = match security.admission().admit(caller, &login) {
         Ok(admitted) => admitted,
         Err(error) => {

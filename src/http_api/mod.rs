@@ -36,6 +36,7 @@ mod status;
 pub(crate) mod tier;
 mod tokens;
 mod topics;
+pub(crate) mod user_test;
 mod users;
 
 use std::sync::{Arc, OnceLock};

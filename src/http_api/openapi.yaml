@@ -820,6 +820,17 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such user.}
         '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
         default: *rejected
+  /users/test:
+    post:
+      operationId: testUser
+      summary: Try a login with a password
+      description: For a user that is not stored, the node calls its login service and neither reads nor fills the cache.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/TestUser'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UserTested'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
   /users/import:
     post:
       operationId: importUsers
@@ -1867,6 +1878,29 @@ components:
       allOf: [{$ref: '#/components/schemas/UserChanged'}]
       required: [retained_withheld, retained_kept]
       properties: {retained_withheld: {type: [integer, 'null']}, retained_kept: {type: integer}}
+    TestUser:
+      description: '`client_id` is by default the name. With `kafka` it is a login by SASL PLAIN.'
+      type: object
+      additionalProperties: false
+      required: [name, password]
+      properties: {name: {type: string}, password: {type: string}, client_id: {type: [string, 'null']}, kafka: {type: boolean}}
+    UserTested:
+      type: object
+      required: [result, by_service, reason, expires_at_ms, rights]
+      properties: {result: {type: string, enum: [allowed, denied, unavailable]}, by_service: {type: boolean},
+        reason: {type: [string, 'null']}, expires_at_ms: {type: [integer, 'null']},
+        rights: {oneOf: [{$ref: '#/components/schemas/LoginRights'}, {type: 'null'}]}}
+    LoginRights:
+      description: What a login service or a token adds to the ACLs. The first rule of `acl` that matches decides.
+      type: object
+      required: [is_superuser, roles, acl, denies_rest]
+      properties: {is_superuser: {type: boolean}, roles: {type: array, items: {type: string}}, denies_rest: {type: boolean},
+        acl: {type: array, maxItems: 1000, items: {$ref: '#/components/schemas/LoginRule'}}}
+    LoginRule:
+      type: object
+      required: [permission, action, topic, qos, retain]
+      properties: {permission: {type: string, enum: [allow, deny]}, action: {type: string, enum: [publish, subscribe, all]},
+        topic: {type: string}, qos: {type: array, items: {type: integer}}, retain: {type: [boolean, 'null']}}
     ImportUsers:
       type: object
       additionalProperties: false

@@ -110,7 +110,10 @@ impl Rejection {
 
     fn status(&self) -> StatusCode {
         match self {
-            Self::Starting(_) | Self::Stopping | Self::Busy | Self::Login(LoginError::Busy) => {
+            Self::Starting(_)
+            | Self::Stopping
+            | Self::Busy
+            | Self::Login(LoginError::Busy | LoginError::Unavailable) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Login(LoginError::Banned)

@@ -16,7 +16,7 @@ use super::{
     mqtt::{self, act, inspect},
     quotas, records,
     reply::{Reply, as_json},
-    status, tier, tokens, topics, users,
+    status, tier, tokens, topics, user_test, users,
 };
 
 /// What the paths of the API begin with.
@@ -130,6 +130,7 @@ const ALIASED: &[Route] = &[
     read("/users", |call| Box::pin(users::list(call))),
     change("/users/add", |call| Box::pin(users::add(call))),
     change("/users/passwd", |call| Box::pin(users::passwd(call))),
+    change("/users/test", |call| Box::pin(user_test::test(call))),
     change("/users/remove", |call| Box::pin(users::remove(call))),
     change("/users/import", |call| Box::pin(users::import(call))),
     read("/acls", |call| Box::pin(acls::list(call))),

@@ -126,8 +126,8 @@ mod tests {
     fn entry(user: &str, began_ms: i64) -> Entry {
         let login = Login {
             principal: Principal::user(user),
-            user_id: None,
             expires_at_ms: Some(began_ms + LIFETIME_MS),
+            ..Login::anonymous()
         };
         Entry {
             login,

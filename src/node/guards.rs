@@ -43,7 +43,7 @@ struct Handshake {
     timeout_ms: u64,
 }
 
-/// What is wrong with each TLS or bootstrap password file that would stop a start on this machine.
+/// What is wrong with each file of TLS or of logins that would stop a start on this machine.
 pub async fn unusable_files(env: &Env, config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
     for setup in setups(config) {
@@ -55,6 +55,9 @@ pub async fn unusable_files(env: &Env, config: &Config) -> Vec<String> {
         }
     }
     if let Err(error) = LoginSecrets::check_password_file(env, config).await {
+        problems.push(error.to_string());
+    }
+    if let Err(error) = crate::http_client::login_service(env, config).await {
         problems.push(error.to_string());
     }
     problems

@@ -180,6 +180,8 @@ impl Node {
     pub fn start(deps: NodeDeps) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let secrets = LoginSecrets::load(&deps.env, &deps.config, https_get(&deps.env)).await?;
+            let service = crate::http_client::login_service(&deps.env, &deps.config).await?;
+            let secrets = secrets.map(|secrets| secrets.with_service(service));
             (deps.on_step)(
                 "waiting for metadata: needs a majority of voters, or all seeds on the first start (the log names them)",
             );

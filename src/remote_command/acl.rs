@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The exit code of `acl check` for a denial.
-const DENIED: u8 = 3;
+pub(super) const DENIED: u8 = 3;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AclAction {

@@ -28,6 +28,7 @@ mod telemetry;
 pub(crate) mod tier;
 pub(crate) mod topic;
 pub(crate) mod user;
+mod user_test;
 
 use std::{
     io,

@@ -17,6 +17,7 @@ use super::{
     input,
     options::ConnectionOptions,
     output, spelling,
+    user_test::TestArguments,
 };
 use crate::{
     cli::path,
@@ -73,6 +74,11 @@ pub(crate) enum UserAction {
     },
     /// List the stored users with their roles and kinds of credentials.
     List,
+    /// Try a login with the password on the first line of standard input, and print its rules and roles.
+    ///
+    /// For a user that is not stored, the node calls its login service, whatever it has cached. The
+    /// exit status is 0 if the login is allowed, 3 if it is denied, and 1 if it cannot be checked.
+    Test(TestArguments),
     /// Import the users of a Mosquitto password file.
     ///
     /// Nothing changes if a line is bad. Hashes of the kinds $6$, $7$, $argon2id$, bcrypt and
@@ -275,6 +281,7 @@ impl Action for UserAction {
                 remove(options, &body)
             }
             Self::List => list(options),
+            Self::Test(arguments) => arguments.run(options),
             Self::Import { mosquitto } => import(options, mosquitto),
         }
     }

@@ -2,6 +2,8 @@
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 
+use crate::LoginRights;
+
 const USER_PREFIX: &str = "User:";
 const ANONYMOUS: &str = "User:ANONYMOUS";
 
@@ -31,6 +33,9 @@ pub struct Caller {
     pub address: SocketAddr,
     /// What the client calls itself: Kafka's client id or MQTT's client identifier.
     pub client_id: Arc<str>,
+    /// The rules and roles that came with its login. Whatever acts for the caller later must keep them,
+    /// because they may deny what the ACLs allow.
+    pub login_rights: Option<Arc<LoginRights>>,
 }
 
 // === impl Principal ===
@@ -88,6 +93,7 @@ impl Caller {
             protocol,
             address,
             client_id: Arc::from(client_id),
+            login_rights: None,
         }
     }
 }

@@ -18,6 +18,7 @@ mod error_code;
 mod fairness;
 pub mod gateway;
 pub mod gauges;
+mod login_rights;
 pub mod partition;
 pub mod query;
 pub mod rights;
@@ -47,6 +48,7 @@ pub use crate::{
         tunnel::{Acceptor, Channel, Origin, Traffic},
         view::{GatewayView, Placement},
     },
+    login_rights::{LoginRights, LoginRule},
     partition::{
         fetch::{FetchError, FetchPartition, Isolation},
         offsets::{FoundOffset, OffsetQuery},

@@ -16,6 +16,8 @@ pub(super) const CLIENT: &str = "mqtt.client";
 pub(super) const USER: &str = "mqtt.user";
 /// Its id, if it is a stored user: big-endian i64.
 pub(super) const USER_ID: &str = "mqtt.user-id";
+/// What its login adds to the check of its Write: encoded `LoginRights`.
+pub(super) const LOGIN: &str = "mqtt.login";
 /// A user property whose name would be taken for one of ours.
 const ESCAPE: &str = "mqtt.up.";
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use mainstem_broker_core::Principal;
+use mainstem_broker_core::{LoginRights, Principal};
 use mainstem_log::{QOS2_HEADER, Qos2Id};
 use mainstem_metadata::mqtt_routes::RoutePattern;
 use mainstem_record::{
@@ -52,6 +52,8 @@ pub struct Encode<'a> {
     pub client_id: &'a str,
     /// Its user, with security. Only a retained message's record names it.
     pub user: Option<&'a User>,
+    /// What the record of a retained message keeps of its user's login.
+    pub login_rights: Option<&'a LoginRights>,
     /// The QoS 2 identity.
     pub qos2: Option<Qos2Id>,
 }
@@ -79,6 +81,7 @@ fn with_headers<T>(message: &Encode<'_>, write: impl FnOnce(&[Header<'_>]) -> T)
     let identity = message.qos2.map(|id| id.to_header());
     let author = message.user.filter(|_| message.retain);
     let author_id = author.and_then(|author| Some(author.id?.0.to_be_bytes()));
+    let login = author.and(message.login_rights).map(LoginRights::encode);
     let user = &message.properties.user;
     let names: Vec<Name<'_>> = user
         .iter()
@@ -98,6 +101,9 @@ fn with_headers<T>(message: &Encode<'_>, write: impl FnOnce(&[Header<'_>]) -> T)
     }
     if let Some(id) = &author_id {
         headers.push((properties::USER_ID.as_bytes(), Some(id)));
+    }
+    if let Some(login) = &login {
+        headers.push((properties::LOGIN.as_bytes(), Some(&login[..])));
     }
     properties::own_headers(message.properties, &scratch, |name, value| {
         headers.push((name.as_bytes(), Some(value)));
@@ -225,6 +231,14 @@ impl<'a> View<'a> {
             principal: Principal::user(&String::from_utf8_lossy(header(properties::USER)?)),
             id: id.map(|id| UserId(i64::from_be_bytes(id))),
         })
+    }
+
+    /// What it keeps of the login of [`Self::user`].
+    pub fn login_rights(&self) -> Option<LoginRights> {
+        if !self.is_mqtt {
+            return None;
+        }
+        LoginRights::decode(self.record.headers.last(properties::LOGIN.as_bytes())?)
     }
 
     /// The message, and how many headers had no place in it. `topic` is the record's MQTT topic.

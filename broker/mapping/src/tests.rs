@@ -141,7 +141,7 @@ proptest! {
         let qos2 = (qos == QoS::ExactlyOnce).then_some(Qos2Id { session: [7; 16], epoch: 3, sequence });
         let message = Encode {
             key: RecordKey::plain(key.as_deref()), payload: &payload, qos, retain, properties: &properties,
-            client_id: &client_id, user: None, qos2,
+            client_id: &client_id, user: None, login_rights: None, qos2,
         };
         let (record, attributes) = encode(&message);
         prop_assert_eq!(attributes & 0b1000_1111, 0, "bits that other readers trip over");
@@ -305,6 +305,7 @@ fn only_the_broker_names_the_user_of_a_retained_message() {
             properties: &properties,
             client_id: "c",
             user,
+            login_rights: None,
             qos2: None,
         });
         assert_eq!(

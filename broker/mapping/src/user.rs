@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::AtomicU64};
 
 use mainstem_broker_core::{
-    Principal,
+    LoginRights, Principal,
     codec::{Reader, Writer},
 };
 
@@ -27,6 +27,8 @@ pub struct Author {
     pub user: User,
     /// What `%c` stood for.
     pub client_id: Arc<str>,
+    /// The roles of its login, and whether the login's rules allowed the message.
+    pub login_rights: Option<Arc<LoginRights>>,
     /// The stamp of the rules that were last asked, and in the lowest bit whether they allow it.
     pub verdict: AtomicU64,
 }
@@ -65,6 +67,7 @@ impl Author {
         Self {
             user,
             client_id,
+            login_rights: None,
             verdict: AtomicU64::new(0),
         }
     }

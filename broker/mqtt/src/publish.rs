@@ -9,14 +9,14 @@ use std::{
 };
 
 use mainstem_broker_core::{
-    Caller, Core,
+    Caller, Core, LoginRights,
     routing::{
         AccessTicket, Leader, PartitionAccess,
         wire::{Item, Routed},
     },
 };
 use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode, topic};
-use mainstem_broker_security::{Meter, MqttRights, Rate};
+use mainstem_broker_security::{Meter, MqttRights, PublishKind, Rate};
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendError, Doubt, Qos2Id};
@@ -169,10 +169,14 @@ impl Destination {
 
 impl Session {
     /// Where a publish goes, if the session's user may write it there.
-    pub(crate) async fn destination(&self, mqtt_topic: &str) -> Result<Destination, PublishError> {
-        match self.known_destination(mqtt_topic) {
+    pub(crate) async fn destination(
+        &self,
+        mqtt_topic: &str,
+        kind: PublishKind,
+    ) -> Result<Destination, PublishError> {
+        match self.known_destination(mqtt_topic, kind) {
             Ok(known) => known,
-            Err(Unresolved { version }) => Box::pin(self.resolve(mqtt_topic, version)).await,
+            Err(Unresolved { version }) => Box::pin(self.resolve(mqtt_topic, kind, version)).await,
         }
     }
 
@@ -180,6 +184,7 @@ impl Session {
     pub(crate) fn known_destination(
         &self,
         mqtt_topic: &str,
+        kind: PublishKind,
     ) -> Result<Result<Destination, PublishError>, Unresolved> {
         let (level, _) = topic::split_first_level(mqtt_topic);
         let image = self.hub.core.image();
@@ -200,20 +205,39 @@ impl Session {
         });
         let known = known.ok_or(Unresolved { version })?;
         let stored_in = &known.destination.topic.name;
-        let allowed = check_write(known.rights.as_deref(), mqtt_topic, stored_in);
-        Ok(allowed.map(|()| known.destination.clone()))
+        let rights = known.rights.as_deref();
+        Ok(
+            match rights.is_none_or(|it| it.may_publish(mqtt_topic, stored_in, kind)) {
+                true => Ok(known.destination.clone()),
+                false => Err(Rejection::NotAuthorized.into()),
+            },
+        )
+    }
+
+    /// What a retained publish, whose destination is known, keeps of the connection's login.
+    pub(crate) fn retained_note(&self, publish: &Publish) -> Option<LoginRights> {
+        let kind = PublishKind::new(publish.qos, true);
+        let rights = self.route.lock().as_ref()?.rights.clone()?;
+        rights.retained_note(&publish.topic, kind)
     }
 
     /// Finds the destination, and remembers it for the image's `version`.
-    async fn resolve(&self, mqtt_topic: &str, version: u64) -> Result<Destination, PublishError> {
+    async fn resolve(
+        &self,
+        mqtt_topic: &str,
+        kind: PublishKind,
+        version: u64,
+    ) -> Result<Destination, PublishError> {
         let (level, _) = topic::split_first_level(mqtt_topic);
         self.hub.until_granted().await;
         let (caller, rights) = self.caller_and_rights()?;
-        let destination = self
-            .hub
-            .publisher
-            .destination(&caller, mqtt_topic, rights.as_deref());
-        let destination = destination.await?;
+        let destination = {
+            let (publisher, rights) = (&self.hub.publisher, rights.as_deref());
+            let rights = rights.map(|rights| rights.for_publish(kind));
+            publisher
+                .destination(&caller, mqtt_topic, rights.as_deref())
+                .await?
+        };
         let memo = RouteMemo {
             version,
             level: level.to_owned(),
@@ -262,7 +286,8 @@ impl Publisher {
                     self.core.env.sleep(pause).await;
                 }
             }
-            let rights = self.rules.as_ref().map(|rules| rules.compile(caller));
+            let kind = PublishKind::new(publish.qos, publish.retain);
+            let rights = self.rules.as_ref().map(|it| it.compile_for(caller, kind));
             let (identity, doubt, destination) = match once {
                 Some((identity, doubt, destination)) => (Some(identity), doubt, destination),
                 None => {
@@ -279,7 +304,9 @@ impl Publisher {
                 principal: caller.principal.clone(),
                 id: sender.user_id,
             };
-            let author = (client_id, Some(&user));
+            let rights = rights.filter(|_| publish.retain);
+            let note = rights.and_then(|it| it.retained_note(&publish.topic, kind));
+            let author = (client_id, Some(&user), note.as_ref());
             let append = self.append_of(&publish, &destination, author, identity, Ack::Durable)?;
             let append = append.with_doubt(doubt);
             let enqueued = self.enqueue(&partition, append, candidate, session).await?;
@@ -390,7 +417,7 @@ impl Publisher {
         &self,
         publish: &Publish,
         destination: &Destination,
-        (client_id, user): (&str, Option<&User>),
+        (client_id, user, login_rights): (&str, Option<&User>, Option<&LoginRights>),
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
@@ -402,6 +429,7 @@ impl Publisher {
             properties: &publish.properties,
             client_id,
             user: self.rules.as_ref().map(|rules| rules.author_of(user)),
+            login_rights,
             qos2,
         });
         if !destination.takes(record.size_bytes()) {

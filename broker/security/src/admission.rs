@@ -22,7 +22,7 @@ const REST_FACTOR: u32 = 3;
 /// Why a live connection must close.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Revocation {
-    /// Its user was removed.
+    /// Its user was removed; or the login service has admitted it, and its name is now a stored user's.
     Removed,
     /// Its user, client id or address was banned.
     Banned,
@@ -51,6 +51,8 @@ struct Live {
     caller: Mutex<Caller>,
     /// Set later for a token or certificate user that is stored while it is connected.
     user_id: OnceLock<UserId>,
+    /// Whether the login service has admitted it, which holds only while the name is no stored user's.
+    is_of_service: bool,
     revocation: OnceLock<Revocation>,
     waker: Mutex<Option<Waker>>,
 }
@@ -86,6 +88,7 @@ impl Admission {
             live: Arc::new(Live {
                 caller: Mutex::new(caller.clone()),
                 user_id: login.user_id.map(OnceLock::from).unwrap_or_default(),
+                is_of_service: login.is_of_service,
                 revocation: OnceLock::new(),
                 waker: Mutex::default(),
             }),
@@ -148,8 +151,10 @@ impl Shared {
                 .copied()
                 .or_else(|| self.users.id_of(name));
             if id.is_some_and(|id| {
-                self.users
-                    .is_removed(name, *live.user_id.get_or_init(|| id))
+                live.is_of_service
+                    || self
+                        .users
+                        .is_removed(name, *live.user_id.get_or_init(|| id))
             }) {
                 Revocation::Removed
             } else if self.bans.is_banned(&caller) {

@@ -49,12 +49,13 @@ pub use self::{
     admission::{Admission, Admitted, Revocation},
     audit::{AUDIT_TARGET, Audit, Denial, rfc3339},
     authenticate::{
-        Authenticator, HttpsGet, Login, LoginError, LoginSecrets, SaslExchange, SaslStep, fuzz,
+        ANSWER_BYTES_MAX, Authenticator, CertificateNames, HttpsGet, HttpsPost, Login, LoginError,
+        LoginSecrets, LoginTest, SaslExchange, SaslStep, fuzz,
     },
     authorize::{
         ACL_NAME_BYTES_MAX, ACL_PRINCIPAL_BYTES_MAX, AclFilter, Authorizer, CLUSTER_NAME,
         CheckTarget, Decision, FILTER_LEVELS_MAX, FILTER_PREFIX, METRICS_NAME, MqttRights,
-        PatternFilter, Resource, Subject, is_protected_topic,
+        PatternFilter, PublishKind, Resource, Subject, is_protected_topic,
     },
     bans::{Ban, Bans},
     enable::reconcile_setting,

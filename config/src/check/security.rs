@@ -4,18 +4,20 @@ use super::{Listener, is_loopback, kafka_listeners};
 use crate::{
     error::Problem,
     node::Config,
-    security::SaslMechanism,
-    table::broker_key,
+    security::{SaslMechanism, is_protected},
+    table::{BrokerKey, broker_key, broker_keys},
     tls::{ClientAuth, ClusterTls, PROTOCOL_MAP, SecurityProtocol, TlsProvider},
     value::Setting,
 };
 
 const ENABLE: &str = "mainstem.security.enable";
 const JWKS: &str = "sasl.oauthbearer.jwks.endpoint.url";
+const JWT_SECRET: &str = "mainstem.auth.jwt.secret.file";
+const SERVICE: &str = "mainstem.auth.http.url";
 const TRUSTSTORE: &str = "ssl.truststore.location, the CAs of client certificates";
 
 /// Keys whose presence suggests that clients log in, which they do only with security.
-const LOGIN_KEYS: [&str; 8] = [
+const LOGIN_KEYS: [&str; 10] = [
     "mainstem.bootstrap.user",
     "mainstem.bootstrap.password.file",
     "super.users",
@@ -23,6 +25,8 @@ const LOGIN_KEYS: [&str; 8] = [
     "connections.max.reauth.ms",
     "mqtt.client.id.pattern",
     JWKS,
+    JWT_SECRET,
+    SERVICE,
     "mainstem.audit.file",
 ];
 
@@ -34,6 +38,7 @@ pub(super) fn check(
     check_protocols(config, fail);
     check_files(config, listeners, fail);
     check_logins(config, fail);
+    check_login_sources(config, fail);
 }
 
 /// Settings that are valid, and do less than they seem to.
@@ -48,6 +53,13 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
                 key,
                 "clients do not log in without mainstem.security.enable",
             );
+        }
+    }
+    if config.security.http_url.is_none() {
+        let of_service = |key: &&BrokerKey| key.name.starts_with("mainstem.auth.http.");
+        let keys = broker_keys().iter().filter(of_service);
+        for key in keys.filter(|key| (key.get)(config) != key.default) {
+            ignored(key.name, "mainstem.auth.http.url is not set");
         }
     }
     let (tls, serves_clients) = (&config.tls, config.cluster.roles.serves_clients());
@@ -157,6 +169,28 @@ fn check_files(
     }
 }
 
+fn check_login_sources(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
+    let security = &config.security;
+    let url = security.http_url.as_deref();
+    if !config.insecure && url.and_then(is_protected) == Some(false) {
+        let why = "passwords would leave this machine unencrypted: use https:, or set insecure";
+        fail(SERVICE, Problem::Other(why.to_owned()));
+    }
+    if security.http_ca_file.is_some() && url.is_some_and(|url| url.starts_with("http:")) {
+        let needs = "an https: URL in mainstem.auth.http.url";
+        fail("mainstem.auth.http.ca.file", Problem::Needs(needs));
+    }
+    for (key, claim) in [
+        ("mainstem.auth.jwt.acl.claim", &security.jwt_acl_claim),
+        ("mainstem.auth.jwt.roles.claim", &security.jwt_roles_claim),
+    ] {
+        if claim.is_some() && !security.has_tokens() {
+            let needs = "sasl.oauthbearer.jwks.endpoint.url or mainstem.auth.jwt.secret.file";
+            fail(key, Problem::Needs(needs));
+        }
+    }
+}
+
 fn check_logins(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
     let security = &config.security;
     if security.enable && security.bootstrap_password_file.is_none() {
@@ -164,8 +198,8 @@ fn check_logins(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
         fail(ENABLE, Problem::Needs(needs));
     }
     if security.jwks_url.is_none() {
-        if security.mechanisms.contains(&SaslMechanism::OauthBearer) {
-            let why = format!("OAUTHBEARER needs {JWKS}");
+        if !security.has_tokens() && security.mechanisms.contains(&SaslMechanism::OauthBearer) {
+            let why = format!("OAUTHBEARER needs {JWKS} or {JWT_SECRET}");
             fail("sasl.enabled.mechanisms", Problem::Other(why));
         }
         return;

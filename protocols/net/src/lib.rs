@@ -42,8 +42,8 @@ pub use pending::{PendingLimit, PendingLogin};
 pub use per_ip::IpLimit;
 pub use proxy::ProxyProtocol;
 pub use tls::{
-    ClientCertificate, OpensslOptions, Password, PrincipalMapper, RuleError, Tls, TlsAcceptor,
-    TlsError, TlsFiles, own_certificate,
+    CertificateSubject, ClientCertificate, OpensslOptions, Password, PrincipalMapper, RuleError,
+    Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
 };
 
 use std::{io, net::SocketAddr};

@@ -9,6 +9,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::CertificateSubject;
+
 /// A connection's place among those that have not logged in, of which the oldest is closed when there
 /// are too many. The protocol drops it once the client has logged in, or at once if it need not.
 ///
@@ -20,6 +22,8 @@ pub struct PendingLogin {
     /// The mapped subject of its verified client certificate; empty if no mapping rule matched.
     /// Or the identity of its pre-shared key.
     pub certificate_user: Option<String>,
+    /// The names in that certificate, whether or not they decide its user.
+    pub certificate: Option<Box<CertificateSubject>>,
     /// `None` on a listener without a limit.
     _place: Option<Arc<Place>>,
 }

@@ -367,6 +367,7 @@ impl Retained {
                 properties: message.properties,
                 payload: &message.payload,
                 user: scanned.view.user(),
+                login_rights: scanned.view.login_rights().map(Arc::new),
             }
         };
         Derived {

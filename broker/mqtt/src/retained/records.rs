@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 0 topic      -> an entry: the retained message of a topic, the place of its record and, if it was
-//!                 published with security on, its user
+//!                 published with security on, its user; then, from feature level 3, what it keeps of its login
 //! 1 partition  -> a mark: below it, every record with the RETAIN flag has its entry
 //! 2 partition  -> the progress of `mqtt.retained=last-value`
 //! ```
@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_broker_core::{
+    LoginRights,
     codec::{Reader, Writer},
     coordinator::KeyValue,
 };
@@ -51,6 +52,8 @@ pub(super) struct Entry<'a> {
     /// Empty for a deletion (MQTT 5.0 section 3.3.1.3).
     pub(super) payload: &'a [u8],
     pub(super) user: Option<User>,
+    /// Only with a user.
+    pub(super) login_rights: Option<Arc<LoginRights>>,
 }
 
 /// An entry whose user, if it has one, `change` has seen; `None` if it is corrupt.
@@ -105,6 +108,7 @@ impl<'a> Entry<'a> {
             properties: MessageProperties::default(),
             payload: &[],
             user: None,
+            login_rights: None,
         }
     }
 
@@ -118,6 +122,7 @@ impl<'a> Entry<'a> {
             properties: message.properties.clone(),
             payload: &message.payload,
             user: message.author.as_ref().map(|author| author.user.clone()),
+            login_rights: (message.author.as_ref()).and_then(|it| it.login_rights.clone()),
         }
     }
 
@@ -153,6 +158,7 @@ impl<'a> Entry<'a> {
         self.properties.write(&mut writer).bytes(self.payload);
         if let Some(user) = &self.user {
             user.write(&mut writer);
+            LoginRights::write_trailing(self.login_rights.as_deref(), &mut writer);
         }
         writer.finish()
     }
@@ -172,6 +178,7 @@ impl<'a> Entry<'a> {
             properties: MessageProperties::read(&mut reader)?,
             payload: reader.bytes()?,
             user: User::read_trailing(&mut reader)?,
+            login_rights: LoginRights::read_trailing(&mut reader)?,
         })
     }
 
@@ -186,7 +193,12 @@ impl<'a> Entry<'a> {
             self.properties,
             place.timestamp.0,
         );
-        let author = |user| Box::new(Author::new(user, publisher.clone()));
+        let author = |user| {
+            Box::new(Author {
+                login_rights: self.login_rights,
+                ..Author::new(user, publisher.clone())
+            })
+        };
         message.author = self.user.map(author);
         RetainedEntry {
             topic: topic.into(),

@@ -41,17 +41,24 @@ impl Rules {
     }
 
     fn rights_of_author(&self, author: &Author) -> Arc<MqttRights> {
+        let compile = || {
+            Arc::new(self.security.authorizer().mqtt_rights(&Subject {
+                principal: author.user.principal.clone(),
+                host: None,
+                client_id: Some(author.client_id.clone()),
+                login_rights: author.login_rights.clone(),
+            }))
+        };
+        // What a login has allowed holds for this one message.
+        if author.login_rights.is_some() {
+            return compile();
+        }
         let key = (author.user.principal.clone(), author.client_id.clone());
         let known = self.authors.lock().0.get(&key).cloned();
         if let Some(known) = known.filter(|known| self.is_current(known)) {
             return known;
         }
-        let subject = Subject {
-            principal: key.0.clone(),
-            host: None,
-            client_id: Some(key.1.clone()),
-        };
-        let rights = Arc::new(self.security.authorizer().mqtt_rights(&subject));
+        let rights = compile();
         let mut authors = self.authors.lock();
         if authors.0.len() >= AUTHOR_RIGHTS_MAX {
             authors.0.clear();

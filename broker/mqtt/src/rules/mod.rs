@@ -21,7 +21,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 
 use mainstem_broker_core::{Caller, Principal, Protocol};
 use mainstem_broker_mapping::User;
-use mainstem_broker_security::{MqttRights, Security, Subject};
+use mainstem_broker_security::{MqttRights, PublishKind, Security, Subject};
 use mainstem_config::SecurityConfig;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -83,6 +83,11 @@ impl Rules {
             Protocol::Mqtt => rights,
             Protocol::Kafka | Protocol::Admin => rights.by_acls_alone(),
         }
+    }
+
+    /// As [`Rules::compile`], for one kind of publish.
+    pub(crate) fn compile_for(&self, caller: &Caller, kind: PublishKind) -> MqttRights {
+        self.compile(caller).of_publishes(kind)
     }
 
     /// Audits that an operation on an MQTT topic or filter was denied.

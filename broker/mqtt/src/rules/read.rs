@@ -140,7 +140,9 @@ impl SessionRights {
         let store = Store::cached(&mut self.last, hub, token.partition.topic);
         let stored_in = store.name(hub, message);
         let is_allowed = !store.withholds(hub, message)
-            && self.rights.may_read(&message.topic, stored_in)
+            && self
+                .rights
+                .may_deliver(&message.topic, stored_in, delivery.qos)
             && rules.is_authorized(message, stored_in);
         match is_allowed {
             true => Offer::Allowed,

@@ -2,7 +2,7 @@
 
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, topic};
-use mainstem_broker_security::MqttRights;
+use mainstem_broker_security::{MqttRights, PublishKind};
 use mainstem_metadata::Image;
 
 use crate::{ConnectError, PublishError, Rejection, Will, drops::Dropped, hub::Hub};
@@ -45,7 +45,7 @@ impl Hub {
         caller: &Caller,
         will: &mut Option<Will>,
     ) -> Result<(), ConnectError> {
-        let Some(denied) = will.take_if(|will| !self.may_leave_will(caller, &will.topic)) else {
+        let Some(denied) = will.take_if(|will| !self.may_leave_will(caller, will)) else {
             return Ok(());
         };
         if let Some(rules) = &self.rules {
@@ -60,12 +60,13 @@ impl Hub {
         Ok(())
     }
 
-    fn may_leave_will(&self, caller: &Caller, name: &str) -> bool {
+    fn may_leave_will(&self, caller: &Caller, will: &Will) -> bool {
+        let (name, kind) = (&will.topic, PublishKind::new(will.qos, will.retain));
         !topic::is_reserved(name)
             && self.rules.as_ref().is_none_or(|rules| {
                 let image = self.core.image();
                 let stored_in = self.router.planned_route(&image, name);
-                rules.compile(caller).may_write(name, stored_in)
+                rules.compile(caller).may_publish(name, stored_in, kind)
             })
     }
 

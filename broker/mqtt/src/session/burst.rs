@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 
 use mainstem_broker_mapping::{Encode, QoS, encode_into};
+use mainstem_broker_security::PublishKind;
 use mainstem_log::{Ack, Append, BURST_BYTES_MAX};
 use mainstem_record::{EncodedRecords, PartitionIndex};
 
@@ -46,7 +47,7 @@ impl Session {
         let mut last: Option<(&str, Destination)> = None;
         for follower in followers {
             if last.as_ref().is_none_or(|last| last.0 != follower.topic) {
-                let joined = self.joins(follower.topic, destination, partition);
+                let joined = self.joins((follower.topic, first.qos), destination, partition);
                 last = joined.map(|destination| (follower.topic, destination));
             }
             let Some((_, own)) = &last else { break };
@@ -66,6 +67,7 @@ impl Session {
                 properties: &follower.properties,
                 client_id: self.client_id(),
                 user: None,
+                login_rights: None,
                 qos2: None,
             };
             if !own.takes(encode_into(&message, records)) || records.size_bytes() > BURST_BYTES_MAX
@@ -110,12 +112,15 @@ impl Session {
     /// The destination of `topic`, if the client may publish there and it is `partition` of `first`.
     fn joins(
         &self,
-        topic: &str,
+        (topic, qos): (&str, QoS),
         first: &Destination,
         partition: PartitionIndex,
     ) -> Option<Destination> {
         self.hub.publisher.check_topic(topic).ok()?;
-        let own = self.known_destination(topic).ok()?.ok()?;
+        let own = self
+            .known_destination(topic, PublishKind::new(qos, false))
+            .ok()?
+            .ok()?;
         (own.is_like(first) && own.partition_index(topic) == partition).then_some(own)
     }
 }

@@ -96,6 +96,7 @@ impl DueWill {
             will: Some((*self.will).clone()),
             will_intent: self.attempts.lock().map(|it| it.intent),
             user: self.user.as_deref().map(|user| (user.clone(), address)),
+            login_rights: self.caller.login_rights.clone(),
         };
         (!is_over).then(|| KeyValue {
             key: self.key(client),

@@ -42,19 +42,6 @@ struct Change {
     granted: Arc<Subscription>,
 }
 
-/// The filters that `rights` grant of a subscription to `filter`, perhaps in a share group.
-pub(super) fn granted_filters(
-    rights: &MqttRights,
-    filter: &str,
-    group: Option<&str>,
-) -> Vec<String> {
-    match group {
-        Some(group) if rights.may_share(group, filter) => vec![filter.to_owned()],
-        Some(_) => Vec::new(),
-        None => rights.narrow(filter),
-    }
-}
-
 // === impl Subscription ===
 
 impl Subscription {
@@ -86,7 +73,7 @@ impl Hub {
     /// `asked` as `rights` grant it, if that is other than it is granted so far.
     pub(super) fn grant(&self, rights: &MqttRights, asked: &Subscription) -> Option<Subscription> {
         let group = asked.group.as_ref().map(|group| group.group_name());
-        let filters = granted_filters(rights, &asked.filter, group);
+        let filters = rights.grant(&asked.filter, group, asked.options.qos);
         let former = asked.filters().iter().map(|filter| &**filter);
         (!former.eq(filters.iter().map(String::as_str))).then(|| Subscription {
             narrowed: self.narrowed(&asked.filter, filters),

@@ -36,6 +36,8 @@ pub struct Session {
     pub(super) epoch: u32,
     /// Its user; `None` if it is anonymous.
     pub(super) user: Option<Arc<User>>,
+    /// Whether its login came with rules or roles.
+    pub(super) has_login_rights: bool,
     /// Whether its client can be told of a rejection.
     pub(super) is_v5: bool,
     pub(super) appends: Arc<Appends>,
@@ -76,15 +78,17 @@ fn is_pinned(delivery: &Delivery) -> bool {
 impl Session {
     pub(super) fn new(hub: Arc<Hub>, entry: Arc<SessionEntry>, epoch: u32, is_v5: bool) -> Self {
         let appends = Arc::<Appends>::default();
-        let (earlier, user) = {
+        let (earlier, user, has_login_rights) = {
             let mut state = entry.state.lock();
             state.appends = Some(appends.clone());
             state.inbox.set_budget(hub.delivery.stalled.clone());
             state.inbox.limit_backlog(hub.delivery.backlog_limits());
-            (state.pending(), state.user.clone())
+            let has_login_rights = state.caller.login_rights.is_some();
+            (state.pending(), state.user.clone(), has_login_rights)
         };
         Self {
             user,
+            has_login_rights,
             is_v5,
             appends,
             earlier,

@@ -13,6 +13,7 @@ use mainstem_broker_core::{
     routing::{AccessTicket, PartitionAccess},
 };
 use mainstem_broker_mapping::QoS;
+use mainstem_broker_security::PublishKind;
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
@@ -97,7 +98,8 @@ impl Session {
         let is_alone = chain.as_ref().map(order::is_alone);
         let routed = async {
             self.hub.publisher.check_publish(&publish)?;
-            self.destination(&publish.topic).await
+            let kind = PublishKind::new(qos, publish.retain);
+            self.destination(&publish.topic, kind).await
         };
         let destination = match routed.await {
             Err(PublishError::Rejected(Rejection::NotAuthorized)) => {
@@ -232,10 +234,12 @@ impl Session {
             QoS::AtMostOnce if !publish.retain => Ack::None,
             _ => Ack::Durable,
         };
-        let (publisher, author) = (
-            &self.hub.publisher,
-            (self.client_id(), self.user.as_deref()),
-        );
+        let note = match self.has_login_rights && publish.retain {
+            true => self.retained_note(publish),
+            false => None,
+        };
+        let publisher = &self.hub.publisher;
+        let author = (self.client_id(), self.user.as_deref(), note.as_ref());
         let append = publisher.append_of(publish, destination, author, identity, ack)?;
         Ok((append, candidate))
     }
@@ -290,6 +294,8 @@ impl Session {
             return Ok(present);
         };
         let (_, rights) = self.caller_and_rights()?;
+        let kind = PublishKind::new(publish.qos, publish.retain);
+        let rights = rights.as_deref().map(|rights| rights.for_publish(kind));
         let publisher = &self.hub.publisher;
         let former = publisher.former_destination(former, &publish.topic, rights.as_deref());
         Ok(former.unwrap_or(present))

@@ -349,6 +349,7 @@ impl State {
                 .user
                 .as_deref()
                 .map(|user| (user.clone(), self.caller.address.ip())),
+            login_rights: self.caller.login_rights.clone(),
         }
     }
 

@@ -77,6 +77,7 @@ impl ReplayedSession {
 fn caller_of(client: &str, record: Option<&SessionRecord>) -> (Caller, Option<Arc<User>>) {
     let unknown = SocketAddr::new(IpAddr::from([0; 4]), 0);
     let mut caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, unknown, client);
+    caller.login_rights = record.and_then(|record| record.login_rights.clone());
     let user = record.and_then(|record| record.user.as_ref());
     let user = user.map(|(user, address)| {
         caller.principal = user.principal.clone();

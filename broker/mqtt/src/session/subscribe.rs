@@ -19,7 +19,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     RetainedJob, SessionEntry, State, Subscription,
-    grants::{Narrowed, PresentEnds, granted_filters},
+    grants::{Narrowed, PresentEnds},
     history,
     records::{Key, Options},
     retained_job::queue_retained,
@@ -197,6 +197,11 @@ impl Hub {
             pace(at).await;
             self.go_live(entry, subscription);
         }
+        if rights.is_some_and(|rights| rights.depends_on_qos()) {
+            // A subscription that was replaced has kept what was granted at its former QoS.
+            entry.state.lock().rights = None;
+            Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
+        }
         self.follow_added(entry, &added);
         self.shares.members.subscribed(self, entry, &added).await?;
         self.write_subscriptions(entry, epoch, &added).await?;
@@ -295,8 +300,7 @@ impl Hub {
             }
             (former, total_cost(&entry.client_id, &mut state))
         };
-        let Ok(narrowed) = self.authorize_filter(entry, rights, &asked.filter, (plain, group))
-        else {
+        let Ok(narrowed) = self.authorize_filter(entry, rights, asked, (plain, group)) else {
             return Ok(Err(NOT_AUTHORIZED));
         };
         // The first release stored `$replay/…` as a plain filter.
@@ -366,22 +370,22 @@ impl Hub {
         }
     }
 
-    /// What `rights` grant of the filter `full`, which is `plain`, perhaps in a share group. A denial
+    /// What `rights` grant of a subscription, whose filter is `plain`, perhaps in a share group. A denial
     /// is audited.
     fn authorize_filter(
         &self,
         entry: &SessionEntry,
         rights: Option<&MqttRights>,
-        full: &str,
+        asked: &SubscribeFilter,
         (plain, group): (&str, Option<&str>),
     ) -> Result<Option<Arc<Narrowed>>, Rejection> {
         let Some((rules, rights)) = self.rules.as_ref().zip(rights) else {
             return Ok(None);
         };
-        let granted = granted_filters(rights, plain, group);
+        let granted = rights.grant(plain, group, asked.qos);
         if granted.is_empty() {
             let caller = entry.state.lock().caller.clone();
-            rules.audit_denial(&caller, "read", full);
+            rules.audit_denial(&caller, "read", &asked.filter);
             return Err(Rejection::NotAuthorized);
         }
         Ok(self.narrowed(plain, granted))

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use mainstem_broker_security::PublishKind;
 use mainstem_log::{Doubt, Qos2Id};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
@@ -81,7 +82,11 @@ impl Hub {
         identity: Qos2Id,
     ) -> Result<Option<Destination>, PublishError> {
         let (publisher, topic) = (&self.publisher, due.will.topic.as_str());
-        let rights = self.rules.as_ref().map(|rules| rules.compile(&due.caller));
+        let (rules, kind) = (
+            self.rules.as_ref(),
+            PublishKind::new(due.will.qos, due.will.retain),
+        );
+        let rights = rules.map(|rules| rules.compile_for(&due.caller, kind));
         let present = publisher.destination(&due.caller, topic, rights.as_ref());
         let mut destination = present.await?;
         let known = *due.attempts.lock();

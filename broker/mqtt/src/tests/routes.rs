@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstem_broker_core::routing::Leader;
+use mainstem_broker_security::PublishKind;
 use mainstem_metadata::{
     FeatureLevel, TopicOrigin,
     mqtt_routes::{CLOSURE_TOPIC, RouteChange, RoutePattern, TopicOffsets},
@@ -80,7 +81,7 @@ async fn is_rejected(node: &Node, former: &crate::publish::Destination, topic: &
     let publisher = &node.mqtt().hub.publisher;
     let late = publish(topic, "late", QoS::AtLeastOnce, 1);
     let ack = mainstem_log::Ack::Durable;
-    let append = publisher.append_of(&late, former, ("p", None), None, ack);
+    let append = publisher.append_of(&late, former, ("p", None, None), None, ack);
     let partition = publisher.partition(former, topic).expect("open");
     let enqueued = publisher.enqueue(&partition, append.expect("encoded"), None, None);
     let rerouted = mainstem_log::AppendError::Rerouted.to_string();
@@ -98,7 +99,10 @@ async fn publish_by_the_former_route_is_rejected_after_a_change() {
         let subscriber = node.connect("s", 0).await.session;
         subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
         assert_drained(&publisher, &subscriber, "t/a").await;
-        let former = publisher.destination("t/a").await.expect("routed");
+        let former = publisher
+            .destination("t/a", PublishKind::UNKNOWN)
+            .await
+            .expect("routed");
         if is_removal {
             let (routes, caller) = (node.mqtt().routes(), operator());
             routes.remove(&caller, "t/#").await.expect("removed");
@@ -115,7 +119,10 @@ async fn publish_by_the_former_route_is_rejected_after_a_change() {
 async fn publish_of_an_undecided_level_is_rejected_once_the_level_has_its_topic() {
     let node = start().await;
     let publisher = node.connect("p", 0).await.session;
-    let mut overflow = publisher.destination("_x/a").await.expect("routed");
+    let mut overflow = publisher
+        .destination("_x/a", PublishKind::UNKNOWN)
+        .await
+        .expect("routed");
     let routed = overflow.stamp.routed.as_mut().expect("feature level 3");
     routed.undecided_level = Some(Arc::from("t"));
     assert!(!is_rejected(&node, &overflow, "t/a").await);
@@ -197,8 +204,14 @@ fn addition(topic: TopicId) -> RouteChange {
 async fn new_leader_rejects_for_an_unsettled_change_only_where_it_takes_topics() {
     let node = start().await;
     let publisher = node.connect("p", 0).await.session;
-    let losing = publisher.destination("t/a").await.expect("routed");
-    let gaining = publisher.destination("r/a").await.expect("routed");
+    let losing = publisher
+        .destination("t/a", PublishKind::UNKNOWN)
+        .await
+        .expect("routed");
+    let gaining = publisher
+        .destination("r/a", PublishKind::UNKNOWN)
+        .await
+        .expect("routed");
     alter_routes(&node, addition(gaining.partition_id("r/a").topic)).await;
     assert!(!is_rejected(&node, &gaining, "r/a").await);
     assert!(is_rejected(&node, &losing, "t/a").await);

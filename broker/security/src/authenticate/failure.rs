@@ -31,6 +31,15 @@ pub(super) enum Failure {
     NoExpiry,
     Expired,
     NotYetValid,
+    /// The rules or roles of a token are not understood.
+    BadRights,
+    DeniedByService,
+    /// The login service cannot be reached, or its answer is not understood.
+    ServiceFailed,
+    /// The time of the login ended before its call did.
+    ServiceSlow,
+    /// The login has rights, which the cluster cannot store yet.
+    FeatureLevel,
     QueueFull,
     UsersNotLoaded,
 }
@@ -60,6 +69,11 @@ impl Failure {
             Self::NoExpiry => "no_expiry",
             Self::Expired => "expired",
             Self::NotYetValid => "not_yet_valid",
+            Self::BadRights => "bad_rights",
+            Self::DeniedByService => "denied_by_service",
+            Self::ServiceFailed => "service_failed",
+            Self::ServiceSlow => "service_slow",
+            Self::FeatureLevel => "feature_level_too_low",
             Self::QueueFull => "queue_full",
             Self::UsersNotLoaded => "users_not_loaded",
         }
@@ -69,6 +83,7 @@ impl Failure {
     pub(super) fn error(self) -> LoginError {
         match self {
             Self::QueueFull | Self::UsersNotLoaded | Self::JwksNotLoaded => LoginError::Busy,
+            Self::ServiceFailed | Self::ServiceSlow | Self::FeatureLevel => LoginError::Unavailable,
             _ => LoginError::BadCredentials,
         }
     }

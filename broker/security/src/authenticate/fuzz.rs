@@ -1,12 +1,16 @@
 //! The private parsers of this module and of the users, for `tests/fuzz`. Each function takes
 //! arbitrary bytes, panics if an invariant breaks, and returns the outcome as a label.
 
+use mainstem_broker_core::LoginRights;
+use mainstem_config::ResponseMode;
+
 use super::{
     Failure,
     jwks::KeySet,
     jwt::{Expected, Jwt},
     messages::{Bearer, Plain},
     scram::{Challenge, ClientFirst},
+    service::Answer,
 };
 use crate::{
     ScramMechanism,
@@ -53,7 +57,7 @@ pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> 
     let keys = KeySet::parse(key_set)?;
     let token = Jwt::parse(token).ok_or("malformed token")?;
     let expected = Expected {
-        issuer: "i".to_owned(),
+        issuer: Some("i".to_owned()),
         audiences: vec!["a".to_owned()],
         user_claim: "sub".to_owned(),
         clock_skew_ms: 30_000,
@@ -71,6 +75,31 @@ pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> 
         signature.label(),
         claims.map_or_else(Failure::label, |_| user),
     ])
+}
+
+/// The body of a login service's response with status 200. Only the word `allow` admits, and the
+/// rights survive being stored and can be compiled for any names.
+pub fn login_answer(body: &[u8]) -> Result<&'static str, String> {
+    let Answer::Allow { rights, .. } = Answer::parse(ResponseMode::Emqx, 200, body)? else {
+        return Ok("deny");
+    };
+    assert!(body.contains(&b'\\') || body.windows(7).any(|word| word == b"\"allow\""));
+    let Some(rights) = rights else {
+        return Ok("allow");
+    };
+    assert_eq!(
+        LoginRights::decode(&rights.encode()).as_ref(),
+        Some(&*rights)
+    );
+    crate::authorize::check_compiled(&rights);
+    Ok(
+        match (rights.allows_all, rights.denies_rest, rights.rules.len()) {
+            (true, ..) => "superuser",
+            (_, true, _) => "older list",
+            (_, _, 0) => "roles",
+            _ => "list",
+        },
+    )
 }
 
 /// The value of a user's record; returns how many credentials and roles it has.

@@ -3,6 +3,7 @@
 //! Keys come from the configured set only: `jwk`, `jku` and `x5u` in a header are ignored.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use ring::hmac;
 use serde_json::Value;
 
 use super::{Failure, jwks::KeySet, signature::Algorithm};
@@ -14,8 +15,9 @@ const GOOGLE: [&str; 2] = ["https://accounts.google.com", "accounts.google.com"]
 
 /// What a token must say.
 pub(super) struct Expected {
-    pub(super) issuer: String,
-    /// It must name one of them.
+    /// `None` only without a JWKS: a secret has one issuer.
+    pub(super) issuer: Option<String>,
+    /// It must name one of them, unless there are none.
     pub(super) audiences: Vec<String>,
     pub(super) user_claim: String,
     pub(super) clock_skew_ms: i64,
@@ -62,6 +64,28 @@ impl<'a> Jwt<'a> {
         self.claims[&expected.user_claim].as_str()
     }
 
+    /// Null if there is no such claim, or no name.
+    pub(super) fn claim(&self, name: Option<&str>) -> &Value {
+        name.map_or(&Value::Null, |name| &self.claims[name])
+    }
+
+    /// Whether it claims to be signed with a secret.
+    pub(super) fn is_hs256(&self) -> bool {
+        self.header["alg"] == "HS256"
+    }
+
+    /// The secret verifies HS256 and nothing else, and no key of a set verifies that.
+    pub(super) fn verify_mac(&self, secret: &hmac::Key) -> Result<(), Failure> {
+        if !self.is_hs256() {
+            return Err(Failure::BadAlgorithm);
+        }
+        if self.header.get("crit").is_some() {
+            return Err(Failure::Malformed);
+        }
+        hmac::verify(secret, self.signed.as_bytes(), &self.signature)
+            .map_err(|_| Failure::BadSignature)
+    }
+
     pub(super) fn verify_signature(&self, keys: &KeySet) -> Result<(), Failure> {
         let algorithm = self.header["alg"].as_str().and_then(Algorithm::from_name);
         let algorithm = algorithm.ok_or(Failure::BadAlgorithm)?;
@@ -85,11 +109,12 @@ impl<'a> Jwt<'a> {
     /// Returns the wall time at which a login with it ends: its `exp`, or for a token that only the
     /// clock skew admits, the end of that allowance.
     pub(super) fn verify_claims(&self, expected: &Expected, now_ms: i64) -> Result<i64, Failure> {
-        let ours = expected.issuer.as_str();
-        let is_ours =
-            |named: &str| named == ours || (GOOGLE.contains(&named) && GOOGLE.contains(&ours));
-        if !self.claims["iss"].as_str().is_some_and(is_ours) {
-            return Err(Failure::BadIssuer);
+        if let Some(ours) = expected.issuer.as_deref() {
+            let is_ours =
+                |named: &str| named == ours || (GOOGLE.contains(&named) && GOOGLE.contains(&ours));
+            if !self.claims["iss"].as_str().is_some_and(is_ours) {
+                return Err(Failure::BadIssuer);
+            }
         }
         let audiences = match self.claims.get("aud") {
             Some(Value::Array(audiences)) => audiences.as_slice(),
@@ -97,9 +122,10 @@ impl<'a> Jwt<'a> {
             // Cognito's access tokens. Beside an `aud`, this claim only says who asked for the token.
             None => std::slice::from_ref(&self.claims["client_id"]),
         };
-        if !audiences
-            .iter()
-            .any(|named| expected.audiences.iter().any(|ours| named == ours))
+        if !expected.audiences.is_empty()
+            && !audiences
+                .iter()
+                .any(|named| expected.audiences.iter().any(|ours| named == ours))
         {
             return Err(Failure::BadAudience);
         }

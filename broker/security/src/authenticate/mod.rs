@@ -2,8 +2,10 @@
 //!
 //! The parsers and the cryptography ([`messages`], [`scram`], [`jwt`], [`jwks`], [`signature`]) are
 //! pure. Around them, [`password`] and [`sasl`] look users up, [`queue`] runs the slow hashes, and
-//! [`tokens`] reloads the issuer's keys.
+//! [`tokens`] reloads the issuer's keys. [`external`] leaves the passwords of other users to the login
+//! [`service`], whose answer, like a token, may bring [`rights`].
 
+mod external;
 mod failure;
 #[doc(hidden)]
 pub mod fuzz;
@@ -12,9 +14,11 @@ mod jwt;
 mod messages;
 mod password;
 mod queue;
+pub(crate) mod rights;
 mod sasl;
 mod scram;
 mod secrets;
+mod service;
 mod signature;
 #[cfg(test)]
 mod tests;
@@ -23,22 +27,27 @@ mod tokens;
 use std::{num::NonZero, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker_core::{BrokerError, Caller, Core, Principal, core::SecurityError};
+use mainstem_broker_core::{
+    BrokerError, Caller, Core, LoginRights, Principal, core::SecurityError,
+};
 use mainstem_broker_mapping::UserId;
 use mainstem_config::SaslMechanism;
 use mainstem_env::BoxFuture;
 use prometheus::IntGauge;
 
+pub use self::{
+    external::LoginTest,
+    sasl::{SaslExchange, SaslStep},
+    secrets::LoginSecrets,
+    service::{ANSWER_BYTES_MAX, CertificateNames, HttpsPost},
+};
 use self::{
     failure::Failure,
     jwt::{Jwt, looks_like_token},
     password::{Passwords, login_of},
     queue::HashQueue,
+    service::{Attempt, Service},
     tokens::Tokens,
-};
-pub use self::{
-    sasl::{SaslExchange, SaslStep},
-    secrets::LoginSecrets,
 };
 use crate::{Audit, Users, users::check_name};
 
@@ -56,8 +65,12 @@ pub struct Login {
     pub principal: Principal,
     /// `None` if the user is not stored: bootstrap, anonymous, or a token or certificate without roles.
     pub user_id: Option<UserId>,
-    /// The wall time at which its token expires.
+    /// The wall time at which it ends, as its token or the login service says.
     pub expires_at_ms: Option<i64>,
+    /// The rules and roles that its token or the login service adds to the ACLs.
+    pub rights: Option<Arc<LoginRights>>,
+    /// Whether the login service has checked it.
+    pub is_of_service: bool,
 }
 
 /// Why a login has failed, as far as the client may know.
@@ -73,6 +86,10 @@ pub enum LoginError {
     /// client should try again.
     #[error("too many logins are waiting")]
     Busy,
+    /// The login service has given no usable answer, or the login has rights before the cluster has
+    /// reached feature level 3. The client should try again.
+    #[error("the login cannot be checked now")]
+    Unavailable,
 }
 
 /// Checks credentials. Cheap to clone.
@@ -90,6 +107,7 @@ struct Shared {
     passwords: Passwords,
     queue: HashQueue,
     tokens: Option<Tokens>,
+    service: Option<Service>,
 }
 
 /// Makes `caller` what it claims to be, for the audit log.
@@ -124,7 +142,15 @@ impl Login {
             principal: Principal::anonymous(),
             user_id: None,
             expires_at_ms: None,
+            rights: None,
+            is_of_service: false,
         }
+    }
+
+    /// Makes `caller` its user, with its rights and no earlier login's.
+    pub fn apply(&self, caller: &mut Caller) {
+        caller.principal = self.principal.clone();
+        caller.login_rights.clone_from(&self.rights);
     }
 }
 
@@ -147,10 +173,11 @@ impl Authenticator {
             passwords: Passwords::new(core, &secrets.bootstrap_password),
             queue: start_queue(core)?,
             tokens: secrets.tokens,
+            service: (secrets.service.map(|post| Service::start(core, post))).transpose()?,
         })))
     }
 
-    /// MQTT's CONNECT and HTTP Basic. With a JWKS, a password that looks like a JWT is one, and
+    /// MQTT's CONNECT and HTTP Basic. Where tokens are accepted, a password that looks like a JWT is one, and
     /// `name` is absent, empty or its user.
     pub fn password<'a>(
         &'a self,
@@ -158,20 +185,34 @@ impl Authenticator {
         name: Option<&'a str>,
         password: &'a [u8],
     ) -> BoxFuture<'a, Result<Login, LoginError>> {
+        self.password_with(caller, name, password, None)
+    }
+
+    /// As [`Self::password`]. The login service is told of the client's `certificate`.
+    pub fn password_with<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: Option<&'a str>,
+        password: &'a [u8],
+        certificate: Option<CertificateNames<'a>>,
+    ) -> BoxFuture<'a, Result<Login, LoginError>> {
         Box::pin(async move {
             let (began, mut caller) = (self.now(), caller.clone());
             let name = name.filter(|name| !name.is_empty());
             if let Some(name) = name {
                 claim(&mut caller, name);
             }
-            let is_token = self.0.tokens.is_some()
-                && looks_like_token(password)
-                && !name.is_some_and(|name| self.is_bootstrap(name));
+            let is_token = self.is_token(name, password);
             let (method, login) = match name {
                 _ if is_token => ("token", self.check_token(&mut caller, name, password).await),
                 Some(name) => {
-                    let login = self.check_password(&caller, "password", name, password);
-                    ("password", login.await)
+                    let attempt = Attempt {
+                        caller: &caller,
+                        name,
+                        password,
+                        certificate,
+                    };
+                    ("password", self.check_password("password", attempt).await)
                 }
                 None => ("password", Err(Failure::BadName)),
             };
@@ -244,10 +285,26 @@ impl Authenticator {
         if name.is_some_and(|name| name != user) {
             return Err(Failure::NameMismatch);
         }
+        let login = self.vouched_for(user)?;
+        let config = &self.0.core.config.security;
+        let [acl, roles] = [&config.jwt_acl_claim, &config.jwt_roles_claim];
+        let rights = rights::parse(token.claim(acl.as_deref()), token.claim(roles.as_deref()));
+        let rights = rights.map_err(|error| {
+            let (client_id, reason) = (&*caller.client_id, "token_rights");
+            tracing::warn!(client_id, reason, %error, "the rights of a token are not understood");
+            Failure::BadRights
+        })?;
         Ok(Login {
             expires_at_ms,
-            ..self.vouched_for(user)?
+            rights: self.storable(rights.unless_empty())?,
+            ..login
         })
+    }
+
+    fn is_token(&self, name: Option<&str>, password: &[u8]) -> bool {
+        self.0.tokens.is_some()
+            && looks_like_token(password)
+            && !name.is_some_and(|name| self.is_bootstrap(name))
     }
 
     /// The login of a user that a token's issuer or a CA has named.

@@ -11,7 +11,7 @@ use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use zeroize::Zeroizing;
 
-use super::{Authenticator, Failure, Login};
+use super::{Authenticator, Failure, Login, service::Attempt};
 use crate::{
     PASSWORD_BYTES_MAX, ScramMechanism,
     users::{
@@ -78,6 +78,8 @@ pub(super) fn login_of(name: &str, user_id: Option<UserId>) -> Login {
         principal: Principal::user(name),
         user_id,
         expires_at_ms: None,
+        rights: None,
+        is_of_service: false,
     }
 }
 
@@ -99,20 +101,22 @@ impl Drop for Abandoned<'_> {
 // === impl Authenticator ===
 
 impl Authenticator {
-    /// `claimed` and `method` are for the audit log.
+    /// `method` is for the audit log, and the attempt's caller is who it claims to be.
     pub(super) async fn check_password(
         &self,
-        claimed: &Caller,
         method: &'static str,
-        name: &str,
-        password: &[u8],
+        attempt: Attempt<'_>,
     ) -> Result<Login, Failure> {
+        let (claimed, name, password) = (attempt.caller, attempt.name, attempt.password);
         let abandoned = Abandoned {
             authenticator: self,
             claimed,
             method,
         };
-        let login = self.verify(claimed.address.ip(), name, password).await;
+        let login = match self.service_of(claimed, name) {
+            Some(service) => Box::pin(self.ask(service, attempt)).await,
+            None => self.verify(claimed.address.ip(), name, password).await,
+        };
         std::mem::forget(abandoned);
         login
     }

@@ -12,6 +12,7 @@ use super::{
     messages::{Bearer, Plain},
     password::login_of,
     scram::{Challenge, ClientFirst},
+    service::Attempt,
 };
 use crate::{ScramMechanism, users::credential::ScramCredential};
 
@@ -125,7 +126,13 @@ impl SaslExchange {
         let plain = Plain::parse(message).ok_or(Failure::Malformed)?;
         self.claim(plain.name, plain.authzid)?;
         let (authenticator, method) = (&self.authenticator, self.mechanism.name());
-        let login = authenticator.check_password(&self.caller, method, plain.name, plain.password);
+        let attempt = Attempt {
+            caller: &self.caller,
+            name: plain.name,
+            password: plain.password,
+            certificate: None,
+        };
+        let login = authenticator.check_password(method, attempt);
         Ok(done(login.await?, String::new()))
     }
 

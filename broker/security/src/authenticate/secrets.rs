@@ -5,13 +5,16 @@ use std::path::Path;
 use mainstem_broker_core::core::SecurityError;
 use mainstem_config::{Config, SecurityConfig};
 use mainstem_env::Env;
+use ring::hmac;
 use zeroize::Zeroizing;
 
-use super::{HttpsGet, tokens::Tokens};
+use super::{HttpsGet, HttpsPost, tokens::Tokens};
 use crate::PASSWORD_BYTES_MAX;
 
 /// Bytes of the password file and of a JWKS file.
 const FILE_BYTES_MAX: usize = 1 << 20;
+/// RFC 7518, section 3.2. Whoever has a token can search for a shorter secret.
+const JWT_SECRET_BYTES_MIN: usize = 32;
 /// What some editors put at the start of a file.
 const BOM: &[u8] = b"\xef\xbb\xbf";
 
@@ -19,6 +22,7 @@ const BOM: &[u8] = b"\xef\xbb\xbf";
 pub struct LoginSecrets {
     pub(super) bootstrap_password: Zeroizing<Vec<u8>>,
     pub(super) tokens: Option<Tokens>,
+    pub(super) service: Option<HttpsPost>,
 }
 
 // === impl LoginSecrets ===
@@ -40,16 +44,27 @@ impl LoginSecrets {
         Ok(Some(Self {
             bootstrap_password: bootstrap_password(env, config).await?,
             tokens: Tokens::load(env, config, https_get).await?,
+            service: None,
         }))
     }
 
-    /// Reads only the bootstrap password, if security is on.
+    /// Has `post` call the login service, if there is one.
+    #[must_use]
+    pub fn with_service(self, post: Option<HttpsPost>) -> Self {
+        Self {
+            service: post,
+            ..self
+        }
+    }
+
+    /// Reads only the bootstrap password and the JWT secret, if security is on.
     ///
     /// # Errors
-    /// Its file cannot be used.
+    /// One of their files cannot be used.
     pub async fn check_password_file(env: &Env, config: &Config) -> Result<(), SecurityError> {
         if config.security.enable {
             bootstrap_password(env, &config.security).await?;
+            jwt_secret(env, &config.security).await?;
         }
         Ok(())
     }
@@ -71,6 +86,28 @@ async fn bootstrap_password(
         location: path.map_or("not set".to_owned(), |path| path.display().to_string()),
         reason,
     })
+}
+
+/// The key of HS256 tokens, if there is one.
+pub(super) async fn jwt_secret(
+    env: &Env,
+    config: &SecurityConfig,
+) -> Result<Option<hmac::Key>, SecurityError> {
+    let Some(path) = &config.jwt_secret_file else {
+        return Ok(None);
+    };
+    let unusable = |reason| SecurityError::Unusable {
+        key: "mainstem.auth.jwt.secret.file",
+        location: path.display().to_string(),
+        reason,
+    };
+    let file = read_file(env, path).await.map_err(unusable)?;
+    let secret = first_line(&file).map_err(unusable)?;
+    if secret.len() < JWT_SECRET_BYTES_MIN {
+        let reason = format!("the secret must have at least {JWT_SECRET_BYTES_MIN} bytes");
+        return Err(unusable(reason));
+    }
+    Ok(Some(hmac::Key::new(hmac::HMAC_SHA256, &secret)))
 }
 
 pub(super) async fn read_file(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {

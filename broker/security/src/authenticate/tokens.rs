@@ -11,13 +11,14 @@ use mainstem_broker_core::{Core, core::SecurityError};
 use mainstem_config::SecurityConfig;
 use mainstem_env::Env;
 use parking_lot::Mutex;
+use ring::hmac;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     Failure, HttpsGet,
     jwks::KeySet,
     jwt::{Expected, Jwt},
-    secrets::read_file,
+    secrets::{jwt_secret, read_file},
 };
 
 /// The shortest time between two reloads that tokens of unknown keys cause, and the longest until a
@@ -33,6 +34,8 @@ pub(super) struct Tokens(Arc<Shared>);
 struct Shared {
     source: Source,
     expected: Expected,
+    /// The key of HS256.
+    secret: Option<hmac::Key>,
     /// Empty until a set has been read.
     keys: ArcSwapOption<KeySet>,
     /// Fires once there are keys, or the first attempt to get them has ended without them.
@@ -46,6 +49,7 @@ struct Shared {
 
 struct Source {
     env: Env,
+    /// Empty without a JWKS.
     url: String,
     https_get: HttpsGet,
 }
@@ -53,25 +57,26 @@ struct Source {
 // === impl Tokens ===
 
 impl Tokens {
-    /// `None` without a JWKS.
+    /// `None` without a JWKS and without a secret.
     pub(super) async fn load(
         env: &Env,
         config: &SecurityConfig,
         https_get: HttpsGet,
     ) -> Result<Option<Self>, SecurityError> {
-        let Some(url) = &config.jwks_url else {
+        if !config.has_tokens() {
             return Ok(None);
-        };
+        }
+        let url = config.jwks_url.clone().unwrap_or_default();
         let unusable = |reason| SecurityError::Unusable {
             key: "sasl.oauthbearer.jwks.endpoint.url",
             location: url.clone(),
             reason,
         };
-        let (Some(issuer), [_, ..]) = (&config.token_issuer, &config.token_audiences[..]) else {
+        if !url.is_empty() && (config.token_issuer.is_none() || config.token_audiences.is_empty()) {
             let reason =
                 "needs sasl.oauthbearer.expected.issuer and sasl.oauthbearer.expected.audience";
             return Err(unusable(reason.to_owned()));
-        };
+        }
         let source = Source {
             env: env.clone(),
             url: url.clone(),
@@ -91,8 +96,9 @@ impl Tokens {
             keys,
             attempted,
             source,
+            secret: jwt_secret(env, config).await?,
             expected: Expected {
-                issuer: issuer.clone(),
+                issuer: config.token_issuer.clone(),
                 audiences: config.token_audiences.clone(),
                 user_claim: config.token_user_claim.clone(),
                 clock_skew_ms: i64::from(config.token_clock_skew_s) * 1000,
@@ -104,6 +110,9 @@ impl Tokens {
 
     /// Loads the keys at once and then regularly, until the node stops.
     pub(super) fn start_refreshing(&self, core: &Core) {
+        if self.0.source.url.is_empty() {
+            return;
+        }
         let mut period = Duration::from_millis(core.config.security.jwks_refresh_ms);
         if self.0.source.is_file() {
             period = period.min(FILE_PERIOD);
@@ -121,6 +130,16 @@ impl Tokens {
 
     /// Returns the wall time at which a login with the token ends.
     pub(super) async fn verify(&self, token: &Jwt<'_>) -> Result<i64, Failure> {
+        match &self.0.secret {
+            Some(secret) if token.is_hs256() || self.0.source.url.is_empty() => {
+                token.verify_mac(secret)?
+            }
+            _ => self.verify_by_keys(token).await?,
+        }
+        token.verify_claims(&self.0.expected, self.0.source.env.wall_ms())
+    }
+
+    async fn verify_by_keys(&self, token: &Jwt<'_>) -> Result<(), Failure> {
         self.0.attempted.cancelled().await;
         let verify =
             |keys: Option<&KeySet>| token.verify_signature(keys.ok_or(Failure::JwksNotLoaded)?);
@@ -135,11 +154,10 @@ impl Tokens {
                 if new.as_ref().map(Arc::as_ptr) == keys.as_ref().map(Arc::as_ptr) {
                     return Err(failure);
                 }
-                verify(new.as_deref())?;
+                verify(new.as_deref())
             }
-            verified => verified?,
+            verified => verified,
         }
-        token.verify_claims(&self.0.expected, self.0.source.env.wall_ms())
     }
 
     /// Starts a reload unless one was demanded a moment ago. The result fires when that one has ended.

@@ -8,7 +8,7 @@ use mainstem_broker_mapping::{
 };
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 
-use super::{Authorizer, MqttRights, Resource, Subject, rights::Verdict, routing::SYS};
+use super::{ANY_QOS, Authorizer, MqttRights, Resource, Subject, rights::Verdict, routing::SYS};
 use crate::{Acl, Operation};
 
 /// What `mainstem acl check` asks about.
@@ -53,6 +53,7 @@ impl Decision {
                 let reason = format!("{}, which closes the whole topic over Kafka", rule.acl);
                 (Some(rule), reason)
             }
+            Verdict::Login(_) => (None, "the rules of the login".to_owned()),
             Verdict::Protected => (None, "internal topic".to_owned()),
             Verdict::Open => (None, "mqtt.allow.without.acl".to_owned()),
             Verdict::NoRule => (None, "no ACL allows it".to_owned()),
@@ -113,7 +114,7 @@ impl Authorizer {
         match replay::parse_subscription(text).map(|(_, filter)| filter) {
             None => Decision::denied("not a valid MQTT topic filter"),
             Some(ParsedFilter::Shared { group, filter }) => {
-                Decision::of(rights.share(group, filter))
+                Decision::of(rights.share(group, filter, ANY_QOS))
             }
             Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
                 let is_stored = topic::split_first_level(name).0 != SYS;

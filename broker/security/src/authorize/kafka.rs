@@ -47,6 +47,9 @@ impl Rights {
         if is_topic && let Some(deny) = self.closing(routing, operation, name) {
             return Verdict::Closed(deny);
         }
+        if is_topic && self.login().is_some() && self.is_closed_by_list(routing, operation, name) {
+            return Verdict::Login(false);
+        }
         Verdict::of(self.on(Allow, operation, kind, name))
     }
 

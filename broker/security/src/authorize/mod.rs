@@ -8,6 +8,8 @@
 //! | MQTT | a topic Deny on K, or a filter Deny matching T | a topic Allow on K, or a filter Allow matching T |
 //! | Kafka | a topic Deny on K, or a filter Deny that any T in K could match | a topic Allow on K |
 //!
+//! The rules that come with a login ([`list`], [`login`]) stand between these two columns.
+//!
 //! No ACL binds a super user, so those who may change ACLs cannot lock one out.
 //!
 //! ```text
@@ -22,9 +24,12 @@ mod acl;
 mod alter;
 mod check;
 mod kafka;
+mod list;
+mod login;
 mod map;
 mod mqtt;
 mod names;
+mod narrowing;
 mod rights;
 mod routing;
 mod rule;
@@ -45,7 +50,7 @@ use std::{
 use arc_swap::ArcSwap;
 pub use mainstem_broker_core::rights::{Resource, is_protected_topic};
 use mainstem_broker_core::{
-    Caller, Core, Principal,
+    Caller, Core, LoginRights, Principal,
     rights::{Authorize, set_authorizer},
 };
 use mainstem_broker_mapping as mapping;
@@ -53,12 +58,14 @@ use mainstem_config::OVERFLOW_TOPIC;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub(crate) use self::list::{ANY_QOS, CLIENT_ID, USER_NAME, check_compiled};
 pub use self::{
     acl::{
         ACL_NAME_BYTES_MAX, ACL_PRINCIPAL_BYTES_MAX, AclFilter, CLUSTER_NAME, FILTER_LEVELS_MAX,
         FILTER_PREFIX, METRICS_NAME, PatternFilter,
     },
     check::{CheckTarget, Decision},
+    list::PublishKind,
     mqtt::MqttRights,
 };
 use self::{rights::Rights, state::State};
@@ -73,6 +80,8 @@ pub struct Subject {
     pub host: Option<IpAddr>,
     /// For `%c`. `None`: unknown, so an Allow reads `+` and a Deny with `%c` matches nothing.
     pub client_id: Option<Arc<str>>,
+    /// The rules and roles that came with its login.
+    pub login_rights: Option<Arc<LoginRights>>,
 }
 
 /// Decides by the ACLs, and changes them. Cheap to clone.
@@ -100,6 +109,7 @@ impl Subject {
             principal: caller.principal.clone(),
             host: Some(caller.address.ip().to_canonical()),
             client_id: Some(caller.client_id.clone()),
+            login_rights: caller.login_rights.clone(),
         }
     }
 }

@@ -1,13 +1,15 @@
 //! Decisions over MQTT. Pure.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use mainstem_broker_mapping::{filter, topic::split_first_level};
 use mainstem_config::{OVERFLOW_TOPIC, SecurityConfig};
 
 use super::{
     acl::{self, CLUSTER_NAME, FILTER_PREFIX},
+    list::{ANY_QOS, List, PublishKind},
     names::NameIndex,
+    narrowing::Narrowing,
     rights::{Rights, Verdict},
     routing::{Placement, Routing, SYS, has_own_topic_name},
     rule::Rule,
@@ -19,18 +21,17 @@ use crate::{
     ResourceType::{Cluster, Group, Topic},
 };
 
-/// Filters that one subscription is narrowed to. Beyond them it keeps the filter that was asked for.
-pub(super) const NARROWED_FILTERS_MAX: usize = 256;
-/// The same for their bytes together.
-const NARROWED_BYTES_MAX: usize = 32 * 1024;
-
 /// One subject's rules over MQTT at one version: immutable, Send + Sync, pure. Nothing here audits.
 /// `topic` is the MQTT topic, `stored_in` the name of the Kafka topic of its record. No method that
 /// returns `bool` for a topic allocates.
 #[derive(Debug, Clone)]
 pub struct MqttRights {
     version: u64,
-    rights: Rights,
+    pub(super) rights: Rights,
+    /// The rules of its login.
+    pub(super) list: Option<Arc<List>>,
+    /// What the list takes a publish for.
+    pub(super) publish_kind: PublishKind,
     routing: Arc<Routing>,
     /// Whether what no rule denies is allowed.
     is_open: bool,
@@ -40,23 +41,14 @@ pub struct MqttRights {
     has_exceptions: bool,
 }
 
-/// The intersections of a subscription's filter with the Allows.
-struct Narrowing<'a> {
-    asked: &'a str,
-    filters: BTreeSet<String>,
-    bytes: usize,
-    /// The first Allow that overlaps the filter.
-    granted_by: Option<Rule>,
-    /// Whether the result is the filter that was asked for.
-    is_whole: bool,
-}
-
 // === impl MqttRights ===
 
 impl MqttRights {
     pub(super) fn new(version: u64, rights: Rights, routing: Arc<Routing>) -> Self {
         Self {
             version,
+            list: (rights.list(rights.subject().client_id.as_deref())).map(Arc::new),
+            publish_kind: PublishKind::UNKNOWN,
             rights,
             routing,
             is_open: false,
@@ -118,6 +110,8 @@ impl MqttRights {
                 .on_filter(Deny, Read, levels, |_| true)
                 .is_some()
         };
+        let is_unlisted = |list: &Arc<List>| list.deliver(topic, ANY_QOS) == Some(false);
+        let is_denied = || is_denied() || self.list.as_ref().is_some_and(is_unlisted);
         may(Read) || may(Write) || (may(Describe) && !is_denied())
     }
 
@@ -131,7 +125,16 @@ impl MqttRights {
     /// and so does a subject whose Allows are too many or cannot be written as filters. With
     /// `mqtt.allow.denied.subscription` so does one that may read nothing of it.
     pub fn narrow(&self, filter: &str) -> Vec<String> {
-        let (_, granted) = self.subscribe(filter);
+        self.narrow_at(filter, ANY_QOS)
+    }
+
+    pub(super) fn narrow_at(&self, filter: &str, levels: u8) -> Vec<String> {
+        let stored = || self.subscribe(filter).1;
+        let granted = match &self.list {
+            None => stored(),
+            Some(_) if self.deny_covering(filter).is_some() => Vec::new(),
+            Some(list) => Self::listed_filters(list, (filter, levels), stored),
+        };
         match granted.is_empty() && self.grants_any_filter {
             true => vec![filter.to_owned()],
             false => granted,
@@ -140,9 +143,13 @@ impl MqttRights {
 
     /// `$share/group/filter`.
     pub fn may_share(&self, group: &str, filter: &str) -> bool {
+        self.may_share_at(group, filter, ANY_QOS)
+    }
+
+    pub(super) fn may_share_at(&self, group: &str, filter: &str, levels: u8) -> bool {
         let verdict = match self.grants_any_filter {
             true => self.join(group),
-            false => self.share(group, filter),
+            false => self.share(group, filter, levels),
         };
         verdict.is_allowed()
     }
@@ -169,6 +176,20 @@ impl MqttRights {
         topic: &str,
         stored_in: Option<&str>,
     ) -> Verdict<'_> {
+        self.record_by(operation, topic, stored_in, |list| match operation {
+            Write => list.publish(topic, self.publish_kind),
+            _ => list.deliver(topic, ANY_QOS).filter(|_| operation == Read),
+        })
+    }
+
+    /// `listed` asks the login's list, if there is one and no stored Deny decides.
+    pub(super) fn record_by(
+        &self,
+        operation: Operation,
+        topic: &str,
+        stored_in: Option<&str>,
+        listed: impl FnOnce(&List) -> Option<bool>,
+    ) -> Verdict<'_> {
         let rights = &self.rights;
         if rights.is_super_user {
             return Verdict::SuperUser;
@@ -176,11 +197,17 @@ impl MqttRights {
         let levels = split_first_level(topic);
         let on_topic = |permission| rights.on(permission, operation, Topic, stored_in?);
         let on_filter = |permission| rights.on_filter(permission, operation, levels, |_| true);
-        let rule = on_topic(Deny)
-            .or_else(|| {
-                let deny = on_filter(Deny)?;
-                self.exception(deny, operation, topic).or(Some(deny))
-            })
+        let first = on_topic(Deny).or_else(|| {
+            let deny = on_filter(Deny)?;
+            self.exception(deny, operation, topic).or(Some(deny))
+        });
+        if let Some(list) = &self.list
+            && first.is_none_or(Rule::is_allow)
+            && let Some(is_allowed) = listed(list)
+        {
+            return Verdict::Login(is_allowed);
+        }
+        let rule = first
             .or_else(|| on_topic(Allow).filter(|_| levels.0 != SYS))
             .or_else(|| on_filter(Allow));
         self.verdict(rule)
@@ -206,21 +233,31 @@ impl MqttRights {
             let on_topic = rights.on(permission, Create, Topic, stored_in);
             on_topic.or_else(|| rights.on(permission, Create, Cluster, CLUSTER_NAME))
         };
-        let rule = on_create(Deny)
+        let deny = on_create(Deny);
+        let is_listed = |list: &Arc<List>| list.publish(topic, self.publish_kind) == Some(true);
+        if deny.is_none() && self.list.as_ref().is_some_and(is_listed) {
+            return Verdict::Login(true);
+        }
+        let rule = deny
             .or_else(|| rights.on_filter(Allow, Write, split_first_level(topic), |_| true))
             .or_else(|| on_create(Allow));
         self.verdict(rule)
     }
 
-    /// The deciding rule, if one decides, and the narrowed filters.
+    /// A stored Deny of all of a subscription.
+    fn deny_covering(&self, asked: &str) -> Option<&Rule> {
+        let deny = self.filter_rule(Deny, asked, filter::covers);
+        let deny = deny.filter(|deny| self.exception(deny, Read, asked).is_none());
+        deny.or_else(|| self.topic_denies_covering(asked))
+    }
+
+    /// By the stored ACLs: the deciding rule, if one decides, and the narrowed filters.
     pub(super) fn subscribe(&self, asked: &str) -> (Option<Rule>, Vec<String>) {
         if self.rights.is_super_user {
             return (None, vec![asked.to_owned()]);
         }
         let (level, _) = split_first_level(asked);
-        let deny = self.filter_rule(Deny, asked, filter::covers);
-        let deny = deny.filter(|deny| self.exception(deny, Read, asked).is_none());
-        if let Some(deny) = deny.or_else(|| self.topic_denies_covering(asked)) {
+        if let Some(deny) = self.deny_covering(asked) {
             return (Some(deny.clone()), Vec::new());
         }
         if self.is_open {
@@ -245,15 +282,20 @@ impl MqttRights {
         narrowing.finish()
     }
 
-    pub(super) fn share(&self, group: &str, asked: &str) -> Verdict<'_> {
+    pub(super) fn share(&self, name: &str, asked: &str, levels: u8) -> Verdict<'_> {
         let rights = &self.rights;
         if rights.is_super_user {
             return Verdict::SuperUser;
         }
-        let group = format!("{FILTER_PREFIX}{group}");
+        let group = format!("{FILTER_PREFIX}{name}");
         let deny = (rights.on(Deny, Read, Group, &group))
             .or_else(|| self.filter_rule(Deny, asked, filter::overlaps))
             .or_else(|| self.topic_denies_overlapping(asked));
+        if deny.is_none()
+            && let Some(verdict) = self.listed_share(name, asked, levels)
+        {
+            return verdict;
+        }
         self.verdict(deny.or_else(|| {
             rights.on(Allow, Read, Group, &group)?;
             let on_topic = self.topic_allows_covering(asked);
@@ -275,10 +317,13 @@ impl MqttRights {
     }
 
     /// The right to a share group, whatever its filter is.
-    fn join(&self, group: &str) -> Verdict<'_> {
+    pub(super) fn join(&self, group: &str) -> Verdict<'_> {
         let group = format!("{FILTER_PREFIX}{group}");
         let on_group = |permission| self.rights.on(permission, Read, Group, &group);
-        self.verdict(on_group(Deny).or_else(|| on_group(Allow)))
+        match on_group(Deny) {
+            None if self.list.as_deref().is_some_and(List::allows_all) => Verdict::Login(true),
+            deny => self.verdict(deny.or_else(|| on_group(Allow))),
+        }
     }
 
     /// A filter rule about Read whose filter is in `relation` to `asked`.
@@ -445,41 +490,5 @@ fn may_name_levels(rule: &Rule) -> bool {
         PatternType::Prefixed => {
             has_own_topic_name(&rule.acl.name) || has_own_topic_name(&format!("{}0", rule.acl.name))
         }
-    }
-}
-
-// === impl Narrowing ===
-
-impl<'a> Narrowing<'a> {
-    fn new(asked: &'a str) -> Self {
-        Self {
-            asked,
-            filters: BTreeSet::new(),
-            bytes: 0,
-            granted_by: None,
-            is_whole: false,
-        }
-    }
-
-    /// Adds what `allow` allows. Returns whether further Allows can change nothing.
-    fn add(&mut self, allow: &Rule, allowed: &str) -> bool {
-        let Some(common) = filter::intersection(self.asked, allowed) else {
-            return false;
-        };
-        self.granted_by.get_or_insert_with(|| allow.clone());
-        self.bytes += common.len();
-        self.filters.insert(common);
-        self.is_whole = filter::covers(allowed, self.asked)
-            || self.filters.len() > NARROWED_FILTERS_MAX
-            || self.bytes > NARROWED_BYTES_MAX;
-        self.is_whole
-    }
-
-    fn finish(self) -> (Option<Rule>, Vec<String>) {
-        let filters = match self.granted_by.is_some() && self.is_whole {
-            true => vec![self.asked.to_owned()],
-            false => filter::without_covered(self.filters),
-        };
-        (self.granted_by, filters)
     }
 }

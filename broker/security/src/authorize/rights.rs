@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mainstem_broker_core::LoginRights;
 use mainstem_broker_mapping::filter::{self, Value, Values};
 
 use super::{
@@ -21,6 +22,8 @@ pub(super) enum Verdict<'a> {
     Rule(&'a Rule),
     /// This filter Deny closes the topic over Kafka.
     Closed(&'a Rule),
+    /// The rules of the login allow or deny it.
+    Login(bool),
     /// No ACL opens this internal topic.
     Protected,
     /// No rule denies it, and `mqtt.allow.without.acl` is set.
@@ -50,6 +53,7 @@ impl<'a> Verdict<'a> {
         match self {
             Self::SuperUser | Self::Open => true,
             Self::Rule(rule) => rule.is_allow(),
+            Self::Login(is_allowed) => is_allowed,
             Self::Closed(_) | Self::Protected | Self::NoRule => false,
         }
     }
@@ -66,6 +70,13 @@ impl Rights {
     ) -> Self {
         subject.host = subject.host.map(|host| host.to_canonical());
         let name = subject.principal.name();
+        let roles = || {
+            let mut roles = roles();
+            if let Some(login) = &subject.login_rights {
+                roles.extend_from_slice(&login.roles);
+            }
+            roles
+        };
         Self {
             is_super_user,
             is_user_safe: !subject.principal.is_anonymous() && filter::is_safe_value(name),
@@ -76,6 +87,14 @@ impl Rights {
             },
             subject,
         }
+    }
+
+    pub(super) fn subject(&self) -> &Subject {
+        &self.subject
+    }
+
+    pub(super) fn login(&self) -> Option<&LoginRights> {
+        self.subject.login_rights.as_deref()
     }
 
     /// Whether both are the same subject with the same rules. It compares addresses, not rules.

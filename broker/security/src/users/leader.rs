@@ -74,7 +74,7 @@ pub(crate) fn stand_by(core: &Arc<Core>) {
             changes.changed().await.ok()?;
         }
         let topic = InternalTopic::open(&node, USERS_TOPIC, 1).await.ok()?;
-        let local = Arc::new(LocalCopy::new());
+        let local = Arc::new(LocalCopy::new(false));
         local.start_following(&node, &topic);
         Some(Writer::start(&node, &topic, &local))
     };

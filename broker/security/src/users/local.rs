@@ -28,6 +28,8 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// What the committed records say, as far as they are applied here.
 pub(super) struct LocalCopy {
     pub(super) table: Table,
+    /// Whether every new user counts as a change of rights: it ends the service's logins of that name.
+    announces_additions: bool,
     /// The key of false salts; written with the first user.
     pub(super) secret: OnceLock<Vec<u8>>,
     /// Every record below it is applied.
@@ -44,9 +46,10 @@ pub(super) struct LocalCopy {
 // === impl LocalCopy ===
 
 impl LocalCopy {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(announces_additions: bool) -> Self {
         Self {
             table: Table::new(),
+            announces_additions,
             secret: OnceLock::new(),
             reached: watch::Sender::new(Offset::ZERO),
             complete: AtomicI64::new(0),
@@ -132,7 +135,8 @@ impl LocalCopy {
     pub(super) fn apply(&self, record: &ReplayRecord<'_>) {
         match (Key::decode(record.key), record.value) {
             (Some(Key::User(name)), value) => {
-                let has_changed = self.table.apply(name, record.offset, value);
+                let is_announced = self.announces_additions && self.table.id_of(name).is_none();
+                let has_changed = self.table.apply(name, record.offset, value) || is_announced;
                 self.has_changed.fetch_or(has_changed, SeqCst);
             }
             (Some(Key::Secret), Some(secret)) => {

@@ -43,7 +43,11 @@ use self::{
     record::Record,
     store::Store,
 };
-pub(super) use self::{leader::stand_by, table::Stored, validate::check_name};
+pub(super) use self::{
+    leader::stand_by,
+    table::Stored,
+    validate::{check_name, roles as check_roles},
+};
 use crate::Audit;
 
 /// What may be shown of a user.
@@ -118,7 +122,7 @@ struct Shared {
 impl Users {
     /// Returns once the users are loaded, or the load has stalled ([`Self::is_loaded`]).
     pub(crate) async fn start(core: &Arc<Core>, audit: &Audit) -> Result<Self, BrokerError> {
-        let local = Arc::new(LocalCopy::new());
+        let local = Arc::new(LocalCopy::new(core.config.security.http_url.is_some()));
         let store = match core.config.cluster.roles.serves_clients() {
             true => Some(Store::open(core, &local).await?),
             false => None,

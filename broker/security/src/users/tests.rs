@@ -268,7 +268,7 @@ async fn another_copy_loads_the_same_users_ids_and_false_salts() {
 
 #[tokio::test]
 async fn a_copy_within_compacted_segments_takes_no_missing_user_for_removed() {
-    let (local, sealed_end) = (LocalCopy::new(), Offset(100));
+    let (local, sealed_end) = (LocalCopy::new(false), Offset(100));
     let key = Key::User("gone").encode();
     local.apply(&ReplayRecord {
         batch: mainstem_broker_core::coordinator::BatchKind::Plain,

@@ -42,7 +42,7 @@ fn check_text(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
 }
 
 /// The roles, sorted and without repeats.
-pub(super) fn roles(mut roles: Vec<String>) -> Result<Vec<String>, AdminError> {
+pub(crate) fn roles(mut roles: Vec<String>) -> Result<Vec<String>, AdminError> {
     roles.sort_unstable();
     roles.dedup();
     if roles.len() > ROLES_MAX {

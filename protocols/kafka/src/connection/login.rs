@@ -112,6 +112,12 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         login: &Login,
         began: Duration,
     ) -> Result<Session, LoginError> {
+        // A broker serves a channel with the rights that it was opened with. No request is in flight.
+        if let Some(upstreams) = &self.client.upstreams
+            && login.rights != self.client.caller.login_rights
+        {
+            upstreams.close();
+        }
         let admitted = Session::admit(security, &mut self.client.caller, login);
         if admitted.is_err() {
             security.authenticator().delay_failure(began).await;
@@ -307,7 +313,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
     /// Reports why a login failed. Raw tokens have no form for that. A busy node only closes the
     /// connection, since clients retry after that and give up after an error code.
     async fn fail(&mut self, token: &Token, end: End) -> End {
-        let is_busy = matches!(end, End::Login(LoginError::Busy));
+        let is_busy = matches!(end, End::Login(LoginError::Busy | LoginError::Unavailable));
         let Some(request) = token.request.filter(|_| !is_busy) else {
             return end;
         };

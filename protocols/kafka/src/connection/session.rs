@@ -53,7 +53,7 @@ impl Session {
         caller: &mut Caller,
         login: &Login,
     ) -> Result<Self, LoginError> {
-        caller.principal = login.principal.clone();
+        login.apply(caller);
         Ok(Self {
             admitted: Some(security.admission().admit(caller, login)?),
             expiry: None,

@@ -35,6 +35,11 @@ impl Upstreams {
         }
     }
 
+    /// Later requests open new channels.
+    pub(crate) fn close(&self) {
+        self.channels.lock().clear();
+    }
+
     /// The open channel to `broker`, or a new one. `None` if there is no broker or it is unreachable.
     pub(super) async fn channel(
         &self,

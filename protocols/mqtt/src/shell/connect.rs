@@ -17,7 +17,7 @@ use mainstem_broker::{
     Caller, ConnectRequest, Connected, ConnectionInfo, Protocol, Session, security::Meter,
 };
 use mainstem_env::Stream;
-use mainstem_net::Connection;
+use mainstem_net::{Connection, PendingLogin};
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -167,10 +167,8 @@ pub(crate) async fn open(
     };
     let entered = async {
         let connect = limit.run("CONNECT", handshake.read_connect()).await?;
-        let subject = pending
-            .as_ref()
-            .and_then(|it| it.certificate_user.as_deref());
-        let identified = identify(&mut handshake, &connect, address, subject, allow_anonymous);
+        let proved = pending.as_ref();
+        let identified = identify(&mut handshake, &connect, address, proved, allow_anonymous);
         let identity = limit.run("login", identified).await?;
         pending = None;
         match enter(context, &connect, identity).await {
@@ -215,7 +213,7 @@ async fn identify(
     handshake: &mut Handshake<'_>,
     connect: &Connect,
     address: SocketAddr,
-    certificate_user: Option<&str>,
+    pending: Option<&PendingLogin>,
     allow_anonymous: bool,
 ) -> Result<Identity, Rejected> {
     let context = handshake.context;
@@ -225,7 +223,8 @@ async fn identify(
             let attempt = Attempt {
                 security,
                 connect,
-                certificate_user,
+                certificate_user: pending.and_then(|it| it.certificate_user.as_deref()),
+                certificate: pending.and_then(|it| it.certificate.as_deref()),
                 allow_anonymous,
                 caller,
                 began: context.env.now(),

@@ -146,7 +146,7 @@ impl Reauthentication {
                 self.flow.challenge(&challenge)
             }
             Ok(Verified::Done(response)) => self.flow.succeed(&response),
-            Err(LoginError::Busy) => Err(DecodeError::new(
+            Err(LoginError::Busy | LoginError::Unavailable) => Err(DecodeError::new(
                 ReasonCode::SERVER_BUSY,
                 "too many logins are waiting",
             )),

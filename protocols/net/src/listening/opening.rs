@@ -110,6 +110,7 @@ impl Shared {
             Ok(secured) => {
                 connection.stream = secured.stream;
                 connection.pending.certificate_user = secured.certificate_user;
+                connection.pending.certificate = secured.certificate;
                 connection.pending.elapsed += env.now().saturating_sub(began);
                 return Some(connection);
             }

@@ -43,6 +43,7 @@ pub use self::{
     keystore::{Password, own_certificate},
     legacy::OpensslOptions,
     principal::{PrincipalMapper, RuleError},
+    subject::CertificateSubject,
 };
 use self::{
     legacy::Proof,
@@ -134,6 +135,7 @@ pub(crate) struct Secured {
     pub(crate) stream: Box<dyn Stream>,
     /// For [`PendingLogin::certificate_user`](crate::PendingLogin::certificate_user).
     pub(crate) certificate_user: Option<String>,
+    pub(crate) certificate: Option<Box<CertificateSubject>>,
 }
 
 struct Shared {
@@ -304,7 +306,7 @@ impl Shared {
     fn identify(
         &self,
         chain: &[CertificateDer<'_>],
-    ) -> Result<(String, Registration), rustls::Error> {
+    ) -> Result<((String, Box<CertificateSubject>), Registration), rustls::Error> {
         let unparsable = || rustls::Error::from(rustls::CertificateError::BadEncoding);
         let own = chain.first().ok_or_else(unparsable)?;
         let subject = subject::of_certificate(own).ok_or_else(unparsable)?;
@@ -314,16 +316,16 @@ impl Shared {
         let registration = self.live.register(CertificateId::of_chain(chain)?);
         // The CRL may have changed during the handshake.
         registration.check(&self.configs.load().revocations)?;
-        let user = self.mapper.user_of(own, &subject).unwrap_or_else(|| {
+        let user = self.mapper.user_of(own, &subject.name).unwrap_or_else(|| {
             tracing::warn!(
                 client_id = "",
                 reason = "no_mapping_rule",
-                %subject,
+                subject = %subject.name,
                 "no rule of ssl.principal.mapping.rules matches a client certificate"
             );
             String::new()
         });
-        Ok((user, registration))
+        Ok(((user, Box::new(subject)), registration))
     }
 }
 
@@ -371,22 +373,29 @@ impl TlsAcceptor {
                 let session = acceptor.accept(ReadAhead::new(stream)).await?;
                 let chain = session.get_ref().1.peer_certificates();
                 let identity = chain.map(|chain| shared.identify(chain));
-                let (user, registration) = identity.transpose().map_err(invalid)?.unzip();
+                let (names, registration) = identity.transpose().map_err(invalid)?.unzip();
+                let (user, certificate) = names.unzip();
                 Ok(Secured {
                     stream: Box::new(TlsStream::new(session, registration)),
                     certificate_user: user,
+                    certificate,
                 })
             }
             Provider::Openssl(contexts) => {
                 let (session, proof) = contexts.accept(self.client_certificate, stream).await?;
-                let (user, registration) = match proof {
-                    Proof::Nothing => (None, None),
-                    Proof::PskIdentity(identity) => (Some(identity), None),
-                    Proof::Chain(chain) => Some(shared.identify(&chain).map_err(invalid)?).unzip(),
+                let (user, certificate, registration) = match proof {
+                    Proof::Nothing => (None, None, None),
+                    Proof::PskIdentity(identity) => (Some(identity), None, None),
+                    Proof::Chain(chain) => {
+                        let identity = shared.identify(&chain).map_err(invalid)?;
+                        let ((user, subject), registration) = identity;
+                        (Some(user), Some(subject), Some(registration))
+                    }
                 };
                 Ok(Secured {
                     stream: Box::new(TlsStream::new(session, registration)),
                     certificate_user: user,
+                    certificate,
                 })
             }
         }

@@ -22,10 +22,24 @@ const KEYWORDS: [(&str, &str); 9] = [
     ("0.9.2342.19200300.100.1.25", "DC"),
 ];
 
+/// Whom a certificate names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateSubject {
+    /// The whole subject.
+    pub name: String,
+    /// Its first common name, if that is text.
+    pub common_name: Option<String>,
+}
+
 /// `None` if it is no certificate.
-pub(super) fn of_certificate(der: &[u8]) -> Option<String> {
+pub(super) fn of_certificate(der: &[u8]) -> Option<CertificateSubject> {
     let (_, certificate) = parse_x509_certificate(der).ok()?;
-    format(certificate.subject())
+    let subject = certificate.subject();
+    let first = subject.iter_common_name().next();
+    Some(CertificateSubject {
+        name: format(subject)?,
+        common_name: first.and_then(|name| text(name.attr_value())),
+    })
 }
 
 fn format(name: &X509Name<'_>) -> Option<String> {

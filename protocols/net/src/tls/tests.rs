@@ -175,7 +175,7 @@ async fn exchange((client, server): &mut (Client, Secured)) {
 
 fn served_subject(client: &Client) -> String {
     let chain = client.get_ref().1.peer_certificates().expect("a chain");
-    subject::of_certificate(&chain[0]).expect("a subject")
+    subject::of_certificate(&chain[0]).expect("a subject").name
 }
 
 #[tokio::test]

@@ -62,6 +62,7 @@ pub static TARGETS: &[Target] = &[
     security::SASL_MESSAGE,
     security::JWT,
     security::JWKS,
+    security::LOGIN_ANSWER,
     security::IMPORTED_HASH,
     security::USER_RECORD,
     security::MOSQUITTO_PASSWORDS,

@@ -9,6 +9,14 @@ use crate::Trace;
 
 const PROOF: &str = "dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
 const CLAIMS: &str = r#"{"iss":"i","aud":["b","a"],"sub":"u","nbf":1000,"exp":2e3}"#;
+const LOGIN_ANSWERS: [&str; 5] = [
+    r#"{"result":"deny"}"#,
+    r#"{"result":"allow","is_superuser":true,"expire_at":1900000000}"#,
+    r#"{"result":"allow","roles":["a","b"],"client_attrs":{"k":"v"}}"#,
+    r#"{"result":"allow","acl":{"pub":["a/${clientid}"],"sub":["eq b/#"],"all":["c/+"]}}"#,
+    r#"{"result":"allow","acl":[{"permission":"allow","action":"all","topic":"d-${username}/#","qos":[0,1]},
+    {"permission":"deny","action":"publish","topic":"+/${clientid}","retain":true,"qos":"1,2"}]}"#,
+];
 const ACL_FILE: &str = "\u{feff}# rules\r\ntopic read $SYS/#\r\n\r\nuser a b\ntopic a/b c\n\
     topic deny a/+/x\npattern write s/%u/%c/#\nuser c\ntopic readwrite #\n";
 
@@ -59,6 +67,15 @@ pub(super) const JWT: Target = target("jwt", jwt, || {
 });
 
 pub(super) const JWKS: Target = target("jwks", jwks, || vec![key_set().into()]);
+
+pub(super) const LOGIN_ANSWER: Target = target(
+    "login-answer",
+    |input, trace| match fuzz::login_answer(input) {
+        Ok(outcome) => trace.note(outcome),
+        Err(reason) => note_message(trace, &reason),
+    },
+    || LOGIN_ANSWERS.map(Vec::from).into(),
+);
 
 pub(super) const IMPORTED_HASH: Target = target("imported-hash", imported_hash, || {
     hashes().map(Vec::from).into()

@@ -115,6 +115,10 @@ impl Tunnels {
             listener: listener.clone(),
             generation,
         });
+        // The rights of a login travel behind the origin, and must not be lost.
+        if origin.is_none() && caller.login_rights.is_some() {
+            return None;
+        }
         let slot = self.links.lock().entry((to, traffic)).or_default().clone();
         let mut link = slot.lock().await;
         if let Some(channel) = link

@@ -7,7 +7,7 @@ use mainstem_record::BrokerId;
 
 use super::Origin;
 use crate::{
-    Caller, Principal, Protocol,
+    Caller, LoginRights, Principal, Protocol,
     codec::{Reader, Writer},
 };
 
@@ -64,6 +64,7 @@ pub(super) fn open(channel: u64, caller: &Caller, origin: Option<&Origin>) -> By
             .u32(origin.gateway.0.cast_unsigned())
             .text(&origin.listener)
             .u64(origin.generation);
+        LoginRights::write_trailing(caller.login_rights.as_deref(), &mut writer);
     }
     writer.finish()
 }
@@ -96,11 +97,12 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
     let (kind, channel) = (reader.u8()?, reader.u64()?);
     let message = match kind {
         OPEN => {
-            let caller = Caller {
+            let mut caller = Caller {
                 principal: Principal(Arc::from(reader.text()?)),
                 protocol: Protocol::Kafka,
                 address: reader.text()?.parse().ok()?,
                 client_id: Arc::from(""),
+                login_rights: None,
             };
             let origin = match reader.rest() {
                 [] => None,
@@ -110,6 +112,7 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
                     generation: reader.u64()?,
                 }),
             };
+            caller.login_rights = LoginRights::read_trailing(&mut reader)?;
             Message::Open(caller, origin)
         }
         DATA if !reader.rest().is_empty() => Message::Data(bytes.slice(HEADER_BYTES..)),

@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will;
-//!                         then, unless it is anonymous, its user and address
+//!                         then, unless it is anonymous, its user and address; then, from feature level 3,
+//!                         the rights that came with its login, if any did
 //! 1 client, filter     -> a subscription: options, and where it began in each partition; then, from
 //!                         feature level 3, the transactions that were open there, if any were
 //! 2 client, packet id  -> an inbound QoS 2 publish that is not released: its sequence, whether
@@ -32,10 +33,11 @@ mod outbound;
 pub(crate) mod packed;
 pub(crate) mod vector;
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
+    LoginRights,
     codec::{Reader, Writer},
     routing::wire::{Claim, read_claim, write_claim},
 };
@@ -95,6 +97,8 @@ pub(crate) struct SessionRecord {
     pub(crate) will_intent: Option<WillIntent>,
     /// Whose it is, and from where it last connected; `None` if it is anonymous.
     pub(crate) user: Option<(User, IpAddr)>,
+    /// Those of that connection, which only a user has.
+    pub(crate) login_rights: Option<Arc<LoginRights>>,
 }
 
 /// Where a QoS 2 will may be stored already.
@@ -236,6 +240,7 @@ impl SessionRecord {
                 IpAddr::V4(address) => writer.bytes(&address.octets()),
                 IpAddr::V6(address) => writer.bytes(&address.octets()),
             };
+            LoginRights::write_trailing(self.login_rights.as_deref(), &mut writer);
         }
         writer.finish()
     }
@@ -271,6 +276,7 @@ impl SessionRecord {
                 Some(user) => Some((user, read_address(&mut reader)?)),
                 None => None,
             },
+            login_rights: LoginRights::read_trailing(&mut reader)?,
         })
     }
 }

@@ -105,7 +105,7 @@ proptest! {
         (no_local, retain_as_published, subscription_id) in any::<(bool, bool, Option<u32>)>(),
         sequence in any::<u64>(),
     ) {
-        let session = SessionRecord { id, epoch, expiry_s, offline_since_ms, will, will_intent: None, user: user.clone() };
+        let session = SessionRecord { id, epoch, expiry_s, offline_since_ms, will, will_intent: None, user: user.clone(), login_rights: None };
         prop_assert_eq!(SessionRecord::decode(&session.encode()), Some(session));
         let options = Options { qos, no_local, retain_as_published, subscription_id };
         let subscription = SubscriptionRecord { options, starts: starts.clone(), in_progress: InProgress::default() };
@@ -167,6 +167,7 @@ fn the_user_follows_what_the_first_release_wrote() {
         will: None,
         will_intent: None,
         user: None,
+        login_rights: None,
     };
     assert_eq!(
         session.encode(),

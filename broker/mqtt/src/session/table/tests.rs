@@ -223,6 +223,7 @@ fn offline_session_is_due_when_it_expires_and_an_online_one_always() {
             will: None,
             will_intent: None,
             user: None,
+            login_rights: None,
         };
         log.write(Key::Session { client: "a" }, Some(record.encode()), false);
         let indexed = log.table.due_after(Bound::Unbounded).map(|(due, _)| *due);

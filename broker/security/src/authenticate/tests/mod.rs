@@ -1,5 +1,6 @@
 //! Logins against users over a real log in memory.
 
+mod service;
 mod tokens;
 
 use zeroize::Zeroizing;
@@ -17,6 +18,7 @@ async fn start(tokens: Option<Tokens>) -> (Authenticator, Users) {
     let secrets = LoginSecrets {
         bootstrap_password: Zeroizing::new(b"root".to_vec()),
         tokens,
+        service: None,
     };
     (
         Authenticator::start(&core, secrets, &users, &audit).expect("started"),

@@ -54,7 +54,7 @@ fn key_set(keys: &[Value]) -> Result<KeySet, String> {
 
 fn verify(token: &str) -> Result<i64, Failure> {
     let expected = Expected {
-        issuer: "i".to_owned(),
+        issuer: Some("i".to_owned()),
         audiences: vec!["other".to_owned(), "m".to_owned()],
         user_claim: "sub".to_owned(),
         clock_skew_ms: 30_000,
@@ -172,7 +172,7 @@ fn only_google_has_two_names() {
         ("https://i", "i", false),
     ] {
         let expected = Expected {
-            issuer: ours.to_owned(),
+            issuer: Some(ours.to_owned()),
             audiences: vec!["m".to_owned()],
             user_claim: "sub".to_owned(),
             clock_skew_ms: 0,

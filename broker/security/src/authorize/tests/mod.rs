@@ -1,6 +1,7 @@
 //! The pure part, driven through metadata images.
 
 mod acls;
+mod logins;
 mod model;
 mod tables;
 
@@ -40,6 +41,7 @@ fn subject(user: &str, client_id: &str) -> Subject {
         principal: Principal::user(user),
         host: Some([10, 0, 0, 1].into()),
         client_id: Some(client_id.into()),
+        login_rights: None,
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
     Operation::{self, Create, Describe, DescribeConfigs, Read, Write},
     Resource::{self, Cluster, Group, Topic},
     ResourceType, Subject, USERS_TOPIC,
-    authorize::{kafka::topics_closed_by, mqtt::NARROWED_FILTERS_MAX},
+    authorize::{kafka::topics_closed_by, narrowing::NARROWED_FILTERS_MAX},
 };
 
 fn alice() -> Subject {

@@ -11,9 +11,10 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_broker::{
     Caller,
-    security::{Login, LoginError, SaslStep, Security, UserId},
+    security::{CertificateNames, Login, LoginError, SaslStep, Security, UserId},
 };
 use mainstem_config::SaslMechanism;
+use mainstem_net::CertificateSubject;
 
 use super::{handshake::Handshake, rejection::Rejected};
 use crate::{
@@ -54,6 +55,8 @@ pub(super) struct Attempt<'a> {
     pub(super) security: &'a Security,
     pub(super) connect: &'a Connect,
     pub(super) certificate_user: Option<&'a str>,
+    /// For the login service, if the certificate does not decide the user.
+    pub(super) certificate: Option<&'a CertificateSubject>,
     /// The rule of its listener.
     pub(super) allow_anonymous: bool,
     /// Anonymous until the credentials are verified.
@@ -85,7 +88,7 @@ impl Attempt<'_> {
                 rejected = handshake.abandoned() => return Err(rejected),
             },
         };
-        self.caller.principal = login.principal.clone();
+        login.apply(&mut self.caller);
         let is_subject = |name: &str| name == login.principal.name();
         if enhanced.is_some() && !self.certificate_user.is_none_or(is_subject) {
             return Err(self.reject("certificate_mismatch", NOT_THE_SUBJECT).await);
@@ -128,7 +131,13 @@ impl Attempt<'_> {
         let login = if let Some(subject) = self.certificate_user {
             authenticator.certificate(&self.caller, subject).await
         } else if (name.is_some() || !password.is_empty()) && !self.is_ignored(context, name) {
-            authenticator.password(&self.caller, name, password).await
+            let certificate = self.certificate.map(|it| CertificateNames {
+                subject: &it.name,
+                common_name: it.common_name.as_deref(),
+            });
+            authenticator
+                .password_with(&self.caller, name, password, certificate)
+                .await
         } else if self.allow_anonymous {
             Ok(Login::anonymous())
         } else {
@@ -137,12 +146,13 @@ impl Attempt<'_> {
         login.map_err(|error| self.failed(error))
     }
 
-    /// Whether `mqtt.allow.unknown.user` ignores the credentials of `name`. A token's user need not be
-    /// stored, and until the users are loaded no name is known to be unknown.
+    /// Whether `mqtt.allow.unknown.user` ignores the credentials of `name`. The user of a token or
+    /// of the login service need not be stored, and until the users are loaded no name is known to be unknown.
     fn is_ignored(&self, context: &Context, name: Option<&str>) -> bool {
         let (config, users) = (&context.config.security, self.security.users());
         config.mqtt_allow_unknown_user
-            && config.jwks_url.is_none()
+            && !config.has_tokens()
+            && config.http_url.is_none()
             && users.is_loaded()
             && name.is_none_or(|name| name != config.bootstrap_user && users.id_of(name).is_none())
     }
@@ -232,6 +242,10 @@ impl Attempt<'_> {
             ),
             LoginError::Banned => (ReasonCode::BANNED, "banned"),
             LoginError::Busy => (ReasonCode::SERVER_BUSY, "too many logins are waiting"),
+            LoginError::Unavailable => (
+                ReasonCode::SERVER_UNAVAILABLE,
+                "the login cannot be checked now",
+            ),
         };
         Rejected::of_client(self.connect, DecodeError::new(reason, what))
     }

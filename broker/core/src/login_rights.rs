@@ -1,0 +1,162 @@
+//! The rights that come with a login, as sessions, retained messages and tunnels carry them.
+//!
+//! ```text
+//! rights: flags u8 (1 allows all, 2 denies the rest) | roles, each a text | rules
+//! rule:   flags u8 (1 allow, 2 publish, 4 subscribe, 8 exact) | QoS bits u8 | optional retain u8 | topic
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::codec::{Reader, Writer};
+
+/// What a login service or a token's issuer has said about one login.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LoginRights {
+    /// The stored ACLs of these roles apply.
+    pub roles: Vec<String>,
+    /// Rules about MQTT topics. The first match decides.
+    pub rules: Vec<LoginRule>,
+    /// Whether every MQTT topic is allowed that no stored Deny covers.
+    pub allows_all: bool,
+    /// Whether what no rule matches is denied, instead of being left to the stored Allows.
+    pub denies_rest: bool,
+}
+
+/// One rule of a login.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LoginRule {
+    /// Whether it allows or denies.
+    pub is_allow: bool,
+    /// Whether it is about publishing.
+    pub on_publish: bool,
+    /// Whether it is about subscribing.
+    pub on_subscribe: bool,
+    /// Whether it matches only this very filter or topic.
+    pub is_exact: bool,
+    /// Bit N is set if it is about QoS N.
+    pub qos: u8,
+    /// If set, it matches only publishes with this RETAIN flag.
+    pub retain: Option<bool>,
+    /// A filter, which may have `${clientid}` and `${username}`.
+    pub topic: String,
+}
+
+fn pack<const N: usize>(flags: [bool; N]) -> u8 {
+    let highest_first = flags.into_iter().rev();
+    highest_first.fold(0, |bits, flag| bits << 1 | u8::from(flag))
+}
+
+/// `None` if a flag is unknown: it may restrict.
+fn unpack<const N: usize>(bits: u8) -> Option<[bool; N]> {
+    (bits >> N == 0).then(|| std::array::from_fn(|at| bits >> at & 1 == 1))
+}
+
+// === impl LoginRights ===
+
+impl LoginRights {
+    /// `None` if they say nothing.
+    pub fn unless_empty(self) -> Option<Arc<Self>> {
+        (self != Self::default()).then(|| Arc::new(self))
+    }
+
+    /// Whether they decide anything but by roles.
+    pub fn has_list(&self) -> bool {
+        !self.rules.is_empty() || self.allows_all || self.denies_rest
+    }
+
+    /// Their stored form, which belongs to feature level 3.
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(pack([self.allows_all, self.denies_rest]));
+        writer.varint(self.roles.len() as u64);
+        for role in &self.roles {
+            writer.text(role);
+        }
+        writer.varint(self.rules.len() as u64);
+        for rule in &self.rules {
+            let flags = [
+                rule.is_allow,
+                rule.on_publish,
+                rule.on_subscribe,
+                rule.is_exact,
+            ];
+            writer.u8(pack(flags)).u8(rule.qos);
+            writer.optional(rule.retain, |w, retain| {
+                w.u8(retain.into());
+            });
+            writer.text(&rule.topic);
+        }
+        writer.finish()
+    }
+
+    /// `None` if they are corrupt.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let [allows_all, denies_rest] = unpack(reader.u8()?)?;
+        let roles = reader.list(|r| r.text().map(str::to_owned))?;
+        let rules = reader.list(|r| {
+            let [is_allow, on_publish, on_subscribe, is_exact] = unpack(r.u8()?)?;
+            Some(LoginRule {
+                is_allow,
+                on_publish,
+                on_subscribe,
+                is_exact,
+                qos: r.u8()?,
+                retain: r.optional(Reader::bool)?,
+                topic: r.text()?.to_owned(),
+            })
+        })?;
+        reader.rest().is_empty().then_some(Self {
+            roles,
+            rules,
+            allows_all,
+            denies_rest,
+        })
+    }
+
+    /// Ends a value with `rights`, if there are any.
+    pub fn write_trailing(rights: Option<&Self>, writer: &mut Writer) {
+        if let Some(rights) = rights {
+            writer.bytes(&rights.encode());
+        }
+    }
+
+    /// Reads the rights with which a value ends, if it goes on at all. `None` if they are corrupt.
+    pub fn read_trailing(reader: &mut Reader<'_>) -> Option<Option<Arc<Self>>> {
+        match reader.rest().is_empty() {
+            true => Some(None),
+            false => Some(Some(Arc::new(Self::decode(reader.bytes()?)?))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rights_are_read_whole_or_not_at_all() {
+        let rights = LoginRights {
+            roles: vec!["r".to_owned()],
+            rules: vec![LoginRule {
+                is_allow: false,
+                on_publish: true,
+                on_subscribe: false,
+                is_exact: true,
+                qos: 0b110,
+                retain: Some(true),
+                topic: "t".to_owned(),
+            }],
+            allows_all: false,
+            denies_rest: true,
+        };
+        let stored = b"\x02\x01\x01r\x01\x0a\x06\x01\x01\x01t";
+        assert_eq!(rights.encode()[..], stored[..]);
+        assert_eq!(LoginRights::decode(stored), Some(rights));
+        for cut in 0..stored.len() {
+            assert_eq!(LoginRights::decode(&stored[..cut]), None, "cut at {cut}");
+        }
+        assert_eq!(LoginRights::decode(b"\x04\0\0"), None, "an unknown flag");
+    }
+}

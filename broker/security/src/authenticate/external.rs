@@ -1,0 +1,144 @@
+//! The logins that the login service decides, and an operator's test of a login.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{Caller, LoginRights, Protocol};
+use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
+
+use super::{
+    Authenticator, Failure, Login, LoginError,
+    password::login_of,
+    service::{Answer, Attempt, Service},
+};
+use crate::{super_users::is_super_user, users::check_name};
+
+/// What a test of a login has found.
+#[derive(Debug)]
+pub struct LoginTest {
+    /// Whether the login service was asked.
+    pub is_of_service: bool,
+    /// The login; or what its client would be told, and the reason for people.
+    pub outcome: Result<Login, (LoginError, String)>,
+}
+
+// === impl Authenticator ===
+
+impl Authenticator {
+    /// Tries a password as [`Self::password`] does, but asks the login service anew, and says why it has
+    /// failed. Of any other password it tells no more than a client learns.
+    pub fn test<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+        password: &'a [u8],
+    ) -> BoxFuture<'a, LoginTest> {
+        Box::pin(async move {
+            let is_token = caller.protocol == Protocol::Mqtt && self.is_token(Some(name), password);
+            let service = self.service_of(caller, name).filter(|_| !is_token);
+            let Some(service) = service else {
+                let login = match caller.protocol {
+                    Protocol::Kafka => self.plain(caller, name, password).await,
+                    _ => self.password(caller, Some(name), password).await,
+                };
+                return LoginTest {
+                    is_of_service: false,
+                    outcome: login.map_err(|error| (error, error.to_string())),
+                };
+            };
+            let attempt = Attempt {
+                caller,
+                name,
+                password,
+                certificate: None,
+            };
+            let failed = |failure: Failure| (failure.error(), failure.label().to_owned());
+            let outcome = async {
+                let answer = service.ask_anew(attempt.request().map_err(failed)?).await;
+                let answer = answer.map_err(|why| (LoginError::Unavailable, why))?;
+                self.login_by(name, answer).map_err(failed)
+            };
+            LoginTest {
+                is_of_service: true,
+                outcome: outcome.await,
+            }
+        })
+    }
+
+    /// A password as SASL PLAIN checks it, which takes none for a token.
+    async fn plain(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: &[u8],
+    ) -> Result<Login, LoginError> {
+        let (began, mut caller) = (self.now(), caller.clone());
+        super::claim(&mut caller, name);
+        let attempt = Attempt {
+            caller: &caller,
+            name,
+            password,
+            certificate: None,
+        };
+        let login = self.check_password("PLAIN", attempt).await;
+        self.finish(&caller, "PLAIN", login, began).await
+    }
+
+    /// The login service, if it decides on this name. It cannot impersonate a user that the cluster knows.
+    pub(super) fn service_of(&self, caller: &Caller, name: &str) -> Option<&Service> {
+        let is_asked = |_: &&Service| caller.protocol != Protocol::Admin && self.is_free(name);
+        self.0.service.as_ref().filter(is_asked)
+    }
+
+    /// Whether a name is legal, and known to be no stored user's and no super user's.
+    fn is_free(&self, name: &str) -> bool {
+        let users = &self.0.users;
+        check_name(name).is_ok()
+            && !is_super_user(&self.0.core.config.security, name)
+            && users.is_loaded()
+            && users.id_of(name).is_none()
+    }
+
+    pub(super) async fn ask(
+        &self,
+        service: &Service,
+        attempt: Attempt<'_>,
+    ) -> Result<Login, Failure> {
+        let answer = service.ask(attempt.request()?, attempt.caller.protocol);
+        self.login_by(attempt.name, answer.await?)
+    }
+
+    fn login_by(&self, name: &str, answer: Answer) -> Result<Login, Failure> {
+        let Answer::Allow {
+            rights,
+            expires_at_ms,
+        } = answer
+        else {
+            return Err(Failure::DeniedByService);
+        };
+        if expires_at_ms.is_some_and(|end| end <= self.0.core.env.wall_ms()) {
+            return Err(Failure::Expired);
+        }
+        // It may have been stored during the call.
+        if !self.is_free(name) {
+            return Err(Failure::CredentialChanged);
+        }
+        Ok(Login {
+            expires_at_ms,
+            rights: self.storable(rights)?,
+            is_of_service: true,
+            ..login_of(name, None)
+        })
+    }
+
+    /// A node of an earlier release would drop the rights of a session, and with them their denials.
+    pub(super) fn storable(
+        &self,
+        rights: Option<Arc<LoginRights>>,
+    ) -> Result<Option<Arc<LoginRights>>, Failure> {
+        match rights.is_some() && self.0.core.image().feature_level < FeatureLevel::V3 {
+            true => Err(Failure::FeatureLevel),
+            false => Ok(rights),
+        }
+    }
+}

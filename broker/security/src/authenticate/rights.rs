@@ -1,0 +1,157 @@
+//! The rules and roles in a service's answer or a token's claims, in EMQX's forms. Pure.
+//!
+//! Nothing is skipped: a rule that is not understood may be the one that restricts.
+
+use mainstem_broker_core::{LoginRights, LoginRule};
+use mainstem_broker_mapping::topic;
+use serde_json::{Map, Value};
+
+use crate::{
+    ACL_NAME_BYTES_MAX, FILTER_LEVELS_MAX,
+    authorize::{ANY_QOS, CLIENT_ID, USER_NAME},
+    users::check_roles,
+};
+
+/// Rules of one login.
+const RULES_MAX: usize = 1000;
+const RULE_KEYS: [&str; 5] = ["permission", "action", "topic", "qos", "retain"];
+/// What stands before a filter in SUBSCRIBE. Rules are about the filter behind it.
+const PREFIXES: [&str; 2] = ["$share", "$replay"];
+
+/// The rights of `acl` and `roles`, of which either may be null. The error quotes nothing of them.
+pub(crate) fn parse(acl: &Value, roles: &Value) -> Result<LoginRights, String> {
+    let rules = match acl {
+        Value::Null => Vec::new(),
+        Value::Array(rules) => list(rules)?,
+        Value::Object(topics) => older_list(topics)?,
+        _ => return Err("`acl` must be a list or an object".to_owned()),
+    };
+    let roles = texts(roles).ok_or("`roles` must be a list of names")?;
+    let roles = roles.into_iter().map(str::to_owned).collect();
+    Ok(LoginRights {
+        roles: check_roles(roles).map_err(|error| error.message)?,
+        rules,
+        allows_all: false,
+        // As in EMQX, the older form lists all that is allowed.
+        denies_rest: acl.is_object(),
+    })
+}
+
+/// A boolean, also as a number or a text, as services that read it from a database send it.
+pub(super) fn boolean(value: &Value) -> Option<bool> {
+    match (value.as_str(), value.as_u64()) {
+        (Some("true" | "1"), _) | (_, Some(1)) => Some(true),
+        (Some("false" | "0"), _) | (_, Some(0)) => Some(false),
+        _ => value.as_bool(),
+    }
+}
+
+fn texts(value: &Value) -> Option<Vec<&str>> {
+    match value {
+        Value::Null => Some(Vec::new()),
+        _ => value.as_array()?.iter().map(Value::as_str).collect(),
+    }
+}
+
+fn check_count(count: usize) -> Result<(), String> {
+    match count <= RULES_MAX {
+        true => Ok(()),
+        false => Err(format!("`acl` has more than {RULES_MAX} rules")),
+    }
+}
+
+fn list(rules: &[Value]) -> Result<Vec<LoginRule>, String> {
+    check_count(rules.len())?;
+    let numbered = (1_usize..).zip(rules);
+    let parse = |(number, one)| rule(one).map_err(|why| format!("rule {number} of `acl`: {why}"));
+    numbered.map(parse).collect()
+}
+
+fn older_list(topics: &Map<String, Value>) -> Result<Vec<LoginRule>, String> {
+    let mut rules = Vec::new();
+    for (action, topics) in topics {
+        let action = actions(action).ok_or("the keys of `acl` are `pub`, `sub` and `all`")?;
+        let topics = texts(topics).ok_or("each key of `acl` must have a list of topics")?;
+        check_count(rules.len() + topics.len())?;
+        for text in topics {
+            rules.push(allow(action, text).map_err(|why| format!("`acl`: {why}"))?);
+        }
+    }
+    Ok(rules)
+}
+
+/// Whether it is about publishing, and whether about subscribing.
+fn actions(name: &str) -> Option<(bool, bool)> {
+    match name {
+        "publish" | "pub" => Some((true, false)),
+        "subscribe" | "sub" => Some((false, true)),
+        "all" => Some((true, true)),
+        _ => None,
+    }
+}
+
+fn rule(value: &Value) -> Result<LoginRule, &'static str> {
+    let mut keys = value.as_object().ok_or("it is not an object")?.keys();
+    if !keys.all(|key| RULE_KEYS.contains(&key.as_str())) {
+        return Err("it has a key other than `permission`, `action`, `topic`, `qos` and `retain`");
+    }
+    let action = value["action"].as_str().and_then(actions);
+    let action = action.ok_or("`action` must be publish, subscribe or all")?;
+    let text = value["topic"].as_str().ok_or("`topic` must be a text")?;
+    Ok(LoginRule {
+        is_allow: match value["permission"].as_str() {
+            Some("allow") => true,
+            Some("deny") => false,
+            _ => return Err("`permission` must be allow or deny"),
+        },
+        qos: levels(&value["qos"]).ok_or("`qos` must list one or more of 0, 1 and 2")?,
+        retain: match &value["retain"] {
+            retain if retain.is_null() || retain == "all" => None,
+            retain => Some(boolean(retain).ok_or("`retain` must be true or false")?),
+        },
+        ..allow(action, text)?
+    })
+}
+
+/// The bits of `[0, 1]`, `1` or `"0,1"`.
+fn levels(qos: &Value) -> Option<u8> {
+    let add = |bits: u8, level: Option<u64>| Some(bits | 1 << level.filter(|level| *level <= 2)?);
+    let bits = match qos {
+        Value::Null => Some(ANY_QOS),
+        Value::Array(levels) => levels.iter().map(Value::as_u64).try_fold(0, add),
+        Value::String(text) => {
+            let mut levels = text.split(',').map(|level| level.trim().parse().ok());
+            levels.try_fold(0, add)
+        }
+        _ => add(0, qos.as_u64()),
+    };
+    bits.filter(|bits| *bits != 0)
+}
+
+fn allow((on_publish, on_subscribe): (bool, bool), text: &str) -> Result<LoginRule, &'static str> {
+    let exact = text.strip_prefix("eq ");
+    let filter = exact.unwrap_or(text);
+    if filter.len() > ACL_NAME_BYTES_MAX || topic::level_count(filter) > FILTER_LEVELS_MAX {
+        return Err("the topic is too long, or has too many levels");
+    }
+    if !topic::is_legal_filter(filter) {
+        return Err("the topic is not a valid topic filter");
+    }
+    let is_known = |rest: &str| rest.starts_with(CLIENT_ID) || rest.starts_with(USER_NAME);
+    let mut placeholders = filter.match_indices("${");
+    if !placeholders.all(|(at, _)| is_known(&filter[at..])) {
+        return Err("the topic has a placeholder other than ${clientid} and ${username}");
+    }
+    if PREFIXES.contains(&topic::split_first_level(filter).0) {
+        return Err("the topic must be the filter behind $share/GROUP or $replay/FROM");
+    }
+    Ok(LoginRule {
+        is_allow: true,
+        on_publish,
+        on_subscribe,
+        is_exact: exact.is_some(),
+        qos: ANY_QOS,
+        retain: None,
+        topic: filter.to_owned(),
+    })
+}

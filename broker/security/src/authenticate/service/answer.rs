@@ -1,0 +1,98 @@
+//! What a login service has answered. Pure.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::LoginRights;
+use mainstem_config::ResponseMode;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::authenticate::{rights, secrets::without_bom};
+
+/// Bytes of the body of a login service's response.
+pub const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// A later `expire_at` is in milliseconds by mistake, and would never end the login.
+const EXPIRY_S_MAX: f64 = u32::MAX as f64;
+
+/// An answer that is understood.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::authenticate) enum Answer {
+    Allow {
+        rights: Option<Arc<LoginRights>>,
+        /// The wall time at which the login ends.
+        expires_at_ms: Option<i64>,
+    },
+    Deny,
+}
+
+/// Deserializing rejects a key that comes twice. Other keys, such as `client_attrs`, grant nothing.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Body {
+    result: Value,
+    is_superuser: Value,
+    expire_at: Value,
+    acl: Value,
+    roles: Value,
+}
+
+// === impl Answer ===
+
+impl Answer {
+    /// The error quotes nothing of the body, which may repeat the password.
+    pub(in crate::authenticate) fn parse(
+        mode: ResponseMode,
+        status: u16,
+        body: &[u8],
+    ) -> Result<Self, String> {
+        match (mode, status) {
+            (_, 400 | 401 | 403 | 404) => Ok(Self::Deny),
+            (ResponseMode::Status, 200..=299) | (ResponseMode::Emqx, 204) => Ok(Self::Allow {
+                rights: None,
+                expires_at_ms: None,
+            }),
+            (ResponseMode::Emqx, 200) => Self::of_body(body),
+            _ => Err(format!("the service responded with status {status}")),
+        }
+    }
+
+    fn of_body(body: &[u8]) -> Result<Self, String> {
+        if body.len() > ANSWER_BYTES_MAX {
+            return Err(format!("the body is larger than {ANSWER_BYTES_MAX} bytes"));
+        }
+        // A struct is also read from an array.
+        let json = without_bom(body).trim_ascii_start();
+        let body = json.starts_with(b"{").then(|| serde_json::from_slice(json));
+        let body: Option<Body> = body.and_then(Result::ok);
+        let body = body.ok_or("the body is not a JSON object with distinct keys")?;
+        match body.result.as_str() {
+            Some("allow") => {}
+            Some("deny" | "ignore") => return Ok(Self::Deny),
+            None if body.result.is_null() => return Ok(Self::Deny),
+            _ => return Err("`result` must be allow, deny or ignore".to_owned()),
+        }
+        let mut rights = rights::parse(&body.acl, &body.roles)?;
+        let is_superuser = match &body.is_superuser {
+            Value::Null => false,
+            value => rights::boolean(value).ok_or("`is_superuser` must be true or false")?,
+        };
+        if is_superuser {
+            (rights.allows_all, rights.denies_rest) = (true, false);
+            rights.rules = Vec::new();
+        }
+        let expires_at_ms = match body.expire_at.as_f64() {
+            None if body.expire_at.is_null() => None,
+            Some(seconds) if seconds <= EXPIRY_S_MAX => Some((seconds * 1000.0) as i64),
+            _ => return Err("`expire_at` must be seconds since the Unix epoch".to_owned()),
+        };
+        Ok(Self::Allow {
+            rights: rights.unless_empty(),
+            expires_at_ms,
+        })
+    }
+
+    /// Whether it allows a login that has ended by `now_ms`.
+    pub(super) fn is_expired(&self, now_ms: i64) -> bool {
+        matches!(self, Self::Allow { expires_at_ms: Some(end), .. } if *end <= now_ms)
+    }
+}

@@ -1,0 +1,310 @@
+//! The rules of one login, with its names filled in. The first match decides. Pure.
+//!
+//! A rule may hold for only some *kinds* of an action: QoS levels, and for publishes the RETAIN flag.
+//! Kinds are bits, so one pass over the list decides all that are asked for.
+
+use mainstem_broker_core::{LoginRights, LoginRule};
+use mainstem_broker_mapping::{QoS, filter, topic};
+
+use super::narrowing::{NARROWED_BYTES_MAX, NARROWED_FILTERS_MAX};
+use crate::{Operation, USER_NAME_BYTES_MAX};
+
+/// What stands for the client id in a rule.
+pub(crate) const CLIENT_ID: &str = "${clientid}";
+/// What stands for the user's name in a rule.
+pub(crate) const USER_NAME: &str = "${username}";
+/// The bits of all three QoS levels.
+pub(crate) const ANY_QOS: u8 = 0b111;
+/// How far the bits of retained publishes lie above the others.
+const RETAINED_SHIFT: u8 = 3;
+
+/// The QoS and the RETAIN flag of a publish, on which the rules of a login may depend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PublishKind(pub(super) u8);
+
+#[derive(Debug)]
+pub(super) struct List(Box<[Entry]>);
+
+#[derive(Debug)]
+struct Entry {
+    is_allow: bool,
+    is_exact: bool,
+    publishes: u8,
+    subscriptions: u8,
+    /// `None`: every topic, also those that begin with `$`.
+    filter: Option<Box<str>>,
+}
+
+/// The kinds that the list allows, those that it denies, and those that it leaves to the stored ACLs.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Outcome {
+    allowed: u8,
+    denied: u8,
+    open: u8,
+}
+
+/// What the list grants of a subscription.
+pub(super) struct Granted {
+    /// They may overlap.
+    pub(super) filters: Vec<String>,
+    /// Whether the stored Allows can add nothing.
+    pub(super) is_final: bool,
+}
+
+/// The bit of one QoS level.
+pub(super) fn only(qos: QoS) -> u8 {
+    1 << qos as u8
+}
+
+/// The levels of the subscriptions that can deliver a message at `qos`.
+pub(super) fn at_least(qos: QoS) -> u8 {
+    (ANY_QOS << qos as u8) & ANY_QOS
+}
+
+/// `level` with its placeholders replaced; `None` if one has no usable value. Values are not searched
+/// for placeholders.
+fn fill(mut level: &str, user: Option<&str>, client: Option<&str>) -> Option<String> {
+    let mut filled = String::new();
+    while let Some(at) = level.find("${") {
+        let (text, rest) = level.split_at(at);
+        let (value, rest) = match rest.strip_prefix(USER_NAME) {
+            Some(rest) => (user?, rest),
+            None => (client?, rest.strip_prefix(CLIENT_ID)?),
+        };
+        filled.extend([text, value]);
+        level = rest;
+    }
+    Some(filled + level)
+}
+
+/// For fuzzing: whatever the names are, every filter is legal, and no name widens an allow.
+pub(crate) fn check_compiled(rights: &LoginRights) {
+    let wildcards = |text: &str| text.matches(['+', '#']).count();
+    let allows = rights.rules.iter().filter(|rule| rule.is_allow);
+    let written: usize = allows.map(|rule| wildcards(&rule.topic)).sum();
+    for name in ["a", "+", "#", "a/b", USER_NAME, ""] {
+        let mut granted = 0;
+        for entry in &List::compile(rights, name, Some(name)).0 {
+            let own = entry.filter.as_deref().unwrap_or("any");
+            assert!(topic::is_legal_filter(own));
+            granted += usize::from(entry.is_allow) * wildcards(own);
+        }
+        assert!(granted <= written);
+    }
+}
+
+// === impl PublishKind ===
+
+impl PublishKind {
+    /// A publish of which nothing is known. It is allowed only if every kind is.
+    pub const UNKNOWN: Self = Self(ANY_QOS | ANY_QOS << RETAINED_SHIFT);
+
+    /// The kind of one publish.
+    #[inline]
+    pub fn new(qos: QoS, retain: bool) -> Self {
+        Self(only(qos) << (RETAINED_SHIFT * u8::from(retain)))
+    }
+}
+
+// === impl Outcome ===
+
+impl Outcome {
+    /// Allowed if one kind is, and denied if all are.
+    pub(super) fn for_any(self) -> Option<bool> {
+        (self.allowed != 0 || self.open == 0).then_some(self.allowed != 0)
+    }
+
+    /// Denied if one kind is, and allowed if all are.
+    pub(super) fn for_all(self) -> Option<bool> {
+        (self.denied != 0 || self.open == 0).then_some(self.denied == 0)
+    }
+}
+
+// === impl Entry ===
+
+impl Entry {
+    fn everything(is_allow: bool) -> Self {
+        Self {
+            is_allow,
+            is_exact: false,
+            publishes: PublishKind::UNKNOWN.0,
+            subscriptions: ANY_QOS,
+            filter: None,
+        }
+    }
+
+    /// An unusable name never gains anything: an allow is left out, and a deny covers all from that level on.
+    fn of(rule: &LoginRule, user: Option<&str>, client: Option<&str>) -> Option<Self> {
+        let levels = rule.topic.split('/');
+        let filled = levels.clone().map_while(|level| fill(level, user, client));
+        let mut filled: Vec<String> = filled.collect();
+        let is_whole = filled.len() == levels.count();
+        if !is_whole && rule.is_allow {
+            return None;
+        }
+        if !is_whole && !filled.is_empty() {
+            filled.push("#".to_owned());
+        }
+        let publishes = match rule.retain {
+            Some(false) => rule.qos,
+            Some(true) => rule.qos << RETAINED_SHIFT,
+            None => rule.qos | rule.qos << RETAINED_SHIFT,
+        };
+        Some(Self {
+            is_allow: rule.is_allow,
+            is_exact: rule.is_exact && is_whole,
+            publishes: if rule.on_publish { publishes } else { 0 },
+            subscriptions: if rule.on_subscribe { rule.qos } else { 0 },
+            filter: (!filled.is_empty()).then(|| filled.join("/").into()),
+        })
+    }
+
+    fn kinds(&self, operation: Operation) -> u8 {
+        match operation {
+            Operation::Write => self.publishes,
+            Operation::Read => self.subscriptions,
+            _ => 0,
+        }
+    }
+
+    /// Whether it matches all of a topic or filter.
+    fn covers(&self, asked: &str) -> bool {
+        self.filter
+            .as_deref()
+            .is_none_or(|own| match self.is_exact {
+                true => own == asked,
+                false => filter::covers(own, asked),
+            })
+    }
+
+    /// Whether it matches a topic of `asked`, or as an exact rule `asked` itself.
+    fn touches(&self, asked: &str) -> bool {
+        self.filter
+            .as_deref()
+            .is_none_or(|own| match self.is_exact && own.contains(['+', '#']) {
+                true => own == asked,
+                false => filter::overlaps(own, asked),
+            })
+    }
+}
+
+// === impl List ===
+
+impl List {
+    pub(super) fn compile(rights: &LoginRights, user: &str, client: Option<&str>) -> Self {
+        let is_usable =
+            |value: &&str| value.len() <= USER_NAME_BYTES_MAX && filter::is_safe_value(value);
+        let (user, client) = (Some(user).filter(is_usable), client.filter(is_usable));
+        let first = rights.allows_all.then(|| Entry::everything(true));
+        let rules = rights.rules.iter();
+        let rules = rules.filter_map(|rule| Entry::of(rule, user, client));
+        let last = rights.denies_rest.then(|| Entry::everything(false));
+        Self(first.into_iter().chain(rules).chain(last).collect())
+    }
+
+    /// Whether it begins by allowing everything.
+    pub(super) fn allows_all(&self) -> bool {
+        let first = self.0.first();
+        first.is_some_and(|first| first.is_allow && first.filter.is_none())
+    }
+
+    /// Whether a subscription's QoS can change what it grants.
+    pub(super) fn depends_on_qos(&self) -> bool {
+        let mut entries = self.0.iter();
+        entries.any(|entry| !matches!(entry.subscriptions, 0 | ANY_QOS))
+    }
+
+    fn decide(&self, operation: Operation, kinds: u8, matches: impl Fn(&Entry) -> bool) -> Outcome {
+        let mut outcome = Outcome {
+            allowed: 0,
+            denied: 0,
+            open: kinds,
+        };
+        for entry in &self.0 {
+            let decided = entry.kinds(operation) & outcome.open;
+            if decided == 0 || !matches(entry) {
+                continue;
+            }
+            match entry.is_allow {
+                true => outcome.allowed |= decided,
+                false => outcome.denied |= decided,
+            }
+            outcome.open &= !decided;
+            if outcome.open == 0 {
+                break;
+            }
+        }
+        outcome
+    }
+
+    /// Whether it allows a publish; `None` if that is left to the stored ACLs.
+    pub(super) fn publish(&self, topic: &str, kind: PublishKind) -> Option<bool> {
+        let matches = |entry: &Entry| entry.covers(topic);
+        self.decide(Operation::Write, kind.0, matches).for_all()
+    }
+
+    /// The same for a delivery to a subscription of one of these `levels`. An exact allow admits all
+    /// that its filter delivers.
+    pub(super) fn deliver(&self, topic: &str, levels: u8) -> Option<bool> {
+        let matches = |entry: &Entry| match &entry.filter {
+            Some(own) if entry.is_allow => filter::covers(own, topic),
+            _ => entry.covers(topic),
+        };
+        self.decide(Operation::Read, levels, matches).for_any()
+    }
+
+    /// A filter as a whole: an allow must cover it before a deny touches it.
+    pub(super) fn whole(&self, operation: Operation, asked: &str, kinds: u8) -> Outcome {
+        self.decide(operation, kinds, |entry| match entry.is_allow {
+            true => entry.covers(asked),
+            false => entry.touches(asked),
+        })
+    }
+
+    /// Whether any rule denies this operation.
+    pub(super) fn denies_some(&self, operation: Operation) -> bool {
+        let mut entries = self.0.iter();
+        entries.any(|entry| !entry.is_allow && entry.kinds(operation) != 0)
+    }
+
+    /// What it grants of a subscription at one of these `levels`. A deny of only a part is left to
+    /// [`Self::deliver`], and so is everything if the parts are too many.
+    pub(super) fn subscribe(&self, asked: &str, mut levels: u8) -> Granted {
+        let (mut filters, mut bytes) = (Vec::new(), 0);
+        let finally = |filters| Granted {
+            filters,
+            is_final: true,
+        };
+        for entry in &self.0 {
+            if entry.subscriptions & levels == 0 {
+                continue;
+            }
+            let covers = entry.covers(asked);
+            if !entry.is_allow {
+                levels &= if covers {
+                    !entry.subscriptions
+                } else {
+                    ANY_QOS
+                };
+                if levels == 0 {
+                    return finally(if entry.is_exact { Vec::new() } else { filters });
+                }
+                continue;
+            }
+            // An exact allow of one topic is also a part of a wider filter.
+            let own = entry.filter.as_deref();
+            let own = own.filter(|own| !entry.is_exact || !own.contains(['+', '#']));
+            if let Some(part) = own.and_then(|own| filter::intersection(asked, own)) {
+                bytes += part.len();
+                filters.push(part);
+            }
+            if covers || filters.len() > NARROWED_FILTERS_MAX || bytes > NARROWED_BYTES_MAX {
+                return finally(vec![asked.to_owned()]);
+            }
+        }
+        Granted {
+            filters,
+            is_final: false,
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Where the rules of a login stand among the ACLs: after a stored Deny, and before a stored Allow. Pure.
+
+use std::borrow::Cow;
+
+use mainstem_broker_core::LoginRights;
+use mainstem_broker_mapping::{QoS, filter};
+use mainstem_config::OVERFLOW_TOPIC;
+
+use super::{
+    MqttRights,
+    list::{self, ANY_QOS, List, PublishKind},
+    rights::{Rights, Verdict},
+    routing::Routing,
+};
+use crate::Operation::{self, Read, Write};
+
+// === impl MqttRights ===
+
+impl MqttRights {
+    /// These rights for publishes of one kind. Without this, a publish is allowed only if every kind is.
+    #[must_use]
+    pub fn of_publishes(mut self, kind: PublishKind) -> Self {
+        self.publish_kind = kind;
+        self
+    }
+
+    /// As [`Self::of_publishes`], with a copy only if the login has rules.
+    #[inline]
+    pub fn for_publish(&self, kind: PublishKind) -> Cow<'_, Self> {
+        match self.list {
+            None => Cow::Borrowed(self),
+            Some(_) => Cow::Owned(self.clone().of_publishes(kind)),
+        }
+    }
+
+    /// As [`Self::may_write`] of [`Self::for_publish`], without a copy.
+    #[inline]
+    pub fn may_publish(&self, topic: &str, stored_in: &str, kind: PublishKind) -> bool {
+        let listed = |list: &List| list.publish(topic, kind);
+        let verdict = self.record_by(Write, topic, Some(stored_in), listed);
+        verdict.is_allowed()
+    }
+
+    /// As [`Self::may_read`], for a message that is sent at `qos`.
+    #[inline]
+    pub fn may_deliver(&self, topic: &str, stored_in: Option<&str>, qos: QoS) -> bool {
+        let listed = |list: &List| list.deliver(topic, list::at_least(qos));
+        self.record_by(Read, topic, stored_in, listed).is_allowed()
+    }
+
+    /// What is granted of a subscription at `qos`, as by [`Self::narrow`] or in a `group` by
+    /// [`Self::may_share`].
+    pub fn grant(&self, filter: &str, group: Option<&str>, qos: QoS) -> Vec<String> {
+        match group {
+            Some(group) if self.may_share_at(group, filter, list::only(qos)) => {
+                vec![filter.to_owned()]
+            }
+            Some(_) => Vec::new(),
+            None => self.narrow_at(filter, list::only(qos)),
+        }
+    }
+
+    /// Whether [`Self::grant`] can depend on the QoS.
+    pub fn depends_on_qos(&self) -> bool {
+        self.list.as_deref().is_some_and(List::depends_on_qos)
+    }
+
+    /// What a retained message keeps of its publisher's login, for the check of its Write when it is
+    /// delivered: the roles, and whether the list has allowed it.
+    pub fn retained_note(&self, topic: &str, kind: PublishKind) -> Option<LoginRights> {
+        let roles = self.rights.login()?.roles.clone();
+        let listed = self
+            .list
+            .as_ref()
+            .and_then(|list| list.publish(topic, kind));
+        let allows_all = listed == Some(true);
+        (allows_all || !roles.is_empty()).then(|| LoginRights {
+            roles,
+            allows_all,
+            ..LoginRights::default()
+        })
+    }
+
+    /// What the list grants of a subscription that no stored Deny covers, with what the `stored` Allows add.
+    pub(super) fn listed_filters(
+        list: &List,
+        (asked, levels): (&str, u8),
+        stored: impl FnOnce() -> Vec<String>,
+    ) -> Vec<String> {
+        let mut granted = list.subscribe(asked, levels);
+        if !granted.is_final {
+            granted.filters.extend(stored());
+        }
+        filter::without_covered(granted.filters)
+    }
+
+    /// What the list says of a shared subscription that no stored Deny touches. A member takes
+    /// messages away from the others, so an allowed filter still needs the right to the group.
+    pub(super) fn listed_share(&self, group: &str, asked: &str, levels: u8) -> Option<Verdict<'_>> {
+        let outcome = self.list.as_ref()?.whole(Read, asked, levels);
+        Some(match outcome.for_any()? {
+            true => self.join(group),
+            false => Verdict::Login(false),
+        })
+    }
+}
+
+// === impl Rights ===
+
+impl Rights {
+    /// The login's list; `None` if it has none, or if no rule binds the subject.
+    pub(super) fn list(&self, client_id: Option<&str>) -> Option<List> {
+        let login = self.login().filter(|login| login.has_list())?;
+        let user = self.subject().principal.name();
+        (!self.is_super_user).then(|| List::compile(login, user, client_id))
+    }
+
+    /// Whether the list could deny some record of a Kafka topic. Like a filter Deny, that closes it over
+    /// Kafka, where the list allows nothing.
+    pub(super) fn is_closed_by_list(
+        &self,
+        routing: &Routing,
+        operation: Operation,
+        topic: &str,
+    ) -> bool {
+        let kinds = match operation {
+            Read => ANY_QOS,
+            Write => PublishKind::UNKNOWN.0,
+            _ => return false,
+        };
+        // A Kafka client chooses its id anew with each request.
+        let Some(list) = self.list(None) else {
+            return false;
+        };
+        if topic == OVERFLOW_TOPIC {
+            return list.denies_some(operation);
+        }
+        let closes = |asked: &str| list.whole(operation, asked, kinds).for_all() == Some(false);
+        let routes = routing.routes.to_topic(topic);
+        closes(&format!("{topic}/#")) || routes.iter().any(|route| closes(route.pattern.plain()))
+    }
+}
