@@ -80,9 +80,9 @@ pub use table::{BrokerKey, broker_key, broker_keys};
 pub use tier::{S3Addressing, S3Credentials, TierConfig, TierUrl};
 pub use tls::{ClientAuth, ClusterTls, SecurityProtocol, TlsConfig, TlsProvider, UserFrom};
 pub use topic::{
-    BATCH_BYTES_MAX, CleanupPolicy, CompressionType, FlushPolicy, InvalidValue, Isolation,
-    LocalRetention, MqttAccess, MqttRetained, TopicConfig, TopicDefaults, TopicKey, topic_key,
-    topic_key_of_synonym, topic_keys, validate_topic,
+    BATCH_BYTES_MAX, CleanupPolicy, CompressionType, FlushPolicy, HISTORY_COMPRESSION_CONFIG,
+    InvalidValue, Isolation, LocalRetention, MqttAccess, MqttRetained, TopicConfig, TopicDefaults,
+    TopicKey, topic_key, topic_key_of_synonym, topic_keys, validate_topic,
 };
 pub use transaction::TransactionConfig;
 pub use value::{Allowed, ConfigKind};

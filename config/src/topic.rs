@@ -23,6 +23,9 @@ pub use validate::{InvalidValue, validate_topic};
 /// with what is around it.
 pub const BATCH_BYTES_MAX: usize = (16 << 20) - 4096;
 
+/// The name of the topic config that has MQTT batches repacked.
+pub const HISTORY_COMPRESSION_CONFIG: &str = "mqtt.history.compression";
+
 /// The smallest size at which segments roll: every roll is a metadata command.
 const SEGMENT_BYTES_MIN: u64 = 16_384;
 
@@ -237,6 +240,11 @@ topic_table! {
     /// `both`, except `none` for internal topics, compacted topics and names that start with `_`.
     "mqtt.access" / Some("mqtt.access") => mqtt_access: Option<MqttAccess> = None, String,
         Allowed::OneOf(&["auto", "none", "read", "write", "both"]);
+    /// The codec with which the small batches of MQTT publishes in sealed segments are merged and
+    /// compressed in the background; `none` leaves them as they are. Topics that publishes or routes
+    /// create get `gzip`. A compacted topic is not repacked.
+    "mqtt.history.compression" / None => mqtt_history_compression: Codec = Codec::None, String,
+        Allowed::OneOf(&["none", "gzip", "lz4", "zstd"]);
     /// Whether MQTT subscribers wait for transactions to complete (`read_committed`) or see their
     /// records immediately (`read_uncommitted`).
     "mqtt.isolation" / Some("mqtt.isolation") => mqtt_isolation: Isolation = Isolation::ReadCommitted,
@@ -341,13 +349,23 @@ impl TopicConfig {
         let CompressionType::Codec(codec) = self.compression_type else {
             return None;
         };
+        Some(self.at_level(codec))
+    }
+
+    /// The compression of repacked MQTT batches; `None` if they stay as they are.
+    pub fn history_compression(&self) -> Option<Compression> {
+        let codec = self.mqtt_history_compression;
+        (codec != Codec::None).then(|| self.at_level(codec))
+    }
+
+    fn at_level(&self, codec: Codec) -> Compression {
         let level = match codec {
-            Codec::None | Codec::Snappy => return Some(codec.into()),
+            Codec::None | Codec::Snappy => return codec.into(),
             Codec::Gzip => self.compression_gzip_level,
             Codec::Lz4 => self.compression_lz4_level,
             Codec::Zstd => self.compression_zstd_level,
         };
-        Some(Compression { codec, level })
+        Compression { codec, level }
     }
 
     /// The value of a topic config as text, for DescribeConfigs; `None` if there is no such key.

@@ -1,11 +1,26 @@
-//! Warns of topics that keep messages for a shorter time than offline sessions may expect.
+//! How the topics that publishes and routes create keep their messages.
+
+use std::collections::BTreeMap;
 
 use mainstem_broker_core::Core;
-use mainstem_metadata::TopicOrigin;
+use mainstem_config::HISTORY_COMPRESSION_CONFIG;
+use mainstem_metadata::{FeatureLevel, TopicOrigin};
 
 /// One day in milliseconds.
 const DAY_MS: i64 = 86_400_000;
 
+/// The configs of a new one. Its codec is gzip, which every Kafka client reads.
+pub(crate) fn first_configs(core: &Core) -> BTreeMap<String, String> {
+    let retention_ms = core.config.mqtt.created_topic_retention_ms.to_string();
+    let mut configs = BTreeMap::from([("retention.ms".to_owned(), retention_ms)]);
+    if core.image().feature_level >= FeatureLevel::V3 {
+        configs.insert(HISTORY_COMPRESSION_CONFIG.to_owned(), "gzip".to_owned());
+    }
+    configs
+}
+
+/// Warns of topics that keep messages for a shorter time than offline sessions may expect.
+///
 /// A topic keeps the retention that it was created with, and one day may as well be an
 /// operator's choice: so it is reported, not changed.
 pub(super) fn warn_if_short(core: &Core) {

@@ -2,7 +2,7 @@
 //!
 //! A pack holds one segment of the backup's own making, without an index. Its id is the pack's id XOR a
 //! **tag**, which says what it was read from: a compacted segment, or offsets that were never compacted.
-//! Neither ever changes, so a later backup reuses the pack while the partition has that tag there.
+//! The records of neither ever change, so a later backup reuses the pack while the partition has that tag there.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -72,6 +72,12 @@ fn tag_of(entry: &Entry) -> u128 {
     entry.id.0.as_u128() ^ entry.pack.id.as_u128()
 }
 
+/// Whether compaction may have removed records of a segment. A repacked one has them all.
+fn is_cleaned(segment: &SegmentRecord) -> bool {
+    let compaction = segment.compaction.as_ref();
+    compaction.is_some_and(|it| it.clean_end > segment.base)
+}
+
 fn tag_at(record: Option<&PartitionRecord>, offset: Offset) -> u128 {
     let segment = record.and_then(|record| {
         // An empty segment has the base of the next one.
@@ -79,7 +85,7 @@ fn tag_at(record: Option<&PartitionRecord>, offset: Offset) -> u128 {
         let (Ok(later) | Err(later)) = record.segments.binary_search_by(order);
         record.segments.get(later.checked_sub(1)?)
     });
-    let compacted = segment.filter(|it| it.compaction.is_some());
+    let compacted = segment.filter(|it| is_cleaned(it));
     compacted.map_or(UNCOMPACTED, |it| it.id.0.as_u128())
 }
 
@@ -194,7 +200,7 @@ impl Copier<'_> {
             _ => Some(self.put_manifest(id, seq, &entries, log_start).await?),
         };
         let is_disturbed = image.partition(id).is_none_or(|now| {
-            let mut compacted = now.segments.iter().filter(|it| it.compaction.is_some());
+            let mut compacted = now.segments.iter().filter(|it| is_cleaned(it));
             compacted.any(|it| {
                 it.end > Some(from.max(it.base)) && tag_at(record, it.base) != it.id.0.as_u128()
             })

@@ -1,13 +1,13 @@
 //! Reading what a backup holds of a partition, wherever its records are: here, at other brokers, or in
 //! the tier store.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::{Core, Isolation, TopicError, routing::Reader};
 use mainstem_log::{Chunk, Read};
 use mainstem_record::{
-    BatchHeader, Batches, Marker, Offset, PartitionId, ProducerId, check_stored,
+    BatchError, BatchHeader, Batches, Marker, Offset, PartitionId, ProducerId, check_stored, clip,
 };
 
 use super::{RETRY_BACKOFF, cut::PartitionCut, unavailable};
@@ -88,11 +88,15 @@ impl<'a> Source<'a> {
     /// `None` at the cut.
     pub(super) async fn next_batches(&mut self) -> Result<Option<Vec<Batch>>, TopicError> {
         let (stable, end) = (self.cut.stable, self.cut.end());
-        let mut batches = match self.next {
-            next if next < stable => self.read(stable, Isolation::ReadCommitted).await?,
-            next if next < end => self.read(end, Isolation::ReadUncommitted).await?,
+        let (offsets, isolation) = match self.next {
+            next if next < stable => (next..stable, Isolation::ReadCommitted),
+            next if next < end => (next..end, Isolation::ReadUncommitted),
             _ => return Ok(None),
         };
+        let mut batches = self.read(offsets.end, isolation).await?;
+        for batch in &mut batches {
+            self.confine(batch, &offsets)?;
+        }
         batches.retain(|(header, _)| {
             let is_undecided = header.attributes.is_transactional() && header.base_offset >= stable;
             !header.attributes.is_control()
@@ -100,6 +104,23 @@ impl<'a> Source<'a> {
                 && (!is_undecided || self.holds(header))
         });
         Ok(Some(batches))
+    }
+
+    /// Cuts a batch down to `offsets`. Repacking may have merged it across the cut, or across the end of
+    /// what is copied already.
+    fn confine(&self, batch: &mut Batch, offsets: &Range<Offset>) -> Result<(), TopicError> {
+        let (header, bytes) = batch;
+        let is_within = offsets.start <= header.base_offset && header.next_offset() <= offsets.end;
+        if is_within || !header.attributes.is_mqtt() {
+            return Ok(());
+        }
+        let limit = self.core.config.storage.decompressed_batch_bytes_max;
+        let failed = |error: BatchError| unavailable(self.core, self.id, &error);
+        *bytes = clip(bytes, offsets.clone(), limit)
+            .map_err(failed)?
+            .freeze();
+        *header = BatchHeader::parse(bytes).map_err(failed)?;
+        Ok(())
     }
 
     fn holds(&self, header: &BatchHeader) -> bool {

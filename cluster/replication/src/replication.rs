@@ -345,6 +345,11 @@ impl Replication {
         self.repair.compactable(id)
     }
 
+    /// The sealed segments of a partition that can each be replaced by itself here now.
+    pub fn replaceable(&self, id: PartitionId) -> std::collections::BTreeSet<SegmentId> {
+        self.repair.replaceable(id)
+    }
+
     /// Has a sealed segment that only other brokers hold copied here. To be repeated until it is here.
     pub fn request_copy(&self, id: PartitionId, segment: SegmentId) {
         self.repair.request(id, segment);

@@ -100,6 +100,7 @@ fn every_topic_config_of_kafka_is_there_with_its_type_and_default() {
             "mainstem.flush.interval.bytes",
             "mainstem.flush.interval.ms",
             "mqtt.access",
+            "mqtt.history.compression",
             "mqtt.isolation",
             "mqtt.retained"
         ]

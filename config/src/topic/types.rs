@@ -83,6 +83,12 @@ words!(CompressionType {
     "lz4" => CompressionType::Codec(Codec::Lz4),
     "zstd" => CompressionType::Codec(Codec::Zstd),
 });
+words!(Codec {
+    "none" => Codec::None,
+    "gzip" => Codec::Gzip,
+    "lz4" => Codec::Lz4,
+    "zstd" => Codec::Zstd,
+});
 words!(Option<FlushPolicy> {
     "auto" => None,
     "os" => Some(FlushPolicy::Os),

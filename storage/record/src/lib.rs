@@ -5,7 +5,8 @@
 //! bytes on disk, to followers and to consumers. This crate reads those bytes where they lie and
 //! never rewrites what a producer sent, except for the fields that the broker owns ([`stamp`],
 //! [`stamp_log_append_time`]), where compaction takes records out ([`RetainedBatch`]), where a
-//! topic asks for another codec ([`recompress`]) and in a backup ([`stamp_committed`]).
+//! topic asks for another codec ([`recompress`]) and in a backup ([`stamp_committed`]). The
+//! broker's own batches of MQTT publishes may also be merged ([`Repacker`]).
 //!
 //! What may not live here: I/O, clocks, tasks, tokio, and anything that knows a partition's state
 //! (producer sequences, high watermarks) or a protocol's frames. Every input is hostile: parsers
@@ -21,6 +22,7 @@ pub mod ids;
 pub mod partitioner;
 mod recompress;
 pub mod records;
+mod repack;
 pub mod retain;
 pub mod varint;
 
@@ -41,4 +43,5 @@ pub use recompress::recompress;
 pub use records::{
     Headers, RecordError, RecordView, Records, RecordsSummary, records, validate_records,
 };
+pub use repack::{RepackOptions, Repacker, clip};
 pub use retain::RetainedBatch;

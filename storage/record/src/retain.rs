@@ -10,7 +10,7 @@ use crate::batch::{
 };
 use crate::builder::{BATCH_BYTES_MAX, compressed, nullable_bytes, put_nullable, saturated};
 use crate::compression::Codec;
-use crate::ids::TimestampMs;
+use crate::ids::{Offset, TimestampMs};
 use crate::records::RecordView;
 use crate::varint::{varint_bytes, varlong_bytes, write_varint, write_varlong};
 
@@ -97,6 +97,17 @@ impl RetainedBatch {
         write_varint(out, header_count);
         out.extend_from_slice(headers);
         self.record_count += 1;
+    }
+
+    /// Moves the last offset of the batch.
+    pub(crate) fn end_at(&mut self, last: Offset) {
+        let delta = last.0 - self.original.base_offset.0;
+        self.original.last_offset_delta = i32::try_from(delta).unwrap_or(i32::MAX);
+    }
+
+    /// Bytes of the batch so far, header included, before compression.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.buffer.len()
     }
 
     /// How many records have been pushed.

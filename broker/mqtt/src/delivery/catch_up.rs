@@ -6,7 +6,7 @@ use mainstem_broker_core::{ErrorCode, routing::Lookup};
 use mainstem_log::Chunk;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Deliverer, Lost, Reading, Scan, Scanned, Token, inspect, scan};
+use super::{Deliverer, Lost, Reading, Scan, Scanned, Token, inspect, scan, unread::Unread};
 use crate::{
     Delivery, QoS,
     drops::Dropped,
@@ -25,6 +25,7 @@ pub(crate) struct OwnFilters {
     trie: Arc<Trie<Arc<Subscription>>>,
     /// What the dictionaries say of the segments at which the feeds are.
     looked_up: HashMap<PartitionId, LookedUp>,
+    unread: Unread,
 }
 
 /// What of a partition's records from `from` on has to be read.
@@ -66,6 +67,13 @@ fn is_for(
     let is_own = subscription.options.no_local
         && scanned.view.publisher() == Some(entry.client_id.as_bytes());
     !is_own && subscription.includes(partition, scanned)
+}
+
+/// Whether a read of the partition may hold records that compaction has removed since.
+fn is_compacted(deliverer: &Deliverer, id: PartitionId) -> bool {
+    let image = deliverer.core.image();
+    let topic = image.topic_by_id(id.topic);
+    topic.is_none_or(|topic| deliverer.core.topic_config(topic).cleanup.compact)
 }
 
 // === impl Fetched ===
@@ -193,7 +201,11 @@ impl OwnFilters {
         match reading {
             _ if self.version != asked_for => Fetched::Outdated,
             Reading::Chunk(chunk) => {
-                Fetched::Matched(self.match_chunk(&hub.delivery, entry, at, &chunk, room))
+                let matched = self.match_chunk(&hub.delivery, entry, at, &chunk, room);
+                if matched.next < chunk.next && !is_compacted(&hub.delivery, at.0) {
+                    self.unread.keep(at, chunk);
+                }
+                Fetched::Matched(matched)
             }
             Reading::Gap(next, why) => Fetched::Gap(next, why),
             Reading::Gone => {
@@ -240,11 +252,15 @@ impl OwnFilters {
     /// Reads from `from` on what may concern the filters: from sealed segments with a dictionary only
     /// the batches that have one of their topics.
     async fn read(&mut self, deliverer: &Deliverer, (id, from): (PartitionId, Offset)) -> Reading {
+        let unread = self.unread.take((id, from));
         let partition = match deliverer.core.reader_when_open(id).await {
             Ok(partition) => partition,
             Err(ErrorCode::UnknownTopicOrPartition) => return Reading::Gone,
             Err(_) => return Reading::Retry,
         };
+        if let Some(chunk) = unread.filter(|_| from >= partition.ends().log_start) {
+            return Reading::Chunk(chunk);
+        }
         let known = self.looked_up.get(&id);
         let is_known = known.is_some_and(|known| known.from <= from && from < known.lookup.end());
         if !is_known {
@@ -295,7 +311,7 @@ impl OwnFilters {
         let mut expired = Vec::new();
         let mut next = chunk.next;
         scan(&how, chunk, from, &mut String::new(), |scanned| {
-            if deliveries.len() >= room {
+            if deliveries.len() >= room || scanned.unpacked >= CATCH_UP_READ_BYTES {
                 next = scanned.offset;
                 return ControlFlow::Break(());
             }
@@ -343,6 +359,7 @@ impl OwnFilters {
         }
         let known = self.version.replace(state.subscriptions_version);
         self.looked_up.clear();
+        self.unread = Unread::default();
         let replay = self.replay;
         let is_own = |it: &&Arc<Subscription>| it.group.is_none() && it.replay_number() == replay;
         // The trie keeps a subscription alive, so no other has its address.

@@ -22,7 +22,8 @@ mod resume;
 pub(crate) mod route_order;
 mod scan;
 mod search;
-pub(crate) mod waiting;
+pub(crate) mod unread;
+mod waiting;
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -10,6 +10,7 @@ use mainstem_record::{
     BatchHeader, Batches, Offset, PartitionId, ProducerId, RecordView, TimestampMs, records,
 };
 
+use super::unread::is_packed;
 use crate::{drops::Dropped, metrics::MqttMetrics};
 
 /// How to read a partition's records.
@@ -36,10 +37,21 @@ pub(crate) struct Scanned<'a> {
     pub(crate) timestamp: TimestampMs,
     /// The producer of its transaction, if it has one.
     pub(crate) transaction: Option<ProducerId>,
+    /// Bytes that the scan has unpacked of earlier MQTT batches.
+    pub(crate) unpacked: usize,
     /// Its marks.
     pub(crate) view: View<'a>,
     batch: &'a Bytes,
     metrics: &'a MqttMetrics,
+}
+
+/// What a scan has passed.
+#[derive(Default)]
+struct Tally {
+    /// Records without an MQTT topic.
+    skipped: u64,
+    /// As [`Scanned::unpacked`].
+    unpacked: usize,
 }
 
 // === impl Scanned ===
@@ -81,7 +93,7 @@ pub(crate) fn inspect(
     topic: &mut String,
     mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> u64 {
-    let mut skipped = 0;
+    let mut tally = Tally::default();
     let unreadable = || {
         scan.metrics
             .record_drop(Dropped::Unreadable, "", 1, &scan.kafka_topic)
@@ -103,14 +115,14 @@ pub(crate) fn inspect(
                 continue;
             }
             let batch = (&header, &bytes);
-            match scan_batch(scan, batch, shared, from, topic, &mut skipped, &mut visit) {
+            match scan_batch(scan, batch, shared, from, topic, &mut tally, &mut visit) {
                 Some(ControlFlow::Continue(())) => {}
-                Some(ControlFlow::Break(())) => return skipped,
+                Some(ControlFlow::Break(())) => return tally.skipped,
                 None => unreadable(),
             }
         }
     }
-    skipped
+    tally.skipped
 }
 
 /// `None` if the batch cannot be read to its end. Payloads may share the memory of `shared`.
@@ -120,7 +132,7 @@ fn scan_batch(
     shared: &Bytes,
     from: Offset,
     topic: &mut String,
-    skipped: &mut u64,
+    tally: &mut Tally,
     visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> Option<ControlFlow<()>> {
     let is_mqtt = header.attributes.is_mqtt();
@@ -138,7 +150,7 @@ fn scan_batch(
             continue;
         }
         if !topic_of.write(&record, topic) {
-            *skipped += 1;
+            tally.skipped += 1;
             continue;
         }
         let scanned = Scanned {
@@ -146,6 +158,7 @@ fn scan_batch(
             offset: record.offset,
             timestamp: record.timestamp,
             transaction,
+            unpacked: tally.unpacked,
             view: View::new(&record, is_mqtt),
             batch: shared,
             metrics: scan.metrics,
@@ -153,6 +166,9 @@ fn scan_batch(
         if visit(&scanned).is_break() {
             return Some(ControlFlow::Break(()));
         }
+    }
+    if is_packed(header) {
+        tally.unpacked += opened.body_bytes();
     }
     Some(ControlFlow::Continue(()))
 }

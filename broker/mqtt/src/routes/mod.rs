@@ -22,10 +22,7 @@ mod stored;
 mod unrecorded;
 mod validate;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use mainstem_broker_core::{
     Caller, Core, TopicError,
@@ -476,13 +473,12 @@ impl Router {
     }
 
     fn new_topic(&self, name: &str, partitions: i32, origin: TopicOrigin) -> NewTopic {
-        let retention_ms = self.core.config.mqtt.created_topic_retention_ms.to_string();
         NewTopic {
             name: name.to_owned(),
             partitions,
             replicas: Replicas::Default,
             origin,
-            configs: BTreeMap::from([("retention.ms".to_owned(), retention_ms)]),
+            configs: crate::retention::first_configs(&self.core),
         }
     }
 

@@ -59,10 +59,7 @@ pub(super) fn replace(
     new: &ReplacementSegment,
 ) -> Result<Applied, ApplyError> {
     let partition = find_partition(image, id)?;
-    let topic = image.topic_by_id(id.topic);
-    if image.feature_level >= FeatureLevel::V2 && topic.is_some_and(|topic| topic.is_tiered()) {
-        return Err(ApplyError::TieredAndCompacted);
-    }
+    check_tiering(image, id, new)?;
     let begins = old
         .first()
         .and_then(|first| {
@@ -128,6 +125,25 @@ pub(super) fn replace(
     partition.segments.push_back(merged);
     partition.segments.append(rest);
     Ok(Applied::SegmentsReplaced)
+}
+
+/// R42: of a tiered topic, only what the store lacks is replaced, and not by compaction.
+fn check_tiering(
+    image: &Image,
+    id: PartitionId,
+    new: &ReplacementSegment,
+) -> Result<(), ApplyError> {
+    let topic = image.topic_by_id(id.topic);
+    if image.feature_level < FeatureLevel::V2 || !topic.is_some_and(|topic| topic.is_tiered()) {
+        return Ok(());
+    }
+    if image.feature_level < FeatureLevel::V3 || new.clean_end > new.base {
+        return Err(ApplyError::TieredAndCompacted);
+    }
+    match new.base < find_partition(image, id)?.tier_end() {
+        true => Err(ApplyError::InvalidRange),
+        false => Ok(()),
+    }
 }
 
 /// Who holds the segment that takes the place of `replaced`, of which `last` is the last.

@@ -4,7 +4,7 @@
 //! it keeps than [`copies_needed`]. Who has the new segment in time is named with it; others copy it
 //! afterwards, as they copy whatever they lack.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_log::Replacement;
 use mainstem_metadata::{Image, SegmentRecord};
@@ -64,6 +64,29 @@ impl<H: Copies> Repair<H> {
             is_whole && holders.contains(&me) && holders.len() >= need
         })
         .count()
+    }
+
+    /// The sealed segments that can each be replaced by itself now: whole here, on enough replicas that
+    /// answer, and on each of its replicas that is in sync, which may be about to report its copy.
+    pub(crate) fn replaceable(&self, id: PartitionId) -> BTreeSet<SegmentId> {
+        let host = &self.inner.host;
+        let (image, me) = (host.image(), host.me());
+        let (Some(record), Some(log)) = (image.partition(id), host.log(id)) else {
+            return BTreeSet::new();
+        };
+        let whole = log.segments().into_iter();
+        let whole = whole.filter(|it| it.held && it.end.is_some());
+        let whole: BTreeSet<SegmentId> = whole.map(|it| it.id).collect();
+        let open = record.active();
+        let replaceable = record.segments.iter().filter(|sealed| {
+            let holders = live_holders(&image, sealed);
+            let mut in_sync = open.into_iter().flat_map(|it| image.current(&it.isr));
+            whole.contains(&sealed.id)
+                && holders.contains(&me)
+                && holders.len() >= copies_needed(open, sealed)
+                && in_sync.all(|it| holders.contains(&it) || !sealed.replicas.contains(&it.broker))
+        });
+        replaceable.map(|sealed| sealed.id).collect()
     }
 
     /// Has the other replicas that have all that `new` is to replace copy it from here, and waits for

@@ -17,6 +17,7 @@ mod aborted;
 mod filter;
 mod offset_map;
 mod output;
+mod repack;
 mod survey;
 mod throttle;
 mod trim;
@@ -26,7 +27,6 @@ use std::{collections::VecDeque, io, sync::Arc};
 
 use mainstem_record::{BatchError, BatchHeader, Offset, SegmentId, TimestampMs};
 
-pub(crate) use self::trim::trim;
 use self::{
     aborted::Aborted,
     filter::{Filter, FilterOptions, Kept, NewestBatches},
@@ -36,6 +36,7 @@ use self::{
     throttle::Throttle,
     walk::{Source, Step, Visit, Walk},
 };
+pub(crate) use self::{repack::repack, trim::trim};
 use crate::{
     directory::paths,
     integrity::upkeep::repair_segment,

@@ -4,7 +4,8 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use mainstem_record::SegmentId;
+use mainstem_env::BoxFuture;
+use mainstem_record::{RepackOptions, SegmentId};
 
 use super::{
     Inner, Partition,
@@ -14,6 +15,7 @@ use super::{
     to_its_end,
 };
 use crate::{
+    compaction::{CompactError, Replacement, repack},
     directory::space::INTERNAL_PART,
     error::PartitionError,
     partition::{
@@ -24,6 +26,28 @@ use crate::{
 };
 
 impl Partition {
+    /// Writes sealed segment `old` anew as `new`, with its small MQTT batches merged and compressed, and
+    /// at most `io_bytes_per_second` read and written. `None` if it is not held here, its index file
+    /// is unusable, or that saves too little. Not beside a compaction.
+    ///
+    /// # Errors
+    /// [`CompactError`].
+    pub fn repack(
+        &self,
+        (old, new): (SegmentId, SegmentId),
+        options: RepackOptions,
+        io_bytes_per_second: Option<u64>,
+    ) -> BoxFuture<'_, Result<Option<Replacement>, CompactError>> {
+        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        Box::pin(repack(
+            shared,
+            tools,
+            (old, new),
+            options,
+            io_bytes_per_second,
+        ))
+    }
+
     /// Puts a compacted segment in the place of the neighbours that it was made from, and removes
     /// their files after the delay of [`Partition::delete_files_after`]. If it is in its place
     /// already, nothing happens. Returns whether it is to be had here: whether this node has written

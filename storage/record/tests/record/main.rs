@@ -4,4 +4,5 @@ mod common;
 mod golden;
 mod hostile;
 mod recompress;
+mod repack;
 mod roundtrip;

@@ -15,7 +15,7 @@ use mainstem_metadata::{
 };
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
-use super::{age_ms, dated, metrics::CleanerMetrics};
+use super::{age_ms, dated, metrics::CleanerMetrics, repack::Repacker};
 use crate::core::Core;
 
 /// How long a partition is left alone after a compaction that came to nothing: the first time, and at
@@ -25,14 +25,15 @@ const POSTPONED_MAX: Duration = Duration::from_secs(3600);
 /// The pause before metadata is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits for `log.cleaner.backoff.ms`, which may change meanwhile. `false`: the node stops.
-async fn back_off(core: &Core) -> bool {
+/// Waits for `log.cleaner.backoff.ms`, which may change meanwhile, or until an upload waits for a
+/// repack. `false`: the node stops.
+async fn back_off(core: &Core, repacker: &Repacker) -> bool {
     let (began, configured) = (core.env.now(), core.config.storage.cleaner_backoff_ms);
     loop {
         let backoff = Duration::from_millis(core.in_force("log.cleaner.backoff.ms", configured));
         let left = backoff.saturating_sub(core.env.now().saturating_sub(began));
         let goes_on = super::wait(core, left.min(PAUSE)).await;
-        if !goes_on || left <= PAUSE {
+        if !goes_on || repacker.take_awaited() || left <= PAUSE {
             return goes_on;
         }
     }
@@ -87,16 +88,16 @@ impl Cleaner {
         }
     }
 
-    /// Compacts until the broker stops.
-    pub(super) async fn run(mut self) {
+    /// Compacts and repacks in turn until the broker stops.
+    pub(super) async fn run(mut self, mut repacker: Repacker) {
         let core = self.core.clone();
         loop {
             let worked = tokio::select! {
                 biased;
                 () = core.stop.cancelled() => return,
-                worked = self.round() => worked,
+                worked = async { self.round().await | repacker.round().await } => worked,
             };
-            if !worked && !back_off(&core).await {
+            if !worked && !back_off(&core, &repacker).await {
                 return;
             }
         }
@@ -273,14 +274,7 @@ impl Cleaner {
             config,
             dirty,
         } = candidate;
-        let storage = &self.core.config.storage;
-        let rate = storage.cleaner_io_bytes_per_second;
-        let rate = self
-            .core
-            .in_force("log.cleaner.io.max.bytes.per.second", rate);
-        let map_bytes = storage.cleaner_dedupe_buffer_bytes;
-        // A rate that no disk reaches is none.
-        let is_bound = rate < u64::MAX as f64;
+        let map_bytes = self.core.config.storage.cleaner_dedupe_buffer_bytes;
         let options = CompactOptions {
             first_dirty: dirty.first,
             end: dirty.end,
@@ -289,7 +283,7 @@ impl Cleaner {
             map_bytes_max: self
                 .core
                 .in_force("log.cleaner.dedupe.buffer.size", map_bytes),
-            io_bytes_per_second: is_bound.then_some(rate as u64),
+            io_bytes_per_second: self.core.cleaner_rate(),
         };
         let mut compaction: Compaction = partition.compact(options).await?;
         let (mut bytes_in, mut bytes_out) = (0, 0);

@@ -1,4 +1,4 @@
-//! What an operator sees of compaction.
+//! What an operator sees of compaction and repacking.
 
 use prometheus::{Counter, Gauge, IntCounter, IntGauge, Registry};
 
@@ -14,15 +14,27 @@ pub(super) struct CleanerMetrics {
     pub(super) uncleanable: IntGauge,
 }
 
+#[derive(Debug, Clone)]
+pub(super) struct RepackMetrics {
+    pub(super) segments: IntCounter,
+    pub(super) skipped: IntCounter,
+    pub(super) failures: IntCounter,
+    pub(super) seconds: Counter,
+    pub(super) bytes_in: IntCounter,
+    pub(super) bytes_out: IntCounter,
+}
+
+fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
+    let counter = IntCounter::new(name, help)?;
+    registry.register(Box::new(counter.clone()))?;
+    Ok(counter)
+}
+
 // === impl CleanerMetrics ===
 
 impl CleanerMetrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name: &str, help: &str| -> Result<IntCounter, prometheus::Error> {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok(counter)
-        };
+        let counter = |name, help| counter(registry, name, help);
         let seconds = Counter::new(
             "mainstem_compaction_seconds_total",
             "Time spent on compaction, including throttling, in seconds.",
@@ -63,6 +75,42 @@ impl CleanerMetrics {
             )?,
             dirty_ratio_max,
             uncleanable,
+        })
+    }
+}
+
+// === impl RepackMetrics ===
+
+impl RepackMetrics {
+    pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let counter = |name, help| counter(registry, name, help);
+        let seconds = Counter::new(
+            "mainstem_compaction_repack_seconds_total",
+            "Time spent on repacking MQTT batches, including throttling, in seconds.",
+        )?;
+        registry.register(Box::new(seconds.clone()))?;
+        Ok(Self {
+            segments: counter(
+                "mainstem_compaction_repack_segments_total",
+                "Segments whose MQTT batches were repacked.",
+            )?,
+            skipped: counter(
+                "mainstem_compaction_repack_skipped_total",
+                "Segments left as they are, because repacking would save too little.",
+            )?,
+            failures: counter(
+                "mainstem_compaction_repack_failures_total",
+                "Repacks that failed or could not be committed.",
+            )?,
+            seconds,
+            bytes_in: counter(
+                "mainstem_compaction_repack_bytes_in_total",
+                "Bytes of the segments that repacking replaced.",
+            )?,
+            bytes_out: counter(
+                "mainstem_compaction_repack_bytes_out_total",
+                "Bytes of the segments that repacking produced.",
+            )?,
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Background work on the log of partitions that are led here: rolls by age, retention, compaction.
+//! Background work on the log of partitions that are led here: rolls by age, retention, compaction,
+//! repacking.
 //!
 //! Each change of a chain of segments is a metadata command first; the files follow. The leader of a
 //! partition decides; the other replicas follow what metadata says.
@@ -7,6 +8,7 @@ mod cleaner;
 pub mod disk_share;
 mod growth;
 mod metrics;
+pub(crate) mod repack;
 mod retention;
 pub(crate) mod spans;
 #[cfg(test)]
@@ -18,7 +20,12 @@ use std::{sync::Arc, time::Duration};
 use mainstem_config::TopicConfig;
 use mainstem_log::SegmentInfo;
 
-use self::{cleaner::Cleaner, disk_share::DiskShare, metrics::CleanerMetrics};
+use self::{
+    cleaner::Cleaner,
+    disk_share::DiskShare,
+    metrics::{CleanerMetrics, RepackMetrics},
+    repack::Repacker,
+};
 use crate::core::Core;
 
 /// How often segments are looked at for their age; retention has its own, configured interval.
@@ -30,7 +37,8 @@ pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
     let share = DiskShare::register(&core.registry)?;
     core.spawn("retention", keep_retention(core.clone(), share));
     core.spawn("segment age", keep_age(core.clone()));
-    core.spawn("cleaner", cleaner.run());
+    let repacker = Repacker::new(core, RepackMetrics::register(&core.registry)?);
+    core.spawn("cleaner", cleaner.run(repacker));
     core.spawn(
         "replicas of internal topics",
         growth::keep_growing(core.clone()),
@@ -51,8 +59,9 @@ async fn keep_age(core: Arc<Core>) {
             // The log tells of full ones by itself, if there is room to listen.
             let due = partition.segments().into_iter().find(|segment| {
                 let age_ms = now.saturating_sub(segment.created_wall_ms);
-                let is_due =
-                    age_ms >= age_max_ms(&config, segment) || segment.bytes >= config.segment_bytes;
+                let is_due = age_ms >= age_max_ms(&config, segment)
+                    || segment.bytes >= config.segment_bytes
+                    || repack::is_roll_due(&image, &config, segment, age_ms);
                 segment.end.is_none() && segment.bytes > 0 && is_due
             });
             if let Some(segment) = due {
@@ -113,4 +122,14 @@ fn dated(mut segments: Vec<SegmentInfo>) -> Vec<SegmentInfo> {
 /// The age of the newest record of a segment; 0 if it is unknown.
 fn age_ms(segment: &SegmentInfo, now_ms: i64) -> i64 {
     now_ms.saturating_sub(segment.newest_ms.unwrap_or(now_ms))
+}
+
+impl Core {
+    /// The most bytes that the cleaner reads and writes in a second.
+    fn cleaner_rate(&self) -> Option<u64> {
+        let configured = self.config.storage.cleaner_io_bytes_per_second;
+        let rate = self.in_force("log.cleaner.io.max.bytes.per.second", configured);
+        // A rate that no disk reaches is none.
+        (rate < u64::MAX as f64).then_some(rate as u64)
+    }
 }

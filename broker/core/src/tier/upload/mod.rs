@@ -48,7 +48,10 @@ pub(super) use self::{
 };
 use self::{commit::CommitMetrics, notices::Outbox};
 use super::{retention, scrub, sweep};
-use crate::{core::Core, partition::maintenance::spans::Span};
+use crate::{
+    core::Core,
+    partition::maintenance::{repack::Repacks, spans::Span},
+};
 
 /// Packs that a node uploads at once. Each holds one part of a multipart upload in memory.
 const PACKS_IN_FLIGHT_MAX: usize = 6;
@@ -70,6 +73,7 @@ pub struct Uploads {
     throttle: Throttle,
     workers: Mutex<BTreeMap<PartitionId, Arc<Handle>>>,
     outbox: Outbox,
+    pub(crate) repacks: Arc<Repacks>,
     local_reader: OnceLock<Weak<dyn LocalReader>>,
 }
 
@@ -161,6 +165,7 @@ impl Uploads {
             throttle: Throttle::changing(env, rate),
             workers: Mutex::default(),
             outbox: Outbox::default(),
+            repacks: Arc::default(),
             local_reader: OnceLock::new(),
         }
     }

@@ -11,6 +11,10 @@ use super::{
     commit::Change,
     plan::{Plan, SEGMENTS_MAX, Waiting, plan},
 };
+use crate::partition::maintenance::repack;
+
+/// How long after its seal a segment waits for its repack, at most.
+const REPACK_WAIT_MS: i64 = 60_000;
 
 /// The segments of a pack.
 type Pack<'a> = Vec<&'a SegmentRecord>;
@@ -123,14 +127,22 @@ impl Worker {
         let overdue_ms = now_ms.saturating_sub_unsigned(wait_ms);
         // After the clock was set back, the age of a segment is unknown.
         let is_overdue = |sealed_ms| sealed_ms <= overdue_ms || sealed_ms > now_ms;
+        let is_repacked = repack::compression(&view.image, &view.config).is_some();
+        let released = self.handle.state.lock().released;
         let waiting = untiered.iter().map(|segment| {
             let place = local.partition_point(|it| it.base <= segment.base);
             let (until, later) = local.split_at(place);
             let here = until.last().filter(|it| it.id == segment.id && it.held);
             let end = here.and_then(|it| it.end);
+            // The log may not have opened the next segment yet.
+            let age_ms = sealed_ms(later).map_or(0, |it| now_ms.saturating_sub(it));
+            let awaits_repack = is_repacked
+                && (0..REPACK_WAIT_MS).contains(&age_ms)
+                && Some(segment.base) > released
+                && self.tier.uploads.repacks.request(&view.record, segment);
             Waiting {
                 bytes: segment.bytes,
-                is_ready: end.is_some_and(|end| end <= stable_end),
+                is_ready: !awaits_repack && end.is_some_and(|end| end <= stable_end),
                 is_damaged: damages.iter().any(|it| it.segment == segment.id),
                 is_urgent: Some(segment.base) <= unwanted
                     || Some(segment.base) < self.sweep.rewound_from()

@@ -10,7 +10,7 @@ pub(in crate::tier) const SEGMENTS_MAX: usize = 1024;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub(super) bytes: u64,
-    /// It is held here, and ends at or below the last stable offset.
+    /// It is held here, ends at or below the last stable offset, and waits for no repack.
     pub(super) is_ready: bool,
     /// The local copy is known to be corrupt.
     pub(super) is_damaged: bool,

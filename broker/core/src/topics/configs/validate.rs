@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_config::{BATCH_BYTES_MAX, validate_topic};
+use mainstem_config::{BATCH_BYTES_MAX, HISTORY_COMPRESSION_CONFIG, validate_topic};
 use mainstem_metadata::{
     FeatureLevel, Image,
     apply::{CONFIG_VALUE_BYTES_MAX, DELETION_PROTECTION_CONFIG},
@@ -67,6 +67,7 @@ fn feature_level(name: &str, value: &str) -> FeatureLevel {
     };
     match is_v2 {
         _ if name == DELETION_PROTECTION_CONFIG => FeatureLevel::V3,
+        _ if name == HISTORY_COMPRESSION_CONFIG => FeatureLevel::V3,
         true => FeatureLevel::V2,
         false => FeatureLevel::V1,
     }
@@ -113,6 +114,8 @@ mod tests {
         assert!(check(FeatureLevel::V1, "mqtt.retained", "last-value").is_err());
         assert!(check(FeatureLevel::V2, "mqtt.retained", "last-value").is_ok());
         assert!(check(FeatureLevel::V2, DELETION_PROTECTION_CONFIG, "true").is_err());
+        assert!(check(FeatureLevel::V2, HISTORY_COMPRESSION_CONFIG, "gzip").is_err());
+        assert!(check(FeatureLevel::V3, HISTORY_COMPRESSION_CONFIG, "gzip").is_ok());
         assert!(check(FeatureLevel::V3, DELETION_PROTECTION_CONFIG, "true").is_ok());
     }
 }

@@ -383,6 +383,39 @@ fn compaction_and_tiering_exclude_each_other() {
 }
 
 #[test]
+fn from_level_3_a_segment_is_repacked_only_above_the_tier_end() {
+    let mut cluster = Cluster::tiered(3);
+    cluster.upload(1);
+    let stale = cluster.tier_commit(TierChange::Append(cluster.ids(1, 1)));
+    let replace = |cluster: &mut Cluster, place, is_compacted: bool| {
+        let complete = cluster.record().segments[place].complete.clone();
+        let mut command = replacement(&mut cluster.log, ID, place, 1);
+        if let Command::ReplaceSegments { new, .. } = &mut command {
+            new.complete = complete.iter().map(|copy| copy.member()).collect();
+            new.clean_end = if is_compacted { new.end } else { new.base };
+        }
+        cluster.log.apply(&command)
+    };
+    let excluded = Err(ApplyError::TieredAndCompacted);
+    assert_eq!(replace(&mut cluster, 1, false), excluded);
+    let level = FeatureLevel::V3;
+    let raised = cluster.log.apply(&Command::SetFeatureLevel { level });
+    assert_eq!(raised, Ok(Applied::FeatureLevelSet));
+    assert_eq!(replace(&mut cluster, 1, true), excluded);
+    assert_eq!(
+        replace(&mut cluster, 0, false),
+        Err(ApplyError::InvalidRange)
+    );
+    assert_eq!(
+        replace(&mut cluster, 1, false),
+        Ok(Applied::SegmentsReplaced)
+    );
+    let rejected = cluster.apply_tier(stale);
+    assert!(matches!(rejected, Err(ApplyError::StaleSegment { .. })));
+    cluster.upload_and_drop_all();
+}
+
+#[test]
 fn a_snapshot_does_not_grow_with_the_tiered_history() {
     let snapshot_of = |segments: usize| {
         let mut cluster = Cluster::tiered(0);

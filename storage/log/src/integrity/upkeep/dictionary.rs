@@ -20,6 +20,9 @@ use crate::{
 /// Bytes that are read before the task pauses.
 const SLICE_BYTES: u64 = 4 << 20;
 
+/// A byte of a rewritten segment counts as so many, because reading a repacked one means unpacking it.
+const REWRITTEN_WEIGHT: u64 = 16;
+
 /// A dictionary that is being made.
 struct Making {
     segment: Arc<Segment>,
@@ -89,7 +92,8 @@ fn unlabelled(partition: &Partition, tools: &Tools) -> Vec<Arc<Segment>> {
 fn needs_dictionary(segment: &Segment, tools: &Tools) -> bool {
     let state = segment.state.read();
     let is_here = state.end.is_some() && segment.held;
-    let is_large = state.bytes >= tools.options.dictionary_segment_bytes_min;
+    let weight = segment.rule.compacted_from.map_or(1, |_| REWRITTEN_WEIGHT);
+    let is_large = state.bytes * weight >= tools.options.dictionary_segment_bytes_min;
     is_here && is_large && segment.labelled() == Labelled::NotYet
 }
 

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use self::{
     clients::Clients,
     operator::Operator,
-    watch::{Watch, ails, compare_copies},
+    watch::{Watch, ails, compare_copies, count_repacked},
 };
 use crate::{node, nodes::Nodes, seeds, world::CLIENTS};
 
@@ -104,6 +104,8 @@ struct Report {
     operations: BTreeMap<&'static str, u64>,
     /// Copies of sealed segments that were compared.
     copies: usize,
+    /// Segments that are repacked in the end.
+    repacked: usize,
     failed_starts: u64,
     heals_ms_max: u128,
     simulated_s: u64,
@@ -137,6 +139,7 @@ impl Report {
             *self.operations.entry(kind).or_default() += count;
         }
         self.copies += other.copies;
+        self.repacked += other.repacked;
         self.failed_starts += other.failed_starts;
         self.heals_ms_max = self.heals_ms_max.max(other.heals_ms_max);
         self.simulated_s += other.simulated_s;
@@ -202,10 +205,14 @@ impl Run {
         Self::with_configs(world, seed, node::configs)
     }
 
-    /// The same with frequent balancing, a spare node, and two or three racks in every third seed.
+    /// The same with frequent balancing and repacking, a spare node, and two or three racks in every third seed.
     fn operated(world: &World, seed: u64) -> Self {
         let run = Self::with_configs(world, seed, |count, flags| {
-            let flags = [flags, &[("leader.imbalance.check.interval.seconds", "2")]].concat();
+            let often = [
+                ("leader.imbalance.check.interval.seconds", "2"),
+                ("log.cleaner.backoff.ms", "2000"),
+            ];
+            let flags = [flags, &often].concat();
             let mut configs = node::configs(count, &flags);
             configs.push(node::joining(count, &flags));
             if seed % 3 == 1 {
@@ -380,6 +387,7 @@ fn run(seed: u64, scenario: Scenario) -> (Report, String, (u64, u64)) {
         clients.check(&door).await;
         let mut report = run.report.take();
         report.copies = compare_copies(&run.nodes.borrow());
+        report.repacked = count_repacked(&run.nodes.borrow());
         report.failed_starts = run.nodes.borrow().failed_starts;
         report.acknowledged = clients.acknowledged();
         report.simulated_s = world.clock().now().as_secs();
@@ -400,7 +408,9 @@ fn clusters_keep_what_they_acknowledged_and_become_well() {
         total.lock().add(report);
     });
     let took = real.now() - began;
-    println!("{seeds} seeds in {took:.0?}: {:#?}", total.into_inner());
+    let total = total.into_inner();
+    println!("{seeds} seeds in {took:.0?}: {total:#?}");
+    assert!(total.repacked > 0 || seeds < SEEDS.short, "no repack");
 }
 
 #[test]

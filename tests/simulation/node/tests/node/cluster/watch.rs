@@ -297,3 +297,15 @@ pub(super) fn compare_copies(nodes: &Nodes) -> usize {
     }
     compared
 }
+
+/// How many segments are repacked.
+pub(super) fn count_repacked(nodes: &Nodes) -> usize {
+    let image = newest_image(&nodes.living()).expect("a node");
+    let is_repacked = |id: &PartitionId| {
+        let topic = image.topic_by_id(id.topic).expect("its topic");
+        topic.configs.contains_key("mqtt.history.compression")
+    };
+    let records = partitions(&image).filter(|(id, _)| is_repacked(id));
+    let segments = records.flat_map(|(_, record)| &record.segments);
+    segments.filter(|it| it.compaction.is_some()).count()
+}

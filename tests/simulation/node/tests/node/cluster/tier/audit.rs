@@ -391,6 +391,8 @@ impl<'a> Audit<'a> {
                 "{incarnation:?} has reported damage"
             );
             reports += damaged as u64;
+            let repacks = node::metric(registry, "mainstem_compaction_repack_segments_total");
+            *counts.entry(super::REPACKS).or_default() += repacks as u64;
         }
         assert!(
             reports > 0 || state.rotten.is_none(),

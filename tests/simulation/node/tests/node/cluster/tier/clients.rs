@@ -90,7 +90,8 @@ async fn now_and_then(
 impl Clients {
     pub(super) fn new(world: &World, has_transactions: bool) -> Self {
         let mut dice = world.dice(8100);
-        let (configs, mut history) = (tiered(&mut dice), tiered(&mut dice));
+        let (mut configs, mut history) = (tiered(&mut dice), tiered(&mut dice));
+        configs.push(("mqtt.history.compression", "gzip"));
         // Hundreds of segments, so that the manifest needs pages.
         if dice.one_in(6) {
             history.push(("segment.ms", "1"));

@@ -64,6 +64,7 @@ const COMMITS: &str = "commits";
 const DROPS: &str = "drops";
 const STORE_READS: &str = "fetches below the local start";
 const STALE_COMMITS: &str = "stale commits rejected";
+const REPACKS: &str = "segments repacked";
 const ORPHANS: &str = "orphans swept";
 
 /// The configs of a topic.
@@ -177,7 +178,11 @@ fn tiered_clusters_keep_their_history_and_leave_nothing_behind() {
     });
     let total = total.into_inner();
     println!("{seeds} seeds: {total:#?}");
-    for (what, within) in [(ORPHANS, SEEDS.short), (STALE_COMMITS, SEEDS.long)] {
+    for (what, within) in [
+        (ORPHANS, SEEDS.short),
+        (REPACKS, SEEDS.short),
+        (STALE_COMMITS, SEEDS.long),
+    ] {
         assert!(total.get(what) > Some(&0) || seeds < within, "no {what}");
     }
 }

@@ -1,0 +1,259 @@
+//! Repacking the MQTT batches of sealed segments (decision 0095). The cleaner runs it, because a
+//! partition's segments are replaced one at a time.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_config::TopicConfig;
+use mainstem_log::{CompactError, Partition, SegmentInfo};
+use mainstem_metadata::{FeatureLevel, Image, PartitionRecord, SegmentRecord};
+use mainstem_record::{Compression, PartitionId, RepackOptions, SegmentId};
+use parking_lot::Mutex;
+
+use super::metrics::RepackMetrics;
+use crate::core::Core;
+
+/// Bytes of a merged batch before compression. Larger ones save little more, and a reader of one MQTT
+/// topic unpacks a whole batch for each of its records.
+const BATCH_BYTES_MAX: usize = 16 << 10;
+/// A smaller segment is not worth a metadata command.
+const SEGMENT_BYTES_MIN: u64 = 4 << 10;
+/// An active segment of this size and age is rolled, so that a slow topic is repacked too.
+const ROLL_BYTES: u64 = 32 << 20;
+const ROLL_AGE_MS: i64 = 3_600_000;
+/// After this time no further repack begins before compaction has had its turn.
+const TURN: Duration = Duration::from_secs(5);
+/// The pause after a failure: the first, and the longest.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(3600);
+
+/// What the uploader of tiered storage knows of repacking, so that it can wait for it.
+#[derive(Default)]
+pub(crate) struct Repacks {
+    /// Segments that were examined and stay as they are.
+    passed: Mutex<BTreeSet<SegmentId>>,
+    is_awaited: AtomicBool,
+}
+
+/// Repacks one segment at a time.
+pub(super) struct Repacker {
+    core: Arc<Core>,
+    metrics: RepackMetrics,
+    shared: Arc<Repacks>,
+    /// The partitions that have not had their turn yet.
+    queue: VecDeque<PartitionId>,
+    /// After a failure: the last pause, and when it ends.
+    retries: BTreeMap<PartitionId, (Duration, Duration)>,
+}
+
+/// The compression of a topic's history, if it is repacked.
+pub(crate) fn compression(image: &Image, config: &TopicConfig) -> Option<Compression> {
+    let is_allowed = image.feature_level >= FeatureLevel::V3 && !config.cleanup.compact;
+    config.history_compression().filter(|_| is_allowed)
+}
+
+/// Whether an active segment is to be rolled for its repack.
+pub(super) fn is_roll_due(
+    image: &Image,
+    config: &TopicConfig,
+    active: &SegmentInfo,
+    age_ms: i64,
+) -> bool {
+    active.bytes >= ROLL_BYTES && age_ms >= ROLL_AGE_MS && compression(image, config).is_some()
+}
+
+/// Whether a segment is sealed and as it was written, and has records that the store lacks.
+fn is_candidate(record: &PartitionRecord, segment: &SegmentRecord) -> bool {
+    segment.compaction.is_none()
+        && segment.bytes >= SEGMENT_BYTES_MIN
+        && segment.end > Some(record.log_start)
+        && !record.is_tiered(segment)
+}
+
+// === impl Repacks ===
+
+impl Repacks {
+    /// Whether a segment of a topic with a [`compression`] is still to be repacked. If so, the cleaner
+    /// cuts its pause short.
+    pub(crate) fn request(&self, record: &PartitionRecord, segment: &SegmentRecord) -> bool {
+        let is_pending = is_candidate(record, segment) && !self.passed.lock().contains(&segment.id);
+        self.is_awaited.fetch_or(is_pending, Ordering::Relaxed);
+        is_pending
+    }
+}
+
+// === impl Repacker ===
+
+impl Repacker {
+    pub(super) fn new(core: &Arc<Core>, metrics: RepackMetrics) -> Self {
+        let shared = core.tier().map(|tier| tier.uploads.repacks.clone());
+        Self {
+            core: core.clone(),
+            metrics,
+            shared: shared.unwrap_or_default(),
+            queue: VecDeque::new(),
+            retries: BTreeMap::new(),
+        }
+    }
+
+    /// Whether an upload has begun to wait since the last call.
+    pub(super) fn take_awaited(&self) -> bool {
+        self.shared.is_awaited.swap(false, Ordering::Relaxed)
+    }
+
+    /// Repacks the segments that are due, of the partitions in turn. Returns whether any is left.
+    pub(super) async fn round(&mut self) -> bool {
+        let core = self.core.clone();
+        if self.queue.is_empty() {
+            self.survey();
+        }
+        let until = core.env.now() + TURN;
+        while core.env.now() < until {
+            let Some(id) = self.queue.pop_front() else {
+                return false;
+            };
+            let Some((partition, segment, options)) = self.due(id) else {
+                continue;
+            };
+            let began = core.env.now();
+            let result = Box::pin(self.repack(&partition, segment, options)).await;
+            let took = core.env.now().saturating_sub(began);
+            self.metrics.seconds.inc_by(took.as_secs_f64());
+            match result {
+                Ok(true) => {
+                    self.retries.remove(&id);
+                    self.queue.push_back(id);
+                }
+                Ok(false) => self.postpone(id),
+                Err(error) => self.note_failure(&partition, segment, &error).await,
+            }
+        }
+        // A partition with a long history must not keep the others out of the queue.
+        self.survey();
+        true
+    }
+
+    /// Enqueues the partitions that have candidates, and forgets what is gone or led elsewhere.
+    fn survey(&mut self) {
+        let (image, led) = (self.core.image(), self.core.led_partitions());
+        let queued: BTreeSet<PartitionId> = self.queue.iter().copied().collect();
+        let (mut passed, mut retries) = (BTreeSet::new(), BTreeMap::new());
+        let mut known = self.shared.passed.lock();
+        for id in led.iter().map(Partition::id) {
+            let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
+                continue;
+            };
+            if compression(&image, &self.core.topic_config(topic)).is_none() {
+                continue;
+            }
+            let mut is_due = false;
+            for segment in record.segments.iter().filter(|it| is_candidate(record, it)) {
+                match known.contains(&segment.id) {
+                    true => passed.extend([segment.id]),
+                    false => is_due = true,
+                }
+            }
+            retries.extend(self.retries.remove_entry(&id));
+            if is_due && !queued.contains(&id) {
+                self.queue.push_back(id);
+            }
+        }
+        (*known, self.retries) = (passed, retries);
+    }
+
+    /// The newest segment that can be repacked now. Older ones are nearer to their deletion, and to an
+    /// upload that waits no longer.
+    fn due(&self, id: PartitionId) -> Option<(Partition, SegmentId, RepackOptions)> {
+        let (core, image) = (&self.core, self.core.image());
+        let retry = self.retries.get(&id);
+        if !core.leads(id) || retry.is_some_and(|(_, until)| core.env.now() < *until) {
+            return None;
+        }
+        let config = core.topic_config(image.topic_by_id(id.topic)?);
+        let options = RepackOptions {
+            compression: compression(&image, &config)?,
+            batch_bytes_max: BATCH_BYTES_MAX.min(config.batch_bytes_max()),
+            decompressed_bytes_max: core.config.storage.decompressed_batch_bytes_max,
+        };
+        let (record, partition) = (image.partition(id)?, core.partition(id).ok()?);
+        let space = core.env.fs.space(&core.config.data_dir).ok()?;
+        let room = space
+            .available
+            .saturating_sub(core.config.storage.low_space_bytes);
+        let replaceable = core.replication.replaceable(id);
+        let passed = self.shared.passed.lock();
+        let segment = record.segments.iter().rev().find(|it| {
+            is_candidate(record, it)
+                && it.bytes <= room
+                && replaceable.contains(&it.id)
+                && !passed.contains(&it.id)
+        })?;
+        Some((partition, segment.id, options))
+    }
+
+    /// `false` if the result could not be committed.
+    async fn repack(
+        &self,
+        partition: &Partition,
+        segment: SegmentId,
+        options: RepackOptions,
+    ) -> Result<bool, CompactError> {
+        let (core, before) = (&self.core, self.core.image());
+        let ids = (segment, core.new_segment_id());
+        let Some(new) = partition.repack(ids, options, core.cleaner_rate()).await? else {
+            self.shared.passed.lock().insert(segment);
+            self.metrics.skipped.inc();
+            return Ok(true);
+        };
+        if !core.commit_replacement(partition, &new, &before).await {
+            self.metrics.failures.inc();
+            return Ok(false);
+        }
+        core.log.settle_dictionary(partition, new.new.id).await;
+        self.metrics.bytes_in.inc_by(new.old_bytes);
+        self.metrics.bytes_out.inc_by(new.bytes);
+        self.metrics.segments.inc();
+        tracing::info!(
+            partition = %core.partition_name(partition.id()),
+            base = new.new.base.0,
+            bytes_in = new.old_bytes,
+            bytes_out = new.bytes,
+            "segment repacked"
+        );
+        Ok(true)
+    }
+
+    fn postpone(&mut self, id: PartitionId) {
+        let (pause, until) = self.retries.entry(id).or_default();
+        *pause = (*pause * 2).clamp(RETRY_MIN, RETRY_MAX);
+        *until = self.core.env.now() + *pause;
+    }
+
+    async fn note_failure(
+        &mut self,
+        partition: &Partition,
+        segment: SegmentId,
+        error: &CompactError,
+    ) {
+        if matches!(error, CompactError::Removed | CompactError::Closed) {
+            return;
+        }
+        self.metrics.failures.inc();
+        self.postpone(partition.id());
+        tracing::warn!(
+            partition = %self.core.partition_name(partition.id()), %error,
+            "failed to repack a segment"
+        );
+        if let CompactError::Damaged { .. } = error {
+            self.shared.passed.lock().insert(segment);
+            // This reports the segment for repair.
+            let _ = Box::pin(partition.verify_copy(segment)).await;
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Small batches of MQTT publishes, merged into larger compressed ones.
+//!
+//! Each record keeps its offset, timestamp, attributes, key, value and headers. A batch is never split,
+//! so the boundaries of the result are boundaries of the input.
+
+use std::ops::Range;
+
+use bytes::BytesMut;
+
+use crate::batch::{BATCH_HEADER_BYTES, BatchError, BatchHeader, TimestampType};
+use crate::compression::{Codec, Compression, decompress};
+use crate::ids::Offset;
+use crate::recompress::recompress;
+use crate::records::records;
+use crate::retain::RetainedBatch;
+
+/// By how much the two deltas and the length of a record grow in another batch, at most.
+const RECORD_GROWTH_BYTES_MAX: usize = 9 + 4 + 1;
+
+/// Larger batches stay as they are, so that no reader has to unpack more.
+const UNPACKED_BYTES_MAX: usize = 1 << 20;
+
+/// How batches are repacked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RepackOptions {
+    /// The codec and level of the result.
+    pub compression: Compression,
+    /// Batches are merged up to this size before compression.
+    pub batch_bytes_max: usize,
+    /// The most bytes that readers unpack of one batch.
+    pub decompressed_bytes_max: usize,
+}
+
+/// Turns the batches of a segment, in order, into those of its repacked form.
+#[derive(Debug)]
+pub struct Repacker {
+    options: RepackOptions,
+    /// The batch that is being filled, and the header of the last one that went into it.
+    open: Option<(RetainedBatch, BatchHeader)>,
+}
+
+impl Repacker {
+    /// One that has seen no batch.
+    #[must_use]
+    pub fn new(options: RepackOptions) -> Self {
+        let decompressed_bytes_max = options.decompressed_bytes_max.min(UNPACKED_BYTES_MAX);
+        let options = RepackOptions {
+            batch_bytes_max: options.batch_bytes_max.min(decompressed_bytes_max),
+            decompressed_bytes_max,
+            ..options
+        };
+        Self {
+            options,
+            open: None,
+        }
+    }
+
+    /// Takes the next checked batch, and gives `emit` those of the result that are complete.
+    ///
+    /// # Errors
+    /// Those of `emit`, and [`BatchError`] if a record of an MQTT batch is malformed.
+    pub fn push<E: From<BatchError>>(
+        &mut self,
+        header: &BatchHeader,
+        batch: &[u8],
+        emit: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let limit = self.options.decompressed_bytes_max;
+        let opened = is_plain_mqtt(header).then(|| records(batch, limit).ok());
+        let Some(opened) = opened.flatten().filter(|it| it.body_bytes() <= limit) else {
+            self.flush(emit)?;
+            return emit(batch);
+        };
+        let count = usize::try_from(header.record_count).unwrap_or(0);
+        let bytes = opened.body_bytes() + count * RECORD_GROWTH_BYTES_MAX;
+        let bytes_max = self.options.batch_bytes_max;
+        let joins = |(open, last): &(RetainedBatch, BatchHeader)| {
+            continues(last, header) && open.size_bytes() + bytes <= bytes_max
+        };
+        if !self.open.as_ref().is_some_and(joins) {
+            self.flush(emit)?;
+        }
+        let (open, last) = self.open.get_or_insert_with(|| {
+            let plain = BatchHeader {
+                attributes: header.attributes.with_codec(Codec::None),
+                ..*header
+            };
+            (RetainedBatch::new(&plain, None, bytes_max), *header)
+        });
+        *last = *header;
+        open.end_at(header.last_offset());
+        for record in opened.iter() {
+            open.push(&record?);
+        }
+        Ok(())
+    }
+
+    /// Gives `emit` the batch that is being filled, if there is one.
+    ///
+    /// # Errors
+    /// Those of `emit`, and [`BatchError`] if it cannot be built.
+    pub fn flush<E: From<BatchError>>(
+        &mut self,
+        emit: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let Some((open, _)) = self.open.take() else {
+            return Ok(());
+        };
+        let plain = open.finish()?;
+        emit(self.compressed(&plain).as_ref().unwrap_or(&plain))
+    }
+
+    /// `None` unless that is smaller. It is unpacked once, because the original is about to be deleted.
+    fn compressed(&self, plain: &[u8]) -> Option<BytesMut> {
+        let (target, limit) = (
+            self.options.compression,
+            self.options.decompressed_bytes_max,
+        );
+        let packed = recompress(plain, target, limit).ok()?;
+        let body = decompress(target.codec, packed.get(BATCH_HEADER_BYTES..)?, limit).ok()?;
+        (packed.len() < plain.len() && plain.get(BATCH_HEADER_BYTES..)? == body).then_some(packed)
+    }
+}
+
+/// Whether the header says nothing that a merged batch could not say of these records.
+fn is_plain_mqtt(header: &BatchHeader) -> bool {
+    let attributes = header.attributes;
+    attributes.is_mqtt()
+        && !header.has_producer()
+        && !attributes.is_transactional()
+        && !attributes.is_control()
+        && !attributes.has_delete_horizon()
+        && header.last_offset_delta.checked_add(1) == Some(header.record_count)
+}
+
+/// Whether one batch can hold the records of both. With `LogAppendTime` it has one time for all.
+fn continues(last: &BatchHeader, next: &BatchHeader) -> bool {
+    let has_own_times = next.attributes.timestamp_type() == TimestampType::CreateTime;
+    last.next_offset() == next.base_offset
+        && last.leader_epoch == next.leader_epoch
+        && last.attributes.with_codec(Codec::None) == next.attributes.with_codec(Codec::None)
+        && (has_own_times || last.max_timestamp == next.max_timestamp)
+}
+
+/// The part of a batch without a producer that lies within `offsets`, which it must overlap.
+///
+/// # Errors
+/// As [`records()`] and [`RetainedBatch::finish`].
+pub fn clip(
+    batch: &[u8],
+    offsets: Range<Offset>,
+    decompressed_bytes_max: usize,
+) -> Result<BytesMut, BatchError> {
+    let opened = records(batch, decompressed_bytes_max)?;
+    let whole = opened.header();
+    let header = BatchHeader {
+        base_offset: whole.base_offset.max(offsets.start),
+        ..*whole
+    };
+    let mut clipped = RetainedBatch::new(&header, None, opened.body_bytes());
+    clipped.end_at(whole.last_offset().min(offsets.end.plus(-1)));
+    for record in opened.iter() {
+        let record = record?;
+        if offsets.contains(&record.offset) {
+            clipped.push(&record);
+        }
+    }
+    clipped.finish()
+}
