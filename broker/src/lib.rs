@@ -50,7 +50,7 @@ pub use mainstem_broker_mapping::{
     Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
 };
 pub use mainstem_broker_mqtt::{
-    ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery, Disconnect, Follower,
+    Arrival, ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery, Disconnect, Follower,
     Location, MessageTicket, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute, OutboundPhase,
     Publish, PublishError, PublishTicket, Publisher, QOS2_UNANSWERED_MAX, Queued, Rejection,
     Resume, RouteDecision, RouteInfo, RouteRule, Routes, STORED_PACKET_BYTES_MAX, Sender, Session,

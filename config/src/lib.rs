@@ -94,14 +94,15 @@ pub const THROTTLE_KEYS: [&str; 2] = [
     "leader.replication.throttled.rate",
 ];
 
-/// The other broker keys that can be set at run time, as in Kafka. All are numbers. Code that uses one
+/// The other broker keys that can be set at run time, as in Kafka. Code that uses one
 /// must look for a dynamic value each time.
-pub const RUN_TIME_KEYS: [&str; 8] = [
+pub const RUN_TIME_KEYS: [&str; 9] = [
     "log.cleaner.backoff.ms",
     "log.cleaner.dedupe.buffer.size",
     "log.cleaner.io.max.bytes.per.second",
     "max.connections",
     "max.connections.per.ip",
+    "mqtt.presence.enable",
     "producer.id.expiration.ms",
     "remote.fetch.max.wait.ms",
     "remote.log.manager.copy.max.bytes.per.second",

@@ -155,6 +155,12 @@ section! {
         "mqtt.sessions.partitions" => sessions_partitions: i32 = 8, Int, ints(1, 10_000);
         /// The number of partitions of `__mqtt_retained`, fixed when the topic is created.
         "mqtt.retained.partitions" => retained_partitions: i32 = 4, Int, ints(1, 10_000);
+        /// Whether connects and disconnects are recorded in the Kafka topic `mqtt.presence`, which MQTT
+        /// clients read as `$presence/CLIENT_ID`. Set the same value on every node.
+        "mqtt.presence.enable" => presence_enable: bool = false, Boolean, BOOLEAN;
+        /// Milliseconds after which an offline client gets a tombstone in `mqtt.presence`.
+        "mqtt.presence.retention.ms" => presence_retention_ms: i64 = 604_800_000, Long,
+            long_from(1);
         /// Seconds between updates of the `$SYS` topics; 0 disables them.
         "mqtt.sys.interval" => sys_interval_s: u64 = 10, Long, ints(0, 86_400);
         /// How to reject a PUBLISH in MQTT 3, which has no negative acknowledgement: `disconnect`

@@ -665,6 +665,17 @@ paths:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Device'}}}}
         default: *rejected
     post: {operationId: getDeviceByPost, x-needs: describe, requestBody: *lookup, responses: *getDevice}
+  /mqtt/presence:
+    get:
+      operationId: getPresence
+      summary: A client's last record in mqtt.presence; also needs Read on it
+      x-needs: describe
+      parameters: [{name: client, in: query, required: true, schema: {type: string}}]
+      responses: &getPresence
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Presence'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: 'Presence is off, or has no record of the client.'}
+        default: *rejected
+    post: {operationId: getPresenceByPost, x-needs: describe, requestBody: *lookup, responses: *getPresence}
   /mqtt/sessions/delete:
     post:
       operationId: deleteSession
@@ -1266,6 +1277,17 @@ components:
         backlog: {oneOf: [{$ref: '#/components/schemas/Backlog'}, {type: 'null'}]}
         rights: {oneOf: [{$ref: '#/components/schemas/Rights'}, {type: 'null'}]}
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+    Presence:
+      description: >-
+        `keepalive`, `clean_start`, `expiry_interval` and `session_present` are those of `connected`, and
+        `disconnected_at` and `reason` those of `disconnected`. Times are milliseconds.
+      type: object
+      required: [event, node, seq, ts, clientid, username, ipaddress, proto_ver, connected_at]
+      properties: {event: {type: string, enum: [connected, disconnected]}, node: {type: integer}, seq: {type: integer},
+        ts: {type: integer}, clientid: {type: string}, username: {type: [string, 'null']}, ipaddress: {type: string},
+        proto_ver: {type: integer}, connected_at: {type: integer}, keepalive: {type: integer},
+        clean_start: {type: boolean}, expiry_interval: {type: integer}, session_present: {type: boolean},
+        disconnected_at: {type: integer}, reason: {type: string}}
     Counters:
       description: In is what the client has published. Bytes are those of payloads.
       type: object

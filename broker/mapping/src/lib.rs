@@ -9,6 +9,7 @@ pub mod filter;
 mod handover;
 mod limits;
 mod message;
+pub mod presence;
 mod properties;
 mod reach;
 mod record;
@@ -19,7 +20,7 @@ mod user;
 
 use mainstem_broker_core::core::is_legal_topic_name;
 use mainstem_config::{MqttAccess, MqttRetained, OVERFLOW_TOPIC, TopicConfig};
-use mainstem_metadata::{Image, RouteTarget, Topic, mqtt_routes::MqttRoute};
+use mainstem_metadata::{Image, PRESENCE_TOPIC, RouteTarget, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::{Offset, PartitionId};
 
 pub use handover::{Handovers, loses_topics, must_settle_before, shares_topics};
@@ -96,6 +97,9 @@ pub fn was_always_own(image: &Image, level: &str) -> bool {
 
 /// Whether new records of `mqtt_topic` belong in another topic than `kafka_topic`.
 pub fn is_routed_away(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool {
+    if presence::holds(image, mqtt_topic) {
+        return kafka_topic != PRESENCE_TOPIC;
+    }
     if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
         return route.topic != kafka_topic;
     }
@@ -121,6 +125,7 @@ pub fn is_misrouted(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool 
     let routes = &image.mqtt_routes;
     may_have_own_topic(kafka_topic)
         && goes_to_overflow(image, kafka_topic)
+        && !presence::holds(image, mqtt_topic)
         && routes
             .first(mqtt_topic, |route| route.topic == kafka_topic)
             .is_none()
@@ -132,6 +137,9 @@ pub fn is_misrouted(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool 
 pub fn access(topic: &Topic, config: &TopicConfig) -> MqttAccess {
     if topic.internal {
         return MqttAccess::None;
+    }
+    if topic.is_presence() {
+        return MqttAccess::Read;
     }
     let is_last_value = config.mqtt_retained == MqttRetained::LastValue;
     let closed = topic.name.starts_with('_') || (config.cleanup.compact && !is_last_value);

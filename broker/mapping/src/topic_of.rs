@@ -5,14 +5,14 @@
 
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
-    Image,
+    Image, PRESENCE_TOPIC,
     mqtt_routes::{MqttRoute, RouteTable},
 };
 use mainstem_record::{Headers, Offset, PartitionId, RecordView};
 
 use crate::{
     HEADER_ROUTED, HEADER_TOPIC, Place, goes_to_overflow, limits::SENT_TOPIC_LEVELS_MAX, place,
-    topic,
+    presence, topic,
 };
 
 /// What the MQTT topic of a record depends on.
@@ -37,6 +37,19 @@ impl<'a> TopicOf<'a> {
             self.write_published(key, &record.headers, out);
             return true;
         }
+        if self.is_presence() {
+            return key.is_some_and(|client_id| presence::write_name(client_id, out));
+        }
+        self.write_produced(key, record, out) && !presence::holds(self.image, out)
+    }
+
+    /// Whether the Kafka topic is the broker's `mqtt.presence`.
+    #[inline]
+    pub fn is_presence(&self) -> bool {
+        self.kafka_topic == PRESENCE_TOPIC && self.image.presence_topic().is_some()
+    }
+
+    fn write_produced(&self, key: Option<&str>, record: &RecordView<'_>, out: &mut String) -> bool {
         let offset = record.offset;
         let is_ours = |name: &&str| self.routes_back(name, offset);
         let whole = key.filter(|_| self.kafka_topic == OVERFLOW_TOPIC);

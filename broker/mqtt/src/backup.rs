@@ -5,17 +5,28 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_security::Users;
+use mainstem_metadata::Image;
 
 pub use crate::{retained::RETAINED_TOPIC, session::SESSIONS_TOPIC};
 use crate::{
-    retained::with_user,
+    presence::{EVENT, POSITION},
+    retained::{kafka_topic_of, with_user},
     session::records::{Key, SessionHead, SessionRecord},
 };
 
 /// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node, and
-/// a will tells of a connection to this one.
+/// a will or a presence event tells of a connection to this one.
 pub fn is_portable(key: &[u8]) -> bool {
-    !matches!(Key::decode(key), Some(Key::Claim { .. } | Key::Will { .. }))
+    key != EVENT
+        && key != POSITION
+        && !matches!(Key::decode(key), Some(Key::Claim { .. } | Key::Will { .. }))
+}
+
+/// Whether a value of `__mqtt_retained` is derived from `mqtt.presence`. A restore derives those again, because
+/// one that has no record in the backup would show its client as connected for ever.
+pub fn is_presence_entry(image: &Image, value: &[u8]) -> bool {
+    let topic = image.presence_topic();
+    topic.is_some_and(|topic| kafka_topic_of(value) == Some(topic.id))
 }
 
 /// Whether it is the key of a session's own record.

@@ -15,6 +15,7 @@ use crate::{
     drops::Dropped,
     leader::LeaderAppends,
     metrics::MqttMetrics,
+    presence::Reporter,
     retained::Retained,
     retention,
     routes::Router,
@@ -40,6 +41,7 @@ pub(crate) struct Hub {
     pub(crate) shares: Shares,
     pub(crate) retained: Arc<Retained>,
     pub(crate) router: Arc<Router>,
+    pub(crate) presence: Arc<Reporter>,
     numbers: AtomicU64,
 }
 
@@ -80,6 +82,7 @@ impl Hub {
             rules,
             broadcasts: Broadcasts::default(),
             trie: RwLock::default(),
+            presence: Arc::new(Reporter::new(core, &sessions)?),
             shares: Shares::new(&sessions.store)?,
             retained,
             sessions,
@@ -94,6 +97,7 @@ impl Hub {
         Shares::start(&hub);
         backlog_gauge::start(&hub)?;
         core.spawn("mqtt metadata", hub.follow_metadata());
+        Reporter::start(&hub).await?;
         Ok(hub)
     }
 

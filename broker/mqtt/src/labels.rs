@@ -43,7 +43,10 @@ impl Labels for TopicLabels {
         let core = self.core.upgrade()?;
         let image = core.image();
         let topic = image.topic_by_id(partition.topic)?;
-        if !mapping::is_readable(mapping::access(topic, &core.topic_config(topic))) {
+        // A record of presence has two MQTT topics, and a label is only one.
+        if topic.is_presence()
+            || !mapping::is_readable(mapping::access(topic, &core.topic_config(topic)))
+        {
             return None;
         }
         let kafka_topic = topic.name.to_string();

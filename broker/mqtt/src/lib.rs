@@ -12,7 +12,7 @@
 //! - [`drops`]: counts and logs what is dropped or skipped.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
 //! - [`operator`]: what operators see and do.
-//! - [`retained`], [`wills`], [`share`], [`timers`].
+//! - [`presence`], [`retained`], [`wills`], [`share`], [`timers`].
 //!
 //! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
 //! messages: the protocol crate's affair. It calls [`Mqtt::connect`] and then the [`Session`].
@@ -31,6 +31,8 @@
 //! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
 //!   retained message, before the live ones (`retained/join.rs`, `session/inbox/overtakers.rs`). If the join
 //!   times out, it comes late, unless a live one has replaced it (`session/late_join.rs`).
+//! - I-MQTT-9: in `mqtt.presence`, a client's `connected` and `disconnected` alternate in the order of its
+//!   connections, and once faults have ended the last one is true (`presence/ledger.rs`).
 
 pub mod backup;
 mod delivery;
@@ -42,6 +44,7 @@ mod limits;
 mod metrics;
 mod operator;
 mod overflow;
+mod presence;
 mod publish;
 mod retained;
 mod retention;
@@ -74,7 +77,7 @@ pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
 pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX};
 pub use publish::{Location, MessageTicket, Publisher, Sender};
 pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
-pub use session::{PublishTicket, Session, adopt::Queued, describe::ConnectionInfo};
+pub use session::{Arrival, PublishTicket, Session, adopt::Queued, describe::ConnectionInfo};
 pub use totals::MqttTotals;
 pub use types::{
     ConnectError, ConnectRequest, Connected, Delivery, Disconnect, Follower, MqttStats,

@@ -329,7 +329,7 @@ impl Publisher {
 
     /// Rejects a topic that no client may publish to.
     pub(crate) fn check_topic(&self, name: &str) -> Result<(), Rejection> {
-        if topic::is_reserved(name) {
+        if topic::is_reserved(name) || crate::presence::is_reserved(&self.core, name) {
             return Err(Rejection::NotAuthorized);
         }
         let levels_max = self.core.config.mqtt.topic_levels_max;

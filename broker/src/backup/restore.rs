@@ -3,6 +3,8 @@
 //! The metadata names the one run that may write. Until that has finished, no topic is created, no MQTT
 //! client connects and no group is coordinated. Every step can be repeated.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use mainstem_broker_core::{
     Caller, TopicError,
@@ -145,6 +147,7 @@ impl Broker {
             delete: Vec::new(),
         };
         metadata.propose(defaults).await?;
+        let image = self.make_room_for_presence(catalog).await?;
         let mut warnings = Vec::new();
         for topic in catalog
             .topics
@@ -164,12 +167,24 @@ impl Broker {
         Ok(Restored { run, warnings })
     }
 
+    /// Deletes the presence topic that this cluster has created at its start, if the backup has another one:
+    /// the restored positions of sessions and groups refer to that. Returns the metadata afterwards.
+    async fn make_room_for_presence(&self, catalog: &Catalog) -> Result<Arc<Image>, TopicError> {
+        if let Some(own) = self.core.image().presence_topic()
+            && (catalog.topics.iter()).any(|it| it.name == own.name && it.id != own.id)
+        {
+            let delete = Command::DeleteTopic { id: own.id };
+            self.core.metadata.propose(delete).await?;
+        }
+        self.newest_image().await
+    }
+
     async fn check_empty(&self, image: &Image, catalog: &Catalog) -> Result<(), TopicError> {
         if image.cluster_id == catalog.cluster_id {
             return Err(not_empty("the backup was taken of it"));
         }
         // `mainstem tier restore` comes first.
-        let mut topics = image.topics_by_id.values().filter(|it| !it.internal);
+        let mut topics = image.topics_by_id.values().filter(|it| !it.is_brokers_own());
         let is_known = |id| catalog.topics.iter().any(|it| it.id == id);
         if let Some(topic) = topics.find(|it| !it.may_have_objects() && !is_known(it.id)) {
             return Err(not_empty(&format!("it has the topic {}", topic.name)));
@@ -209,7 +224,8 @@ impl Broker {
         }
         for topic in &catalog.topics {
             let (name, present) = (&topic.name, image.topics.get(&topic.name));
-            if present.is_some_and(|id| *id != topic.id) {
+            let is_replaced = image.topic(name).is_some_and(|it| it.is_presence());
+            if present.is_some_and(|id| *id != topic.id) && !is_replaced {
                 return Err(not_empty(&format!("it has another topic {name}")));
             }
             // An empty topic with its id would have its objects deleted as orphans.
@@ -302,9 +318,16 @@ impl Broker {
         &self,
         caller: &Caller,
         run: Uuid,
-        chunk: Chunk,
+        mut chunk: Chunk,
     ) -> Result<(), TopicError> {
         self.check_run(caller, run).await?;
+        if chunk.store == Store::Retained && !chunk.records.is_empty() {
+            let (image, records) = (self.core.image(), &mut chunk.records);
+            records.retain(|(_, value)| !mqtt::is_presence_entry(&image, &value.0));
+            if records.is_empty() {
+                return Ok(());
+            }
+        }
         let (users, now) = (
             self.security().map(|it| it.users()),
             self.core.env.wall_ms(),

@@ -85,7 +85,7 @@ impl Schedule {
             .values()
             .filter(|it| it.roles.broker && it.is_available());
         brokers.map(|it| it.id).min() == Some(core.node_id())
-            && image.topics_by_id.values().any(|it| !it.internal)
+            && image.topics_by_id.values().any(|it| !it.is_brokers_own())
     }
 
     async fn look(&mut self) -> Result<(), TopicError> {

@@ -172,7 +172,7 @@ impl Operator {
             }
             found => found?,
         };
-        if topic.internal {
+        if topic.is_brokers_own() {
             let text = format!("cannot produce to internal topic '{name}'");
             return Err(Error::Invalid(text));
         }

@@ -8,6 +8,7 @@ mod gaps;
 mod partition;
 mod placement;
 mod reverse_index;
+mod presence;
 pub(crate) mod tier;
 mod topic_index;
 
@@ -27,6 +28,7 @@ pub use self::{
     },
     placement::{Assignment, BrokerAttributes, Holdings},
     reverse_index::ReverseIndex,
+    presence::PRESENCE_TOPIC,
     tier::{Hole, ManifestRef, TIER_HOLES_MAX, TierRecord, TierState},
     topic_index::TopicIndex,
 };

@@ -1,4 +1,4 @@
-//! The route that describes one device.
+//! The routes that describe one device.
 
 use mainstem_broker::{
     Principal,
@@ -7,7 +7,7 @@ use mainstem_broker::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::requests::OfClient;
+use super::requests::{OfClient, PresenceQuery};
 use crate::http_api::{
     api::Rule,
     call::Call,
@@ -88,4 +88,11 @@ pub(in crate::http_api) async fn show(mut call: Call) -> Reply {
         device,
         rights,
     }))
+}
+
+pub(in crate::http_api) async fn presence(mut call: Call) -> Reply {
+    let PresenceQuery { client } = call.parameters().await?;
+    let mqtt = call.mqtt()?;
+    let record = mqtt.admin().presence(&call.caller, &client).await?;
+    Ok(as_json(&record))
 }

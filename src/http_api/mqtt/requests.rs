@@ -50,6 +50,13 @@ pub(crate) struct OfClient {
     pub(crate) client_id: String,
 }
 
+/// The parameters of `/mqtt/presence`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PresenceQuery {
+    pub(crate) client: String,
+}
+
 /// Names a retained message.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -47,6 +47,12 @@ pub enum BrokerError {
         /// Why.
         code: ErrorCode,
     },
+    /// Presence is to be on, and its topic's name is in use.
+    #[error(
+        "a topic mqtt.presence exists that the broker has not created; delete it before you set \
+         mqtt.presence.enable"
+    )]
+    PresenceTopicTaken,
     /// Security cannot be set up.
     #[error(transparent)]
     Security(#[from] SecurityError),

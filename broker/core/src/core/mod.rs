@@ -43,7 +43,7 @@ use crate::{
     partition::{offsets::ProducerIds, produce::Rejections},
     rights::Authorize,
     routing::{Access, Appender},
-    tier::Tier,
+    tier::{Tier, upload::LocalReader},
 };
 
 /// How long others may take to lead what a stopping node has led.
@@ -128,6 +128,8 @@ pub struct Core {
     pub(crate) authorizer: OnceLock<Weak<dyn Authorize>>,
     /// Who appends for other nodes.
     appender: OnceLock<Weak<dyn Appender>>,
+    /// Whose position compaction must not pass.
+    pub(crate) compaction_reader: OnceLock<Weak<dyn LocalReader>>,
     /// Moves when partitions have been opened that were not open before.
     opened: watch::Sender<u64>,
     /// Whether the stored users are still being read.
@@ -202,6 +204,7 @@ impl Core {
                 tier,
                 authorizer: OnceLock::new(),
                 appender: OnceLock::new(),
+                compaction_reader: OnceLock::new(),
                 opened: watch::channel(0).0,
                 is_loading_users: AtomicBool::new(false),
                 is_stopping: AtomicBool::new(false),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     ApplyError, Command, Image, MIN_INSYNC_CONFIG, NewSegment, ProposeError, SegmentFlush, Topic,
-    TopicOrigin,
+    PRESENCE_TOPIC, TopicOrigin,
 };
 use mainstem_record::{BrokerId, TopicId};
 use mainstem_replication::NewPartitions;
@@ -208,7 +208,7 @@ impl Core {
             let command = Command::CreateTopic {
                 id,
                 name: new.name.clone(),
-                internal: new.origin == TopicOrigin::Internal,
+                internal: new.origin == TopicOrigin::Internal && new.name != PRESENCE_TOPIC,
                 origin: new.origin,
                 replication_factor: factor,
                 configs: self.first_configs(&image, &new, factor),

@@ -72,7 +72,7 @@ impl Core {
         let image = self.image();
         let topic = self.find_topic(&image, &TopicRef::Name(&request.name))?;
         let present = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-        if topic.internal {
+        if topic.is_brokers_own() {
             let message = "cannot change the partition count of an internal topic";
             return Err(TopicError::new(ErrorCode::InvalidPartitions, message));
         }

@@ -374,6 +374,10 @@ impl Core {
             let message = format!("cannot delete internal topic '{}'", topic.name);
             return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
         }
+        if topic.is_presence() && self.wants_presence() {
+            let message = "cannot delete topic 'mqtt.presence' while mqtt.presence.enable is true";
+            return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
+        }
         Ok(topic)
     }
 }

@@ -412,7 +412,7 @@ impl Shared {
         for &id in ids {
             let topic = image.partition(id).and(image.topic_by_id(id.topic));
             let topic = topic.ok_or(ErrorCode::UnknownTopicOrPartition)?;
-            if topic.internal && topic.name != OFFSETS_TOPIC {
+            if topic.is_brokers_own() && topic.name != OFFSETS_TOPIC {
                 return Err(ErrorCode::TopicAuthorizationFailed);
             }
             partitions.insert(id, &topic.name);

@@ -166,15 +166,19 @@ impl OwnFilters {
         };
         let mut scratch = Scratch::default();
         inspect(&how, &chunk, from, &mut String::new(), |scanned| {
-            let mut highest = None;
-            self.trie
-                .for_each_match(scanned.topic, &mut scratch, |subscription| {
+            let mut is_visited = |scanned: &Scanned<'_>| {
+                let mut highest = None;
+                self.trie.for_each_match(scanned.topic, &mut scratch, |subscription| {
                     if is_for(entry, subscription, partition, scanned) {
                         highest = highest.max(Some(subscription.options.qos));
                     }
                 });
-            if let Some(qos) = highest {
-                visit(scanned, qos);
+                highest.inspect(|qos| visit(scanned, *qos)).is_some()
+            };
+            if !is_visited(scanned)
+                && let Some(alias) = scanned.alias()
+            {
+                is_visited(&scanned.named(&alias));
             }
             ControlFlow::Continue(())
         });
@@ -315,27 +319,9 @@ impl OwnFilters {
                 next = scanned.offset;
                 return ControlFlow::Break(());
             }
-            let mut found: Option<Delivery> = None;
-            self.trie
-                .for_each_match(scanned.topic, &mut scratch, |subscription| {
-                    let options = &subscription.options;
-                    if !is_for(entry, subscription, partition, scanned) {
-                        return;
-                    }
-                    match &mut found {
-                        Some(delivery) => delivery.merge(subscription),
-                        None => {
-                            let origin = subscription.origin();
-                            let token = Token {
-                                origin,
-                                partition,
-                                offset: scanned.offset,
-                            };
-                            let message = Arc::new(scanned.message(&entry.client_id));
-                            found = Some(Delivery::new(message, options, token));
-                        }
-                    }
-                });
+            let mut delivery =
+                |scanned: &Scanned<'_>| self.delivery(entry, partition, scanned, &mut scratch);
+            let found = delivery(scanned).or_else(|| delivery(&scanned.named(&scanned.alias()?)));
             match found {
                 Some(delivery) if delivery.message.is_expired(now_ms) => {
                     expired.push(scanned.offset);
@@ -349,6 +335,36 @@ impl OwnFilters {
             deliveries,
             expired,
         }
+    }
+
+    /// A record's delivery, if the filters match its topic.
+    #[inline]
+    fn delivery(
+        &self,
+        entry: &SessionEntry,
+        partition: PartitionId,
+        scanned: &Scanned<'_>,
+        scratch: &mut Scratch,
+    ) -> Option<Delivery> {
+        let mut found: Option<Delivery> = None;
+        self.trie.for_each_match(scanned.topic, scratch, |subscription| {
+            if !is_for(entry, subscription, partition, scanned) {
+                return;
+            }
+            match &mut found {
+                Some(delivery) => delivery.merge(subscription),
+                None => {
+                    let token = Token {
+                        origin: subscription.origin(),
+                        partition,
+                        offset: scanned.offset,
+                    };
+                    let message = Arc::new(scanned.message(&entry.client_id));
+                    found = Some(Delivery::new(message, &subscription.options, token));
+                }
+            }
+        });
+        found
     }
 
     /// Takes over the session's present subscriptions, if they have changed.

@@ -7,7 +7,7 @@ use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_record::Offset;
 
 use super::{
-    Dispatcher, Lost, Scan,
+    Dispatcher, Lost, Scan, Scanned,
     horizon::Horizon,
     plan::{MatchedRecord, Plan},
     scan,
@@ -190,14 +190,20 @@ fn plan_round(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut B
                 return ControlFlow::Break(());
             }
             records += 1;
-            let mut current = MatchedRecord {
-                scanned,
-                partition: dispatcher.id,
-                message: None,
+            let mut add = |scanned: &Scanned<'_>| {
+                let mut current = MatchedRecord {
+                    scanned,
+                    partition: dispatcher.id,
+                    message: None,
+                };
+                trie.for_each_match(scanned.topic, scratch, |target| {
+                    plan.add(target, &mut current)
+                });
             };
-            trie.for_each_match(scanned.topic, scratch, |target| {
-                plan.add(target, &mut current)
-            });
+            add(scanned);
+            if let Some(alias) = scanned.alias() {
+                add(&scanned.named(&alias));
+            }
             ControlFlow::Continue(())
         });
     }

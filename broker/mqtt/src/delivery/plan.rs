@@ -116,7 +116,12 @@ impl Plan {
         let message = current.message(&entry.client_id);
         let deliveries = &mut self.sessions[place].1;
         match deliveries.last_mut() {
-            Some(last) if last.token.offset == offset => last.merge(subscription),
+            // A session gets a record once, so a presence record not also under its alias.
+            Some(last) if last.token.offset == offset => {
+                if Arc::ptr_eq(&last.message, &message) {
+                    last.merge(subscription);
+                }
+            }
             _ => {
                 let token = Token {
                     origin: subscription.origin(),

@@ -2,7 +2,7 @@
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
-use mainstem_broker_mapping::{Message, QoS, topic};
+use mainstem_broker_mapping::{Message, QoS, presence, topic};
 use mainstem_record::{Offset, PartitionId};
 
 use super::{Deliverer, Lost, Origin, Reading, Scan, Token, scan};
@@ -112,7 +112,7 @@ impl Hub {
                 });
                 continue;
             }
-            let message = self.message_of(&entry.client_id, &flight).await.ok()?;
+            let message = self.message_of(entry, &flight).await.ok()?;
             if message.is_none() {
                 let why = Dropped::Lost(Lost::Retention);
                 self.delivery
@@ -158,11 +158,44 @@ impl Hub {
         is_allowed
     }
 
+    /// A presence record was sent under its alias if the session subscribes only to that.
+    fn as_subscribed(
+        &self,
+        entry: &SessionEntry,
+        id: PartitionId,
+        message: Arc<Message>,
+    ) -> Arc<Message> {
+        let is_presence = |_: &String| {
+            let image = self.core.image();
+            image.presence_topic().is_some_and(|it| it.id == id.topic)
+        };
+        let alias = presence::alias(&message.topic, &message.payload);
+        let Some(alias) = alias.filter(is_presence) else {
+            return message;
+        };
+        let state = entry.state.lock();
+        let is_subscribed = |name: &str| {
+            let mut filters = state.subscriptions.values().flat_map(|it| it.filters());
+            filters.any(|filter| topic::matches(filter, name))
+        };
+        if is_subscribed(&message.topic) || !is_subscribed(&alias) {
+            return message;
+        }
+        Arc::new(Message::new(
+            alias,
+            message.payload.clone(),
+            (message.qos, message.retain),
+            message.properties.clone(),
+            message.timestamp_ms,
+        ))
+    }
+
     async fn message_of(
         &self,
-        client_id: &str,
+        entry: &SessionEntry,
         flight: &Flight,
     ) -> Result<Option<Arc<Message>>, ()> {
+        let client_id = &*entry.client_id;
         match &flight.source {
             // A retained message that was replaced since has come as an ordinary one.
             FlightSource::Retained(topic) => {
@@ -172,9 +205,9 @@ impl Hub {
                 Box::pin(message).await.map_err(drop)
             }
             FlightSource::Feed | FlightSource::Shared(_) => {
-                self.delivery
-                    .read_message(client_id, flight.partition, flight.offset)
-                    .await
+                let (delivery, id) = (&self.delivery, flight.partition);
+                let message = delivery.read_message(client_id, id, flight.offset).await?;
+                Ok(message.map(|message| self.as_subscribed(entry, id, message)))
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, View};
+use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, View, presence};
 use mainstem_log::Chunk;
 use mainstem_metadata::Image;
 use mainstem_record::{
@@ -41,6 +41,8 @@ pub(crate) struct Scanned<'a> {
     pub(crate) unpacked: usize,
     /// Its marks.
     pub(crate) view: View<'a>,
+    /// Its value, if it is a record of `mqtt.presence`.
+    presence: Option<&'a [u8]>,
     batch: &'a Bytes,
     metrics: &'a MqttMetrics,
 }
@@ -57,6 +59,21 @@ struct Tally {
 // === impl Scanned ===
 
 impl Scanned<'_> {
+    /// The second MQTT topic of a presence record, which is EMQX's.
+    #[inline]
+    pub(crate) fn alias(&self) -> Option<String> {
+        presence::alias(self.topic, self.presence?)
+    }
+
+    /// The same record under its `alias`.
+    pub(crate) fn named<'b>(&'b self, alias: &'b str) -> Scanned<'b> {
+        Scanned {
+            topic: alias,
+            presence: None,
+            ..*self
+        }
+    }
+
     /// The message; what has no place in one is counted, in the name of the first `subscriber`.
     pub(crate) fn message(&self, subscriber: &str) -> Message {
         let (message, dropped) = self.view.message(self.topic, &Source { batch: self.batch });
@@ -143,6 +160,7 @@ fn scan_batch(
         image: scan.image,
         is_mqtt,
     };
+    let is_presence = topic_of.is_presence();
     let opened = records(bytes, scan.decompressed_bytes_max).ok()?;
     for record in opened.iter() {
         let record: RecordView<'_> = record.ok()?;
@@ -160,6 +178,7 @@ fn scan_batch(
             transaction,
             unpacked: tally.unpacked,
             view: View::new(&record, is_mqtt),
+            presence: record.value.filter(|_| is_presence),
             batch: shared,
             metrics: scan.metrics,
         };

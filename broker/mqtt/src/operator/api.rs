@@ -2,7 +2,7 @@
 //! command line. Every key of a response is always present, and `null` if it does not apply. Times
 //! are milliseconds since the Unix epoch.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use mainstem_broker_core::query::bounded::list;
 pub use mainstem_broker_core::query::common::{
@@ -393,4 +393,56 @@ pub struct MqttView {
     pub retain: bool,
     /// Its MQTT 5 properties, as published.
     pub properties: Properties,
+}
+
+/// Whether a record of `mqtt.presence` begins or ends a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PresenceEvent {
+    /// The client was sent a successful CONNACK.
+    Connected,
+    /// That connection has ended.
+    Disconnected,
+}
+
+/// The value of a record of `mqtt.presence`, with EMQX's names. It lacks the keys of the other event.
+/// Delivery relies on `event` and `node` being first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Presence {
+    /// What has happened.
+    pub event: PresenceEvent,
+    /// The node that had the connection.
+    pub node: i32,
+    /// Rises with each record of the client.
+    pub seq: i64,
+    /// When it happened.
+    pub ts: i64,
+    /// The client id.
+    pub clientid: String,
+    /// The user; `None` if the client is anonymous.
+    pub username: Option<String>,
+    /// The client's address.
+    pub ipaddress: IpAddr,
+    /// The protocol level: 3, 4 or 5.
+    pub proto_ver: u8,
+    /// When the connection began.
+    pub connected_at: i64,
+    /// The keep alive in force, in seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keepalive: Option<u16>,
+    /// Clean Start, or Clean Session of MQTT 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clean_start: Option<bool>,
+    /// Seconds that the session outlives the connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiry_interval: Option<u32>,
+    /// Session Present.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_present: Option<bool>,
+    /// When the connection ended, or when its node was found to be lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disconnected_at: Option<i64>,
+    /// The label of `mainstem_mqtt_disconnects_total`, or `node_lost`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }

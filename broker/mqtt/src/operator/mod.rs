@@ -10,6 +10,7 @@ mod device;
 mod keys;
 mod lens;
 mod list;
+mod presence;
 mod publish;
 mod retained;
 mod rpc;

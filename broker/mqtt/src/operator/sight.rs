@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::Caller;
-use mainstem_broker_mapping::{
-    replay,
-    topic::{self, ParsedFilter},
-};
+use mainstem_broker_mapping::{replay, topic::ParsedFilter};
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::Image;
 
@@ -47,9 +44,7 @@ impl Sight<'_> {
     /// Whether the caller may describe a topic.
     pub(super) fn shows(&self, name: &str) -> bool {
         self.rights.as_ref().is_none_or(|rights| {
-            let is_stored = !topic::is_reserved(name);
-            let stored_in = is_stored.then(|| self.hub.router.planned_route(&self.image, name));
-            rights.may_describe(name, stored_in)
+            rights.may_describe(name, self.hub.router.read_from(&self.image, name))
         })
     }
 

@@ -117,8 +117,7 @@ impl MqttAdmin {
         for message in events.iter_mut().filter_map(|event| event.message.as_mut()) {
             let name = message.topic.as_str();
             let is_allowed = topic::is_legal_name(name) && {
-                let stored_in =
-                    (!topic::is_reserved(name)).then(|| hub.router.planned_route(&image, name));
+                let stored_in = hub.router.read_from(&image, name);
                 let store = stored_in.and_then(|stored_in| image.topic(stored_in));
                 rights.may_read(name, stored_in) && store.is_none_or(|store| hub.is_readable(store))
             };

@@ -112,6 +112,9 @@ impl Retained {
     }
 
     fn retains_last_values(&self, topic: &Topic) -> bool {
+        if topic.is_presence() {
+            return true;
+        }
         // Most topics do not have the key, and their configs need not be resolved.
         topic.configs.contains_key("mqtt.retained") && {
             let config = self.core.topic_config(topic);

@@ -47,7 +47,7 @@ use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-pub(super) use self::records::with_user;
+pub(super) use self::records::{kafka_topic_of, with_user};
 use self::{
     admit::Admitted, apply::MetadataCheck, cache::Cache, derive::LastValueTopics, index::Index,
     source::Source, store::Store,

@@ -65,6 +65,11 @@ pub(crate) fn with_user(value: &[u8], change: impl FnOnce(&mut User)) -> Option<
     Some(entry.encode())
 }
 
+/// The Kafka topic that an entry was derived from.
+pub(crate) fn kafka_topic_of(value: &[u8]) -> Option<mainstem_record::TopicId> {
+    Some(Entry::decode(value)?.place.partition.topic)
+}
+
 // === impl Key ===
 
 impl<'a> Key<'a> {

@@ -1,9 +1,9 @@
 //! Says where a publish would go and why, for `mainstem mqtt route test`.
 
-use mainstem_broker_mapping::{RecordKey, may_have_own_topic, topic};
+use mainstem_broker_mapping::{RecordKey, may_have_own_topic, presence, topic};
 use mainstem_broker_security::AdminError;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
-use mainstem_metadata::Image;
+use mainstem_metadata::{Image, PRESENCE_TOPIC};
 
 use super::{RouteInfo, Router, admin::invalid};
 
@@ -34,6 +34,14 @@ pub enum RouteRule {
 }
 
 impl Router {
+    /// The Kafka topic whose ACLs decide who may read an MQTT topic; `None` if it is not stored.
+    pub(crate) fn read_from<'a>(&self, image: &'a Image, mqtt_topic: &'a str) -> Option<&'a str> {
+        if presence::holds(image, mqtt_topic) {
+            return Some(PRESENCE_TOPIC);
+        }
+        (!topic::is_reserved(mqtt_topic)).then(|| self.planned_route(image, mqtt_topic))
+    }
+
     pub(super) fn explain(&self, mqtt_topic: &str) -> Result<RouteDecision, AdminError> {
         let levels_max = self.core.config.mqtt.topic_levels_max;
         if !topic::is_safe_name(mqtt_topic) || topic::level_count(mqtt_topic) > levels_max {
@@ -42,7 +50,7 @@ impl Router {
                  at most {levels_max} levels"
             )));
         }
-        if topic::is_reserved(mqtt_topic) {
+        if topic::is_reserved(mqtt_topic) || crate::presence::is_reserved(&self.core, mqtt_topic) {
             return Err(invalid("only the broker publishes to this topic"));
         }
         let image = self.core.image();

@@ -122,6 +122,9 @@ impl Router {
         kafka_topic: &Topic,
     ) -> bool {
         let (first, _) = topic::split_first_level(filter);
+        if kafka_topic.is_presence() {
+            return [mapping::presence::LEVEL, mapping::presence::ALIAS_LEVEL].contains(&first);
+        }
         if matches!(first, "+" | "#") || first == kafka_topic.name {
             return true;
         }

@@ -77,7 +77,7 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
             _ => reject("names that start with _ are for internal topics, and closed to MQTT"),
         };
     };
-    if topic.internal {
+    if topic.is_brokers_own() {
         return reject("it is internal");
     }
     if router.access(topic) == MqttAccess::None {

@@ -10,7 +10,7 @@ use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{self as mapping, Message, QoS, topic};
 use mainstem_broker_security::MqttRights;
 use mainstem_config::OVERFLOW_TOPIC;
-use mainstem_metadata::{Image, Topic, mqtt_routes::MqttRoute};
+use mainstem_metadata::{Image, PRESENCE_TOPIC, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::TopicId;
 
 use super::Rules;
@@ -66,6 +66,7 @@ impl Store {
             // as `_x`, is readable only because `mqtt.access` says so.
             Some(topic)
                 if mapping::may_have_own_topic(&topic.name)
+                    && !topic.is_presence()
                     && mapping::goes_to_overflow(image, &topic.name) =>
             {
                 Self::Misrouted(topic.clone())
@@ -79,6 +80,7 @@ impl Store {
         match self {
             Self::Nowhere => None,
             Self::In(topic) | Self::Misrouted(topic) => Some(&topic.name),
+            Self::Unknown if mapping::presence::is_name(&message.topic) => Some(PRESENCE_TOPIC),
             Self::Unknown => match mapping::goes_to_overflow(&hub.core.image(), &message.topic) {
                 true => Some(OVERFLOW_TOPIC),
                 false => Some(topic::split_first_level(&message.topic).0),

@@ -63,6 +63,7 @@ impl Hub {
     fn may_leave_will(&self, caller: &Caller, will: &Will) -> bool {
         let (name, kind) = (&will.topic, PublishKind::new(will.qos, will.retain));
         !topic::is_reserved(name)
+            && !crate::presence::is_reserved(&self.core, name)
             && self.rules.as_ref().is_none_or(|rules| {
                 let image = self.core.image();
                 let stored_in = self.router.planned_route(&image, name);

@@ -109,8 +109,10 @@ impl Hub {
 
     fn check_will(&self, will: &Will) -> Result<(), ConnectError> {
         let config = &self.core.config.mqtt;
+        let is_reserved = topic::is_reserved(&will.topic)
+            || crate::presence::is_reserved(&self.core, &will.topic);
         if !topic::is_legal_name(&will.topic)
-            || (topic::is_reserved(&will.topic)
+            || (is_reserved
                 && !self.core.config.security.mqtt_allow_denied_will)
             || topic::level_count(&will.topic) > config.topic_levels_max
         {

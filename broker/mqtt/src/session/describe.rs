@@ -2,7 +2,7 @@
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
-use super::{Session, SessionEntry, State, devices::Tally, store};
+use super::{Arrival, Session, SessionEntry, State, devices::Tally, store};
 use crate::{Disconnect, PublishError, hub::Hub, operator::api};
 
 /// How long a kicked connection may take to close before it is fenced.
@@ -38,8 +38,10 @@ pub struct ConnectionInfo {
 
 /// The connection of an online session.
 pub(super) struct Link {
-    info: ConnectionInfo,
-    connected_at_ms: i64,
+    pub(super) info: ConnectionInfo,
+    pub(super) connected_at_ms: i64,
+    /// `None` if presence leaves it out.
+    pub(super) arrival: Option<Arrival>,
     is_kicked: bool,
     tally: Arc<Tally>,
 }
@@ -52,6 +54,7 @@ impl Session {
         let link = Box::new(Link {
             info,
             connected_at_ms: self.hub.core.env.wall_ms(),
+            arrival: None,
             is_kicked: false,
             tally: self.tally.clone(),
         });
@@ -240,7 +243,10 @@ pub(crate) async fn delete(hub: &Arc<Hub>, client_id: &str) -> Result<bool, Publ
         }
     };
     // The client may have connected again.
+    let now_ms = || hub.core.env.wall_ms();
+    entry.state.lock().note_end("kicked", now_ms);
     hub.fence(&entry);
+    hub.report_end(&entry).await;
     let epoch = {
         let mut state = entry.state.lock();
         state.expiry_s = 0;

@@ -42,7 +42,9 @@ impl Hub {
             state.online = false;
             state.rights = None;
             state.link = None;
-            state.offline_since_ms = self.core.env.wall_ms();
+            let now_ms = self.core.env.wall_ms();
+            state.offline_since_ms = now_ms;
+            state.note_end("connection_lost", || now_ms);
             (state.inbox.detach(), state.is_persistent(), in_flight)
         };
         // I-MQTT-1: only after the positions are taken. That of a live feed moves with the dispatcher,
@@ -75,6 +77,7 @@ impl Hub {
 
     /// What follows when a session is detached from its connection. The caller holds `control`.
     pub(super) async fn leave(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
+        self.report_end(entry).await;
         let (epoch, expiry_s, delay_s) = {
             let mut state = entry.state.lock();
             if let Some(expiry_s) = end.session_expiry_s.filter(|_| state.is_persistent()) {

@@ -111,6 +111,12 @@ impl Session {
             reason,
             counters: self.tally.read(),
         };
+        {
+            let mut state = self.entry.state.lock();
+            if state.epoch == self.epoch {
+                state.note_end(reason, || departure.at_ms);
+            }
+        }
         let devices = &self.hub.sessions.devices;
         devices.remember(self.client_id(), departure);
     }

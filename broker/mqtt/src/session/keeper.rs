@@ -7,7 +7,7 @@
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
-use mainstem_broker_core::ErrorCode;
+use mainstem_broker_core::{ErrorCode, coordinator::ReplayRecord};
 use mainstem_metadata::Image;
 use mainstem_record::{Member, PartitionIndex};
 use tokio::sync::Semaphore;
@@ -39,7 +39,7 @@ struct KeeperRule {
 }
 
 /// Whether the owner of a session is there to care for it.
-pub(super) fn is_cared_for(image: &Image, owner: Member) -> bool {
+pub(crate) fn is_cared_for(image: &Image, owner: Member) -> bool {
     let broker = image.brokers.get(&owner.broker);
     image.is_current(owner) && broker.is_some_and(|broker| !broker.fenced)
 }
@@ -189,10 +189,12 @@ impl Hub {
             self.core.spawn("mqtt sessions", async move {
                 let learned = |client: &str, claim| hub.learned_claim(client, claim);
                 let part = &hub.sessions.owners.parts()[at];
-                hub.sessions
-                    .owners
-                    .apply(part, loading, learned, &hub.shares)
-                    .await;
+                let others = |record: &ReplayRecord<'_>| {
+                    hub.shares.apply(record);
+                    hub.presence.apply(part.index, record);
+                };
+                let owners = &hub.sessions.owners;
+                owners.apply(part, loading, learned, others).await;
             });
             loads.push(loaded);
         }

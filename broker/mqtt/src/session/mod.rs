@@ -35,6 +35,7 @@ mod late_join;
 mod order;
 mod owners;
 mod park;
+mod presence;
 pub(crate) mod records;
 mod registry;
 mod release;
@@ -82,7 +83,9 @@ pub(crate) use due_wills::DueWill;
 pub(crate) use fence::Fence;
 pub use handle::Session;
 pub(crate) use inbound::append_error;
+pub(crate) use keeper::is_cared_for;
 pub(crate) use owners::Owners;
+pub use presence::Arrival;
 pub(crate) use registry::Sessions;
 pub(crate) use retained_job::RetainedJob;
 pub(crate) use subscribe::StartAt;
@@ -126,6 +129,8 @@ pub(crate) struct State {
     pub(crate) online: bool,
     /// What operators see of that connection.
     link: Option<Box<describe::Link>>,
+    /// What presence has reported of that connection, until its end is enqueued.
+    presence: Option<Box<crate::presence::Event>>,
     /// Since when not, in milliseconds since the Unix epoch.
     pub(crate) offline_since_ms: i64,
     /// Seconds that it outlives its connection.
@@ -284,6 +289,7 @@ impl State {
             gone: false,
             online: false,
             link: None,
+            presence: None,
             offline_since_ms: 0,
             expiry_s: 0,
             durable: false,

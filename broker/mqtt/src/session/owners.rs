@@ -44,10 +44,7 @@ use super::{
     replay::ReplayedSession,
     table::{Stored, Table},
 };
-use crate::{
-    limits::{APPLY_WAIT, RELEASES_AT_ONCE},
-    share::Shares,
-};
+use crate::limits::{APPLY_WAIT, RELEASES_AT_ONCE};
 
 /// Locks over which clients are spread while they are acquired.
 const ACQUIRING_STRIPES: usize = 1024;
@@ -155,6 +152,12 @@ impl Owners {
         self.part_of(client).known.lock().session(client).is_some()
     }
 
+    /// Whether a session is stored as one without a connection, as far as that is applied.
+    pub(crate) fn is_offline(&self, client: &str) -> bool {
+        let known = self.part_of(client).known.lock();
+        known.session(client).is_some_and(Stored::is_offline)
+    }
+
     /// Whether a claim is the only applied record of a session.
     pub(super) fn has_only_claim(&self, client: &str) -> bool {
         let known = self.part_of(client).known.lock();
@@ -222,21 +225,21 @@ impl Owners {
         std::mem::take(&mut *self.contested.lock())
     }
 
-    /// Applies one partition until the node ends, and tells `learned` of each claim. `loading` is
-    /// dropped when it is read to its end, or at once if that depends on other nodes.
+    /// Applies one partition until the node ends, and tells `learned` of each claim and `others` of each
+    /// record. `loading` is dropped when it is read to its end, or at once if that depends on other nodes.
     pub(super) async fn apply(
         &self,
         part: &Part,
         loading: DropGuard,
         learned: impl Fn(&str, Claim) + Sync,
-        shares: &Shares,
+        others: impl Fn(&ReplayRecord<'_>) + Sync,
     ) {
         let mut each = |record: ReplayRecord<'_>| {
             let applied = part.known.lock().table.apply(record.key, record.value);
             if applied.is_none() {
                 tracing::error!(offset = %record.offset, "skipped session record with a corrupt key");
             }
-            shares.apply(&record);
+            others(&record);
             if let Some(Key::Claim { client }) = Key::decode(record.key)
                 && let Some(claim) = record.value.and_then(claim_of)
             {

@@ -106,8 +106,14 @@ impl Hub {
             partitions.extend(ruled_out);
         }
         let is_joined = Box::pin(self.retained.join(filters, partitions)).await;
-        let is_asked = |topic: &Topic| filters.iter().any(|it| self.is_relevant(&image, it, topic));
+        let is_asked = |topic: &Topic| filters.iter().any(|it| self.may_retain(&image, it, topic));
         self.retained.join_last_values(filters, is_asked).await && is_joined
+    }
+
+    /// Whether a Kafka topic may have retained messages for a filter. Presence has none under `$SYS`.
+    fn may_retain(&self, image: &Image, filter: &str, topic: &Topic) -> bool {
+        self.is_relevant(image, filter, topic)
+            && (!topic.is_presence() || mainstem_broker_mapping::presence::is_name(filter))
     }
 
     /// The partitions that may have publishes for `filters`. A filter without wildcards needs only that of its
@@ -119,7 +125,7 @@ impl Hub {
         filters: &[&str],
     ) -> (BTreeSet<PartitionId>, BTreeSet<PartitionId>) {
         let may_hold = |filter: &str, topic: &Topic| {
-            self.is_relevant(image, filter, topic) && self.is_readable(topic)
+            self.may_retain(image, filter, topic) && self.is_readable(topic)
         };
         let is_ruled_out = |filter: &str, topic: &Topic| {
             topic.name == OVERFLOW_TOPIC && self.router.has_never_overflowed(image, filter)

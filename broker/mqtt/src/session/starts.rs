@@ -144,6 +144,12 @@ impl Hub {
     /// Whether a subscription cannot begin without the end of a partition that it follows. In the others a lower
     /// bound will do, which misses nothing even if `image` is outdated.
     pub(crate) fn depends_on(&self, image: &Image, filter: &str, id: PartitionId) -> bool {
+        // An outage of presence must not keep clients from the broker's statistics.
+        if split_first_level(filter).0 == mainstem_broker_mapping::presence::ALIAS_LEVEL
+            && image.presence_topic().is_some_and(|it| it.id == id.topic)
+        {
+            return false;
+        }
         let overflow = image.topic(OVERFLOW_TOPIC).map(|topic| topic.id);
         match self.own_partition(image, filter) {
             Some(own) => own == id,

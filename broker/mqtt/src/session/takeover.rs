@@ -90,8 +90,13 @@ impl Hub {
 
     /// Takes the session from its connection; whether it had one. The caller holds `control`.
     pub(super) fn fence(self: &Arc<Self>, entry: &Arc<SessionEntry>) -> bool {
-        if !entry.state.lock().online {
-            return false;
+        {
+            let mut state = entry.state.lock();
+            if !state.online {
+                return false;
+            }
+            let reason = if state.is_kicked() { "kicked" } else { "taken_over" };
+            state.note_end(reason, || self.core.env.wall_ms());
         }
         self.detach(entry);
         entry.state.lock().raise_epoch();
@@ -108,7 +113,9 @@ impl Hub {
         entry: &Arc<SessionEntry>,
         is_clean: bool,
     ) -> Option<bool> {
-        self.fence(entry);
+        if self.fence(entry) {
+            self.report_end(entry).await;
+        }
         let (goes_on, will) = {
             let mut state = entry.state.lock();
             let goes_on = !is_clean && state.is_persistent() && state.epoch > 0;

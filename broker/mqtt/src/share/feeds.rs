@@ -6,7 +6,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
-use mainstem_broker_mapping::{Handovers, QoS, topic};
+use mainstem_broker_mapping::{Handovers, QoS, presence, topic};
 use mainstem_config::ShareStrategy;
 use mainstem_log::Chunk;
 use mainstem_metadata::{Image, Topic};
@@ -282,6 +282,9 @@ impl Group {
             if offset >= end {
                 return ControlFlow::Break(());
             }
+            let alias = scanned.alias().filter(|_| !presence::is_name(filter));
+            let aliased = alias.as_deref().map(|alias| scanned.named(alias));
+            let scanned = aliased.as_ref().unwrap_or(scanned);
             let is_skipped = (rest.is_none() && state.ledger.available(id, offset).is_none())
                 || (offset < online_from && scanned.view.qos() == QoS::AtMostOnce)
                 || state.in_progress.excludes(id, offset, scanned.transaction)

@@ -117,7 +117,8 @@ impl Authorizer {
                 Decision::of(rights.share(group, filter, ANY_QOS))
             }
             Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
-                let is_stored = topic::split_first_level(name).0 != SYS;
+                let is_stored = topic::split_first_level(name).0 != SYS
+                    || self.0.state.load().routing.is_presence(name);
                 let stored_in = is_stored.then(|| self.stored_in(name));
                 let stored_in = stored_in.as_deref();
                 match stored_in.and_then(|stored_in| self.access(stored_in)) {
@@ -171,6 +172,7 @@ impl Authorizer {
         let (level, _) = topic::split_first_level(name);
         let routing = self.0.state.load().routing.clone();
         match routing.routes.find(name) {
+            _ if routing.is_presence(name) => mainstem_metadata::PRESENCE_TOPIC.to_owned(),
             Some(route) => route.topic.clone(),
             None if routing.placement(level).publishes_overflow() => OVERFLOW_TOPIC.to_owned(),
             None => level.to_owned(),

@@ -4,9 +4,11 @@
 use mainstem_broker_core::{Principal, rights::is_protected_topic};
 use mainstem_broker_mapping::{
     filter::{self, Value, Values},
+    presence,
     topic::split_first_level,
 };
 use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_metadata::PRESENCE_TOPIC;
 
 use super::{
     Resource,
@@ -87,6 +89,9 @@ impl Rights {
         };
         let mut tries = self.filters(Deny).filter(|trie| trie.has(operation));
         tries.find_map(|trie| {
+            if topic == PRESENCE_TOPIC && routing.is_presence(presence::LEVEL) {
+                return search.run(trie, presence::LEVEL, Some("+"));
+            }
             if has_own_topic_name(topic) {
                 let own = search.run(trie, topic, Some("#"));
                 return own.or_else(|| {
@@ -144,6 +149,7 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
     let rest = routing.overflowing_rest(level);
     let overflows = rest.is_some_and(|rest| filter::overlaps(&denied, &format!("{level}/{rest}")));
     let own = has_own_topic_name(level).then_some(level);
+    let own = own.or_else(|| routing.is_presence(level).then_some(PRESENCE_TOPIC));
     let closed = own.into_iter().chain(overflows.then_some(OVERFLOW_TOPIC));
     with_routed(routing, closed, &denied)
 }

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_mapping::{filter, topic::split_first_level};
+use mainstem_broker_mapping::{filter, presence, topic::split_first_level};
 use mainstem_config::{OVERFLOW_TOPIC, SecurityConfig};
+use mainstem_metadata::PRESENCE_TOPIC;
 
 use super::{
     acl::{self, CLUSTER_NAME, FILTER_PREFIX},
@@ -208,7 +209,7 @@ impl MqttRights {
             return Verdict::Login(is_allowed);
         }
         let rule = first
-            .or_else(|| on_topic(Allow).filter(|_| levels.0 != SYS))
+            .or_else(|| on_topic(Allow).filter(|_| levels.0 != SYS || stored_in == Some(PRESENCE_TOPIC)))
             .or_else(|| on_filter(Allow));
         self.verdict(rule)
     }
@@ -264,7 +265,11 @@ impl MqttRights {
             return (None, vec![asked.to_owned()]);
         }
         let mut narrowing = Narrowing::new(asked);
-        if !self.routing.is_only_routed(asked) {
+        if self.routing.overlaps_presence(asked) {
+            if let Some(allow) = self.open_topic(PRESENCE_TOPIC) {
+                narrowing.add(allow, if level == SYS { presence::ALIASES } else { asked });
+            }
+        } else if !self.routing.is_only_routed(asked) {
             self.add_topic_allows(level, &mut narrowing);
         }
         self.add_route_allows(&mut narrowing);
@@ -360,6 +365,9 @@ impl MqttRights {
 
     /// A topic Deny, if all Kafka topics that hold records of `asked` are denied.
     fn topic_denies_covering(&self, asked: &str) -> Option<&Rule> {
+        if self.routing.is_presence(asked) {
+            return self.topic_rule(Deny, PRESENCE_TOPIC);
+        }
         let mut deny = match self.routing.is_only_routed(asked) {
             true => None,
             false => Some(self.topic_deny_covering(split_first_level(asked).0)?),
@@ -372,6 +380,9 @@ impl MqttRights {
 
     /// A topic Deny on any Kafka topic that holds records of `asked`.
     fn topic_denies_overlapping(&self, asked: &str) -> Option<&Rule> {
+        if self.routing.overlaps_presence(asked) {
+            return self.topic_rule(Deny, PRESENCE_TOPIC);
+        }
         let mut routes = self.routing.routes_of(asked);
         let on_route = routes.find_map(|route| self.topic_rule(Deny, &route.topic));
         on_route.or_else(|| {
@@ -382,6 +393,9 @@ impl MqttRights {
 
     /// A topic Allow, if all Kafka topics that publishes to `asked` go to are allowed.
     fn topic_allows_covering(&self, asked: &str) -> Option<&Rule> {
+        if self.routing.is_presence(asked) {
+            return self.topic_rule(Allow, PRESENCE_TOPIC);
+        }
         let mut allow = match self.routing.route_covering(asked) {
             Some(_) => None,
             None => Some(self.topic_allow_covering(split_first_level(asked).0)?),

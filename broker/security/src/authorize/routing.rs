@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, ordmap::DiffItem};
 use mainstem_broker_core::core::is_legal_topic_name;
-use mainstem_broker_mapping::{self as mapping, filter, topic, was_always_own};
+use mainstem_broker_mapping::{self as mapping, filter, presence, topic, was_always_own};
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
     Image, RouteTarget, Topic,
@@ -44,6 +44,8 @@ pub(super) struct Routing {
     exceptions: OrdMap<String, Placement>,
     /// Whether publishes to a level without a topic go to the overflow topic.
     pub(super) is_full: bool,
+    /// Whether the broker's `mqtt.presence` exists.
+    has_presence: bool,
     /// The operator's routes, which come before the levels.
     pub(super) routes: Arc<RouteTable>,
 }
@@ -83,6 +85,7 @@ impl Routing {
             false => (Self::default(), changed_levels(&Image::default(), image)),
         };
         next.is_full = is_full;
+        next.has_presence = image.presence_topic().is_some();
         next.routes = image.mqtt_routes.clone();
         for level in changed {
             next.levels.remove(&level);
@@ -132,9 +135,21 @@ impl Routing {
         }
     }
 
+    /// Whether `mqtt.presence` has all topics of the filter `asked`.
+    pub(super) fn is_presence(&self, asked: &str) -> bool {
+        self.has_presence && (presence::is_name(asked) || filter::covers(presence::ALIASES, asked))
+    }
+
+    /// Whether it has some of them.
+    pub(super) fn overlaps_presence(&self, asked: &str) -> bool {
+        self.has_presence
+            && (presence::is_name(asked) || filter::overlaps(presence::ALIASES, asked))
+    }
+
     /// Whether subscriptions are decided alike. To them, an undecided level has its own topic.
     pub(super) fn decides_like(&self, other: &Self) -> bool {
         self.is_full == other.is_full
+            && self.has_presence == other.has_presence
             && self.routes.version() == other.routes.version()
             && self.routes.all().len() == other.routes.all().len()
             && self.exceptions == other.exceptions

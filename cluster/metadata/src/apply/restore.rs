@@ -6,7 +6,7 @@ use mainstem_record::{BrokerId, LeaderEpoch, Offset};
 
 use super::{MANIFEST_KEY_BYTES_MAX, decide_route, topic_mut, topics};
 use crate::{
-    FeatureLevel,
+    FeatureLevel, PRESENCE_TOPIC,
     command::{Applied, ApplyError, Command, RestoredPartition, RestoredTopic},
     image::{
         Compaction, Image, PartitionRecord, RouteTarget, SegmentRecord, SegmentState, TopicOrigin,
@@ -23,7 +23,10 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     }
     let configs = topic.configs.clone().into_iter().collect();
     let has_history = topic.partitions.iter().any(|it| it.tier.is_some());
-    if (has_history && !enables_tiering(&configs)) || topic.origin == TopicOrigin::Internal {
+    let is_presence =
+        topic.name == PRESENCE_TOPIC && image.feature_level >= FeatureLevel::V3;
+    let is_internal = topic.origin == TopicOrigin::Internal && !is_presence;
+    if (has_history && !enables_tiering(&configs)) || is_internal {
         return Err(ApplyError::TieringDisabled);
     }
     let create = Command::CreateTopic {

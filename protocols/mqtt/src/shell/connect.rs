@@ -14,7 +14,7 @@ mod rejection;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mainstem_broker::{
-    Caller, ConnectRequest, Connected, ConnectionInfo, Protocol, Session, security::Meter,
+    Arrival, Caller, ConnectRequest, Connected, ConnectionInfo, Protocol, Session, security::Meter,
 };
 use mainstem_env::Stream;
 use mainstem_net::{Connection, PendingLogin};
@@ -358,6 +358,14 @@ fn begin(
         transport: transport.name(),
         keep_alive_s: granted.keep_alive_s,
     });
+    // An assigned id would add a key to presence with each connection.
+    if !connect.client_id.is_empty() {
+        connected.session.note_arrival(Arrival {
+            protocol_level: connect.version.level(),
+            clean_start: connect.clean_start,
+            session_present: connected.session_present,
+        });
+    }
     let keep_alive = u64::from(granted.keep_alive_s) * 1500;
     Opened {
         peer,

@@ -249,6 +249,7 @@ impl Cleaner {
             }
             // What could not be replaced in the end is not worth the work.
             segments.truncate(self.core.replication.compactable(id));
+            self.core.keep_read(id, &mut segments);
             let Some(mut dirty) = dirty(&segments, record, &config, now) else {
                 continue;
             };

@@ -15,10 +15,14 @@ pub(crate) mod spans;
 mod tests;
 mod trim;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use mainstem_config::TopicConfig;
 use mainstem_log::SegmentInfo;
+use mainstem_record::{Offset, PartitionId};
 
 use self::{
     cleaner::Cleaner,
@@ -26,7 +30,7 @@ use self::{
     metrics::{CleanerMetrics, RepackMetrics},
     repack::Repacker,
 };
-use crate::core::Core;
+use crate::{core::Core, tier::upload::LocalReader};
 
 /// How often segments are looked at for their age; retention has its own, configured interval.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -45,6 +49,21 @@ pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
     );
     crate::tier::upload::start(core)?;
     Ok(())
+}
+
+impl Core {
+    /// From now on, no record is compacted that `reader` has yet to read. The first call counts.
+    pub fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
+        self.compaction_reader.get_or_init(|| reader);
+    }
+
+    /// Keeps only the first segments of a partition, which that reader has passed.
+    fn keep_read(&self, id: PartitionId, segments: &mut Vec<SegmentInfo>) {
+        let reader = self.compaction_reader.get().and_then(Weak::upgrade);
+        if let Some(from) = reader.and_then(|it| it.needs_from(id, Offset(i64::MAX))) {
+            segments.retain(|segment| segment.end.is_some_and(|end| end <= from));
+        }
+    }
 }
 
 async fn keep_age(core: Arc<Core>) {

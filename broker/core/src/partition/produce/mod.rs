@@ -238,7 +238,7 @@ impl Core {
         acks: Acks,
     ) -> Result<ProduceTicket, ProduceError> {
         let topic = self.topic_to_produce(topic.get(), index).await?;
-        if topic.internal {
+        if topic.is_brokers_own() {
             let message = format!("cannot produce to internal topic '{}'", topic.name);
             return Err(ProduceError::with_message(
                 ErrorCode::InvalidTopicException,

@@ -48,7 +48,7 @@ impl Core {
         for (topic, index) in targets {
             let topic = self.topic_to_produce(topic, *index).await;
             // The produce fails for the same reason.
-            let Some(topic) = topic.ok().filter(|topic| !topic.internal) else {
+            let Some(topic) = topic.ok().filter(|topic| !topic.is_brokers_own()) else {
                 continue;
             };
             let id = PartitionId {

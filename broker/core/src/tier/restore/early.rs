@@ -14,8 +14,9 @@ fn lacks_gap(topic: &Topic) -> bool {
 }
 
 /// The names of the topics that lack a restore's gap; `None` if there are none.
-fn early_topics(image: &Image) -> Option<String> {
-    let early = image.topics_by_id.values().filter(|it| lacks_gap(it));
+fn early_topics(image: &Image, counts: impl Fn(&Topic) -> bool) -> Option<String> {
+    let topics = image.topics_by_id.values();
+    let early = topics.filter(|it| lacks_gap(it) && counts(it));
     let mut names: Vec<&str> = early.map(|it| it.name.as_str()).collect();
     names.sort_unstable();
     (!names.is_empty()).then(|| names.join(", "))
@@ -27,7 +28,8 @@ impl Restore {
         let image = self.core.image();
         let applies =
             !plan.is_partial && !plan.topics.is_empty() && image.feature_level >= FeatureLevel::V3;
-        match early_topics(&image).filter(|_| applies) {
+        // The broker creates the presence topic at its start, and the restore of a backup replaces it.
+        match early_topics(&image, |it| !it.is_presence()).filter(|_| applies) {
             None => Ok(()),
             Some(names) => Err(rejected(format!(
                 "these topics may use offsets that the old cluster has used, so its consumers would \
@@ -47,7 +49,7 @@ impl Restore {
                     .to_owned(),
             );
         }
-        if let Some(names) = early_topics(&image) {
+        if let Some(names) = early_topics(&image, |_| true) {
             self.warn(format!(
                 "these topics have no gap in their offsets: {names}; if the old cluster had topics \
                  with these names, reset their consumers"

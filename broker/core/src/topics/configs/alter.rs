@@ -138,7 +138,7 @@ impl Core {
         // Without a policy of its own, the topic would inherit the brokers' default.
         let policy = after.get(CLEANUP_POLICY);
         let is_compact = policy.is_some_and(|it| it.trim() == "compact");
-        if topic.internal && !is_compact && policy != topic.configs.get(CLEANUP_POLICY) {
+        if topic.is_brokers_own() && !is_compact && policy != topic.configs.get(CLEANUP_POLICY) {
             let message = format!(
                 "the cleanup.policy of internal topic '{name}' must stay compact: it holds state \
                  that must not expire"

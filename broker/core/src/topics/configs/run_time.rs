@@ -6,7 +6,9 @@ use mainstem_config::{RUN_TIME_KEYS, broker_key};
 use mainstem_metadata::{FeatureLevel, Image};
 use mainstem_record::BrokerId;
 
-use crate::{Core, error_code::ErrorCode, topics::TopicError};
+use crate::{BrokerError, Core, error_code::ErrorCode, topics::TopicError};
+
+const PRESENCE_ENABLE: &str = "mqtt.presence.enable";
 
 /// Checks a new value, and spells it as [`in_force`] reads it.
 pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String, TopicError> {
@@ -17,6 +19,11 @@ pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String
         }
         Some(Ok(value)) if name == "max.connections" && value == "0" => {
             "no client could connect to change it again".to_owned()
+        }
+        Some(Ok(value))
+            if name == PRESENCE_ENABLE && value == "true" && image.has_foreign_presence_topic() =>
+        {
+            BrokerError::PresenceTopicTaken.to_string()
         }
         Some(Ok(value)) => return Ok(value),
         Some(Err(expected)) => expected,
@@ -39,5 +46,10 @@ impl Core {
     /// The value of one of [`RUN_TIME_KEYS`] at this node, whose configuration has `configured`.
     pub fn in_force<T: FromStr>(&self, name: &str, configured: T) -> T {
         in_force(&self.image(), self.node_id(), name, configured)
+    }
+
+    /// Whether `mqtt.presence.enable` is in force at this node.
+    pub fn wants_presence(&self) -> bool {
+        self.in_force(PRESENCE_ENABLE, self.config.mqtt.presence_enable)
     }
 }

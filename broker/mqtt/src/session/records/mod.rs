@@ -27,6 +27,7 @@
 //!                         one of QoS 2 that is being published, as the record of kind 0 of its
 //!                         connection; QoS byte 3 means QoS 2, followed by a partition and a time
 //! 11                   -> share groups: see `share/takes.rs`
+//! 12, 13               -> presence: see `presence/records.rs`
 //! ```
 
 mod outbound;

@@ -1,0 +1,364 @@
+//! From a partition of `__mqtt_sessions` to the partition of `mqtt.presence` with the same index.
+//!
+//! The task runs on the leader of the latter and appends only to its own log, so a former leader stores
+//! nothing. It begins by reading that log, whose records also say where the copy continues.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use mainstem_broker_core::{Core, ErrorCode, core::leads_since, routing::Reader};
+use mainstem_log::{Ack, Append, AppendError, Partition, Read, ReadError};
+use mainstem_record::{
+    Batches, EncodedRecord, LeaderEpoch, Offset, PartitionId, RecordView, TimestampMs, records,
+};
+use tokio::sync::Notify;
+
+use super::{
+    Reporter,
+    ledger::{Ledger, Output},
+    records::{ConnectionId, EVENT, Event, HEADER, POSITION, Stamp, position},
+};
+use crate::{
+    limits::{APPLY_WAIT, FOLLOW_READ_BYTES, RETRY_PAUSE},
+    session::{
+        is_cared_for,
+        records::{Key, claim_of},
+    },
+};
+
+/// The size at which a batch is full, in bytes.
+const BATCH_BYTES: usize = 256 << 10;
+/// The pause after a read that has reached the end, in which the events of a busy node form one batch.
+const LINGER: Duration = Duration::from_millis(20);
+/// How often the position is recorded, and connections of lost nodes are looked for.
+const TICK: Duration = Duration::from_secs(1);
+/// How often expired clients are looked for, unless the retention is shorter.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why a term has ended.
+#[derive(Debug, thiserror::Error)]
+enum Interrupted {
+    #[error("{0}")]
+    Unavailable(#[from] ErrorCode),
+    #[error("{0}")]
+    Append(#[from] AppendError),
+}
+
+/// One unbroken leadership of a partition of `mqtt.presence`.
+struct Term<'a> {
+    reporter: &'a Reporter,
+    core: &'a Arc<Core>,
+    target: Partition,
+    since: LeaderEpoch,
+    source: PartitionId,
+    ledger: Ledger,
+    /// The next offset of the source.
+    next: Offset,
+    /// The position that is worth recording: only records of positions follow it.
+    worth_recording: Offset,
+    next_tick: Duration,
+    next_expiry: Duration,
+}
+
+/// Copies to a partition whenever this node leads it, until it is deleted.
+pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
+    let core = &reporter.core;
+    let (mut metadata, mut led) = (core.metadata.changes(), core.led_changes());
+    while core.image().partition(id).is_some() {
+        let target = core.writable_partition(id).ok();
+        let Some(target) = target.filter(|_| !core.image().is_restoring()) else {
+            let changed = tokio::select! {
+                biased;
+                changed = metadata.changed() => changed,
+                changed = led.changed() => changed,
+            };
+            match changed {
+                Ok(()) => continue,
+                Err(_) => return,
+            }
+        };
+        let mut term = Term::new(&reporter, target);
+        let Err(error) = Box::pin(term.work()).await;
+        if term.check().is_ok() {
+            let partition = core.partition_name(id);
+            tracing::warn!(%partition, %error, "failed to copy presence events; retrying");
+        }
+        core.env.sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Gives the records of one read to `visit`, until it breaks. Returns where to continue, which is `from`
+/// if nothing can be read now.
+async fn read(
+    core: &Core,
+    (reader, id): (&Reader, PartitionId),
+    from: Offset,
+    mut visit: impl FnMut(&RecordView<'_>) -> ControlFlow<()>,
+) -> Offset {
+    let skipped = |error: &dyn std::fmt::Display| {
+        let partition = core.partition_name(id);
+        tracing::error!(%partition, %from, %error, "skipped corrupt records; presence events among them are lost");
+    };
+    let read = Read {
+        from,
+        bytes_max: FOLLOW_READ_BYTES,
+        at_least_one_batch: true,
+        end: reader.ends().committed_end,
+    };
+    let chunk = match reader.read(read).await {
+        Ok(chunk) => chunk,
+        Err(ReadError::OutOfRange { log_start, .. }) => return log_start.max(from),
+        Err(error @ ReadError::Damaged { end, .. }) => {
+            skipped(&error);
+            return end.max(from.next());
+        }
+        Err(_) => return from,
+    };
+    let limit = core.config.storage.decompressed_batch_bytes_max;
+    for (_, batch) in chunk.batches.into_iter().flat_map(Batches::new).flatten() {
+        let Ok(opened) = records(&batch, limit).inspect_err(|error| skipped(error)) else {
+            continue;
+        };
+        for record in opened.iter().flatten().filter(|it| it.offset >= from) {
+            if visit(&record).is_break() {
+                return record.offset.next();
+            }
+        }
+    }
+    chunk.next.max(from)
+}
+
+// === impl Term ===
+
+impl<'a> Term<'a> {
+    fn new(reporter: &'a Reporter, target: Partition) -> Self {
+        Self {
+            reporter,
+            core: &reporter.core,
+            since: target.epoch(),
+            source: reporter.sessions.store.partition_id(target.id().index),
+            target,
+            ledger: Ledger::default(),
+            next: Offset::ZERO,
+            worth_recording: Offset::ZERO,
+            next_tick: Duration::ZERO,
+            next_expiry: Duration::ZERO,
+        }
+    }
+
+    /// Fails once another node may have appended.
+    fn check(&self) -> Result<(), ErrorCode> {
+        let (image, me) = (self.core.image(), self.core.me());
+        let record = image.partition(self.target.id());
+        match record.is_some_and(|record| leads_since(record, me, self.since)) {
+            true => Ok(()),
+            false => Err(ErrorCode::NotLeaderOrFollower),
+        }
+    }
+
+    async fn pause(&self) -> Result<(), ErrorCode> {
+        self.core.env.sleep(RETRY_PAUSE).await;
+        self.check()
+    }
+
+    async fn work(&mut self) -> Result<std::convert::Infallible, Interrupted> {
+        self.load().await?;
+        self.find_position().await?;
+        loop {
+            let Ok(reader) = self.core.reader_when_open(self.source).await else {
+                self.pause().await?;
+                continue;
+            };
+            let notify = Arc::new(Notify::new());
+            let _subscription = reader.subscribe(&notify);
+            while reader.is_current() {
+                self.check()?;
+                if self.core.env.now() >= self.next_tick {
+                    Box::pin(self.tick(&reader)).await?;
+                }
+                if self.next < reader.ends().committed_end {
+                    self.copy(&reader).await?;
+                } else if let Ok(false) = self.core.env.timeout(TICK, reader.more(&notify)).await {
+                    break;
+                }
+            }
+            self.pause().await?;
+        }
+    }
+
+    /// Reads the target to its end, which includes what an earlier term has left in flight.
+    async fn load(&mut self) -> Result<(), ErrorCode> {
+        let (core, id) = (self.core, self.target.id());
+        let flushed = self.target.flush().await;
+        flushed.map_err(|_| ErrorCode::KafkaStorageError)?;
+        let (mut from, end) = (self.target.ends().log_start, self.target.ends().log_end);
+        while from < end {
+            let reader = core.reader_when_open(id).await?;
+            let mut next = from;
+            if from < reader.ends().committed_end {
+                next = read(core, (&reader, id), from, |record| self.learn(record)).await;
+            }
+            match next > std::mem::replace(&mut from, next) {
+                true => tokio::task::yield_now().await,
+                false => self.pause().await?,
+            }
+        }
+        self.ledger.next_seq = end.0;
+        Ok(())
+    }
+
+    fn learn(&mut self, record: &RecordView<'_>) -> ControlFlow<()> {
+        let stamp = record.headers.last(HEADER).and_then(Stamp::decode);
+        let stamp = stamp.filter(|stamp| stamp.source == self.source.topic);
+        self.next = stamp.map_or(self.next, |stamp| stamp.next);
+        if let Some(client) = record.key.and_then(|key| std::str::from_utf8(key).ok()) {
+            let id = stamp.map_or(ConnectionId::FOREIGN, |stamp| stamp.id);
+            self.ledger.load(client, id, record.value, record.timestamp.0);
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// The recorded position is ahead of the target's if compaction has removed its last records. Either
+    /// is beyond the source's end if that has lost unsynced records with the machine's power.
+    async fn find_position(&mut self) -> Result<(), ErrorCode> {
+        let end = loop {
+            if let Ok(end) = self.core.leader_end(self.source).await
+                && self.is_applied(end).await
+            {
+                break end;
+            }
+            self.pause().await?;
+        };
+        self.next = self.next.max(self.reporter.position(self.target.id())).min(end);
+        self.worth_recording = self.next;
+        Ok(())
+    }
+
+    async fn is_applied(&self, end: Offset) -> bool {
+        let owners = &self.reporter.sessions.owners;
+        owners.wait_applied(self.source.index, end).await.is_ok()
+    }
+
+    /// Copies the events of one read.
+    async fn copy(&mut self, reader: &Reader) -> Result<(), Interrupted> {
+        let (core, source, from) = (self.core, self.source, self.next);
+        let now_ms = core.env.wall_ms();
+        let next = read(core, (reader, source), from, |it| self.take(it, now_ms)).await;
+        if next == from {
+            return Ok(self.pause().await?);
+        }
+        self.next = next;
+        let is_at_end = next >= reader.ends().committed_end;
+        self.append().await?;
+        match is_at_end {
+            true => core.env.sleep(LINGER).await,
+            false => tokio::task::yield_now().await,
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, record: &RecordView<'_>, now_ms: i64) -> ControlFlow<()> {
+        let key = record.key.unwrap_or_default();
+        if key != POSITION {
+            self.worth_recording = record.offset.next();
+        }
+        if key == EVENT {
+            match record.value.and_then(Event::decode) {
+                Some(event) => self.ledger.apply(event, now_ms),
+                None => tracing::error!(offset = %record.offset, "skipped a corrupt presence event"),
+            }
+        } else if let Some(Key::Claim { client }) = Key::decode(key) {
+            let owner = record.value.and_then(claim_of).map(|claim| claim.owner);
+            self.ledger.claimed(client, owner, record.timestamp.0, now_ms);
+        }
+        match self.ledger.output_bytes() < BATCH_BYTES {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    }
+
+    /// Stores what the ledger has produced, as one batch.
+    async fn append(&mut self) -> Result<(), Interrupted> {
+        let outputs = self.ledger.take();
+        if outputs.is_empty() {
+            return Ok(());
+        }
+        let (source, next) = (self.source.topic, self.next);
+        let now = TimestampMs(self.core.env.wall_ms());
+        let encode = |Output { client, id, value }: Output| {
+            let stamp = Stamp { source, next, id }.encode();
+            let headers = [(HEADER, Some(&stamp[..]))];
+            let record = EncodedRecord::new(Some(client.as_bytes()), value.as_deref(), headers);
+            (record, now)
+        };
+        let (records, ack) = (outputs.into_iter().map(encode).collect(), Ack::Durable);
+        self.check()?;
+        let ticket = self.target.append(Append::Records { records, ack }).await?;
+        match ticket.await?.last_offset.next().0 == self.ledger.next_seq {
+            true => Ok(()),
+            false => Err(AppendError::NotLeader.into()),
+        }
+    }
+
+    async fn append_if_full(&mut self) -> Result<(), Interrupted> {
+        match self.ledger.output_bytes() < BATCH_BYTES {
+            true => Ok(()),
+            false => self.append().await,
+        }
+    }
+
+    async fn tick(&mut self, reader: &Reader) -> Result<(), Interrupted> {
+        let (core, target) = (self.core, self.target.id());
+        self.end_lost(reader).await?;
+        if core.env.now() >= self.next_expiry {
+            let retention_ms = core.config.mqtt.presence_retention_ms;
+            let since_ms = core.env.wall_ms().saturating_sub(retention_ms);
+            for client in self.ledger.offline_since(since_ms) {
+                self.ledger.forget(client);
+                self.append_if_full().await?;
+            }
+            let retention = Duration::from_millis(retention_ms.unsigned_abs());
+            self.next_expiry = core.env.now() + retention.min(EXPIRY_INTERVAL);
+        }
+        self.append().await?;
+        if self.reporter.position(target) < self.worth_recording {
+            // If it is not stored, the next tick writes another.
+            let (store, record) = (&self.reporter.sessions.store, position(target.topic, self.next));
+            drop(store.append_anywhere(target.index, vec![record]).await);
+        }
+        self.next_tick = core.env.now() + TICK;
+        Ok(())
+    }
+
+    /// Ends the connections that no event or claim will end: those of an incarnation that is over, which may
+    /// have had no claims, and those of a fenced node whose sessions are stored as offline.
+    async fn end_lost(&mut self, reader: &Reader) -> Result<(), Interrupted> {
+        let (core, image) = (self.core, self.core.image());
+        if self.ledger.owners().all(|it| is_cared_for(&image, it)) {
+            return Ok(());
+        }
+        // First all that such a node has reported.
+        let Ok(end) = core.leader_end(self.source).await else {
+            return Ok(());
+        };
+        while self.next < end.min(reader.ends().committed_end) {
+            self.copy(reader).await?;
+        }
+        // After the copy: a node whose events are newer than the image would seem to be gone.
+        let Ok(Ok(image)) = core.env.timeout(APPLY_WAIT, core.newest_image()).await else {
+            return Ok(());
+        };
+        if self.next < end || !self.is_applied(self.next).await {
+            return Ok(());
+        }
+        let owners = &self.reporter.sessions.owners;
+        let lost = self.ledger.connected().filter(|(client, owner)| {
+            !image.is_current(*owner) || (!is_cared_for(&image, *owner) && owners.is_offline(client))
+        });
+        let lost: Vec<String> = lost.map(|(client, _)| client.to_owned()).collect();
+        for client in lost {
+            self.ledger.lose(&client, core.env.wall_ms());
+            self.append_if_full().await?;
+        }
+        Ok(())
+    }
+}

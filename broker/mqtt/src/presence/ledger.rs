@@ -1,0 +1,265 @@
+//! The last record of each client in one partition of `mqtt.presence`, and the records that may follow it. Pure.
+//!
+//! Events may repeat or be missing, since their appends are retried and their nodes die. Records alternate
+//! all the same (I-MQTT-9): a repeat is skipped, and a connection without an end gets one before the next begins.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use mainstem_record::Member;
+
+use super::records::{ConnectionId, Event};
+use crate::mqtt_api::{Presence, PresenceEvent};
+
+/// The reason of a connection whose node has not reported its end.
+const NODE_LOST: &str = "node_lost";
+
+/// A record that is to be appended.
+#[derive(Debug)]
+pub(super) struct Output {
+    pub(super) client: String,
+    pub(super) id: ConnectionId,
+    /// `None` for a tombstone.
+    pub(super) value: Option<Vec<u8>>,
+}
+
+/// The last record of a client.
+struct Last {
+    id: ConnectionId,
+    /// When it was appended, in milliseconds since the Unix epoch.
+    at_ms: i64,
+    /// The record, if it is `connected`.
+    open: Option<Box<Presence>>,
+}
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    clients: BTreeMap<String, Last>,
+    /// The number of open connections at each node.
+    open: BTreeMap<Member, usize>,
+    /// The offset, and so the `seq`, of the next record.
+    pub(super) next_seq: i64,
+    outputs: Vec<Output>,
+    output_bytes: usize,
+}
+
+impl Ledger {
+    /// Takes a record that is in the partition already.
+    pub(super) fn load(&mut self, client: &str, id: ConnectionId, value: Option<&[u8]>, at_ms: i64) {
+        let last = value.map(|value| {
+            let is_open = value.starts_with(b"{\"event\":\"connected\"");
+            let open = is_open.then(|| Presence::from_json(value)).flatten();
+            let open = open.map(Box::new);
+            Last { id, at_ms, open }
+        });
+        self.set(client, last);
+    }
+
+    /// Takes the next event of `__mqtt_sessions`.
+    pub(super) fn apply(&mut self, Event { id, record }: Event, now_ms: i64) {
+        let last = self.clients.get(&record.clientid);
+        let last = last.map(|last| (last.id, last.open.is_some()));
+        let is_known = |last: ConnectionId| last.owner == id.owner && last.number >= id.number;
+        if !last.is_some_and(|(last, _)| is_known(last)) {
+            let reason = match last.is_some_and(|(last, _)| last.owner == id.owner) {
+                true => "taken_over",
+                false => NODE_LOST,
+            };
+            self.close(&record.clientid, reason, record.connected_at, now_ms);
+            self.push(id, record.beginning(), now_ms);
+        } else if last != Some((id, true)) {
+            return;
+        }
+        if record.event == PresenceEvent::Disconnected {
+            self.push(id, record.ending(), now_ms);
+        }
+    }
+
+    /// From `at_ms` on a client's session has this `owner`, or has ended. No other node can report anything of it.
+    pub(super) fn claimed(&mut self, client: &str, owner: Option<Member>, at_ms: i64, now_ms: i64) {
+        let last = self.clients.get(client);
+        if last.is_some_and(|last| Some(last.id.owner) != owner) {
+            self.close(client, NODE_LOST, at_ms, now_ms);
+        }
+    }
+
+    /// The node of a client will not report the end of its connection.
+    pub(super) fn lose(&mut self, client: &str, now_ms: i64) {
+        self.close(client, NODE_LOST, now_ms, now_ms);
+    }
+
+    /// Gives a client a tombstone.
+    pub(super) fn forget(&mut self, client: String) {
+        if let Some(Last { id, .. }) = self.set(&client, None) {
+            self.output(client, id, None);
+        }
+    }
+
+    /// The nodes that have open connections.
+    pub(super) fn owners(&self) -> impl Iterator<Item = Member> {
+        self.open.keys().copied()
+    }
+
+    /// The clients with an open connection, and their nodes.
+    pub(super) fn connected(&self) -> impl Iterator<Item = (&str, Member)> {
+        let open = self.clients.iter().filter(|(_, last)| last.open.is_some());
+        open.map(|(client, last)| (client.as_str(), last.id.owner))
+    }
+
+    /// The clients that have been offline since `at_ms` or longer.
+    pub(super) fn offline_since(&self, at_ms: i64) -> Vec<String> {
+        let all = self.clients.iter();
+        let old = all.filter(|(_, last)| last.open.is_none() && last.at_ms <= at_ms);
+        old.map(|(client, _)| client.clone()).collect()
+    }
+
+    /// The size of what [`Ledger::take`] would return.
+    pub(super) fn output_bytes(&self) -> usize {
+        self.output_bytes
+    }
+
+    /// The records to append. If that fails, the ledger is ahead of the partition and must be loaded again.
+    pub(super) fn take(&mut self) -> Vec<Output> {
+        self.output_bytes = 0;
+        std::mem::take(&mut self.outputs)
+    }
+
+    /// Ends the open connection of a client, if it has one.
+    fn close(&mut self, client: &str, reason: &str, at_ms: i64, now_ms: i64) {
+        let last = self.clients.get(client);
+        if let Some((id, mut record)) = last.and_then(|it| Some((it.id, it.open.clone()?))) {
+            record.end(reason, at_ms);
+            self.push(id, record.ending(), now_ms);
+        }
+    }
+
+    fn push(&mut self, id: ConnectionId, mut record: Presence, at_ms: i64) {
+        record.seq = self.next_seq;
+        let (client, value) = (record.clientid.clone(), record.to_json());
+        let open = (record.event == PresenceEvent::Connected).then(|| Box::new(record));
+        self.set(&client, Some(Last { id, at_ms, open }));
+        self.output(client, id, Some(value));
+    }
+
+    fn output(&mut self, client: String, id: ConnectionId, value: Option<Vec<u8>>) {
+        self.next_seq += 1;
+        self.output_bytes += size_of::<Output>() + client.len() + value.as_ref().map_or(0, Vec::len);
+        self.outputs.push(Output { client, id, value });
+    }
+
+    /// Replaces or removes the last record of a client, and returns the former one.
+    fn set(&mut self, client: &str, last: Option<Last>) -> Option<Last> {
+        if let Some(open) = last.as_ref().filter(|last| last.open.is_some()) {
+            *self.open.entry(open.id.owner).or_default() += 1;
+        }
+        let former = match (last, self.clients.get_mut(client)) {
+            (Some(last), Some(known)) => std::mem::replace(known, last),
+            (Some(last), None) => self.clients.insert(client.to_owned(), last)?,
+            (None, _) => self.clients.remove(client)?,
+        };
+        if former.open.is_some()
+            && let Entry::Occupied(mut count) = self.open.entry(former.id.owner)
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+        Some(former)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::{BrokerId, Incarnation};
+
+    use super::*;
+
+    fn node(number: i32) -> Member {
+        Member::new(BrokerId(number), Incarnation(1))
+    }
+
+    /// An event of the client `d`, through its format. The connection's number is its time too.
+    fn event(at: i32, number: u64, reason: Option<&str>) -> Event {
+        let json = format!(
+            r#"{{"event":"connected","node":{at},"seq":0,"ts":{number},"clientid":"d","username":null,
+            "ipaddress":"10.0.0.1","proto_ver":5,"connected_at":{number},"keepalive":60}}"#
+        );
+        let mut record = Presence::from_json(json.as_bytes()).expect("valid");
+        if let Some(reason) = reason {
+            record.end(reason, 100);
+        }
+        let owner = node(at);
+        let id = ConnectionId { owner, number };
+        let value = Event { id, record }.encode().value.expect("a value");
+        Event::decode(&value).expect("valid")
+    }
+
+    fn describe(outputs: &[Output]) -> Vec<String> {
+        let describe = |output: &Output| {
+            let record = output.value.as_deref().and_then(Presence::from_json);
+            record.map_or_else(String::new, |it| {
+                let what = it.reason.as_deref().unwrap_or("connected");
+                format!("{} {what} {}", it.seq, it.connected_at)
+            })
+        };
+        outputs.iter().map(describe).collect()
+    }
+
+    #[test]
+    fn retried_events_are_skipped_also_by_the_next_leader() {
+        let events = [event(1, 1, None), event(1, 1, Some("client")), event(1, 2, None)];
+        let (mut ledger, mut next) = (Ledger::default(), Ledger::default());
+        for event in events.iter().chain(&events) {
+            ledger.apply(event.clone(), 0);
+        }
+        let outputs = ledger.take();
+        let expected = ["0 connected 1", "1 client 1", "2 connected 2"];
+        assert_eq!(describe(&outputs), expected);
+        for output in outputs {
+            next.load(&output.client, output.id, output.value.as_deref(), 0);
+        }
+        for event in events {
+            next.apply(event, 0);
+        }
+        assert!(next.take().is_empty());
+        assert_eq!(next.connected().collect::<Vec<_>>(), [("d", node(1))]);
+    }
+
+    #[test]
+    fn missing_beginnings_and_ends_are_added() {
+        let mut ledger = Ledger::default();
+        ledger.apply(event(1, 7, None), 0);
+        ledger.claimed("d", Some(node(1)), 0, 0);
+        ledger.apply(event(1, 8, None), 0);
+        ledger.apply(event(2, 3, Some("kicked")), 0);
+        ledger.apply(event(2, 4, None), 0);
+        ledger.claimed("d", Some(node(3)), 0, 0);
+        ledger.claimed("d", None, 0, 0);
+        let expected = [
+            "0 connected 7",
+            "1 taken_over 7",
+            "2 connected 8",
+            "3 node_lost 8",
+            "4 connected 3",
+            "5 kicked 3",
+            "6 connected 4",
+            "7 node_lost 4",
+        ];
+        assert_eq!(describe(&ledger.take()), expected);
+        assert_eq!(ledger.owners().count(), 0);
+    }
+
+    #[test]
+    fn only_an_offline_client_expires() {
+        let mut ledger = Ledger::default();
+        ledger.apply(event(1, 1, None), 10);
+        assert!(ledger.offline_since(1000).is_empty());
+        ledger.lose("d", 20);
+        assert!(ledger.offline_since(19).is_empty());
+        for client in ledger.offline_since(20) {
+            ledger.forget(client);
+        }
+        let expected = ["0 connected 1", "1 node_lost 1", ""];
+        assert_eq!(describe(&ledger.take()), expected);
+    }
+}

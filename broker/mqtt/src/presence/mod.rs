@@ -1,0 +1,223 @@
+//! Presence: the connections of each client as records of `mqtt.presence` (decision 0097).
+//!
+//! ```text
+//! owner of the session ──> __mqtt_sessions ──> leader of mqtt.presence ──> Kafka, $presence, $SYS
+//! session/presence.rs      under its claim     copy.rs, ledger.rs
+//! ```
+//!
+//! A node reports its connections while `mqtt.presence.enable` is in force there. The copy runs for as long as
+//! the topic exists, so that every connection that was reported gets its end.
+
+mod copy;
+mod ledger;
+mod records;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_broker_core::{
+    BrokerError, Core, TopicError,
+    coordinator::ReplayRecord,
+    tier::upload::LocalReader,
+    topics::{NewTopic, Replicas},
+};
+use mainstem_broker_mapping::presence;
+use mainstem_metadata::{FeatureLevel, Image, PRESENCE_TOPIC, TopicOrigin};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use parking_lot::Mutex;
+use prometheus::IntGauge;
+
+pub(crate) use self::records::{ConnectionId, EVENT, Event, POSITION};
+use crate::{delivery::partitions_of, hub::Hub, session::Sessions};
+
+/// How often the gauge is refreshed, and a failed creation of the topic is retried.
+const REFRESH: Duration = Duration::from_secs(1);
+
+/// The configs of a new topic. A segment is compacted only once it is sealed.
+const CONFIGS: [(&str, &str); 5] = [
+    ("cleanup.policy", "compact"),
+    ("min.compaction.lag.ms", "86400000"),
+    ("segment.ms", "86400000"),
+    ("segment.bytes", "33554432"),
+    ("min.insync.replicas", "2"),
+];
+
+/// A node's part in presence.
+pub(crate) struct Reporter {
+    core: Arc<Core>,
+    sessions: Arc<Sessions>,
+    is_on: AtomicBool,
+    /// By partition of `__mqtt_sessions`.
+    progress: Mutex<BTreeMap<PartitionIndex, Progress>>,
+    lag: IntGauge,
+}
+
+/// What is applied of presence in a partition of `__mqtt_sessions`.
+#[derive(Default, Clone, Copy)]
+struct Progress {
+    /// The offset after the last event.
+    events_end: Option<Offset>,
+    /// The recorded position, and the id of the topic that it is true of.
+    position: Option<(TopicId, Offset)>,
+}
+
+/// Whether only the broker may publish to a topic, because presence is on.
+#[inline]
+pub(crate) fn is_reserved(core: &Core, name: &str) -> bool {
+    presence::is_name(name) && core.wants_presence() && core.image().presence_topic().is_some()
+}
+
+// === impl Reporter ===
+
+impl Reporter {
+    pub(crate) fn new(core: &Arc<Core>, sessions: &Arc<Sessions>) -> Result<Self, BrokerError> {
+        let lag = IntGauge::new(
+            "mainstem_mqtt_presence_lag_records",
+            "Records of __mqtt_sessions, up to the last presence event, that are not known to be \
+             copied to mqtt.presence, in the partitions that this node leads.",
+        )?;
+        core.registry.register(Box::new(lag.clone()))?;
+        Ok(Self {
+            core: core.clone(),
+            sessions: sessions.clone(),
+            is_on: AtomicBool::new(false),
+            progress: Mutex::default(),
+            lag,
+        })
+    }
+
+    /// Creates the topic if it is wanted, and follows the key and the topic from then on.
+    pub(crate) async fn start(hub: &Arc<Hub>) -> Result<(), BrokerError> {
+        let (core, reporter) = (&hub.core, &hub.presence);
+        if core.wants_presence() && core.image().has_foreign_presence_topic() {
+            return Err(BrokerError::PresenceTopicTaken);
+        }
+        let reader = Arc::downgrade(reporter);
+        core.hold_compaction_for(reader);
+        // Before the first client connects. The task retries.
+        let _ = core.env.timeout(REFRESH, reporter.create_topic()).await;
+        let is_on = core.wants_presence() && core.image().presence_topic().is_some();
+        reporter.is_on.store(is_on, Ordering::SeqCst);
+        reporter.spawn(Self::follow(hub.clone()));
+        Ok(())
+    }
+
+    /// Whether new connections are reported.
+    #[inline]
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::SeqCst)
+    }
+
+    /// Takes each committed record of `__mqtt_sessions`.
+    #[inline]
+    pub(crate) fn apply(&self, index: PartitionIndex, record: &ReplayRecord<'_>) {
+        if record.key != EVENT && record.key != POSITION {
+            return;
+        }
+        let mut all = self.progress.lock();
+        let progress = all.entry(index).or_default();
+        if record.key == EVENT {
+            progress.events_end = Some(record.offset.next());
+        } else {
+            progress.position = record.value.and_then(records::decode_position);
+        }
+    }
+
+    fn progress(&self, index: PartitionIndex) -> Progress {
+        let known = self.progress.lock().get(&index).copied();
+        known.unwrap_or_default()
+    }
+
+    /// Below which offset of its source all is known to be copied to a partition of `mqtt.presence`.
+    fn position(&self, target: PartitionId) -> Offset {
+        let position = self.progress(target.index).position;
+        let position = position.filter(|(topic, _)| *topic == target.topic);
+        position.map_or(Offset::ZERO, |(_, offset)| offset)
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.core.stop.clone().run_until_cancelled_owned(Box::pin(task));
+        self.core.spawn("mqtt presence", async {
+            task.await;
+        });
+    }
+
+    async fn create_topic(&self) -> Result<(), TopicError> {
+        let (core, image) = (&self.core, self.core.image());
+        // A gateway's configuration must not decide it, and a restore brings its own.
+        let may_create = image.feature_level >= FeatureLevel::V3
+            && !core.is_gateway()
+            && !image.is_restoring();
+        if !may_create || !core.wants_presence() || image.topic(PRESENCE_TOPIC).is_some() {
+            return Ok(());
+        }
+        let new = NewTopic {
+            name: PRESENCE_TOPIC.to_owned(),
+            partitions: self.sessions.store.partition_count(),
+            replicas: Replicas::Default,
+            origin: TopicOrigin::Internal,
+            configs: CONFIGS.map(|(key, value)| (key.into(), value.into())).into(),
+        };
+        core.ensure_topic(new).await.map(drop)
+    }
+
+    async fn follow(hub: Arc<Hub>) {
+        let (core, this) = (&hub.core, &hub.presence);
+        let mut changes = core.metadata.changes();
+        let (mut copied_to, mut reported_to) = (None, None);
+        loop {
+            changes.borrow_and_update();
+            if let Err(error) = this.create_topic().await {
+                tracing::warn!(%error, "failed to create the presence topic; retrying");
+            }
+            let (image, is_wanted) = (core.image(), core.wants_presence());
+            if is_wanted && image.has_foreign_presence_topic() {
+                tracing::error!(error = %BrokerError::PresenceTopicTaken, "presence is off");
+            }
+            let topic = image.presence_topic();
+            let id = topic.map(|topic| topic.id);
+            if std::mem::replace(&mut copied_to, id) != id {
+                for partition in topic.into_iter().flat_map(|it| partitions_of(it)) {
+                    this.spawn(copy::run(this.clone(), partition));
+                }
+            }
+            let on = id.filter(|_| is_wanted);
+            this.is_on.store(on.is_some(), Ordering::SeqCst);
+            if std::mem::replace(&mut reported_to, on) != on && on.is_some() {
+                hub.report_connected().await;
+            }
+            this.lag.set(this.count_lag(&image));
+            tokio::select! {
+                biased;
+                changed = changes.changed() => if changed.is_err() { return },
+                () = core.env.sleep(REFRESH), if is_wanted || id.is_some() => {}
+            }
+        }
+    }
+
+    fn count_lag(&self, image: &Image) -> i64 {
+        let topic = image.presence_topic();
+        let lag = |target: PartitionId| {
+            let source = self.sessions.store.partition_id(target.index);
+            let (from, end) = (self.position(target), self.progress(target.index).events_end?);
+            (from < end && self.core.leads(source)).then(|| image.count_offsets(source, from..end))
+        };
+        let targets = topic.into_iter().flat_map(|it| partitions_of(it));
+        targets.filter_map(lag).sum()
+    }
+}
+
+impl LocalReader for Reporter {
+    /// Compaction would remove the events and claims that are not copied yet.
+    fn needs_from(&self, id: PartitionId, _wanted: Offset) -> Option<Offset> {
+        let topic = self.core.image().presence_topic()?.id;
+        let is_source = id == self.sessions.store.partition_id(id.index);
+        is_source.then(|| self.position(PartitionId { topic, ..id }))
+    }
+}

@@ -1,0 +1,186 @@
+//! The formats of presence, all from feature level 3. Pure.
+//!
+//! ```text
+//! __mqtt_sessions  12  -> an event: format, the connection's id, its JSON with `seq` 0
+//!                  13  -> a position: format, the id of `mqtt.presence`, the offset below which all is copied
+//! mqtt.presence        client id -> JSON; the header `mqtt.presence` has a [`Stamp`]
+//! ```
+//!
+//! All events of a partition have the same key, so compaction removes those that are copied.
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    codec::{Reader, Writer},
+    coordinator::KeyValue,
+};
+use mainstem_record::{BrokerId, Incarnation, Member, Offset, TopicId};
+use uuid::Uuid;
+
+use crate::mqtt_api::{Presence, PresenceEvent};
+
+/// The key of events.
+pub(crate) const EVENT: &[u8] = &[12];
+/// The key of positions.
+pub(crate) const POSITION: &[u8] = &[13];
+/// The header of each record in `mqtt.presence`.
+pub(super) const HEADER: &[u8] = b"mqtt.presence";
+
+const FORMAT: u8 = 1;
+
+/// Identifies a connection. Of one client at one node, a later connection has a higher number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ConnectionId {
+    pub(crate) owner: Member,
+    pub(crate) number: u64,
+}
+
+/// All that is known of a connection. Its end repeats its beginning, which may not have been stored.
+#[derive(Debug, Clone)]
+pub(crate) struct Event {
+    pub(crate) id: ConnectionId,
+    pub(crate) record: Presence,
+}
+
+/// What the next leader of a partition of `mqtt.presence` needs to know of a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Stamp {
+    /// The id of `__mqtt_sessions`, which differs after a restore.
+    pub(super) source: TopicId,
+    /// Where the copy continues after this record's batch.
+    pub(super) next: Offset,
+    pub(super) id: ConnectionId,
+}
+
+fn read_topic(reader: &mut Reader<'_>) -> Option<TopicId> {
+    Some(TopicId(Uuid::from_bytes(reader.id()?)))
+}
+
+pub(super) fn position(target: TopicId, next: Offset) -> KeyValue {
+    let mut value = Writer::new(FORMAT);
+    value.raw(target.0.as_bytes()).offset(next);
+    KeyValue {
+        key: Bytes::from_static(POSITION),
+        value: Some(value.finish()),
+    }
+}
+
+pub(super) fn decode_position(value: &[u8]) -> Option<(TopicId, Offset)> {
+    let mut reader = Reader::versioned(value, FORMAT)?;
+    Some((read_topic(&mut reader)?, reader.offset()?))
+}
+
+// === impl ConnectionId ===
+
+impl ConnectionId {
+    /// Stands for a connection to another cluster, and is no node's.
+    pub(super) const FOREIGN: Self = Self {
+        owner: Member {
+            broker: BrokerId(-1),
+            incarnation: Incarnation(0),
+        },
+        number: 0,
+    };
+
+    fn write(self, writer: &mut Writer) {
+        writer.u32(self.owner.broker.0.cast_unsigned());
+        writer.varint(self.owner.incarnation.0).varint(self.number);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let broker = BrokerId(reader.u32()?.cast_signed());
+        Some(Self {
+            owner: Member::new(broker, Incarnation(reader.varint()?)),
+            number: reader.varint()?,
+        })
+    }
+}
+
+// === impl Event ===
+
+impl Event {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.record.event == PresenceEvent::Disconnected
+    }
+
+    pub(crate) fn encode(&self) -> KeyValue {
+        let mut value = Writer::new(FORMAT);
+        self.id.write(&mut value);
+        value.raw(&self.record.to_json());
+        KeyValue {
+            key: Bytes::from_static(EVENT),
+            value: Some(value.finish()),
+        }
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let mut reader = Reader::versioned(value, FORMAT)?;
+        Some(Self {
+            id: ConnectionId::read(&mut reader)?,
+            record: Presence::from_json(reader.rest())?,
+        })
+    }
+}
+
+// === impl Stamp ===
+
+impl Stamp {
+    pub(super) fn encode(self) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        writer.raw(self.source.0.as_bytes()).offset(self.next);
+        self.id.write(&mut writer);
+        writer.finish()
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let mut reader = Reader::versioned(value, FORMAT)?;
+        Some(Self {
+            source: read_topic(&mut reader)?,
+            next: reader.offset()?,
+            id: ConnectionId::read(&mut reader)?,
+        })
+    }
+}
+
+// === impl Presence ===
+
+impl Presence {
+    pub(super) fn to_json(&self) -> Vec<u8> {
+        // Texts, numbers and booleans cannot fail.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    pub(crate) fn from_json(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
+
+    /// Records the end of the connection. The first reason stands.
+    pub(crate) fn end(&mut self, reason: &str, at_ms: i64) {
+        if self.event == PresenceEvent::Connected {
+            self.event = PresenceEvent::Disconnected;
+            self.ts = at_ms.max(self.connected_at);
+            (self.disconnected_at, self.reason) = (Some(self.ts), Some(reason.to_owned()));
+        }
+    }
+
+    /// The `connected` record of the same connection.
+    pub(super) fn beginning(&self) -> Self {
+        Self {
+            event: PresenceEvent::Connected,
+            ts: self.connected_at,
+            disconnected_at: None,
+            reason: None,
+            ..self.clone()
+        }
+    }
+
+    /// Without the fields that only `connected` has.
+    pub(super) fn ending(self) -> Self {
+        Self {
+            keepalive: None,
+            clean_start: None,
+            expiry_interval: None,
+            session_present: None,
+            ..self
+        }
+    }
+}
