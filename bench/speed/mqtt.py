@@ -18,6 +18,9 @@ IDLE_CONNECTIONS = 5000
 # Opened before the first reading, so that what a broker allocates once does not count.
 FIRST_CONNECTIONS = 100
 SETTLE_S = 1.0
+# Enough client ids to have one in each partition of mqtt.presence.
+PROBES = 40
+REPORT_LIMIT_S = 10.0
 
 
 def traffic(target: Target, mode: str, nodes: list[Any], seconds: float, *arguments: int) -> Values:
@@ -61,6 +64,24 @@ def across_nodes(target: Target) -> Values:
 def connects(target: Target) -> Values:
     """Clean sessions with distinct client ids, on the nodes in turn."""
     return traffic(target, "connects", target.nodes, target.seconds)
+
+
+def reported_connects(target: Target) -> Values:
+    """As `connects`. With presence, the round lasts until its records are in the topic and retained."""
+    (node,) = target.nodes
+    rate = connects(target)["rate"]
+    if node.ask("/api/v1/topics/show?name=mqtt.presence") is None:
+        return {"rate": rate}
+    began = time.monotonic()
+    probes = [f"probe-{began}-{number}" for number in range(PROBES)]
+    for probe in probes:
+        wire.mqtt_session(node.mqtt_port, probe).close()
+    for probe in probes:
+        while node.ask(f"/api/v1/mqtt/presence?client={probe}") is None:
+            if time.monotonic() > began + REPORT_LIMIT_S:
+                raise TimeoutError(f"no presence record of {probe}")
+            time.sleep(0.002)
+    return {"rate": rate * target.seconds / (target.seconds + time.monotonic() - began)}
 
 
 def idle(target: Target) -> Values:

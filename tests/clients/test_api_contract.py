@@ -117,6 +117,8 @@ def walk_mqtt(api):
             assert api.items(f"/mqtt/{listing}")
         assert api.get("/mqtt/sessions/show", client_id="pump")["will"]
         assert api.get("/mqtt/device", client_id="pump")["rights"]["super_user"]
+        api.post("/cluster/configs/alter", set={"mqtt.presence.enable": "true"})
+        until(lambda: api.get_status("/mqtt/presence", client="pump") == 200, "the record of a connected client")
         api.get("/mqtt/retained/show", topic="pumps/2")
         api.post("/mqtt/retained/delete", topic="pumps/2")
         api.post("/mqtt/clients/kick", client_id="pump")

@@ -25,6 +25,9 @@ pub(crate) struct Described {
     pub(crate) device: Device,
     /// `None` without security, without a session, or while the node has not loaded the users.
     pub(crate) rights: Option<Rights>,
+    /// Whether the cluster has `mqtt.presence`, so that `/mqtt/presence` may have a record.
+    #[serde(default)]
+    pub(crate) has_presence: bool,
 }
 
 /// What binds the user of a session.
@@ -87,6 +90,7 @@ pub(in crate::http_api) async fn show(mut call: Call) -> Reply {
         client_id,
         device,
         rights,
+        has_presence: node.metadata.image().presence_topic().is_some(),
     }))
 }
 

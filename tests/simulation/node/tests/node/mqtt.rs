@@ -42,11 +42,22 @@ impl Mqtt {
         client: &str,
         clean: bool,
     ) -> Result<(Self, bool), Gone> {
+        Self::connect_with(door, client, clean, 0).await
+    }
+
+    /// The same with a keep alive.
+    pub(crate) async fn connect_with(
+        door: &Door,
+        client: &str,
+        clean: bool,
+        keep_alive_s: u16,
+    ) -> Result<(Self, bool), Gone> {
         let stream = door.dial_mqtt().await.ok_or(Gone)?;
         let client = client.to_owned();
         let mut this = Self { stream, client };
         let mut body = string("MQTT");
-        body.extend([4, u8::from(clean) << 1, 0, 0]);
+        body.extend([4, u8::from(clean) << 1]);
+        body.extend(keep_alive_s.to_be_bytes());
         body.extend(string(&this.client));
         this.send(0x10, &body).await?;
         match this.receive().await? {
@@ -105,6 +116,10 @@ impl Mqtt {
 
     pub(crate) async fn pub_comp(&mut self, id: u16) -> Result<(), Gone> {
         self.send(0x70, &id.to_be_bytes()).await
+    }
+
+    pub(crate) async fn disconnect(&mut self) -> Result<(), Gone> {
+        self.send(0xe0, &[]).await
     }
 
     async fn send(&mut self, first: u8, body: &[u8]) -> Result<(), Gone> {

@@ -7,6 +7,7 @@ mod hints;
 mod mishaps;
 mod operator;
 mod placement;
+mod presence;
 mod scenes;
 mod security;
 mod tier;
