@@ -1,5 +1,6 @@
 // What is known of a client beside its session.
 
+import { ApiError } from "../../api/client";
 import { useRead } from "../../api/hooks";
 import type { Read } from "../../api/types";
 import { count, dateTime, plural, size } from "../../lib/format";
@@ -28,6 +29,7 @@ const REASONS = new Map([
   ["cut_off", "The node lost contact with the cluster"],
   ["slow_consumer", "The client was too far behind"],
   ["not_authorized", "The ACLs denied one of its packets"],
+  ["node_lost", "Its node was lost"],
 ]);
 
 function Connection({ device: { counters, last_disconnect: last } }: { device: Device }) {
@@ -50,6 +52,34 @@ function Connection({ device: { counters, last_disconnect: last } }: { device: D
             ]}
           />
         )}
+      </div>
+    </Card>
+  );
+}
+
+/** Nothing is shown of a client without a record, or to a user who may not read it. */
+function Presence({ id }: { id: string }) {
+  const { data: last, error } = useRead("/mqtt/presence", { client: id });
+  if (error instanceof ApiError && [403, 404].includes(error.status)) return null;
+  if (!last) return <Failure error={error} />;
+  return (
+    <Card title="Presence">
+      <Failure error={error} isStale />
+      <div class="part columns">
+        <Facts
+          of={[
+            ["State", last.event === "connected" ? "Connected" : "Disconnected"],
+            ["Since", dateTime(last.ts)],
+            last.reason !== undefined && ["Reason", REASONS.get(last.reason) ?? <Code of={last.reason} />],
+          ]}
+        />
+        <Facts
+          of={[
+            ["Node", last.node],
+            ["Address", last.ipaddress],
+            ["User", <Text of={last.username} />],
+          ]}
+        />
       </div>
     </Card>
   );
@@ -118,6 +148,7 @@ export function DeviceCards({ id, hasSession }: { id: string; hasSession: boolea
       <Missing nodes={device?.unreachable} />
       {device?.backlog && <Backlog of={device.backlog} />}
       {device && <Connection device={device} />}
+      {(device ? device.has_presence : error && !hasSession) && <Presence id={id} />}
       {device?.rights && <Rights of={device.rights} />}
     </>
   );
