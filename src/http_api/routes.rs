@@ -95,7 +95,9 @@ const VERSIONED: &[Route] = &[
         Box::pin(changes::transactions(call))
     }),
     lookup("/mqtt/device", |call| Box::pin(mqtt::device::show(call))),
-    lookup("/mqtt/presence", |call| Box::pin(mqtt::device::presence(call))),
+    lookup("/mqtt/presence", |call| {
+        Box::pin(mqtt::device::presence(call))
+    }),
     lookup("/mqtt/retained/tree", |call| {
         Box::pin(inspect::retained_tree(call))
     }),

@@ -8,6 +8,8 @@ use crate::topic::{TOPIC_BYTES_MAX, has_control_character};
 
 /// The first level of a client's topic.
 pub const LEVEL: &str = "$presence";
+/// Matches the topics of all clients.
+pub const NAMES: &str = "$presence/+";
 /// The first level of the names that EMQX gives the same events.
 pub const ALIAS_LEVEL: &str = "$SYS";
 /// Matches those names.

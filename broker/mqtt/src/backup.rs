@@ -7,12 +7,12 @@ use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_security::Users;
 use mainstem_metadata::Image;
 
-pub use crate::{retained::RETAINED_TOPIC, session::SESSIONS_TOPIC};
 use crate::{
     presence::{EVENT, POSITION},
     retained::{kafka_topic_of, with_user},
     session::records::{Key, SessionHead, SessionRecord},
 };
+pub use crate::{retained::RETAINED_TOPIC, session::SESSIONS_TOPIC};
 
 /// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node, and
 /// a will or a presence event tells of a connection to this one.

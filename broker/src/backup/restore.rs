@@ -184,7 +184,10 @@ impl Broker {
             return Err(not_empty("the backup was taken of it"));
         }
         // `mainstem tier restore` comes first.
-        let mut topics = image.topics_by_id.values().filter(|it| !it.is_brokers_own());
+        let mut topics = image
+            .topics_by_id
+            .values()
+            .filter(|it| !it.is_brokers_own());
         let is_known = |id| catalog.topics.iter().any(|it| it.id == id);
         if let Some(topic) = topics.find(|it| !it.may_have_objects() && !is_known(it.id)) {
             return Err(not_empty(&format!("it has the topic {}", topic.name)));

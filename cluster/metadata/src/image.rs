@@ -7,8 +7,8 @@ mod disk;
 mod gaps;
 mod partition;
 mod placement;
-mod reverse_index;
 mod presence;
+mod reverse_index;
 pub(crate) mod tier;
 mod topic_index;
 
@@ -27,8 +27,8 @@ pub use self::{
         SegmentState,
     },
     placement::{Assignment, BrokerAttributes, Holdings},
-    reverse_index::ReverseIndex,
     presence::PRESENCE_TOPIC,
+    reverse_index::ReverseIndex,
     tier::{Hole, ManifestRef, TIER_HOLES_MAX, TierRecord, TierState},
     topic_index::TopicIndex,
 };

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, Image, MIN_INSYNC_CONFIG, NewSegment, ProposeError, SegmentFlush, Topic,
-    PRESENCE_TOPIC, TopicOrigin,
+    ApplyError, Command, Image, MIN_INSYNC_CONFIG, NewSegment, PRESENCE_TOPIC, ProposeError,
+    SegmentFlush, Topic, TopicOrigin,
 };
 use mainstem_record::{BrokerId, TopicId};
 use mainstem_replication::NewPartitions;

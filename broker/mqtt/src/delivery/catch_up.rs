@@ -168,11 +168,12 @@ impl OwnFilters {
         inspect(&how, &chunk, from, &mut String::new(), |scanned| {
             let mut is_visited = |scanned: &Scanned<'_>| {
                 let mut highest = None;
-                self.trie.for_each_match(scanned.topic, &mut scratch, |subscription| {
-                    if is_for(entry, subscription, partition, scanned) {
-                        highest = highest.max(Some(subscription.options.qos));
-                    }
-                });
+                self.trie
+                    .for_each_match(scanned.topic, &mut scratch, |subscription| {
+                        if is_for(entry, subscription, partition, scanned) {
+                            highest = highest.max(Some(subscription.options.qos));
+                        }
+                    });
                 highest.inspect(|qos| visit(scanned, *qos)).is_some()
             };
             if !is_visited(scanned)
@@ -347,23 +348,24 @@ impl OwnFilters {
         scratch: &mut Scratch,
     ) -> Option<Delivery> {
         let mut found: Option<Delivery> = None;
-        self.trie.for_each_match(scanned.topic, scratch, |subscription| {
-            if !is_for(entry, subscription, partition, scanned) {
-                return;
-            }
-            match &mut found {
-                Some(delivery) => delivery.merge(subscription),
-                None => {
-                    let token = Token {
-                        origin: subscription.origin(),
-                        partition,
-                        offset: scanned.offset,
-                    };
-                    let message = Arc::new(scanned.message(&entry.client_id));
-                    found = Some(Delivery::new(message, &subscription.options, token));
+        self.trie
+            .for_each_match(scanned.topic, scratch, |subscription| {
+                if !is_for(entry, subscription, partition, scanned) {
+                    return;
                 }
-            }
-        });
+                match &mut found {
+                    Some(delivery) => delivery.merge(subscription),
+                    None => {
+                        let token = Token {
+                            origin: subscription.origin(),
+                            partition,
+                            offset: scanned.offset,
+                        };
+                        let message = Arc::new(scanned.message(&entry.client_id));
+                        found = Some(Delivery::new(message, &subscription.options, token));
+                    }
+                }
+            });
         found
     }
 

@@ -160,7 +160,10 @@ impl MqttAdmin {
     fn rejected(&self, caller: &Caller, publish: &Publish, why: Rejection) -> Error {
         let text = PublishError::Rejected(why).to_string();
         match why {
-            Rejection::NotAuthorized if topic::is_reserved(&publish.topic) || crate::presence::is_reserved(&self.0.hub.core, &publish.topic) => {
+            Rejection::NotAuthorized
+                if topic::is_reserved(&publish.topic)
+                    || crate::presence::is_reserved(&self.0.hub.core, &publish.topic) =>
+            {
                 Error::Denied(format!("{text}: the topic is reserved for the broker"))
             }
             Rejection::NotAuthorized => {

@@ -212,7 +212,8 @@ impl<'a> Term<'a> {
         self.next = stamp.map_or(self.next, |stamp| stamp.next);
         if let Some(client) = record.key.and_then(|key| std::str::from_utf8(key).ok()) {
             let id = stamp.map_or(ConnectionId::FOREIGN, |stamp| stamp.id);
-            self.ledger.load(client, id, record.value, record.timestamp.0);
+            self.ledger
+                .load(client, id, record.value, record.timestamp.0);
         }
         ControlFlow::Continue(())
     }
@@ -228,7 +229,10 @@ impl<'a> Term<'a> {
             }
             self.pause().await?;
         };
-        self.next = self.next.max(self.reporter.position(self.target.id())).min(end);
+        self.next = self
+            .next
+            .max(self.reporter.position(self.target.id()))
+            .min(end);
         self.worth_recording = self.next;
         Ok(())
     }
@@ -264,11 +268,14 @@ impl<'a> Term<'a> {
         if key == EVENT {
             match record.value.and_then(Event::decode) {
                 Some(event) => self.ledger.apply(event, now_ms),
-                None => tracing::error!(offset = %record.offset, "skipped a corrupt presence event"),
+                None => {
+                    tracing::error!(offset = %record.offset, "skipped a corrupt presence event")
+                }
             }
         } else if let Some(Key::Claim { client }) = Key::decode(key) {
             let owner = record.value.and_then(claim_of).map(|claim| claim.owner);
-            self.ledger.claimed(client, owner, record.timestamp.0, now_ms);
+            self.ledger
+                .claimed(client, owner, record.timestamp.0, now_ms);
         }
         match self.ledger.output_bytes() < BATCH_BYTES {
             true => ControlFlow::Continue(()),
@@ -322,7 +329,10 @@ impl<'a> Term<'a> {
         self.append().await?;
         if self.reporter.position(target) < self.worth_recording {
             // If it is not stored, the next tick writes another.
-            let (store, record) = (&self.reporter.sessions.store, position(target.topic, self.next));
+            let (store, record) = (
+                &self.reporter.sessions.store,
+                position(target.topic, self.next),
+            );
             drop(store.append_anywhere(target.index, vec![record]).await);
         }
         self.next_tick = core.env.now() + TICK;
@@ -352,7 +362,8 @@ impl<'a> Term<'a> {
         }
         let owners = &self.reporter.sessions.owners;
         let lost = self.ledger.connected().filter(|(client, owner)| {
-            !image.is_current(*owner) || (!is_cared_for(&image, *owner) && owners.is_offline(client))
+            !image.is_current(*owner)
+                || (!is_cared_for(&image, *owner) && owners.is_offline(client))
         });
         let lost: Vec<String> = lost.map(|(client, _)| client.to_owned()).collect();
         for client in lost {

@@ -44,7 +44,13 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Takes a record that is in the partition already.
-    pub(super) fn load(&mut self, client: &str, id: ConnectionId, value: Option<&[u8]>, at_ms: i64) {
+    pub(super) fn load(
+        &mut self,
+        client: &str,
+        id: ConnectionId,
+        value: Option<&[u8]>,
+        at_ms: i64,
+    ) {
         let last = value.map(|value| {
             let is_open = value.starts_with(b"{\"event\":\"connected\"");
             let open = is_open.then(|| Presence::from_json(value)).flatten();
@@ -142,7 +148,8 @@ impl Ledger {
 
     fn output(&mut self, client: String, id: ConnectionId, value: Option<Vec<u8>>) {
         self.next_seq += 1;
-        self.output_bytes += size_of::<Output>() + client.len() + value.as_ref().map_or(0, Vec::len);
+        self.output_bytes +=
+            size_of::<Output>() + client.len() + value.as_ref().map_or(0, Vec::len);
         self.outputs.push(Output { client, id, value });
     }
 
@@ -207,7 +214,11 @@ mod tests {
 
     #[test]
     fn retried_events_are_skipped_also_by_the_next_leader() {
-        let events = [event(1, 1, None), event(1, 1, Some("client")), event(1, 2, None)];
+        let events = [
+            event(1, 1, None),
+            event(1, 1, Some("client")),
+            event(1, 2, None),
+        ];
         let (mut ledger, mut next) = (Ledger::default(), Ledger::default());
         for event in events.iter().chain(&events) {
             ledger.apply(event.clone(), 0);

@@ -142,7 +142,11 @@ impl Reporter {
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self.core.stop.clone().run_until_cancelled_owned(Box::pin(task));
+        let task = self
+            .core
+            .stop
+            .clone()
+            .run_until_cancelled_owned(Box::pin(task));
         self.core.spawn("mqtt presence", async {
             task.await;
         });
@@ -151,9 +155,8 @@ impl Reporter {
     async fn create_topic(&self) -> Result<(), TopicError> {
         let (core, image) = (&self.core, self.core.image());
         // A gateway's configuration must not decide it, and a restore brings its own.
-        let may_create = image.feature_level >= FeatureLevel::V3
-            && !core.is_gateway()
-            && !image.is_restoring();
+        let may_create =
+            image.feature_level >= FeatureLevel::V3 && !core.is_gateway() && !image.is_restoring();
         if !may_create || !core.wants_presence() || image.topic(PRESENCE_TOPIC).is_some() {
             return Ok(());
         }
@@ -162,7 +165,9 @@ impl Reporter {
             partitions: self.sessions.store.partition_count(),
             replicas: Replicas::Default,
             origin: TopicOrigin::Internal,
-            configs: CONFIGS.map(|(key, value)| (key.into(), value.into())).into(),
+            configs: CONFIGS
+                .map(|(key, value)| (key.into(), value.into()))
+                .into(),
         };
         core.ensure_topic(new).await.map(drop)
     }
@@ -205,7 +210,10 @@ impl Reporter {
         let topic = image.presence_topic();
         let lag = |target: PartitionId| {
             let source = self.sessions.store.partition_id(target.index);
-            let (from, end) = (self.position(target), self.progress(target.index).events_end?);
+            let (from, end) = (
+                self.position(target),
+                self.progress(target.index).events_end?,
+            );
             (from < end && self.core.leads(source)).then(|| image.count_offsets(source, from..end))
         };
         let targets = topic.into_iter().flat_map(|it| partitions_of(it));

@@ -112,8 +112,7 @@ impl Hub {
         let is_reserved = topic::is_reserved(&will.topic)
             || crate::presence::is_reserved(&self.core, &will.topic);
         if !topic::is_legal_name(&will.topic)
-            || (is_reserved
-                && !self.core.config.security.mqtt_allow_denied_will)
+            || (is_reserved && !self.core.config.security.mqtt_allow_denied_will)
             || topic::level_count(&will.topic) > config.topic_levels_max
         {
             return Err(ConnectError::WillTopic);

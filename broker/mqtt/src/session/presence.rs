@@ -161,7 +161,9 @@ impl Hub {
                     None => hub.append_event(&entry, &event).await,
                     first => first,
                 };
-                let Some((ticket, claim)) = attempt else { return };
+                let Some((ticket, claim)) = attempt else {
+                    return;
+                };
                 let Err(error) = async { ticket?.await }.await else {
                     return;
                 };

@@ -95,7 +95,11 @@ impl Hub {
             if !state.online {
                 return false;
             }
-            let reason = if state.is_kicked() { "kicked" } else { "taken_over" };
+            let reason = if state.is_kicked() {
+                "kicked"
+            } else {
+                "taken_over"
+            };
             state.note_end(reason, || self.core.env.wall_ms());
         }
         self.detach(entry);

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use mainstem_broker_core::LoginRights;
+use mainstem_broker_mapping::presence;
 use mainstem_broker_mapping::{QoS, filter};
 use mainstem_config::OVERFLOW_TOPIC;
 
@@ -136,6 +137,9 @@ impl Rights {
             return list.denies_some(operation);
         }
         let closes = |asked: &str| list.whole(operation, asked, kinds).for_all() == Some(false);
+        if topic == mainstem_metadata::PRESENCE_TOPIC && routing.is_presence(presence::NAMES) {
+            return closes(presence::NAMES);
+        }
         let routes = routing.routes.to_topic(topic);
         closes(&format!("{topic}/#")) || routes.iter().any(|route| closes(route.pattern.plain()))
     }

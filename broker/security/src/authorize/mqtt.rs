@@ -209,7 +209,9 @@ impl MqttRights {
             return Verdict::Login(is_allowed);
         }
         let rule = first
-            .or_else(|| on_topic(Allow).filter(|_| levels.0 != SYS || stored_in == Some(PRESENCE_TOPIC)))
+            .or_else(|| {
+                on_topic(Allow).filter(|_| levels.0 != SYS || stored_in == Some(PRESENCE_TOPIC))
+            })
             .or_else(|| on_filter(Allow));
         self.verdict(rule)
     }
@@ -267,7 +269,14 @@ impl MqttRights {
         let mut narrowing = Narrowing::new(asked);
         if self.routing.overlaps_presence(asked) {
             if let Some(allow) = self.open_topic(PRESENCE_TOPIC) {
-                narrowing.add(allow, if level == SYS { presence::ALIASES } else { asked });
+                narrowing.add(
+                    allow,
+                    if level == SYS {
+                        presence::ALIASES
+                    } else {
+                        asked
+                    },
+                );
             }
         } else if !self.routing.is_only_routed(asked) {
             self.add_topic_allows(level, &mut narrowing);

@@ -23,8 +23,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     }
     let configs = topic.configs.clone().into_iter().collect();
     let has_history = topic.partitions.iter().any(|it| it.tier.is_some());
-    let is_presence =
-        topic.name == PRESENCE_TOPIC && image.feature_level >= FeatureLevel::V3;
+    let is_presence = topic.name == PRESENCE_TOPIC && image.feature_level >= FeatureLevel::V3;
     let is_internal = topic.origin == TopicOrigin::Internal && !is_presence;
     if (has_history && !enables_tiering(&configs)) || is_internal {
         return Err(ApplyError::TieringDisabled);

@@ -23,7 +23,10 @@ use crate::{
     world::CLIENTS,
 };
 
-const SEEDS: Seeds = Seeds { short: 2, long: 200 };
+const SEEDS: Seeds = Seeds {
+    short: 2,
+    long: 200,
+};
 const FAULTS: Duration = Duration::from_secs(20);
 /// A node has found by then what has happened to it, so what is true afterwards stays true.
 const SETTLES: Duration = Duration::from_secs(12);
@@ -59,7 +62,8 @@ impl Device {
                 self.present = Some(mqtt);
             }
             let stays_ms = if self.dice.one_in(3) { 3 } else { 1500 };
-            env.sleep(Duration::from_millis(self.dice.below(stays_ms))).await;
+            env.sleep(Duration::from_millis(self.dice.below(stays_ms)))
+                .await;
             // Otherwise the next connection takes it over.
             if self.dice.one_in(2)
                 && let Some(mut mqtt) = self.present.take()
@@ -120,7 +124,10 @@ async fn history(node: &Node) -> Result<History, String> {
             let chunk = reader.read(read).await.map_err(|error| error.to_string())?;
             for (_, value) in chunk.batches.into_iter().flat_map(records_of) {
                 let record: Presence = serde_json::from_str(&value).expect("a record");
-                history.entry(record.clientid.clone()).or_default().push(record);
+                history
+                    .entry(record.clientid.clone())
+                    .or_default()
+                    .push(record);
             }
             from = chunk.next;
         }
@@ -145,7 +152,9 @@ async fn check(node: &Node, devices: &[Device]) -> Result<History, String> {
         let last = records.last();
         let reported = last.and_then(|it| Some((it.node, it.keepalive?)));
         let at_nodes = listed.iter().filter(|it| it.client_id == device.id);
-        let at_nodes: Vec<_> = at_nodes.map(|it| (it.node, it.keep_alive_seconds)).collect();
+        let at_nodes: Vec<_> = at_nodes
+            .map(|it| (it.node, it.keep_alive_seconds))
+            .collect();
         let alive = device.present.as_ref().and_then(|_| device.accepted.last());
         let retained = admin.presence(&caller, &device.id).await.ok();
         if at_nodes != reported.as_slice()
@@ -166,7 +175,10 @@ async fn plant_stale_event(node: &Node, history: &History) {
     let sessions = InternalTopic::find(node.broker.core(), "__mqtt_sessions").expect("the topic");
     let (index, mut stale) = (PartitionIndex(0), None);
     let mut find = |record: mainstem_broker_core::coordinator::ReplayRecord<'_>| {
-        let value = record.value.filter(|_| record.key == [12]).unwrap_or_default();
+        let value = record
+            .value
+            .filter(|_| record.key == [12])
+            .unwrap_or_default();
         let json = value.windows(8).position(|it| it == b"{\"event\"");
         let event = json.and_then(|at| serde_json::from_slice::<Presence>(&value[at..]).ok());
         let last = |it: &Presence| history[&it.clientid].last().map(|last| last.node);
@@ -190,7 +202,11 @@ fn run(seed: u64, plants: bool) -> Result<History, String> {
         let run = Run::with_configs(&world, seed, |count, flags| {
             let flags = [flags, &[("mqtt.presence.enable", "true")]].concat();
             let gateways = if seed % 3 == 2 { 2 } else { 0 };
-            [node::configs(count, &flags), node::gateways(count, gateways, &flags)].concat()
+            [
+                node::configs(count, &flags),
+                node::gateways(count, gateways, &flags),
+            ]
+            .concat()
         });
         run.begin().await;
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
@@ -251,7 +267,10 @@ fn clusters_keep_the_promise_of_presence() {
     let reasons = reasons.into_inner();
     println!("{seeds} seeds: {reasons:#?}");
     for reason in ["client", "connection_lost", "taken_over", "node_lost"] {
-        assert!(reasons.contains_key(reason) || seeds < SEEDS.short, "no {reason}");
+        assert!(
+            reasons.contains_key(reason) || seeds < SEEDS.short,
+            "no {reason}"
+        );
     }
 }
 
