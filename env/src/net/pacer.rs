@@ -13,6 +13,7 @@
 
 use std::{
     io,
+    mem::MaybeUninit,
     net::TcpStream,
     os::fd::OwnedFd,
     sync::Arc,
@@ -21,12 +22,9 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustix::{
-    buffer::spare_capacity,
-    event::{
-        Timespec,
-        epoll::{self, CreateFlags, Event, EventData, EventFlags},
-    },
+use rustix::event::{
+    Timespec,
+    epoll::{self, CreateFlags, Event, EventData, EventFlags},
 };
 use slab::Slab;
 use tokio::{
@@ -51,12 +49,7 @@ pub struct Pacer {
 struct Queue {
     sockets: OwnedFd,
     /// Held from taking events until their sockets know of them.
-    registry: Mutex<Registry>,
-}
-
-struct Registry {
-    slots: Slab<Arc<Mutex<Slot>>>,
-    events: Vec<Event>,
+    slots: Mutex<Slab<Arc<Mutex<Slot>>>>,
 }
 
 #[derive(Default)]
@@ -88,13 +81,14 @@ impl Pacer {
     pub(super) fn start(env: &Env, period: Duration) -> io::Result<Self> {
         let queue = Arc::new(Queue {
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
-            registry: Mutex::new(Registry {
-                slots: Slab::new(),
-                events: Vec::with_capacity(EVENTS_MAX),
-            }),
+            slots: Mutex::default(),
         });
         let gate = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&gate, &queue.sockets, EventData::new_u64(0), EventFlags::IN)?;
+        #[expect(
+            deprecated,
+            reason = "its successor is unsafe; an owned descriptor stays open"
+        )]
         let gate = AsyncFd::with_interest(gate, Interest::READABLE)?;
         let (alive, dropped) = oneshot::channel();
         let (own, own_env) = (queue.clone(), env.clone());
@@ -120,7 +114,7 @@ impl Pacer {
         let slot = Arc::<Mutex<Slot>>::default();
         let registration = Registration {
             queue: self.queue.clone(),
-            key: self.queue.registry.lock().slots.insert(slot.clone()),
+            key: self.queue.slots.lock().insert(slot.clone()),
             slot,
         };
         let key = EventData::new_u64(registration.key as u64);
@@ -166,17 +160,17 @@ impl Queue {
 
     /// Returns how many sockets had an event.
     fn wake_readers(&self) -> usize {
-        let mut registry = self.registry.lock();
-        let Registry { slots, events } = &mut *registry;
+        let slots = self.slots.lock();
+        let mut buffer = [MaybeUninit::<Event>::uninit(); EVENTS_MAX];
         let mut count = 0;
         loop {
             let at_once = Timespec::default();
             // Without a timeout it is not interrupted.
-            epoll::wait(&self.sockets, spare_capacity(events), Some(&at_once))
+            let (events, _) = epoll::wait(&self.sockets, &mut buffer[..], Some(&at_once))
                 .expect("the queue is open");
-            let is_last = events.len() < events.capacity();
+            let is_last = events.len() < EVENTS_MAX;
             count += events.len();
-            for Event { flags, data, .. } in events.drain(..) {
+            for &Event { flags, data, .. } in &*events {
                 // The key may have passed to another socket, which then reads once in vain.
                 let Some(slot) = slots.get(data.u64() as usize) else {
                     continue;
@@ -226,6 +220,6 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.queue.registry.lock().slots.remove(self.key);
+        self.queue.slots.lock().remove(self.key);
     }
 }
