@@ -161,6 +161,17 @@ section! {
         /// Milliseconds after which an offline client gets a tombstone in `mqtt.presence`.
         "mqtt.presence.retention.ms" => presence_retention_ms: i64 = 604_800_000, Long,
             long_from(1);
+        /// Whether `$queue/FILTER` is a shared subscription and `$delayed/SECONDS/TOPIC` a delayed
+        /// publish, as in EMQX. Set the same value on every node.
+        "mqtt.emqx.topics" => emqx_topics: bool = false, Boolean, BOOLEAN;
+        /// The maximum number of delayed messages that wait in the cluster.
+        "mqtt.delayed.max.messages" => delayed_messages_max: usize = 1_000_000, Int, int_from(0);
+        /// The maximum bytes of delayed messages that wait in the cluster. Every node holds them in
+        /// memory.
+        "mqtt.delayed.max.bytes" => delayed_bytes_max: usize = 268_435_456, Long, long_from(0);
+        /// The maximum delay of a publish in seconds.
+        "mqtt.delayed.max.seconds" => delayed_seconds_max: i64 = 42_949_669, Long,
+            ints(0, 42_949_669);
         /// Seconds between updates of the `$SYS` topics; 0 disables them.
         "mqtt.sys.interval" => sys_interval_s: u64 = 10, Long, ints(0, 86_400);
         /// How to reject a PUBLISH in MQTT 3, which has no negative acknowledgement: `disconnect`

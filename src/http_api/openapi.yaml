@@ -744,6 +744,28 @@ paths:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/OfTopic'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such retained message.}
         default: *rejected
+  /mqtt/delayed:
+    get:
+      operationId: listDelayed
+      summary: Delayed messages that wait, in the order in which they are due
+      x-needs: describe
+      parameters: [{name: filter, in: query, schema: {type: string}}, *limit, *cursor]
+      responses: &listDelayed
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DelayedPage'}}}}
+        default: *rejected
+    post: {operationId: listDelayedByPost, x-needs: describe, requestBody: *lookup, responses: *listDelayed}
+  /mqtt/delayed/cancel:
+    post:
+      operationId: cancelDelayed
+      summary: Cancel one delayed message, or those that a filter matches
+      x-needs: alter
+      x-also-needs: Write on the MQTT topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/CancelDelayed'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Cancelled'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No message with this id waits.}
+        '409': {$ref: '#/components/responses/Rejected', description: The message is being published.}
+        default: *rejected
   /mqtt/publish:
     post:
       operationId: publish
@@ -1792,6 +1814,25 @@ components:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Retained'}}}
+    Delayed:
+      type: object
+      required: [id, topic, due_at_ms, qos, retain, payload_bytes, client_id]
+      properties: {id: {type: string}, topic: {type: string}, due_at_ms: {type: integer}, qos: {$ref: '#/components/schemas/Qos'},
+        retain: {type: boolean}, payload_bytes: {type: integer}, client_id: {type: string}}
+    DelayedPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Delayed'}}}
+    CancelDelayed:
+      description: Exactly one of `id` and `filter`.
+      type: object
+      additionalProperties: false
+      properties: {id: {type: string}, filter: {type: string}}
+    Cancelled:
+      description: '`too_late` counts messages that are published or being published. With `more`, repeat the request.'
+      type: object
+      required: [cancelled, too_late, more]
+      properties: {cancelled: {type: integer}, too_late: {type: integer}, more: {type: boolean}}
     RetainedLevel:
       description: '`topic` is the full name.'
       type: object
@@ -2047,7 +2088,7 @@ components:
       required: [topic, restored, partitions, replicas, tier_bytes]
       properties: {topic: {type: string}, restored: {type: boolean}, partitions: {type: integer},
         replicas: {type: integer}, tier_bytes: {type: integer}}
-    Store: {type: string, enum: [users, offsets, sessions, retained]}
+    Store: {type: string, enum: [users, offsets, sessions, retained, delayed]}
     Catalog:
       description: Pass it on unchanged. Its other keys belong to the backup format.
       type: object

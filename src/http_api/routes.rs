@@ -94,6 +94,10 @@ const VERSIONED: &[Route] = &[
     lookup("/cluster/transactions", |call| {
         Box::pin(changes::transactions(call))
     }),
+    lookup("/mqtt/delayed", |call| Box::pin(mqtt::delayed::list(call))),
+    change("/mqtt/delayed/cancel", |call| {
+        Box::pin(mqtt::delayed::cancel(call))
+    }),
     lookup("/mqtt/device", |call| Box::pin(mqtt::device::show(call))),
     lookup("/mqtt/presence", |call| {
         Box::pin(mqtt::device::presence(call))

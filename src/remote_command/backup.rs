@@ -12,7 +12,7 @@ use std::{
 
 use clap::Args;
 use mainstem_broker::backup::{
-    Begin, LINE_BYTES_MAX, Line, Lines, Newest, Page, RestoreFrom, Restored, Store,
+    Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, RestoreFrom, Restored, Store,
 };
 use serde::Serialize;
 use uuid::Uuid;
@@ -98,10 +98,12 @@ impl Summary {
     fn show(&self, options: &ConnectionOptions, verb: &str) -> Result<ExitCode, CommandError> {
         let [users, offsets, sessions, retained] =
             Store::ALL.map(|store| self.counts.get(&store).copied().unwrap_or(0));
+        let delayed = self.counts.get(&Store::Delayed);
+        let delayed = delayed.map_or_else(String::new, |count| format!(" delayed={count}"));
         output::show(options, self, |summary| {
             vec![format!(
                 "{verb} topics={} users={users} offsets={offsets} sessions={sessions} \
-                 retained={retained}",
+                 retained={retained}{delayed}",
                 summary.topics
             )]
         })
@@ -148,7 +150,7 @@ impl BackupArguments {
             file.write_all(&lines.encode(&line)?).map_err(failed)
         };
         write(Some(Line::FIRST))?;
-        for store in Store::ALL {
+        let mut copy = |store: Store| -> Result<(), CommandError> {
             let (mut partition, mut partitions) = (0, 1);
             while partition < partitions {
                 let (mut newest, mut next) = (Newest::default(), Some(0));
@@ -167,8 +169,15 @@ impl BackupArguments {
                 }
                 partition += 1;
             }
+            Ok(())
+        };
+        Store::ALL.into_iter().try_for_each(&mut copy)?;
+        let catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
+        // An older node does not know this store. Its records name no offsets, so they may be newer.
+        if catalog.has(Store::Delayed) {
+            copy(Store::Delayed)?;
         }
-        write(Some(Line::Catalog(client.post("/backup/catalog", &())?)))?;
+        write(Some(Line::Catalog(catalog)))?;
         write(None)?;
         file.sync_all().map_err(failed)?;
         Ok(summary)

@@ -14,6 +14,7 @@ use mainstem_broker::mqtt_api::UserRemoved;
 use super::{
     Action, CommandError,
     client::{Client, RESPONSE_WAIT_MAX},
+    emqx_users::{self, HashArguments},
     input,
     options::ConnectionOptions,
     output, spelling,
@@ -79,15 +80,20 @@ pub(crate) enum UserAction {
     /// For a user that is not stored, the node calls its login service, whatever it has cached. The
     /// exit status is 0 if the login is allowed, 3 if it is denied, and 1 if it cannot be checked.
     Test(TestArguments),
-    /// Import the users of a Mosquitto password file.
+    /// Import the users of a Mosquitto password file, or those of EMQX's built-in database.
     ///
-    /// Nothing changes if a line is bad. Hashes of the kinds $6$, $7$, $argon2id$, bcrypt and
-    /// PBKDF2$sha512$ serve MQTT passwords and SASL PLAIN, and become SCRAM credentials at the first
-    /// login. A user that exists gets the file's password and keeps its roles.
+    /// Nothing changes if a line is bad. EMQX's hashes, and those of the kinds $6$, $7$, $argon2id$,
+    /// bcrypt and PBKDF2$sha512$, serve MQTT passwords and SASL PLAIN, and become SCRAM credentials at
+    /// the first login. A user that exists gets the file's password and keeps its roles.
     Import {
-        /// The password file.
-        #[arg(long, value_name = "FILE", value_parser = path())]
-        mosquitto: PathBuf,
+        /// Mosquitto's password file.
+        #[arg(long, value_name = "FILE", value_parser = path(), required_unless_present = "emqx")]
+        mosquitto: Option<PathBuf>,
+        /// EMQX 5's CSV or JSON of user_id, password_hash and salt, or EMQX 4's data export.
+        #[arg(long, value_name = "FILE", value_parser = path(), conflicts_with = "mosquitto")]
+        emqx: Option<PathBuf>,
+        #[command(flatten)]
+        hashes: HashArguments,
     },
 }
 
@@ -184,21 +190,60 @@ fn line(user: &User) -> String {
     format!("name={name} roles={roles} credentials={credentials}")
 }
 
-fn import(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
+fn import_mosquitto(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
     let client = Client::for_secrets(options)?;
     let file = input::import_file(path)?;
     let users = mosquitto::parse_passwords(&file);
     let users = users.map_err(|lines| CommandError::import(path, lines))?;
+    import(options, (&client, path), &users, |line, text| {
+        CommandError::import(path, BadLines(vec![LineNote { line, text }]))
+    })
+}
+
+fn import_emqx(
+    options: &ConnectionOptions,
+    path: &Path,
+    hashes: &HashArguments,
+) -> Result<ExitCode, CommandError> {
+    let scheme = hashes.scheme();
+    let scheme = scheme.map_err(|problem| CommandError::Usage(problem.to_owned()))?;
+    let client = Client::for_secrets(options)?;
+    let found = emqx_users::parse(&input::import_file(path)?, &scheme);
+    let found = found.map_err(|reason| CommandError::file(path, reason))?;
+    let users = found.iter().enumerate().map(|(line, it)| PasswordLine {
+        line,
+        name: &it.user.name,
+        hash: &it.user.hash,
+    });
+    let code = import(options, (&client, path), &Vec::from_iter(users), |index, text| {
+        CommandError::file(path, format!("{}: {text}", found[index].place))
+    })?;
+    for super_user in found.iter().filter(|it| it.is_superuser) {
+        output::warn(&format!(
+            "{} is a super user in EMQX, and has no rights here until an ACL gives them",
+            escape::value(&super_user.user.name)
+        ));
+    }
+    Ok(code)
+}
+
+/// `bad_line` is the error for the `line` of a user that the node rejects.
+fn import(
+    options: &ConnectionOptions,
+    (client, path): (&Client, &Path),
+    users: &[PasswordLine<'_>],
+    bad_line: impl Fn(usize, String) -> CommandError,
+) -> Result<ExitCode, CommandError> {
     if users.is_empty() {
         output::warn(&format!("{}: the file has no users", path.display()));
     }
     // The node has reasons of its own to reject a user, so it checks all before any is written.
     for batch in users.chunks(IMPORT_BATCH_USERS) {
-        send(&client, batch, true).map_err(|error| with_line(error, path, batch))?;
+        send(client, batch, true).map_err(|error| with_line(error, batch, &bad_line))?;
     }
     let mut total = UsersImported::default();
     for batch in users.chunks(IMPORT_BATCH_USERS) {
-        let sent = send(&client, batch, false).map_err(|error| CommandError::Interrupted {
+        let sent = send(client, batch, false).map_err(|error| CommandError::Interrupted {
             done: total.imported,
             all: users.len(),
             source: Box::new(error),
@@ -233,12 +278,11 @@ fn send(
 }
 
 /// Names the line of the user that the node has rejected.
-fn with_line(error: CommandError, path: &Path, batch: &[PasswordLine<'_>]) -> CommandError {
+fn with_line(error: CommandError, batch: &[PasswordLine<'_>], bad_line: &impl Fn(usize, String) -> CommandError) -> CommandError {
     if let CommandError::Rejected { reason, index, .. } = &error
         && let Some(user) = index.and_then(|index| batch.get(index))
     {
-        let (line, text) = (user.line, reason.clone());
-        return CommandError::import(path, BadLines(vec![LineNote { line, text }]));
+        return bad_line(user.line, reason.clone());
     }
     error
 }
@@ -282,7 +326,11 @@ impl Action for UserAction {
             }
             Self::List => list(options),
             Self::Test(arguments) => arguments.run(options),
-            Self::Import { mosquitto } => import(options, mosquitto),
+            Self::Import { mosquitto, emqx, hashes } => match (mosquitto, emqx) {
+                (Some(path), _) => import_mosquitto(options, path),
+                (None, Some(path)) => import_emqx(options, path, hashes),
+                (None, None) => Err(CommandError::Usage("give --mosquitto or --emqx".to_owned())),
+            },
         }
     }
 }

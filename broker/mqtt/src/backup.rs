@@ -1,4 +1,4 @@
-//! What a backup keeps of sessions and retained messages, and how a restore adapts them.
+//! What a backup keeps of sessions, retained and delayed messages, and how a restore adapts them.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +7,17 @@ use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_security::Users;
 use mainstem_metadata::Image;
 
+pub use crate::{
+    delayed::{DELAYED_PARTITIONS, DELAYED_TOPIC},
+    retained::RETAINED_TOPIC,
+    session::SESSIONS_TOPIC,
+};
 use crate::{
+    delayed::{Envelope, Id},
     presence::{EVENT, POSITION},
     retained::{kafka_topic_of, with_user},
     session::records::{Key, SessionHead, SessionRecord},
 };
-pub use crate::{retained::RETAINED_TOPIC, session::SESSIONS_TOPIC};
 
 /// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node, and
 /// a will or a presence event tells of a connection to this one.
@@ -81,6 +86,20 @@ pub fn restored_session(
 /// A value of `__mqtt_retained`; `None` if it is corrupt.
 pub fn restored_retained(value: &[u8], users: Option<&Users>) -> Option<Bytes> {
     with_user(value, |user| renumber(user, users))
+}
+
+/// Whether a key of `__mqtt_delayed` is that of a message. The others tell of appends to this cluster.
+pub fn is_delayed_message(key: &[u8]) -> bool {
+    Id::parse(key).is_some()
+}
+
+/// A value of `__mqtt_delayed`; `None` if it is corrupt.
+pub fn restored_delayed(value: Vec<u8>, users: Option<&Users>) -> Option<Bytes> {
+    let mut envelope = Envelope::decode(&value.into())?;
+    if let Some(user) = &mut envelope.user {
+        renumber(user, users);
+    }
+    Some(envelope.encode())
 }
 
 /// A restored user has a new id. One that the backup lacks was removed, and stays so: every later user of

@@ -27,6 +27,8 @@ pub(crate) enum Dropped {
     RetainedLimit,
     /// A will that could not be stored.
     Will,
+    /// A delayed message that was rejected when it was due.
+    Delayed,
     /// What a connection had not processed when another took its session; counted once.
     Takeover,
     /// A publish or will of a former owner of its session, rejected by the partition's leader.
@@ -91,6 +93,11 @@ impl MqttMetrics {
                 "stored and delivered, but not retained: the retained messages are at their limit",
             ),
             Dropped::Will => (&self.dropped_will, "will", "the will could not be stored"),
+            Dropped::Delayed => (
+                &self.dropped_delayed,
+                "delayed",
+                "a delayed message is due, but its publisher is removed or banned, or its topic rejects it",
+            ),
             Dropped::Takeover => (
                 &self.dropped_takeover,
                 "takeover_timeout",

@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 
 use crate::{
     MqttStats, PublishError, Publisher,
+    delayed::Delayed,
     delivery::{Broadcasts, Deliverer, Target, backlog_gauge},
     drops::Dropped,
     leader::LeaderAppends,
@@ -68,6 +69,7 @@ impl Hub {
                 router: router.clone(),
                 rules: rules.clone(),
                 retained: retained.clone(),
+                delayed: Delayed::new(core)?,
             },
             leader: Arc::new(LeaderAppends {
                 core: core.clone(),
@@ -95,6 +97,7 @@ impl Hub {
         retention::warn_if_short(core);
         hub.follow_rules();
         Shares::start(&hub);
+        Delayed::start(&hub);
         backlog_gauge::start(&hub)?;
         core.spawn("mqtt metadata", hub.follow_metadata());
         Reporter::start(&hub).await?;

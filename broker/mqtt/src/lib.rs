@@ -12,6 +12,7 @@
 //! - [`drops`]: counts and logs what is dropped or skipped.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
 //! - [`operator`]: what operators see and do.
+//! - [`emqx`]: the topics `$queue/…` and `$delayed/…`; [`delayed`]: the messages of the latter.
 //! - [`presence`], [`retained`], [`wills`], [`share`], [`timers`].
 //!
 //! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
@@ -35,8 +36,10 @@
 //!   connections, and once faults have ended the last one is true (`presence/ledger.rs`).
 
 pub mod backup;
+mod delayed;
 mod delivery;
 mod drops;
+mod emqx;
 mod hub;
 mod labels;
 mod leader;

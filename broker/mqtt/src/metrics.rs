@@ -47,6 +47,8 @@ pub(crate) struct MqttMetrics {
     pub(crate) dropped_retained: IntCounter,
     /// Wills that could not be published.
     pub(crate) dropped_will: IntCounter,
+    /// Delayed messages that were rejected when they were due.
+    pub(crate) dropped_delayed: IntCounter,
     /// Connections that were taken over with packets left.
     pub(crate) dropped_takeover: IntCounter,
     pub(crate) dropped_fenced: IntCounter,
@@ -153,6 +155,7 @@ impl MqttMetrics {
             dropped_properties: reason("header"),
             dropped_retained: reason("retained_limit"),
             dropped_will: reason("will"),
+            dropped_delayed: reason("delayed"),
             dropped_takeover: reason("takeover_timeout"),
             dropped_fenced: reason("fenced"),
         })

@@ -26,6 +26,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     Publish, PublishError, Rejection, Session,
+    delayed::{Delayed, Submitter},
     retained::{Candidate, Retained},
     routes::{Router, Stamp, Via, is_moving},
     rules::{Rules, check_write},
@@ -41,6 +42,7 @@ pub struct Publisher {
     pub(crate) router: Arc<Router>,
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) retained: Arc<Retained>,
+    pub(crate) delayed: Delayed,
 }
 
 /// In whose name a message is appended.
@@ -58,7 +60,7 @@ pub struct Sender<'a> {
 
 /// A message that has its place in its partition's order.
 #[must_use = "only the ticket reports a failed append"]
-pub struct MessageTicket(Enqueued, PartitionId);
+pub struct MessageTicket(pub(crate) Enqueued, pub(crate) PartitionId);
 
 /// Where a message is stored.
 #[derive(Debug, Clone, Copy)]
@@ -125,13 +127,28 @@ fn key_of<'a>(via: &Via, mqtt_topic: &'a str) -> RecordKey<'a> {
     match via {
         Via::Route(route) => RecordKey::routed(&route.pattern, mqtt_topic),
         Via::FirstLevel => RecordKey::plain(topic::split_first_level(mqtt_topic).1),
-        Via::Overflow => RecordKey::plain(Some(mqtt_topic)),
+        Via::Overflow | Via::Delayed => RecordKey::plain(Some(mqtt_topic)),
     }
 }
 
 // === impl Destination ===
 
 impl Destination {
+    /// A partition of `__mqtt_delayed`. No publish joins the burst of another there.
+    pub(crate) fn delayed(topic: Arc<Topic>, index: PartitionIndex, stamp: Stamp) -> Self {
+        Self {
+            topic,
+            via: Via::Delayed,
+            record_bytes_max: 0,
+            index: Some(index),
+            stamp,
+        }
+    }
+
+    pub(crate) fn is_delayed(&self) -> bool {
+        matches!(self.via, Via::Delayed)
+    }
+
     /// The record's key.
     pub(crate) fn key<'a>(&self, mqtt_topic: &'a str) -> RecordKey<'a> {
         key_of(&self.via, mqtt_topic)
@@ -296,18 +313,31 @@ impl Publisher {
                 }
             };
             let partition = self.partition(&destination, &publish.topic)?;
-            let admitted = self
-                .retained
-                .admit(&mut publish, client_id, sender.must_keep_retain);
-            let candidate = admitted.await?;
             let user = User {
                 principal: caller.principal.clone(),
                 id: sender.user_id,
             };
-            let rights = rights.filter(|_| publish.retain);
-            let note = rights.and_then(|it| it.retained_note(&publish.topic, kind));
-            let author = (client_id, Some(&user), note.as_ref());
-            let append = self.append_of(&publish, &destination, author, identity, Ack::Durable)?;
+            let (append, candidate) = if destination.is_delayed() {
+                let from = Submitter {
+                    client_id,
+                    address: caller.address.ip(),
+                    user: Some(&user),
+                    rights: rights.as_ref(),
+                    identity,
+                    is_repeat: doubt.is_some(),
+                };
+                (self.delayed_append(&publish, &from)?, None)
+            } else {
+                let admitted = self
+                    .retained
+                    .admit(&mut publish, client_id, sender.must_keep_retain);
+                let candidate = admitted.await?;
+                let rights = rights.filter(|_| publish.retain);
+                let note = rights.and_then(|it| it.retained_note(&publish.topic, kind));
+                let author = (client_id, Some(&user), note.as_ref());
+                let append = self.append_of(&publish, &destination, author, identity, Ack::Durable);
+                (append?, candidate)
+            };
             let append = append.with_doubt(doubt);
             let enqueued = self.enqueue(&partition, append, candidate, session).await?;
             let partition = destination.partition_id(&publish.topic);
@@ -346,6 +376,10 @@ impl Publisher {
         mqtt_topic: &str,
         rights: Option<&MqttRights>,
     ) -> Result<Destination, PublishError> {
+        if self.delayed.topics.delays(mqtt_topic) {
+            return Box::pin(self.delayed_destination(caller, mqtt_topic, rights)).await;
+        }
+        self.delayed.topics.note_publish(&caller.client_id, mqtt_topic);
         let routed = self
             .router
             .stamped_route(&caller.client_id, mqtt_topic, rights);
@@ -381,6 +415,12 @@ impl Publisher {
             index,
             stamp,
         }
+    }
+
+    /// Where an MQTT topic goes now, if that is decided. It is not stamped, so nothing is appended to it.
+    pub(crate) fn known_destination(&self, mqtt_topic: &str) -> Option<Destination> {
+        let routed = self.router.known_route(&self.core.image(), mqtt_topic)?;
+        Some(self.destination_in(routed, None, Stamp::default()))
     }
 
     /// The partition that publishes to an MQTT topic go to, if that is decided.

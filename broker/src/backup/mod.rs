@@ -120,6 +120,11 @@ fn failed(error: impl std::fmt::Display) -> TopicError {
 // === impl Catalog ===
 
 impl Catalog {
+    /// Whether the cluster has the topic of a store.
+    pub fn has(&self, store: Store) -> bool {
+        self.stores.get(&store).is_some_and(|count| *count > 0)
+    }
+
     /// The partitions of the named topics, or of all if there is no name.
     fn partitions(&self, names: &BTreeSet<String>) -> Vec<PartitionId> {
         let topics = self.topics.iter();
@@ -244,6 +249,8 @@ impl Broker {
             retention: Some(Retention::of(&self.core.topic_config(topic))),
         });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
+        let delayed = (Store::Delayed, Store::Delayed.partition_count(&self.core));
+        let delayed = (delayed.1 > 0).then_some(delayed);
         let groups = image.group_configs.clone().into_iter();
         let routes = image.mqtt_routes.with_closures();
         Ok(Catalog {
@@ -251,7 +258,7 @@ impl Broker {
             cluster_id: image.cluster_id.clone(),
             time_ms: self.core.env.wall_ms(),
             topics: topics.collect(),
-            stores: stores.into(),
+            stores: stores.into_iter().chain(delayed).collect(),
             next_producer_id: image.next_producer_id,
             broker_configs: image.broker_configs.clone().into_iter().collect(),
             group_configs: (groups.map(|(group, it)| (group, it.into_iter().collect()))).collect(),

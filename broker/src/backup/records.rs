@@ -33,6 +33,8 @@ pub enum Store {
     Sessions,
     /// Retained messages.
     Retained,
+    /// Delayed messages. Only a cluster that has had `mqtt.emqx.topics` has this topic.
+    Delayed,
 }
 
 /// Bytes, which JSON holds in base64.
@@ -90,7 +92,7 @@ impl<'de> Deserialize<'de> for Blob {
 // === impl Store ===
 
 impl Store {
-    /// All of them, in the order of their restore.
+    /// Those of every backup, in the order of their restore.
     pub const ALL: [Self; 4] = [Self::Users, Self::Offsets, Self::Sessions, Self::Retained];
 
     pub(super) fn topic_name(self) -> &'static str {
@@ -99,6 +101,7 @@ impl Store {
             Self::Offsets => OFFSETS_TOPIC,
             Self::Sessions => mqtt::SESSIONS_TOPIC,
             Self::Retained => mqtt::RETAINED_TOPIC,
+            Self::Delayed => mqtt::DELAYED_TOPIC,
         }
     }
 
@@ -128,6 +131,7 @@ impl Store {
             Self::Users | Self::Retained => key.first() == Some(&0),
             Self::Offsets => matches!(key, [0, 0 | 1, ..]),
             Self::Sessions => mqtt::is_portable(key),
+            Self::Delayed => mqtt::is_delayed_message(key),
         }
     }
 }
@@ -204,7 +208,7 @@ impl Newest {
 // === impl Chunk ===
 
 impl Chunk {
-    /// How many users, offsets, sessions or retained messages it holds.
+    /// How many users, offsets, sessions or messages it holds.
     pub fn count(&self) -> usize {
         let is_counted = |key: &Blob| self.store != Store::Sessions || mqtt::is_session(&key.0);
         self.records

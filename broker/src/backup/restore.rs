@@ -164,6 +164,9 @@ impl Broker {
             metadata.propose(command).await?;
         }
         self.restore_routes(catalog).await?;
+        if catalog.has(Store::Delayed) {
+            InternalTopic::create(&self.core, mqtt::DELAYED_TOPIC, mqtt::DELAYED_PARTITIONS).await?;
+        }
         Ok(Restored { run, warnings })
     }
 
@@ -348,6 +351,7 @@ impl Broker {
                 Store::Offsets => with_commit_time(value, now),
                 Store::Sessions => mqtt::restored_session(&key, value, users, now),
                 Store::Retained => mqtt::restored_retained(&value, users),
+                Store::Delayed => mqtt::restored_delayed(value, users),
             };
             let (key, value) = (key.into(), Some(value?));
             Some(KeyValue { key, value })

@@ -25,7 +25,7 @@ pub(crate) struct SubscriptionsQuery {
     pub(crate) cursor: Option<String>,
 }
 
-/// The parameters of `/mqtt/retained`.
+/// The parameters of `/mqtt/retained` and `/mqtt/delayed`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RetainedQuery {

@@ -1,5 +1,6 @@
 //! `mainstem mqtt`. Each module has the arguments of one subcommand and what it prints.
 
+mod delayed;
 mod device;
 mod publish;
 mod retained;
@@ -12,6 +13,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use self::{
+    delayed::DelayedArguments,
     publish::PublishArguments,
     retained::RetainedArguments,
     sessions::{Selection, SessionsArguments, SubscriptionsArguments},
@@ -37,6 +39,8 @@ pub(crate) enum MqttAction {
     Subscriptions(SubscriptionsArguments),
     /// List the retained messages by topic, or show or delete one.
     Retained(RetainedArguments),
+    /// List the delayed messages in the order in which they are due, or cancel them.
+    Delayed(DelayedArguments),
     /// Close a client's connection, at whichever node it is.
     ///
     /// An MQTT 5 client gets DISCONNECT 0x98. Its will is published, its session stays, and it may
@@ -67,6 +71,7 @@ impl Action for MqttAction {
             Self::Device { client_id } => device::show(client_id, options),
             Self::Subscriptions(arguments) => arguments.run(options),
             Self::Retained(arguments) => arguments.run(options),
+            Self::Delayed(arguments) => arguments.run(options),
             Self::Kick { client_id } => sessions::kick(client_id, options),
             Self::Publish(arguments) => arguments.run(options),
             Self::Trace(arguments) => arguments.run(options),

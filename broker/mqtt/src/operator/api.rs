@@ -11,6 +11,8 @@ pub use mainstem_broker_core::query::common::{
 use mainstem_broker_mapping::{MessageProperties, USER_PROPERTIES_MAX};
 use serde::{Deserialize, Serialize};
 
+pub use super::delayed::{Cancelled, Delayed};
+
 /// The duration of a trace unless the caller asks for another, in seconds.
 pub const TRACE_SECONDS_DEFAULT: u32 = 60;
 /// The maximum duration of a trace, in seconds.

@@ -6,6 +6,7 @@
 //! HTTP; its rights to topics are checked here.
 
 pub mod api;
+mod delayed;
 mod device;
 mod keys;
 mod lens;
@@ -322,6 +323,7 @@ impl MqttAdmin {
                     .read(&trace.id, from)
                     .map_or(Answer::Absent, Answer::Events)
             }
+            Request::CancelDelayed(ids) => Box::pin(self.cancel_here(&ids)).await?,
             Request::StopTrace(id) => done(tracer.stop(&id)),
         })
     }

@@ -158,7 +158,10 @@ impl MqttAdmin {
     }
 
     fn rejected(&self, caller: &Caller, publish: &Publish, why: Rejection) -> Error {
-        let text = PublishError::Rejected(why).to_string();
+        let mut text = PublishError::Rejected(why).to_string();
+        if let Some(cause) = self.0.hub.publisher.delayed.explain(&publish.topic, why) {
+            text = format!("{text}: {cause}");
+        }
         match why {
             Rejection::NotAuthorized
                 if topic::is_reserved(&publish.topic)

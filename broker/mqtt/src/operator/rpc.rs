@@ -36,6 +36,8 @@ pub(super) enum Request {
     /// Starts the trace unless it runs, and reads it.
     Trace(Definition, Cursor),
     StopTrace(String),
+    /// By their ids. From feature level 3.
+    CancelDelayed(Vec<String>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -46,6 +48,8 @@ pub(super) enum Answer {
     Session(Box<Session>),
     Device(Box<Device>),
     Events(Recorded),
+    /// How many delayed messages are cancelled, and how many are being published.
+    Cancelled(usize, usize),
     Done,
     /// The node does not have what the request names.
     Absent,

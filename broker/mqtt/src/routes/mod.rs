@@ -80,6 +80,8 @@ pub(super) enum Via {
     Route(Arc<MqttRoute>),
     FirstLevel,
     Overflow,
+    /// It waits in `__mqtt_delayed`. The router never chooses this.
+    Delayed,
 }
 
 /// What the metadata says of an MQTT topic.

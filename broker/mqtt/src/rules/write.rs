@@ -61,7 +61,8 @@ impl Hub {
     }
 
     fn may_leave_will(&self, caller: &Caller, will: &Will) -> bool {
-        let (name, kind) = (&will.topic, PublishKind::new(will.qos, will.retain));
+        let (name, kind) = (will.topic.as_str(), PublishKind::new(will.qos, will.retain));
+        let name = self.publisher.delayed.topics.target(name);
         !topic::is_reserved(name)
             && !crate::presence::is_reserved(&self.core, name)
             && self.rules.as_ref().is_none_or(|rules| {

@@ -112,6 +112,7 @@ impl Hub {
         let is_reserved = topic::is_reserved(&will.topic)
             || crate::presence::is_reserved(&self.core, &will.topic);
         if !topic::is_legal_name(&will.topic)
+            || self.publisher.delayed.is_invalid(&will.topic)
             || (is_reserved && !self.core.config.security.mqtt_allow_denied_will)
             || topic::level_count(&will.topic) > config.topic_levels_max
         {

@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     Follower, Publish, PublishError, Rejection,
+    delayed::Submitter,
     hub::Hub,
     limits::QOS2_UNANSWERED_MAX,
     publish::{Destination, Enqueued, RoutedAccess},
@@ -224,6 +225,9 @@ impl Session {
         destination: &Destination,
         begun: Option<Turn>,
     ) -> Result<(Append, Option<Candidate>), PublishError> {
+        if destination.is_delayed() {
+            return Ok((self.delayed_append(publish, begun)?, None));
+        }
         let candidate = match publish.retain {
             true => Box::pin(self.admit_retained(publish, begun)).await?,
             false => None,
@@ -242,6 +246,20 @@ impl Session {
         let author = (self.client_id(), self.user.as_deref(), note.as_ref());
         let append = publisher.append_of(publish, destination, author, identity, ack)?;
         Ok((append, candidate))
+    }
+
+    #[cold]
+    fn delayed_append(&self, publish: &Publish, begun: Option<Turn>) -> Result<Append, PublishError> {
+        let (caller, rights) = self.caller_and_rights()?;
+        let from = Submitter {
+            client_id: self.client_id(),
+            address: caller.address.ip(),
+            rights: rights.as_deref(),
+            user: self.user.as_deref(),
+            identity: begun.map(|turn| self.identity(turn.sequence)),
+            is_repeat: begun.is_some_and(|turn| !turn.is_first),
+        };
+        self.hub.publisher.delayed_append(publish, &from)
     }
 
     /// The place of a retained publish within the limits, if it gets one.

@@ -133,8 +133,10 @@ impl Hub {
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         epoch: u32,
-        filters: Vec<SubscribeFilter>,
+        mut filters: Vec<SubscribeFilter>,
     ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
+        let topics = &self.publisher.delayed.topics;
+        topics.share_queues(&entry.client_id, &mut filters);
         let is_loaded = Box::pin(self.retained.catch_up_for(&filters)).await;
         let _control = entry.control.lock().await;
         if entry.state.lock().epoch != epoch {
@@ -403,11 +405,19 @@ impl Hub {
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         epoch: u32,
-        filters: Vec<String>,
+        mut filters: Vec<String>,
     ) -> Result<Vec<bool>, PublishError> {
         let _control = entry.control.lock().await;
         if entry.state.lock().epoch != epoch {
             return Err(PublishError::Fenced);
+        }
+        for filter in &mut filters {
+            // One from the time before `mqtt.emqx.topics` is stored as it was written.
+            if let Some(shared) = self.publisher.delayed.topics.shared(filter)
+                && !entry.state.lock().subscriptions.contains_key(filter.as_str())
+            {
+                *filter = shared;
+            }
         }
         // The tombstones first: a subscription that is only in the log would return without its cursors.
         let client = &entry.client_id;

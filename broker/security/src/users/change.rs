@@ -285,7 +285,7 @@ impl Users {
         if level >= FeatureLevel::V3 || ImportedHash::is_of_level_2(&user.hash) {
             return Ok(());
         }
-        let reason = "bcrypt and PBKDF2$sha512$ hashes need feature level 3";
+        let reason = "EMQX's hashes, and bcrypt and PBKDF2$sha512$ hashes need feature level 3";
         Err(invalid(reason.to_owned()))
     }
 

@@ -1,4 +1,4 @@
-//! The password hashes of Mosquitto, and of the plugin mosquitto-go-auth that Home Assistant uses.
+//! The password hashes of Mosquitto, of the plugin mosquitto-go-auth that Home Assistant uses, and of EMQX.
 //!
 //! ```text
 //! $6$SALT$HASH                           SHA-512 of the password and the salt
@@ -6,6 +6,8 @@
 //! $argon2id$v=19$m=M,t=T,p=P$SALT$HASH   Argon2id with M KiB, T passes and P lanes
 //! PBKDF2$sha512$ITERATIONS$SALT$HASH     as $7$, perhaps with a shorter hash
 //! $2a$COST$SALTHASH, $2b$, $2y$          bcrypt
+//! $salted$DIGEST$prefix$SALT$HASH        EMQX: a digest of the salt and the password; with suffix, in reverse
+//! $pbkdf2$DIGEST$ITERATIONS$SALT$HASH    EMQX: PBKDF2
 //! ```
 //!
 //! Salts and hashes are base64. The costs are bounded, because anybody who knows a user's name can
@@ -15,6 +17,7 @@ use std::ops::RangeInclusive;
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use base64::{Engine as _, engine::general_purpose::STANDARD_PAD_INDIFFERENT};
+use openssl::hash::MessageDigest;
 use ring::digest;
 
 use super::credential::{ScramMechanism, are_equal};
@@ -23,6 +26,8 @@ use super::credential::{ScramMechanism, are_equal};
 const TEXT_BYTES_MAX: usize = 512;
 /// Mosquitto's salts have 12 or 64 bytes.
 const SALT_BYTES: RangeInclusive<usize> = 8..=128;
+/// EMQX has none by choice, and else 4 or 32 bytes.
+const EMQX_SALT_BYTES: RangeInclusive<usize> = 0..=128;
 const SHA512_BYTES: RangeInclusive<usize> = 64..=64;
 const PBKDF2_ITERATIONS: RangeInclusive<u32> = 1..=1_000_000;
 /// The plugin's key length can be set. A shorter hash is a prefix of the whole.
@@ -50,6 +55,14 @@ enum Function {
     Argon2id(Params),
     /// With the whole text, which holds the salt and the hash.
     Bcrypt(String),
+    Salted {
+        digest: MessageDigest,
+        is_prefix: bool,
+    },
+    Pbkdf2With {
+        digest: MessageDigest,
+        iterations: u32,
+    },
 }
 
 // === impl ImportedHash ===
@@ -78,6 +91,9 @@ impl ImportedHash {
                 (Function::Pbkdf2 { iterations }, salt, hash)
             }
             ["", "2a" | "2b" | "2y", cost, _] => return Self::bcrypt(text, cost),
+            ["", kind @ ("salted" | "pbkdf2"), digest, option, salt, hash] => {
+                return Self::emqx([kind, digest, option], salt, hash);
+            }
             _ => {
                 let reason = "expected a $6$, $7$, $argon2id$v=19, bcrypt or PBKDF2$sha512$ hash";
                 return Err(reason.to_owned());
@@ -102,6 +118,39 @@ impl ImportedHash {
         })
     }
 
+    fn emqx([kind, name, option]: [&str; 3], salt: &str, hash: &str) -> Result<Self, String> {
+        let digest = match name {
+            "md5" => MessageDigest::md5(),
+            "sha" => MessageDigest::sha1(),
+            "sha224" => MessageDigest::sha224(),
+            "sha256" => MessageDigest::sha256(),
+            "sha384" => MessageDigest::sha384(),
+            "sha512" => MessageDigest::sha512(),
+            _ => return Err("unknown digest".to_owned()),
+        };
+        let (function, allowed) = match (kind, option) {
+            ("salted", "prefix" | "suffix") => {
+                let is_prefix = option == "prefix";
+                (Function::Salted { digest, is_prefix }, digest.size()..=digest.size())
+            }
+            ("salted", _) => return Err("the salt is a prefix or a suffix".to_owned()),
+            _ => {
+                let iterations = number("iterations", option, PBKDF2_ITERATIONS)?;
+                (Function::Pbkdf2With { digest, iterations }, PLUGIN_HASH_BYTES)
+            }
+        };
+        let hash = decode("hash", hash, 0..=TEXT_BYTES_MAX)?;
+        if !allowed.contains(&hash.len()) {
+            let bytes = hash.len();
+            return Err(format!("a hash of {bytes} bytes does not fit {kind} {name}"));
+        }
+        Ok(Self {
+            function,
+            salt: decode("salt", salt, EMQX_SALT_BYTES)?,
+            hash,
+        })
+    }
+
     /// Whether nodes below feature level 3 can verify the well-formed hash `text`.
     pub(super) fn is_of_level_2(text: &str) -> bool {
         let mut prefixes = ["$6$", "$7$", "$argon2id$"].into_iter();
@@ -122,6 +171,18 @@ impl ImportedHash {
                     ScramMechanism::Sha512.salted_password(password, &self.salt, *iterations);
                 let prefix = hash.get(..self.hash.len());
                 prefix.is_some_and(|prefix| are_equal(prefix, &self.hash))
+            }
+            Function::Salted { digest, is_prefix } => {
+                let mut parts = [password, self.salt.as_slice()];
+                parts.rotate_left(usize::from(*is_prefix));
+                let salted = zeroize::Zeroizing::new(parts.concat());
+                let hash = openssl::hash::hash(*digest, &salted);
+                hash.is_ok_and(|hash| are_equal(&hash, &self.hash))
+            }
+            Function::Pbkdf2With { digest, iterations } => {
+                let (mut hash, count) = (vec![0; self.hash.len()], *iterations as usize);
+                let hashed = openssl::pkcs5::pbkdf2_hmac(password, &self.salt, count, *digest, &mut hash);
+                hashed.is_ok() && are_equal(&hash, &self.hash)
             }
             Function::Bcrypt(text) => bcrypt::verify(password, text).unwrap_or(false),
             Function::Argon2id(params) => {

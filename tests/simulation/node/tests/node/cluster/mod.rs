@@ -3,6 +3,7 @@
 //! more, all is well again within a limit. An operator changes the cluster meanwhile.
 
 mod clients;
+mod delayed;
 mod hints;
 mod mishaps;
 mod operator;

@@ -1,0 +1,278 @@
+//! Publishing the due messages of one lane, once (I-MQTT-10).
+//!
+//! ```text
+//! intent: their partitions ──> appends, each under a QoS 2 identity ──> tombstones
+//! ```
+//!
+//! Whatever ends in between, the next round, of this leader or another, repeats what is left of the intent
+//! and nothing else. A partition recognises each repeat. Where it may not, because it has evicted sessions or
+//! takes the topic no longer, its log is searched first.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use mainstem_broker_core::{Caller, Principal, Protocol};
+use mainstem_log::{Ack, AppendChain, Doubt};
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+
+use super::{
+    Envelope, Id,
+    records::{Intent, Lane},
+    term::Term,
+};
+use crate::{
+    MessageTicket, PublishError, Rejection, drops::Dropped, hub::Hub, limits::CLOCK_SKEW_MS_MAX,
+    publish::Destination,
+};
+
+pub(super) struct Round<'a> {
+    hub: &'a Hub,
+    term: &'a Term,
+    lane: Lane,
+    /// By partition and by whether all of it had to be searched: the sequences found, and where the search ended.
+    searched: BTreeMap<(PartitionId, bool), (BTreeSet<u64>, Offset)>,
+}
+
+/// A due message, and where it goes.
+struct Planned {
+    id: Id,
+    envelope: Envelope,
+    destination: Destination,
+    doubt: Option<Doubt>,
+}
+
+/// A message that is done with. It has an error if it is dropped.
+struct Finished {
+    id: Id,
+    envelope: Envelope,
+    error: Option<Rejection>,
+}
+
+fn caller_of(envelope: &Envelope) -> Caller {
+    let user = envelope.user.as_ref();
+    Caller {
+        principal: user.map_or_else(Principal::anonymous, |user| user.principal.clone()),
+        protocol: Protocol::Mqtt,
+        address: SocketAddr::new(envelope.address, 0),
+        client_id: envelope.client_id.clone(),
+        login_rights: None,
+    }
+}
+
+// === impl Finished ===
+
+impl Finished {
+    fn new(id: Id, envelope: Envelope, error: Option<Rejection>) -> Self {
+        Self {
+            id,
+            envelope,
+            error,
+        }
+    }
+}
+
+// === impl Round ===
+
+impl<'a> Round<'a> {
+    pub(super) fn new(term: &'a Term, lane: Lane) -> Self {
+        Self {
+            hub: &term.hub,
+            term,
+            lane,
+            searched: BTreeMap::new(),
+        }
+    }
+
+    pub(super) async fn run(mut self) -> Result<(), PublishError> {
+        if self.hub.rules.as_ref().is_some_and(|it| !it.knows_users()) {
+            return Err(PublishError::Transient("the users are not loaded".to_owned()));
+        }
+        let now_ms = self.hub.core.env.wall_ms();
+        let (due, earlier) = self.term.table.lock().next_round(self.lane, now_ms);
+        let (mut planned, mut finished) = (Vec::new(), Vec::new());
+        for (id, value) in due {
+            let Some(envelope) = Envelope::decode(&value) else {
+                continue;
+            };
+            match Box::pin(self.plan(id, &envelope, earlier.as_ref())).await {
+                Ok(Some((destination, doubt))) => planned.push(Planned {
+                    id,
+                    envelope,
+                    destination,
+                    doubt,
+                }),
+                Ok(None) => finished.push(Finished::new(id, envelope, None)),
+                Err(PublishError::Rejected(why)) => {
+                    finished.push(Finished::new(id, envelope, Some(why)));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // Before the intent that names them is replaced.
+        self.finish(finished).await?;
+        let since_ms = earlier.map_or(now_ms, |earlier| earlier.since_ms.min(now_ms));
+        self.intend(&mut planned, since_ms).await?;
+        let (finished, outcome) = Box::pin(self.append_all(planned)).await;
+        self.finish(finished).await.and(outcome)
+    }
+
+    /// Where a message goes, and where an earlier attempt may have stored it. `None` if the log has it.
+    async fn plan(
+        &mut self,
+        id: Id,
+        envelope: &Envelope,
+        earlier: Option<&Intent>,
+    ) -> Result<Option<(Destination, Option<Doubt>)>, PublishError> {
+        let hub = self.hub;
+        let (caller, topic) = (caller_of(envelope), envelope.publish.topic.as_str());
+        if hub.is_will_revoked(&caller, envelope.user.as_ref()) {
+            return Err(Rejection::NotAuthorized.into());
+        }
+        // Its rights were checked when it was accepted.
+        let mut destination = hub.publisher.destination(&caller, topic, None).await?;
+        let earlier = earlier.and_then(|it| Some((*it.partitions.get(&id)?, it.since_ms)));
+        let Some((former, since_ms)) = earlier else {
+            return Ok(Some((destination, None)));
+        };
+        if destination.partition_id(topic) != former {
+            let still = hub.publisher.former_destination(former, topic, None);
+            destination = still.unwrap_or(destination);
+        }
+        let is_moved = destination.partition_id(topic) != former;
+        if !self.searched.contains_key(&(former, is_moved)) {
+            let searched = self.search(former, since_ms, is_moved).await?;
+            self.searched.insert((former, is_moved), searched);
+        }
+        let (found, searched_to) = &self.searched[&(former, is_moved)];
+        let doubt = (!is_moved).then_some(Doubt {
+            since: TimestampMs(since_ms),
+            searched_to: *searched_to,
+        });
+        Ok((!found.contains(&id.number)).then_some((destination, doubt)))
+    }
+
+    /// The sequences of this lane that a partition has from `since_ms` on, and may not recognise: all of
+    /// them if their topics have moved.
+    async fn search(
+        &self,
+        partition: PartitionId,
+        since_ms: i64,
+        is_moved: bool,
+    ) -> Result<(BTreeSet<u64>, Offset), PublishError> {
+        let (hub, core, mut found) = (self.hub, &self.hub.core, BTreeSet::new());
+        if core.image().partition(partition).is_none() {
+            return Ok((found, Offset::ZERO));
+        }
+        let unavailable = || {
+            let reason = "failed to search for delayed messages";
+            hub.publisher.unavailable(partition, &reason)
+        };
+        let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
+        let offsets = if is_moved {
+            hub.router.until_committed(partition).await?;
+            let start = core.leader_offset_at(partition, since).await;
+            let end = core.leader_end(partition).await.ok();
+            start.zip(end).map(|(start, end)| start..end)
+        } else {
+            core.evicted_qos2(partition, since).await
+        };
+        let offsets = offsets.ok_or_else(unavailable)?;
+        let (session, mut from) = (self.term.session(self.lane), offsets.start);
+        while from < offsets.end {
+            let reading = hub.delivery.read_qos2(partition, from).await;
+            let (identities, next) = reading.ok_or_else(unavailable)?;
+            let own = identities.iter().filter(|it| it.session == session);
+            found.extend(own.map(|it| it.sequence));
+            from = next;
+        }
+        Ok((found, from))
+    }
+
+    /// Stores the intent, and takes the messages that were cancelled before it out of `planned`.
+    async fn intend(&self, planned: &mut Vec<Planned>, since_ms: i64) -> Result<(), PublishError> {
+        if planned.is_empty() {
+            return Ok(());
+        }
+        let _deciding = self.term.deciding.read().await;
+        let partitions = planned.iter().map(|it| {
+            let topic = &it.envelope.publish.topic;
+            (it.id, it.destination.partition_id(topic))
+        });
+        let intent = Intent {
+            since_ms,
+            partitions: partitions.collect(),
+        };
+        self.term.write(vec![intent.record(self.lane)]).await?;
+        let table = self.term.table.lock();
+        planned.retain(|it| table.is_intended(it.id) == Some(true));
+        Ok(())
+    }
+
+    /// Appends in order, and none behind one that fails for the moment. Returns the first such failure too.
+    async fn append_all(&self, planned: Vec<Planned>) -> (Vec<Finished>, Result<(), PublishError>) {
+        let (chain, mut tickets) = (AppendChain::default(), Vec::new());
+        for one in planned {
+            let ticket = self.append(&one, &chain).await;
+            let is_last = matches!(ticket, Err(PublishError::Transient(_) | PublishError::Fenced));
+            tickets.push((one, ticket));
+            if is_last {
+                break;
+            }
+        }
+        let (mut finished, mut outcome) = (Vec::new(), Ok(()));
+        for (Planned { id, envelope, .. }, ticket) in tickets {
+            let stored = match ticket {
+                Ok(ticket) => ticket.stored().await,
+                Err(error) => Err(error),
+            };
+            match stored {
+                Ok(()) => finished.push(Finished::new(id, envelope, None)),
+                Err(PublishError::Rejected(why)) => {
+                    finished.push(Finished::new(id, envelope, Some(why)));
+                }
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        (finished, outcome)
+    }
+
+    async fn append(
+        &self,
+        planned: &Planned,
+        chain: &AppendChain,
+    ) -> Result<MessageTicket, PublishError> {
+        let (publisher, envelope) = (&self.hub.publisher, &planned.envelope);
+        let (destination, mut publish) = (&planned.destination, envelope.publish.clone());
+        let mut to = publisher.partition(destination, &publish.topic)?;
+        to.access = to.access.in_chain(Some(chain.clone()));
+        let admitted = publisher.retained.admit(&mut publish, &envelope.client_id, false);
+        let candidate = admitted.await?;
+        let author = envelope.author();
+        let identity = Some(self.term.identity(self.lane, planned.id));
+        let append = publisher.append_of(&publish, destination, author, identity, Ack::Durable)?;
+        let append = append.with_doubt(planned.doubt);
+        let enqueued = publisher.enqueue(&to, append, candidate, None).await?;
+        Ok(MessageTicket(enqueued, destination.partition_id(&publish.topic)))
+    }
+
+    /// Deletes messages, and counts them.
+    async fn finish(&self, finished: Vec<Finished>) -> Result<(), PublishError> {
+        if finished.is_empty() {
+            return Ok(());
+        }
+        let tombstones = finished.iter().map(|it| it.id.tombstone()).collect();
+        self.term.write(tombstones).await?;
+        for Finished { envelope, error, .. } in finished {
+            let Some(why) = error else {
+                self.hub.publisher.delayed.metrics.published.inc();
+                continue;
+            };
+            let detail = format!("{}: {why}", envelope.publish.topic);
+            let metrics = &self.hub.metrics;
+            metrics.record_drop(Dropped::Delayed, &envelope.client_id, 1, &detail);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,245 @@
+//! Delayed messages. Every node knows all that wait, and the leaders of their partitions cancel them.
+
+use mainstem_broker_core::{
+    Caller,
+    query::{
+        common::{Error, Page, Paging, Unreachable},
+        fanout::Answers,
+        page::{self, Collector, Item},
+    },
+};
+use mainstem_broker_mapping::topic;
+use mainstem_broker_security::MqttRights;
+use mainstem_env::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    MqttAdmin, check_filter,
+    rpc::{Answer, Request},
+};
+use crate::delayed::{Envelope, Id};
+
+/// How many messages are examined, or cancelled, at once.
+const STEP: usize = 1_000;
+/// The time after which a cancellation by filter stops and reports that more is left.
+const CANCEL_FOR: std::time::Duration = std::time::Duration::from_secs(5);
+
+const INCOMPLETE: &str = "some delayed messages are not loaded";
+
+/// A delayed message that waits, without its content.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Delayed {
+    /// Names it in a cancellation.
+    pub id: String,
+    /// The topic that it is for.
+    pub topic: String,
+    /// When it is published.
+    pub due_at_ms: i64,
+    /// 0, 1 or 2.
+    pub qos: u8,
+    /// Whether it is to be retained.
+    pub retain: bool,
+    /// The size of its payload.
+    pub payload_bytes: usize,
+    /// Its publisher's; empty for an operator's.
+    pub client_id: String,
+}
+
+/// What a cancellation has done.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Cancelled {
+    /// How many messages will not be published.
+    pub cancelled: usize,
+    /// How many were selected, and are published or being published.
+    pub too_late: usize,
+    /// Whether it has stopped for lack of time, and is to be repeated.
+    pub more: bool,
+}
+
+impl Item for Delayed {
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+}
+
+impl Delayed {
+    fn of(id: Id, envelope: Envelope) -> Self {
+        let publish = envelope.publish;
+        Self {
+            id: id.to_string(),
+            topic: publish.topic,
+            due_at_ms: id.due_ms,
+            qos: publish.qos as u8,
+            retain: publish.retain,
+            payload_bytes: publish.payload.len(),
+            client_id: envelope.client_id.to_string(),
+        }
+    }
+}
+
+fn parse_id(text: &str) -> Result<Id, Error> {
+    let invalid = || Error::Invalid("this is not the id of a delayed message".to_owned());
+    Id::parse(text.as_bytes()).ok_or_else(invalid)
+}
+
+impl MqttAdmin {
+    /// The delayed messages that `caller` may describe, in the order in which they are due: all, or those
+    /// whose topics `filter` matches.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad filter, limit or cursor.
+    pub fn delayed<'a>(
+        &'a self,
+        caller: &'a Caller,
+        filter: Option<&'a str>,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<Delayed>, Error>> {
+        Box::pin(async move {
+            filter.map_or(Ok(()), check_filter)?;
+            let (hub, range) = (&self.0.hub, paging.range()?);
+            let mut after = range.after.as_deref().map(parse_id).transpose()?;
+            let is_complete = hub.publisher.delayed.catch_up().await;
+            let (mut collector, sight) = (Collector::new(range.limit), self.sight(caller));
+            loop {
+                let found = hub.publisher.delayed.page(after, STEP);
+                after = found.last().map(|(id, _)| *id);
+                let has_room = found.into_iter().all(|(id, envelope)| {
+                    let name = &envelope.publish.topic;
+                    let is_listed =
+                        filter.is_none_or(|it| topic::matches(it, name)) && sight.shows(name);
+                    let item = || is_listed.then(|| Delayed::of(id, envelope));
+                    collector.examine(&id.to_string(), item)
+                });
+                if !has_room || after.is_none() {
+                    break;
+                }
+                tokio::task::yield_now().await;
+            }
+            let (node, error) = (hub.core.node_id().0, INCOMPLETE.to_owned());
+            let answers = Answers {
+                answered: vec![(node, collector.finish())],
+                unreachable: Vec::from_iter((!is_complete).then_some(Unreachable { node, error })),
+            };
+            Ok(page::merge(answers, range.limit))
+        })
+    }
+
+    /// Cancels one delayed message, if `caller` may write its topic.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Conflict`] if it is being published. After
+    /// [`Error::Unavailable`] it may be cancelled.
+    pub fn cancel_delayed<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: &'a str,
+    ) -> BoxFuture<'a, Result<Cancelled, Error>> {
+        Box::pin(async move {
+            let (hub, parsed) = (&self.0.hub, parse_id(id)?);
+            let is_complete = hub.publisher.delayed.catch_up().await;
+            let found = hub.publisher.delayed.get(parsed).map(|it| it.publish.topic);
+            let Some(name) = found.filter(|name| self.sight(caller).shows(name)) else {
+                return Err(match is_complete {
+                    true => Error::NotFound("no delayed message with this id waits".to_owned()),
+                    false => Error::Unavailable(INCOMPLETE.to_owned()),
+                });
+            };
+            if let Some(rules) = &hub.rules
+                && !self.may_cancel(Some(&rules.compile(caller)), &name)
+            {
+                rules.audit_denial(caller, "write", &name);
+                let text = format!("{} is not allowed to write this topic", caller.principal);
+                return Err(Error::Denied(text));
+            }
+            let mut done = Cancelled::default();
+            self.cancel_all(vec![parsed], &mut done).await?;
+            if done.cancelled == 0 {
+                return Err(Error::Conflict("the message is being published".to_owned()));
+            }
+            self.audit(caller, "cancel-delayed", "mqtt", &name);
+            Ok(done)
+        })
+    }
+
+    /// Cancels the delayed messages whose topics `filter` matches and `caller` may write.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad filter. After [`Error::Unavailable`] some may be cancelled.
+    pub fn cancel_delayed_matching<'a>(
+        &'a self,
+        caller: &'a Caller,
+        filter: &'a str,
+    ) -> BoxFuture<'a, Result<Cancelled, Error>> {
+        Box::pin(async move {
+            check_filter(filter)?;
+            let (hub, env) = (&self.0.hub, &self.0.hub.core.env);
+            if !hub.publisher.delayed.catch_up().await {
+                return Err(Error::Unavailable(INCOMPLETE.to_owned()));
+            }
+            self.audit(caller, "cancel-delayed", "mqtt", filter);
+            let rights = hub.rules.as_ref().map(|rules| rules.compile(caller));
+            let (mut done, mut after, until) = (Cancelled::default(), None, env.now() + CANCEL_FOR);
+            while !done.more {
+                let mut found = hub.publisher.delayed.page(after, STEP);
+                let Some((last, _)) = found.last() else { break };
+                after = Some(*last);
+                found.retain(|(_, envelope)| {
+                    let name = &envelope.publish.topic;
+                    topic::matches(filter, name) && self.may_cancel(rights.as_ref(), name)
+                });
+                if !found.is_empty() {
+                    let ids = found.into_iter().map(|(id, _)| id).collect();
+                    self.cancel_all(ids, &mut done).await?;
+                }
+                done.more = done.cancelled > 0 && env.now() >= until;
+                tokio::task::yield_now().await;
+            }
+            Ok(done)
+        })
+    }
+
+    fn may_cancel(&self, rights: Option<&MqttRights>, name: &str) -> bool {
+        let (hub, image) = (&self.0.hub, self.0.hub.core.image());
+        rights.is_none_or(|rights| rights.may_write(name, hub.router.planned_route(&image, name)))
+    }
+
+    /// Has the leaders cancel `ids`, and adds the outcome to `done`.
+    async fn cancel_all(&self, ids: Vec<Id>, done: &mut Cancelled) -> Result<(), Error> {
+        let request = Request::CancelDelayed(ids.iter().map(Id::to_string).collect());
+        let answers = self.ask_all(request).await.of(|answer| match answer {
+            Answer::Cancelled(cancelled, too_late) => Some((cancelled, too_late)),
+            _ => None,
+        });
+        let before = done.cancelled + done.too_late;
+        for (_, (cancelled, too_late)) in &answers.answered {
+            done.cancelled += cancelled;
+            done.too_late += too_late;
+        }
+        // No leader has reported on the rest: they are published by now, or their leader is missing.
+        let rest = ids.len().saturating_sub(done.cancelled + done.too_late - before);
+        let delayed = &self.0.hub.publisher.delayed;
+        if rest > 0 {
+            let is_complete = delayed.catch_up().await;
+            let waiting = ids.iter().filter(|id| delayed.get(**id).is_some()).count();
+            let intended: usize = answers.answered.iter().map(|(_, it)| it.1).sum();
+            if !is_complete || waiting > intended || !answers.unreachable.is_empty() {
+                return Err(Error::Unavailable(format!(
+                    "a leader of delayed messages has not answered, so more than {} may be cancelled; \
+                     list them and try again",
+                    done.cancelled
+                )));
+            }
+        }
+        done.too_late += rest;
+        Ok(())
+    }
+
+    /// This node's part of a cancellation.
+    pub(super) async fn cancel_here(&self, ids: &[String]) -> Result<Answer, Error> {
+        let ids: Result<Vec<Id>, Error> = ids.iter().map(|id| parse_id(id)).collect();
+        let outcome = self.0.hub.publisher.delayed.cancel(&ids?).await;
+        let failed = |error| Error::Unavailable(format!("failed to store the cancellation: {error}"));
+        let (cancelled, too_late) = outcome.map_err(failed)?;
+        Ok(Answer::Cancelled(cancelled, too_late))
+    }
+}

@@ -1,0 +1,227 @@
+//! The users of EMQX's built-in database, for `mainstem user import --emqx`. Pure.
+//!
+//! ```text
+//! EMQX 5, CSV    user_id,password_hash,salt,is_superuser       a header, and a line for each user
+//! EMQX 5, JSON   [{"user_id": …, "password_hash": …, "salt": …, "is_superuser": …}]
+//! EMQX 4         {"auth_mnesia": [{"login": …, "type": "username", "password": …}]}
+//! ```
+//!
+//! Hashes are hexadecimal, except those of bcrypt, and a salt counts as the text that it is. EMQX 4's password is
+//! base64 of a salt of four bytes and the hash. No file names its algorithm. No error quotes a hash.
+
+use std::collections::HashSet;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use clap::{Args, ValueEnum};
+use mainstem_broker::security::ImportedUser;
+use serde_json::{Map, Value};
+
+/// The bytes of a salt in EMQX 4.
+const V4_SALT_BYTES: usize = 4;
+
+/// EMQX's `password_hash_algorithm`.
+#[derive(Debug, Args)]
+pub(crate) struct HashArguments {
+    /// With --emqx: the name in the authenticator's password_hash_algorithm.
+    #[arg(long, value_enum, conflicts_with = "mosquitto")]
+    algorithm: Option<Algorithm>,
+    /// For md5, sha, sha256 and sha512: its salt_position. In EMQX 4 it is prefix.
+    #[arg(long, value_enum, value_name = "POSITION", conflicts_with = "mosquitto")]
+    salt_position: Option<SaltPosition>,
+    /// For pbkdf2: its mac_fun.
+    #[arg(long, value_name = "NAME", conflicts_with = "mosquitto",
+        value_parser = ["md5", "sha", "sha224", "sha256", "sha384", "sha512"])]
+    mac_fun: Option<String>,
+    /// For pbkdf2: its iterations.
+    #[arg(long, value_name = "COUNT", conflicts_with = "mosquitto")]
+    iterations: Option<u32>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Algorithm {
+    Md5,
+    Sha,
+    Sha256,
+    Sha512,
+    Bcrypt,
+    Pbkdf2,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum SaltPosition {
+    Prefix,
+    Suffix,
+    Disable,
+}
+
+/// How the hashes of a file were made.
+pub(super) struct Scheme {
+    /// What a stored hash has before its salt; `None` for bcrypt, whose text is stored as it is.
+    head: Option<String>,
+    is_salted: bool,
+}
+
+/// A user of a file. Never `Debug`.
+pub(super) struct EmqxUser {
+    /// Such as `line 3`.
+    pub(super) place: String,
+    pub(super) user: ImportedUser,
+    pub(super) is_superuser: bool,
+}
+
+type Entry = (String, Map<String, Value>);
+
+/// The users of a file, in its order. The error names the first that is bad.
+pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, String> {
+    let text = std::str::from_utf8(file).map_err(|_| {
+        "the file is not UTF-8; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`"
+    })?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let entries = match text.trim_start().starts_with(['[', '{']) {
+        true => json_entries(text)?,
+        false => csv_entries(text)?,
+    };
+    let mut names = HashSet::new();
+    let users = entries.into_iter().map(|(place, fields)| {
+        let (user, is_superuser) = user_of(&fields, scheme).map_err(|why| format!("{place}: {why}"))?;
+        if !names.insert(user.name.clone()) {
+            return Err(format!("{place}: the user is listed twice"));
+        }
+        Ok(EmqxUser {
+            place,
+            user,
+            is_superuser,
+        })
+    });
+    users.collect()
+}
+
+fn json_entries(text: &str) -> Result<Vec<Entry>, String> {
+    let list = match serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))? {
+        Value::Object(mut export) => export.remove("auth_mnesia"),
+        other => Some(other),
+    };
+    let Some(Value::Array(list)) = list else {
+        return Err("expected a list of users, or an export of EMQX 4 with `auth_mnesia`".to_owned());
+    };
+    let entries = (1_usize..).zip(list).map(|(number, entry)| match entry {
+        Value::Object(fields) => Ok((format!("user {number}"), fields)),
+        _ => Err(format!("user {number}: expected an object")),
+    });
+    entries.collect()
+}
+
+fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
+    let lines = (1_usize..).zip(text.lines());
+    let mut lines = lines.filter(|(_, line)| !line.trim().is_empty());
+    let Some((_, header)) = lines.next() else {
+        return Ok(Vec::new());
+    };
+    let names = csv_fields(header).filter(|names| names.contains(&"user_id"));
+    let names = names.ok_or("expected the header user_id,password_hash,salt,is_superuser")?;
+    let entries = lines.map(|(number, line)| {
+        let values = csv_fields(line).filter(|values| values.len() == names.len());
+        let expected = || format!("line {number}: expected {} fields without commas", names.len());
+        let pairs = names.iter().zip(values.ok_or_else(expected)?);
+        let fields = pairs.map(|(name, value)| ((*name).to_owned(), Value::from(value)));
+        Ok((format!("line {number}"), fields.collect()))
+    });
+    entries.collect()
+}
+
+/// `None` if a field has a quotation mark other than those around it.
+fn csv_fields(line: &str) -> Option<Vec<&str>> {
+    let fields = line.split(',').map(str::trim).map(|field| {
+        let inner = field.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+        Some(inner.unwrap_or(field)).filter(|it| !it.contains('"'))
+    });
+    fields.collect()
+}
+
+/// The user, and whether it is a super user.
+fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser, bool), String> {
+    let text = |name: &str| {
+        let value = fields.get(name).and_then(Value::as_str);
+        value.ok_or_else(|| format!("expected the text `{name}`"))
+    };
+    let (name, hash) = if fields.contains_key("login") {
+        if text("type")? != "username" {
+            return Err("its login is a client id, and Mainstem logs in by user name".to_owned());
+        }
+        let password = STANDARD.decode(text("password")?).unwrap_or_default();
+        let split = password.split_at_checked(V4_SALT_BYTES);
+        let (salt, hash) = split.ok_or("the password is not base64 of a salt and a hash")?;
+        if !scheme.head.as_ref().is_some_and(|it| it.ends_with("$prefix")) || !scheme.is_salted {
+            return Err("an export of EMQX 4 needs --salt-position prefix".to_owned());
+        }
+        (text("login")?, scheme.stored(salt, &String::from_utf8_lossy(hash))?)
+    } else if fields.contains_key("password") && !fields.contains_key("password_hash") {
+        return Err("the password is in clear text: use `mainstem user add --password-stdin`".to_owned());
+    } else {
+        let salt = match fields.get("salt") {
+            None | Some(Value::Null) => "",
+            Some(_) => text("salt")?,
+        };
+        (text("user_id")?, scheme.stored(salt.as_bytes(), text("password_hash")?)?)
+    };
+    let user = ImportedUser {
+        name: name.to_owned(),
+        hash,
+    };
+    user.check()?;
+    let flag = fields.get("is_superuser");
+    let is_superuser = flag.is_some_and(|it| *it == true || *it == "true" || *it == "1" || *it == 1);
+    Ok((user, is_superuser))
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
+    let pairs = text.as_bytes().chunks(2);
+    pairs
+        .map(|pair| Some((digit(pair.first()?)? << 4) | digit(pair.get(1)?)?))
+        .collect()
+}
+
+// === impl HashArguments ===
+
+impl HashArguments {
+    /// Nothing has a default: with a wrong guess the import would succeed, and every login fail.
+    pub(super) fn scheme(&self) -> Result<Scheme, &'static str> {
+        let digest = match self.algorithm.ok_or("--emqx needs --algorithm")? {
+            Algorithm::Md5 => "md5",
+            Algorithm::Sha => "sha",
+            Algorithm::Sha256 => "sha256",
+            Algorithm::Sha512 => "sha512",
+            Algorithm::Bcrypt => "bcrypt",
+            Algorithm::Pbkdf2 => "pbkdf2",
+        };
+        let head = match (digest, self.salt_position, &self.mac_fun, self.iterations) {
+            ("bcrypt", None, None, None) => None,
+            ("bcrypt", ..) => return Err("bcrypt takes no further options"),
+            ("pbkdf2", None, Some(mac), Some(count)) => Some(format!("$pbkdf2${mac}${count}")),
+            ("pbkdf2", ..) => return Err("pbkdf2 takes --mac-fun and --iterations, and nothing else"),
+            (_, Some(SaltPosition::Suffix), None, None) => Some(format!("$salted${digest}$suffix")),
+            (_, Some(_), None, None) => Some(format!("$salted${digest}$prefix")),
+            _ => return Err("this algorithm takes --salt-position, and nothing else"),
+        };
+        let is_salted = self.salt_position != Some(SaltPosition::Disable);
+        Ok(Scheme { head, is_salted })
+    }
+}
+
+// === impl Scheme ===
+
+impl Scheme {
+    /// The hash as a node stores it.
+    fn stored(&self, salt: &[u8], hash: &str) -> Result<String, String> {
+        let Some(head) = &self.head else {
+            return match hash.starts_with("$2") {
+                true => Ok(hash.to_owned()),
+                false => Err("the hash is not one of bcrypt; check --algorithm".to_owned()),
+            };
+        };
+        let hash = from_hex(hash).ok_or("the hash is not hexadecimal; check --algorithm")?;
+        let salt = STANDARD.encode(if self.is_salted { salt } else { &[] });
+        Ok(format!("{head}${salt}${}", STANDARD.encode(hash)))
+    }
+}
