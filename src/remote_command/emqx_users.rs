@@ -26,7 +26,12 @@ pub(crate) struct HashArguments {
     #[arg(long, value_enum, conflicts_with = "mosquitto")]
     algorithm: Option<Algorithm>,
     /// For md5, sha, sha256 and sha512: its salt_position. In EMQX 4 it is prefix.
-    #[arg(long, value_enum, value_name = "POSITION", conflicts_with = "mosquitto")]
+    #[arg(
+        long,
+        value_enum,
+        value_name = "POSITION",
+        conflicts_with = "mosquitto"
+    )]
     salt_position: Option<SaltPosition>,
     /// For pbkdf2: its mac_fun.
     #[arg(long, value_name = "NAME", conflicts_with = "mosquitto",
@@ -83,7 +88,8 @@ pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, Strin
     };
     let mut names = HashSet::new();
     let users = entries.into_iter().map(|(place, fields)| {
-        let (user, is_superuser) = user_of(&fields, scheme).map_err(|why| format!("{place}: {why}"))?;
+        let (user, is_superuser) =
+            user_of(&fields, scheme).map_err(|why| format!("{place}: {why}"))?;
         if !names.insert(user.name.clone()) {
             return Err(format!("{place}: the user is listed twice"));
         }
@@ -102,7 +108,9 @@ fn json_entries(text: &str) -> Result<Vec<Entry>, String> {
         other => Some(other),
     };
     let Some(Value::Array(list)) = list else {
-        return Err("expected a list of users, or an export of EMQX 4 with `auth_mnesia`".to_owned());
+        return Err(
+            "expected a list of users, or an export of EMQX 4 with `auth_mnesia`".to_owned(),
+        );
     };
     let entries = (1_usize..).zip(list).map(|(number, entry)| match entry {
         Value::Object(fields) => Ok((format!("user {number}"), fields)),
@@ -121,7 +129,12 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
     let names = names.ok_or("expected the header user_id,password_hash,salt,is_superuser")?;
     let entries = lines.map(|(number, line)| {
         let values = csv_fields(line).filter(|values| values.len() == names.len());
-        let expected = || format!("line {number}: expected {} fields without commas", names.len());
+        let expected = || {
+            format!(
+                "line {number}: expected {} fields without commas",
+                names.len()
+            )
+        };
         let pairs = names.iter().zip(values.ok_or_else(expected)?);
         let fields = pairs.map(|(name, value)| ((*name).to_owned(), Value::from(value)));
         Ok((format!("line {number}"), fields.collect()))
@@ -151,18 +164,31 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
         let password = STANDARD.decode(text("password")?).unwrap_or_default();
         let split = password.split_at_checked(V4_SALT_BYTES);
         let (salt, hash) = split.ok_or("the password is not base64 of a salt and a hash")?;
-        if !scheme.head.as_ref().is_some_and(|it| it.ends_with("$prefix")) || !scheme.is_salted {
+        if !scheme
+            .head
+            .as_ref()
+            .is_some_and(|it| it.ends_with("$prefix"))
+            || !scheme.is_salted
+        {
             return Err("an export of EMQX 4 needs --salt-position prefix".to_owned());
         }
-        (text("login")?, scheme.stored(salt, &String::from_utf8_lossy(hash))?)
+        (
+            text("login")?,
+            scheme.stored(salt, &String::from_utf8_lossy(hash))?,
+        )
     } else if fields.contains_key("password") && !fields.contains_key("password_hash") {
-        return Err("the password is in clear text: use `mainstem user add --password-stdin`".to_owned());
+        return Err(
+            "the password is in clear text: use `mainstem user add --password-stdin`".to_owned(),
+        );
     } else {
         let salt = match fields.get("salt") {
             None | Some(Value::Null) => "",
             Some(_) => text("salt")?,
         };
-        (text("user_id")?, scheme.stored(salt.as_bytes(), text("password_hash")?)?)
+        (
+            text("user_id")?,
+            scheme.stored(salt.as_bytes(), text("password_hash")?)?,
+        )
     };
     let user = ImportedUser {
         name: name.to_owned(),
@@ -170,7 +196,8 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
     };
     user.check()?;
     let flag = fields.get("is_superuser");
-    let is_superuser = flag.is_some_and(|it| *it == true || *it == "true" || *it == "1" || *it == 1);
+    let is_superuser =
+        flag.is_some_and(|it| *it == true || *it == "true" || *it == "1" || *it == 1);
     Ok((user, is_superuser))
 }
 
@@ -199,7 +226,9 @@ impl HashArguments {
             ("bcrypt", None, None, None) => None,
             ("bcrypt", ..) => return Err("bcrypt takes no further options"),
             ("pbkdf2", None, Some(mac), Some(count)) => Some(format!("$pbkdf2${mac}${count}")),
-            ("pbkdf2", ..) => return Err("pbkdf2 takes --mac-fun and --iterations, and nothing else"),
+            ("pbkdf2", ..) => {
+                return Err("pbkdf2 takes --mac-fun and --iterations, and nothing else");
+            }
             (_, Some(SaltPosition::Suffix), None, None) => Some(format!("$salted${digest}$suffix")),
             (_, Some(_), None, None) => Some(format!("$salted${digest}$prefix")),
             _ => return Err("this algorithm takes --salt-position, and nothing else"),

@@ -215,9 +215,12 @@ fn import_emqx(
         name: &it.user.name,
         hash: &it.user.hash,
     });
-    let code = import(options, (&client, path), &Vec::from_iter(users), |index, text| {
-        CommandError::file(path, format!("{}: {text}", found[index].place))
-    })?;
+    let code = import(
+        options,
+        (&client, path),
+        &Vec::from_iter(users),
+        |index, text| CommandError::file(path, format!("{}: {text}", found[index].place)),
+    )?;
     for super_user in found.iter().filter(|it| it.is_superuser) {
         output::warn(&format!(
             "{} is a super user in EMQX, and has no rights here until an ACL gives them",
@@ -278,7 +281,11 @@ fn send(
 }
 
 /// Names the line of the user that the node has rejected.
-fn with_line(error: CommandError, batch: &[PasswordLine<'_>], bad_line: &impl Fn(usize, String) -> CommandError) -> CommandError {
+fn with_line(
+    error: CommandError,
+    batch: &[PasswordLine<'_>],
+    bad_line: &impl Fn(usize, String) -> CommandError,
+) -> CommandError {
     if let CommandError::Rejected { reason, index, .. } = &error
         && let Some(user) = index.and_then(|index| batch.get(index))
     {
@@ -326,7 +333,11 @@ impl Action for UserAction {
             }
             Self::List => list(options),
             Self::Test(arguments) => arguments.run(options),
-            Self::Import { mosquitto, emqx, hashes } => match (mosquitto, emqx) {
+            Self::Import {
+                mosquitto,
+                emqx,
+                hashes,
+            } => match (mosquitto, emqx) {
                 (Some(path), _) => import_mosquitto(options, path),
                 (None, Some(path)) => import_emqx(options, path, hashes),
                 (None, None) => Err(CommandError::Usage("give --mosquitto or --emqx".to_owned())),

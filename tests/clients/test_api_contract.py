@@ -121,6 +121,8 @@ def walk_mqtt(api):
         until(lambda: api.get_status("/mqtt/presence", client="pump") == 200, "the record of a connected client")
         api.get("/mqtt/retained/show", topic="pumps/2")
         api.post("/mqtt/retained/delete", topic="pumps/2")
+        api.post("/mqtt/publish", topic="$delayed/3600/pumps/2", payload={"text": "on"})
+        api.post("/mqtt/delayed/cancel", id=api.items("/mqtt/delayed")[0]["id"])
         api.post("/mqtt/clients/kick", client_id="pump")
     assert any(event["message"] for event in api.get("/mqtt/traces/events", id=trace)["items"])
     api.post("/mqtt/traces/stop", id=trace)
@@ -173,7 +175,7 @@ def walk_restore(api, catalog):
 
 
 def test_every_route_answers_as_described(make_secured, make_store):
-    settings = make_store("api-walk").settings()
+    settings = make_store("api-walk").settings() | {"mqtt.emqx.topics": "true"}
     api = Api(make_secured("api-walk", settings))
     for path in ("", "openapi.yaml", "info", "healthz", "readyz", "metrics", "status", "traffic", "denials"):
         api.get(f"/{path}")

@@ -123,8 +123,21 @@ mod tests {
     #[test]
     fn a_delay_is_a_number_and_a_topic() {
         let (seconds, topic) = (15, "a//b");
-        assert_eq!(Delay::parse("$delayed/015/a//b"), Some(Delay { seconds, topic }));
-        for bad in ["", "/", "/5", "/5/", "//a", "/+5/a", "/-5/a", "/1.5/a", "/5/$delayed/5/a"] {
+        assert_eq!(
+            Delay::parse("$delayed/015/a//b"),
+            Some(Delay { seconds, topic })
+        );
+        for bad in [
+            "",
+            "/",
+            "/5",
+            "/5/",
+            "//a",
+            "/+5/a",
+            "/-5/a",
+            "/1.5/a",
+            "/5/$delayed/5/a",
+        ] {
             assert_eq!(Delay::parse(&format!("$delayed{bad}")), None, "{bad}");
         }
     }

@@ -328,9 +328,9 @@ impl Publisher {
                 };
                 (self.delayed_append(&publish, &from)?, None)
             } else {
-                let admitted = self
-                    .retained
-                    .admit(&mut publish, client_id, sender.must_keep_retain);
+                let admitted =
+                    self.retained
+                        .admit(&mut publish, client_id, sender.must_keep_retain);
                 let candidate = admitted.await?;
                 let rights = rights.filter(|_| publish.retain);
                 let note = rights.and_then(|it| it.retained_note(&publish.topic, kind));
@@ -379,7 +379,9 @@ impl Publisher {
         if self.delayed.topics.delays(mqtt_topic) {
             return Box::pin(self.delayed_destination(caller, mqtt_topic, rights)).await;
         }
-        self.delayed.topics.note_publish(&caller.client_id, mqtt_topic);
+        self.delayed
+            .topics
+            .note_publish(&caller.client_id, mqtt_topic);
         let routed = self
             .router
             .stamped_route(&caller.client_id, mqtt_topic, rights);

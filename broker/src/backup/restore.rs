@@ -165,7 +165,8 @@ impl Broker {
         }
         self.restore_routes(catalog).await?;
         if catalog.has(Store::Delayed) {
-            InternalTopic::create(&self.core, mqtt::DELAYED_TOPIC, mqtt::DELAYED_PARTITIONS).await?;
+            InternalTopic::create(&self.core, mqtt::DELAYED_TOPIC, mqtt::DELAYED_PARTITIONS)
+                .await?;
         }
         Ok(Restored { run, warnings })
     }

@@ -169,7 +169,12 @@ impl Broker {
             lines: Lines::default(),
         };
         writer.write(Line::FIRST).await?;
-        for store in [Store::Users, Store::Sessions, Store::Retained, Store::Delayed] {
+        for store in [
+            Store::Users,
+            Store::Sessions,
+            Store::Retained,
+            Store::Delayed,
+        ] {
             for partition in 0..store.partition_count(&self.core) {
                 for chunk in self.chunks(store, partition).await? {
                     writer.write(Line::Records(chunk)).await?;

@@ -159,7 +159,12 @@ impl Delayed {
             return Err(self.reject(from.client_id, reason));
         }
         // Those in flight may fail, so they only make it wait.
-        if exceeds(stored.0 + accepted.in_flight.len(), stored.1 + accepted.bytes).is_some() {
+        if exceeds(
+            stored.0 + accepted.in_flight.len(),
+            stored.1 + accepted.bytes,
+        )
+        .is_some()
+        {
             let reason = "delayed messages in flight may reach a limit of mqtt.delayed.max.*";
             return Err(PublishError::Transient(reason.to_owned()));
         }
@@ -206,7 +211,10 @@ impl Publisher {
     ) -> Result<Append, PublishError> {
         let scheduled = self.delayed.schedule(&publish.topic);
         let (target, due_ms) = scheduled.map_err(|why| self.delayed.reject(from.client_id, why))?;
-        let (rights, kind) = (from.rights.filter(|_| publish.retain), PublishKind::new(publish.qos, true));
+        let (rights, kind) = (
+            from.rights.filter(|_| publish.retain),
+            PublishKind::new(publish.qos, true),
+        );
         let envelope = Envelope {
             note: rights.and_then(|rights| rights.retained_note(target, kind)),
             publish: Publish {
@@ -234,10 +242,7 @@ impl Publisher {
     }
 
     /// Rejects now what its topic would reject as too large when it is due.
-    fn check_fits(
-        &self,
-        envelope: &Envelope,
-    ) -> Result<(), PublishError> {
+    fn check_fits(&self, envelope: &Envelope) -> Result<(), PublishError> {
         let (publish, author) = (&envelope.publish, envelope.author());
         let Some(destination) = self.known_destination(&publish.topic) else {
             return Ok(());

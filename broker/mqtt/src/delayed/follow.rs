@@ -193,7 +193,9 @@ impl Follower<'_> {
 
     fn show_totals(&self) {
         let (metrics, (messages, bytes)) = (&self.delayed.metrics, self.delayed.totals());
-        metrics.messages.set(i64::try_from(messages).unwrap_or(i64::MAX));
+        metrics
+            .messages
+            .set(i64::try_from(messages).unwrap_or(i64::MAX));
         metrics.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 }

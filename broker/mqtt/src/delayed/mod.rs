@@ -35,11 +35,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::{accept::Accepted, metrics::DelayedMetrics, table::Table, term::Term};
 pub(crate) use self::{
     accept::Submitter,
     records::{Envelope, Id},
 };
-use self::{accept::Accepted, metrics::DelayedMetrics, table::Table, term::Term};
 use crate::emqx::EmqxTopics;
 
 /// The internal topic of delayed messages.

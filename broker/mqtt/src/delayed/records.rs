@@ -149,7 +149,9 @@ impl Envelope {
 impl Intent {
     pub(super) fn record(&self, lane: Lane) -> KeyValue {
         let mut writer = Writer::new(VERSION);
-        writer.i64(self.since_ms).varint(self.partitions.len() as u64);
+        writer
+            .i64(self.since_ms)
+            .varint(self.partitions.len() as u64);
         for (id, partition) in &self.partitions {
             writer.i64(id.due_ms).u64(id.number).partition(*partition);
         }

@@ -87,7 +87,9 @@ impl<'a> Round<'a> {
 
     pub(super) async fn run(mut self) -> Result<(), PublishError> {
         if self.hub.rules.as_ref().is_some_and(|it| !it.knows_users()) {
-            return Err(PublishError::Transient("the users are not loaded".to_owned()));
+            return Err(PublishError::Transient(
+                "the users are not loaded".to_owned(),
+            ));
         }
         let now_ms = self.hub.core.env.wall_ms();
         let (due, earlier) = self.term.table.lock().next_round(self.lane, now_ms);
@@ -215,7 +217,10 @@ impl<'a> Round<'a> {
         let (chain, mut tickets) = (AppendChain::default(), Vec::new());
         for one in planned {
             let ticket = self.append(&one, &chain).await;
-            let is_last = matches!(ticket, Err(PublishError::Transient(_) | PublishError::Fenced));
+            let is_last = matches!(
+                ticket,
+                Err(PublishError::Transient(_) | PublishError::Fenced)
+            );
             tickets.push((one, ticket));
             if is_last {
                 break;
@@ -247,14 +252,19 @@ impl<'a> Round<'a> {
         let (destination, mut publish) = (&planned.destination, envelope.publish.clone());
         let mut to = publisher.partition(destination, &publish.topic)?;
         to.access = to.access.in_chain(Some(chain.clone()));
-        let admitted = publisher.retained.admit(&mut publish, &envelope.client_id, false);
+        let admitted = publisher
+            .retained
+            .admit(&mut publish, &envelope.client_id, false);
         let candidate = admitted.await?;
         let author = envelope.author();
         let identity = Some(self.term.identity(self.lane, planned.id));
         let append = publisher.append_of(&publish, destination, author, identity, Ack::Durable)?;
         let append = append.with_doubt(planned.doubt);
         let enqueued = publisher.enqueue(&to, append, candidate, None).await?;
-        Ok(MessageTicket(enqueued, destination.partition_id(&publish.topic)))
+        Ok(MessageTicket(
+            enqueued,
+            destination.partition_id(&publish.topic),
+        ))
     }
 
     /// Deletes messages, and counts them.
@@ -264,7 +274,10 @@ impl<'a> Round<'a> {
         }
         let tombstones = finished.iter().map(|it| it.id.tombstone()).collect();
         self.term.write(tombstones).await?;
-        for Finished { envelope, error, .. } in finished {
+        for Finished {
+            envelope, error, ..
+        } in finished
+        {
             let Some(why) = error else {
                 self.hub.publisher.delayed.metrics.published.inc();
                 continue;

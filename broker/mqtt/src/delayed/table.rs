@@ -66,7 +66,9 @@ impl Table {
     }
 
     pub(super) fn page(&self, after: Option<Id>, count: usize) -> Vec<(Id, Bytes)> {
-        let rest = self.messages.range((after.map_or(Unbounded, Excluded), Unbounded));
+        let rest = self
+            .messages
+            .range((after.map_or(Unbounded, Excluded), Unbounded));
         let first = rest.take(count);
         first.map(|(id, (_, value))| (*id, value.clone())).collect()
     }
@@ -159,7 +161,10 @@ mod tests {
             apply(&mut table, &message(due_ms));
         }
         assert_eq!(table.totals().0, 290);
-        assert_eq!((round(&table, 9), round(&table, 11)), (vec![], vec![10, 11]));
+        assert_eq!(
+            (round(&table, 9), round(&table, 11)),
+            (vec![], vec![10, 11])
+        );
         assert_eq!(round(&table, 999).len(), ROUND_MESSAGES_MAX);
 
         let partition = PartitionId {

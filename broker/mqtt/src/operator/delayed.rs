@@ -216,7 +216,9 @@ impl MqttAdmin {
             done.too_late += too_late;
         }
         // No leader has reported on the rest: they are published by now, or their leader is missing.
-        let rest = ids.len().saturating_sub(done.cancelled + done.too_late - before);
+        let rest = ids
+            .len()
+            .saturating_sub(done.cancelled + done.too_late - before);
         let delayed = &self.0.hub.publisher.delayed;
         if rest > 0 {
             let is_complete = delayed.catch_up().await;
@@ -238,7 +240,8 @@ impl MqttAdmin {
     pub(super) async fn cancel_here(&self, ids: &[String]) -> Result<Answer, Error> {
         let ids: Result<Vec<Id>, Error> = ids.iter().map(|id| parse_id(id)).collect();
         let outcome = self.0.hub.publisher.delayed.cancel(&ids?).await;
-        let failed = |error| Error::Unavailable(format!("failed to store the cancellation: {error}"));
+        let failed =
+            |error| Error::Unavailable(format!("failed to store the cancellation: {error}"));
         let (cancelled, too_late) = outcome.map_err(failed)?;
         Ok(Answer::Cancelled(cancelled, too_late))
     }

@@ -249,7 +249,11 @@ impl Session {
     }
 
     #[cold]
-    fn delayed_append(&self, publish: &Publish, begun: Option<Turn>) -> Result<Append, PublishError> {
+    fn delayed_append(
+        &self,
+        publish: &Publish,
+        begun: Option<Turn>,
+    ) -> Result<Append, PublishError> {
         let (caller, rights) = self.caller_and_rights()?;
         let from = Submitter {
             client_id: self.client_id(),

@@ -414,7 +414,11 @@ impl Hub {
         for filter in &mut filters {
             // One from the time before `mqtt.emqx.topics` is stored as it was written.
             if let Some(shared) = self.publisher.delayed.topics.shared(filter)
-                && !entry.state.lock().subscriptions.contains_key(filter.as_str())
+                && !entry
+                    .state
+                    .lock()
+                    .subscriptions
+                    .contains_key(filter.as_str())
             {
                 *filter = shared;
             }

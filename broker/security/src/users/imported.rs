@@ -131,18 +131,26 @@ impl ImportedHash {
         let (function, allowed) = match (kind, option) {
             ("salted", "prefix" | "suffix") => {
                 let is_prefix = option == "prefix";
-                (Function::Salted { digest, is_prefix }, digest.size()..=digest.size())
+                (
+                    Function::Salted { digest, is_prefix },
+                    digest.size()..=digest.size(),
+                )
             }
             ("salted", _) => return Err("the salt is a prefix or a suffix".to_owned()),
             _ => {
                 let iterations = number("iterations", option, PBKDF2_ITERATIONS)?;
-                (Function::Pbkdf2With { digest, iterations }, PLUGIN_HASH_BYTES)
+                (
+                    Function::Pbkdf2With { digest, iterations },
+                    PLUGIN_HASH_BYTES,
+                )
             }
         };
         let hash = decode("hash", hash, 0..=TEXT_BYTES_MAX)?;
         if !allowed.contains(&hash.len()) {
             let bytes = hash.len();
-            return Err(format!("a hash of {bytes} bytes does not fit {kind} {name}"));
+            return Err(format!(
+                "a hash of {bytes} bytes does not fit {kind} {name}"
+            ));
         }
         Ok(Self {
             function,
@@ -181,7 +189,8 @@ impl ImportedHash {
             }
             Function::Pbkdf2With { digest, iterations } => {
                 let (mut hash, count) = (vec![0; self.hash.len()], *iterations as usize);
-                let hashed = openssl::pkcs5::pbkdf2_hmac(password, &self.salt, count, *digest, &mut hash);
+                let hashed =
+                    openssl::pkcs5::pbkdf2_hmac(password, &self.salt, count, *digest, &mut hash);
                 hashed.is_ok() && are_equal(&hash, &self.hash)
             }
             Function::Bcrypt(text) => bcrypt::verify(password, text).unwrap_or(false),

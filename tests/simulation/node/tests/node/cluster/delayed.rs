@@ -71,7 +71,11 @@ impl Device {
         assert_eq!(times.len(), self.sent_after_ms.len());
         for ((offset, time_ms), sent_ms) in times.iter().zip(&self.sent_after_ms) {
             let early_ms = sent_ms + self.delay_ms - time_ms;
-            assert!(early_ms <= 0, "{}: offset {offset} is {early_ms} ms early", self.topic);
+            assert!(
+                early_ms <= 0,
+                "{}: offset {offset} is {early_ms} ms early",
+                self.topic
+            );
         }
     }
 }
@@ -122,7 +126,11 @@ fn run(seed: u64) {
             assert!(waiting < 1.0, "{waiting} messages still wait at {host:?}");
         }
         for device in &devices {
-            assert!(device.sent_after_ms.len() >= MESSAGES_MIN, "{}", device.topic);
+            assert!(
+                device.sent_after_ms.len() >= MESSAGES_MIN,
+                "{}",
+                device.topic
+            );
             Box::pin(device.check(&door)).await;
         }
     });
