@@ -77,7 +77,9 @@ impl Term {
             let sleep = env.sleep(Duration::from_millis(sleep_ms.unwrap_or(0).unsigned_abs()));
             tokio::select! {
                 biased;
-                Some(lane) = rounds.next() => _ = busy.remove(&lane),
+                Some(lane) = rounds.next() => {
+                    busy.remove(&lane);
+                }
                 _ = applied.changed() => {}
                 () = sleep, if sleep_ms.is_some() => {}
             }
