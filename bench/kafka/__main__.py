@@ -14,6 +14,7 @@ SUITE = Suite(
     work={
         "transactions": lambda context, _: transactions.run(context),
         "partitions": lambda context, _: partitions.run(context),
+        "waiting": lambda context, _: partitions.run_waiting(context),
         "fairness": lambda context, _: fairness.run(context),
     },
     free_bytes_min=lambda names: 8 << 30,

@@ -14,7 +14,7 @@ from confluent_kafka.cimpl import NewTopic
 from ..core import process, targets, topics, wire
 from ..core.context import ClientError, Context, say
 from . import brokers, neighbours
-from .sections import MAINSTEM, Scale
+from .sections import MAINSTEM, WAITING_CPU, Scale
 
 SECTION = "partitions"
 TOPICS, PARTITIONS_PER_TOPIC, GROUPS_PER_TOPIC = 100, 100, 5
@@ -25,7 +25,7 @@ RECORDS_PER_PARTITION = BATCHES * RECORDS_PER_BATCH
 # Of 1 MB each.
 BURST_BATCHES = 300
 READERS_AT_ONCE = 100
-IDLE_S = 4.0
+SETTLE_S, IDLE_S = 3.0, 4.0
 LIMIT_S = 120.0
 
 
@@ -34,26 +34,40 @@ def run(context: Context) -> None:
     context.cell(SECTION, MAINSTEM, list(Scale), partial(measure, context))
 
 
-def measure(context: Context) -> dict[str, float]:
+def run_waiting(context: Context) -> None:
+    """The same groups on empty partitions, without the other figures."""
+    with brokers.node(context, "always") as node:
+        _, groups = create_topics(context, node)
+        with caught_up(node, groups, 0):
+            time.sleep(SETTLE_S)
+            for _ in range(context.rounds):
+                context.results.add("waiting", MAINSTEM, {WAITING_CPU: idle_percent(node)})
+
+
+def create_topics(context: Context, node: targets.Mainstem) -> tuple[list[str], dict[str, str]]:
+    """Returns their names, and the topic of each group."""
     names = [f"many-{number}" for number in range(int(TOPICS * context.scale))]
-    groups = {f"{name}-{number}": name for name in names for number in range(GROUPS_PER_TOPIC)}
+    admin = topics.admin(node.kafka_port)
+    for created in admin.create_topics([NewTopic(name, PARTITIONS_PER_TOPIC, 1) for name in names]).values():
+        created.result(LIMIT_S)
+    return names, {f"{name}-{number}": name for name in names for number in range(GROUPS_PER_TOPIC)}
+
+
+def measure(context: Context) -> dict[str, float]:
     rows: dict[str, float] = {}
     with brokers.node(context, "always") as node:
-        admin = topics.admin(node.kafka_port)
-        for created in admin.create_topics([NewTopic(name, PARTITIONS_PER_TOPIC, 1) for name in names]).values():
-            created.result(LIMIT_S)
+        names, groups = create_topics(context, node)
         fill(node, names)
         rows[Scale.IDLE_CPU] = idle_percent(node)
         rows[Scale.WITH_DATA] = megabytes(node, "VmRSS")
         say(f"starting {len(groups)} groups")
-        with caught_up(node, groups):
+        with caught_up(node, groups, RECORDS_PER_PARTITION):
             rows[Scale.POLLED_CPU] = idle_percent(node)
             rows[Scale.WITH_GROUPS] = megabytes(node, "VmRSS")
             rows[Scale.DESCRIPTORS] = len(os.listdir(f"/proc/{node.pid}/fd"))
             rows[Scale.THREADS] = len(os.listdir(f"/proc/{node.pid}/task"))
             burst(node, int(BURST_BATCHES * context.scale))
             rows[Scale.PEAK] = megabytes(node, "VmHWM")
-        del admin
         began = time.monotonic()
         node.stop()
         rows[Scale.STOP] = time.monotonic() - began
@@ -96,8 +110,8 @@ def burst(node: targets.Mainstem, batches: int) -> None:
 
 
 @contextmanager
-def caught_up(node: targets.Mainstem, groups: dict[str, str]) -> Iterator[None]:
-    """Each group has one member, which has read its topic and committed, and goes on fetching."""
+def caught_up(node: targets.Mainstem, groups: dict[str, str], records: int) -> Iterator[None]:
+    """Each group has one member, which has read and committed `records` of each partition, and goes on fetching."""
     settings = {
         "bootstrap.servers": f"127.0.0.1:{node.kafka_port}",
         "auto.offset.reset": "earliest",
@@ -106,20 +120,21 @@ def caught_up(node: targets.Mainstem, groups: dict[str, str]) -> Iterator[None]:
     consumers = [Consumer({**settings, "group.id": group}) for group in groups]
     with ThreadPoolExecutor(READERS_AT_ONCE) as pool:
         try:
-            list(pool.map(partial(catch_up, time.monotonic() + LIMIT_S), consumers, groups.values()))
+            list(pool.map(partial(catch_up, time.monotonic() + LIMIT_S, records), consumers, groups.values()))
             yield
         finally:
             list(pool.map(Consumer.close, consumers))
 
 
-def catch_up(deadline: float, consumer: Consumer, topic: str) -> None:
+def catch_up(deadline: float, records: int, consumer: Consumer, topic: str) -> None:
     consumer.subscribe([topic])
-    unread = PARTITIONS_PER_TOPIC * RECORDS_PER_PARTITION
-    while unread:
+    unread = PARTITIONS_PER_TOPIC * records
+    while unread or not consumer.assignment():
         if time.monotonic() > deadline:
-            raise ClientError(f"a group has not read {unread} records")
-        unread -= sum(not message.error() for message in consumer.consume(unread, 1.0))
-    consumer.commit(asynchronous=False)
+            raise ClientError(f"a group has no partitions, or has not read {unread} records")
+        unread -= sum(not message.error() for message in consumer.consume(max(unread, 1), 0.2))
+    if records:
+        consumer.commit(asynchronous=False)
 
 
 def check_offsets(node: targets.Mainstem, groups: dict[str, str]) -> None:

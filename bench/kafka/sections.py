@@ -40,6 +40,9 @@ class Scale(StrEnum):
     START = "start to ready, s"
 
 
+WAITING_CPU = "CPU, % of a core"
+
+
 class Neighbour(StrEnum):
     """What runs beside the probe of `fairness`."""
 
@@ -69,6 +72,13 @@ SECTIONS = (
         "A group reads one topic and commits.",
     ),
     Section(
+        "waiting",
+        "500 groups that wait",
+        (MAINSTEM,),
+        (WAITING_CPU,),
+        "Default settings. Each group has one librdkafka consumer of 100 empty partitions.",
+    ),
+    Section(
         "fairness",
         "Latency beside a greedy client",
         (MAINSTEM, SLOWDOWN, KAFKA, RATIO, MQTT, MQTT_SLOWDOWN),
@@ -80,4 +90,5 @@ SECTIONS = (
 AIMS = {
     **{row: (RATIO, "least", 2, "") for row in TRANSACTIONS.values()},
     Scale.WITH_GROUPS: (MAINSTEM, "most", 300, ""),
+    WAITING_CPU: (MAINSTEM, "most", 10, ""),
 }

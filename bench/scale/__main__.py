@@ -18,6 +18,7 @@ from ..core.process import resident_mib
 from ..core.results import Section
 from ..core.run import Suite, main
 from ..speed.brokers import MAINSTEM_DEFAULT, Target, binary_of, running
+from . import changes
 
 TOPICS, PARTITIONS, REPLICAS = 10, 1000, 3
 LIMIT_S = 120
@@ -113,9 +114,9 @@ def run_creation(context: Context, _round: int) -> None:
 
 SUITE = Suite(
     program="CASE=scale scripts/bench",
-    description="Fail-over and memory with 10,000 partitions on three nodes; CPU to create topics and routes",
-    sections=(SECTION, CREATION),
-    work={"scale": run, "creation": run_creation},
+    description="Fail-over and memory with 10,000 partitions on three nodes; CPU of metadata changes",
+    sections=(SECTION, CREATION, changes.SECTION),
+    work={"scale": run, "creation": run_creation, "changes": changes.run},
     free_bytes_min=lambda names: 5 << 30,
     minutes=10,
     verdict=lambda results: results.verdict(AIMS),
