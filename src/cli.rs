@@ -68,6 +68,9 @@ pub(crate) enum Command {
     /// Inspect and manage the MQTT side of a running cluster.
     #[command(after_help = EXIT_CODES)]
     Mqtt(Invocation<MqttAction>),
+    /// Copy messages to and from another MQTT broker or a Kafka cluster, also across outages.
+    #[command(after_help = EXIT_CODES)]
+    Link(Invocation<crate::remote_command::link::LinkAction>),
     /// Show the cluster state, change broker configs, drain and remove nodes, or recover a majority.
     Cluster(Invocation<ClusterAction>),
     /// Back a running cluster up to an object store or a file.

@@ -41,6 +41,7 @@ fn main() -> ExitCode {
     exit_on_panic();
     let arguments = remote_command::hoist_command(std::env::args_os().collect());
     let arguments = remote_command::topic::rename_topic_configs(arguments);
+    let arguments = remote_command::link::rename_ca(arguments);
     match cli::parse(arguments).command {
         cli::Command::Init(arguments) => init::run(&arguments),
         cli::Command::Import(command) => import::run(&command),
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
         cli::Command::Acl(command) => command.run(),
         cli::Command::Quota(command) => command.run(),
         cli::Command::Ban(command) => command.run(),
+        cli::Command::Link(command) => command.run(),
         cli::Command::Mqtt(command) => command.run(),
         cli::Command::Cluster(command) => command.run(),
         cli::Command::Backup(command) => remote_command::exit_code(command.run()),

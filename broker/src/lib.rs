@@ -50,12 +50,12 @@ pub use mainstem_broker_mapping::{
     Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
 };
 pub use mainstem_broker_mqtt::{
-    Arrival, ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery, Disconnect,
-    Follower, Location, MessageTicket, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute,
-    OutboundPhase, Publish, PublishError, PublishTicket, Publisher, QOS2_UNANSWERED_MAX, Queued,
-    Rejection, Resume, RouteDecision, RouteInfo, RouteRule, Routes, STORED_PACKET_BYTES_MAX,
-    Sender, Session, SessionEvent, SubscribeFilter, SubscriptionIds, Traced, Tracer, Will,
-    mqtt_api,
+    AppendOrder, Arrival, ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery,
+    Disconnect, Follower, LINK_CLIENT_PREFIX, LinkStore, LinkView, Location, MessageTicket, Mqtt,
+    MqttAdmin, MqttStats, MqttTotals, NewRoute, OutboundPhase, Publish, PublishError,
+    PublishTicket, Publisher, QOS2_UNANSWERED_MAX, Queued, Rejection, Resume, RetainedPage,
+    RetainedRecord, RouteDecision, RouteInfo, RouteRule, Routes, STORED_PACKET_BYTES_MAX, Sender,
+    Session, SessionEvent, SubscribeFilter, SubscriptionIds, Traced, Tracer, Will, mqtt_api,
 };
 pub use mainstem_broker_security as security;
 use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Security};

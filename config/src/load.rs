@@ -33,10 +33,11 @@ pub(crate) const KAFKA_UNITS: [(&str, &str); 4] = [
 const INTERVAL_KEY: &str = "mainstem.flush.interval.ms";
 const KAFKA_INTERVAL_KEY: &str = "log.flush.interval.ms";
 /// The keys whose value is a path.
-const PATH_KEYS: [&str; 8] = [
+const PATH_KEYS: [&str; 9] = [
     "data.dir",
     "mainstem.audit.file",
     "mainstem.bootstrap.password.file",
+    "mainstem.link.secrets.dir",
     "mainstem.ssl.crl.location",
     "mainstem.ssl.key.location",
     "mqtt.tls.psk.file",

@@ -120,6 +120,8 @@ section! {
         tier: TierConfig,
         /// What concerns backups to an object store.
         backup: BackupConfig,
+        /// What concerns links to other brokers.
+        link: crate::link::LinkConfig,
         /// Which keys were set.
         explicit: ExplicitKeys,
     }

@@ -141,6 +141,7 @@ static KEYS: LazyLock<Vec<BrokerKey>> = LazyLock::new(|| {
     keys.extend(storage::keys(&defaults));
     keys.extend(tier::keys(&defaults));
     keys.extend(backup::keys(&defaults));
+    keys.extend(crate::link::keys(&defaults));
     let of_topics = topic::synonym_keys(&defaults);
     // A synonym that the storage section declares too is that section's key; `Config::settle`
     // copies it to the topic defaults.

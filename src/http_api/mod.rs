@@ -25,6 +25,7 @@ pub(crate) mod debug;
 mod dispatch;
 mod groups;
 pub(crate) mod health;
+pub(crate) mod links;
 mod login;
 pub(crate) mod mqtt;
 pub(crate) mod query;
@@ -84,6 +85,8 @@ pub(crate) struct Started {
     broker: Option<mainstem_broker::Broker>,
     /// `None` on a node that is not a broker.
     operator: Option<Operator>,
+    /// `None` on a node that is not a broker.
+    links: Option<mainstem_links::Links>,
 }
 
 // === impl Admin ===
@@ -132,6 +135,7 @@ impl Started {
             quotas: node.broker.as_ref().map(|broker| broker.quotas().clone()),
             broker: node.broker.clone(),
             operator: node.operator.clone(),
+            links: node.links.clone(),
         }
     }
 }

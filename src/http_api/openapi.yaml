@@ -996,6 +996,91 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such ban.}
         '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
         default: *rejected
+  /links:
+    get:
+      operationId: listLinks
+      summary: All links
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/Link'}}}}}
+        default: *rejected
+  /links/show:
+    get:
+      operationId: getLink
+      summary: A link
+      x-needs: describe
+      parameters: [{name: name, in: query, required: true, schema: {type: string}}]
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        default: *rejected
+  /links/add:
+    post:
+      operationId: addLink
+      summary: Add a link
+      description: Only a super user may change links. Unless `check` is false, the connection is tried first.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewLink'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: It exists.}
+        default: *rejected
+  /links/alter:
+    post:
+      operationId: alterLink
+      summary: Change some options of a link
+      description: Only a super user may change links.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkChange'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        default: *rejected
+  /links/pause:
+    post:
+      operationId: pauseLink
+      summary: Pause a link
+      description: Only a super user may change links.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkName'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        default: *rejected
+  /links/resume:
+    post:
+      operationId: resumeLink
+      summary: Resume a link
+      description: Only a super user may change links.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkName'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        default: *rejected
+  /links/skip:
+    post:
+      operationId: skipLinkRecord
+      summary: Pass the record at which a link is blocked
+      description: Only a super user may change links.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkName'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        '409': {$ref: '#/components/responses/Rejected', description: It is not blocked at a record.}
+        default: *rejected
+  /links/remove:
+    post:
+      operationId: removeLink
+      summary: Remove a link
+      description: Only a super user may change links.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkName'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/LinkName'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        default: *rejected
   /tier/status:
     get:
       operationId: listTierStatus
@@ -2064,6 +2149,46 @@ components:
       required: [kind, value, until_ms, seconds_left]
       properties: {kind: {$ref: '#/components/schemas/BanKind'}, value: {type: string},
         until_ms: {type: [integer, 'null']}, seconds_left: {type: [integer, 'null']}}
+
+    LinkOptions:
+      description: The options of `mainstem link add`. `from` is `now`, `earliest`, or a time in milliseconds as digits.
+      type: object
+      additionalProperties: false
+      required: [url]
+      properties: {url: {type: string}, out: {type: array, items: {type: string}}, in: {type: array, items: {type: string}},
+        local_prefix: {type: string}, remote_prefix: {type: string}, from: {type: string}, user: {type: string},
+        password_file: {type: string}, ca: {type: string}, cert: {type: string}, key: {type: string},
+        alpn: {type: array, items: {type: string}}, as: {type: string}, max_messages_per_second: {type: integer},
+        max_bytes_per_second: {type: integer}, protocol: {type: string, enum: ['5', 3.1.1]}, qos: {type: integer},
+        client_id: {type: string}, keep_alive: {type: integer}, max_inflight: {type: integer}, no_retain: {type: boolean},
+        sasl_mechanism: {type: string, enum: [PLAIN, SCRAM-SHA-256, SCRAM-SHA-512]}, create_topics: {type: boolean}}
+    Link:
+      description: The figures are null if the link's node did not answer. Counts begin when the link comes to that node.
+      type: object
+      required: [name, kind, options, node, state, last_error, blocked_record, lag_records, lag_seconds, sent, received, skipped]
+      properties: {name: {type: string}, kind: {type: string, enum: [mqtt, kafka]},
+        options: {$ref: '#/components/schemas/LinkOptions'}, node: {type: [integer, 'null']},
+        state: {type: string, enum: [connected, connecting, paused, blocked]}, last_error: {type: [string, 'null']},
+        blocked_record: {type: [string, 'null']}, lag_records: {type: [integer, 'null']},
+        lag_seconds: {type: [integer, 'null']}, sent: {type: [integer, 'null']}, received: {type: [integer, 'null']},
+        skipped: {type: object, additionalProperties: {type: integer}}, notes: {type: array, items: {type: string}}}
+    NewLink:
+      type: object
+      additionalProperties: false
+      required: [name, options]
+      properties: {name: {type: string}, options: {$ref: '#/components/schemas/LinkOptions'}, paused: {type: boolean},
+        check: {type: boolean}}
+    LinkChange:
+      description: '`options` has the keys of LinkOptions that change; null stands for the default.'
+      type: object
+      additionalProperties: false
+      required: [name, options]
+      properties: {name: {type: string}, options: {type: object, additionalProperties: true}, check: {type: boolean}}
+    LinkName:
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties: {name: {type: string}}
 
     TierStatus:
       type: object

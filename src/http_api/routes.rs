@@ -12,7 +12,7 @@ use super::{
     call::Call,
     changes, cluster,
     console::{self, File},
-    debug, groups, health,
+    debug, groups, health, links,
     mqtt::{self, act, inspect},
     quotas, records,
     reply::{Reply, as_json},
@@ -98,6 +98,18 @@ const VERSIONED: &[Route] = &[
     change("/mqtt/delayed/cancel", |call| {
         Box::pin(mqtt::delayed::cancel(call))
     }),
+    read("/links", |call| Box::pin(links::list(call))),
+    read("/links/show", |call| Box::pin(links::show(call))),
+    change("/links/add", |call| Box::pin(links::add(call))),
+    change("/links/alter", |call| Box::pin(links::alter(call))),
+    change("/links/pause", |call| {
+        Box::pin(links::set_paused(call, true))
+    }),
+    change("/links/resume", |call| {
+        Box::pin(links::set_paused(call, false))
+    }),
+    change("/links/skip", |call| Box::pin(links::skip(call))),
+    change("/links/remove", |call| Box::pin(links::remove(call))),
     lookup("/mqtt/device", |call| Box::pin(mqtt::device::show(call))),
     lookup("/mqtt/presence", |call| {
         Box::pin(mqtt::device::presence(call))

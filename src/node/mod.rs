@@ -117,6 +117,8 @@ pub struct Node {
     pub broker: Option<Broker>,
     /// Answers the admin API of this node and of others; `None` as `broker`.
     pub operator: Option<mainstem_broker::Operator>,
+    /// Runs the links that fall to this node, and changes all; `None` as `broker`.
+    pub links: Option<mainstem_links::Links>,
     /// `None` without `mainstem.security.enable`.
     pub security: Option<Security>,
     cluster: Option<Cluster>,
@@ -223,6 +225,10 @@ impl Node {
                 metadata,
                 log,
                 core,
+                links: broker
+                    .clone()
+                    .map(mainstem_links::Links::start)
+                    .transpose()?,
                 operator: broker.clone().map(mainstem_broker::Operator::start),
                 broker,
                 security,
@@ -279,6 +285,10 @@ impl Node {
     /// # Errors
     /// Why the log or the metadata store did not close cleanly. The node has stopped all the same.
     pub async fn try_drain(&self) -> Result<(), String> {
+        // While this node still leads the partitions of their checkpoints.
+        if let Some(links) = &self.links {
+            links.close().await;
+        }
         self.core.announce_stop().await;
         self.stop.cancel();
         for listening in self.serving.all() {

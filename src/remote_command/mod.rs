@@ -15,6 +15,7 @@ mod group;
 mod group_delete;
 mod hints;
 mod input;
+pub(crate) mod link;
 mod listing;
 pub(crate) mod mqtt;
 mod options;

@@ -22,8 +22,8 @@ use crate::{
 };
 
 /// The commands that take these options.
-const COMMANDS: [&str; 13] = [
-    "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier", "topic",
+const COMMANDS: [&str; 14] = [
+    "link", "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier", "topic",
     "group", "debug", "profile",
 ];
 /// Those of the options that take a value.

@@ -44,6 +44,7 @@ mod hub;
 mod labels;
 mod leader;
 mod limits;
+mod links;
 mod metrics;
 mod operator;
 mod overflow;
@@ -78,6 +79,9 @@ use mainstem_env::BoxFuture;
 use self::hub::Hub;
 pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
 pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX};
+pub use links::{
+    AppendOrder, LINK_CLIENT_PREFIX, LinkStore, LinkView, RetainedPage, RetainedRecord,
+};
 pub use publish::{Location, MessageTicket, Publisher, Sender};
 pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
 pub use session::{Arrival, PublishTicket, Session, adopt::Queued, describe::ConnectionInfo};
@@ -164,6 +168,16 @@ impl Mqtt {
     /// Appends messages without a session.
     pub fn publisher(&self) -> &Publisher {
         &self.hub.publisher
+    }
+
+    /// Where links keep their positions.
+    pub fn link_store(&self) -> LinkStore {
+        LinkStore(self.hub.clone())
+    }
+
+    /// What a link reads by `filters`, with the rights of `caller`.
+    pub fn link_view(&self, caller: Caller, filters: Vec<Arc<str>>) -> LinkView {
+        LinkView::new(self.hub.clone(), caller, filters)
     }
 
     /// The routes, for operators.

@@ -280,7 +280,7 @@ impl Publisher {
         sender: Sender<'a>,
         publish: Publish,
     ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
-        self.append_for(None, None, sender, publish)
+        self.append_for(None, None, None, sender, publish)
     }
 
     /// As [`Publisher::append`]. A message of a `session` is stored only while this node owns that,
@@ -289,6 +289,7 @@ impl Publisher {
         &'a self,
         session: Option<&'a SessionEntry>,
         once: Option<(Qos2Id, Option<Doubt>, Destination)>,
+        order: Option<&'a mut crate::AppendOrder>,
         sender: Sender<'a>,
         mut publish: Publish,
     ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
@@ -312,7 +313,9 @@ impl Publisher {
                     (None, None, destination.await?)
                 }
             };
-            let partition = self.partition(&destination, &publish.topic)?;
+            let mut partition = self.partition(&destination, &publish.topic)?;
+            let chain = order.map(|order| order.admit(&destination.stamp));
+            partition.access = partition.access.in_chain(chain.transpose()?);
             let user = User {
                 principal: caller.principal.clone(),
                 id: sender.user_id,

@@ -80,6 +80,8 @@ pub struct Catalog {
     levels: BTreeMap<String, Route>,
     mqtt_routes: Vec<MqttRoute>,
     security: SecurityState,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    links: BTreeMap<String, Arc<mainstem_metadata::links::Link>>,
 }
 
 /// One topic of a [`Catalog`].
@@ -265,6 +267,7 @@ impl Broker {
             levels: image.routes.clone().into_iter().collect(),
             mqtt_routes: routes.map(|route| (**route).clone()).collect(),
             security: image.security.clone(),
+            links: image.links.clone().into_iter().collect(),
         })
     }
 }

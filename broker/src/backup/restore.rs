@@ -398,9 +398,22 @@ fn with_commit_time(mut value: Vec<u8>, now_ms: i64) -> Option<Bytes> {
     Some(value.into())
 }
 
-/// The group configs, first levels, ACLs, quotas and bans.
+/// The links, paused: the cluster of the backup may still be sending to their remotes.
+fn link_commands(catalog: &Catalog) -> impl Iterator<Item = Command> {
+    catalog.links.iter().map(|(name, link)| {
+        let mut link = (**link).clone();
+        link.paused = true;
+        Command::AlterLink(mainstem_metadata::links::AlterLink {
+            name: name.clone(),
+            expected: None,
+            link: Some(link.into()),
+        })
+    })
+}
+
+/// The links, group configs, first levels, ACLs, quotas and bans.
 fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
-    let mut commands = Vec::new();
+    let mut commands: Vec<_> = link_commands(catalog).collect();
     let groups = catalog.group_configs.clone().into_iter();
     commands.extend(groups.map(|(group, set)| Command::AlterGroupConfigs {
         group,

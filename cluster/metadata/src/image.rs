@@ -87,6 +87,8 @@ pub struct Image {
     pub tier: TierState,
     /// The restore of a backup, once one has begun.
     pub restore: Option<RestoreState>,
+    /// The links to other brokers, by name.
+    pub links: OrdMap<String, Arc<crate::links::Link>>,
 }
 
 /// The restore of a backup into this cluster.

@@ -28,6 +28,7 @@ pub mod identity;
 pub mod image;
 pub mod incarnation;
 pub mod invariants;
+pub mod links;
 mod log;
 pub mod mqtt_routes;
 mod quorum;

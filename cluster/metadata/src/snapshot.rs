@@ -68,6 +68,8 @@ struct Form {
     tier: TierState,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restore: Option<crate::RestoreState>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    links: OrdMap<String, Arc<crate::links::Link>>,
 }
 
 /// The bytes of an image.
@@ -92,6 +94,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         mqtt_routes: image.mqtt_routes.clone(),
         tier: image.tier.clone(),
         restore: image.restore,
+        links: image.links.clone(),
         routes: image
             .routes
             .iter()
@@ -151,6 +154,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         mqtt_routes: form.mqtt_routes,
         tier: form.tier,
         restore: form.restore,
+        links: form.links,
         routes,
     })
 }

@@ -108,6 +108,8 @@ impl Service {
     pub const OPERATOR: Self = Self(DATA_FIRST + 21);
     /// The files that a node contributes to a debug bundle.
     pub const DEBUG: Self = Self(DATA_FIRST + 25);
+    /// Requests of operators to the node that runs a link.
+    pub const LINKS: Self = Self(DATA_FIRST + 32);
 
     /// The lane that carries it.
     pub const fn lane(self) -> Lane {

@@ -8,4 +8,7 @@ pub mod codec;
 pub mod machine;
 mod shell;
 
-pub use shell::{MqttDeps, MqttProtocol, Transport};
+pub use shell::{
+    MqttDeps, MqttProtocol, Transport,
+    convert::{properties_down, properties_up, qos_up},
+};

@@ -11,7 +11,7 @@ use std::{ops::ControlFlow, sync::Arc};
 use mainstem_broker_mapping::topic;
 use mainstem_record::{Offset, PartitionIndex};
 
-use super::{Retained, RetainedEntry, index::Slot, records::Entry};
+use super::{Retained, RetainedEntry, index::Slot, read::Page, records::Entry};
 use crate::{PublishError, limits::RETAINED_SCAN_STEP};
 
 /// A read of a few entries costs about as much as this many bytes of a sequential read.
@@ -148,10 +148,23 @@ impl Retained {
         walk: &Walk,
         limit: usize,
     ) -> Result<Stride, PublishError> {
+        let page = self.page_of_any(filters, walk.after.as_deref(), limit);
+        let Page { entries, next } = page.await?;
+        let next = next.map(|end| Walk::after(Some(end)));
+        Ok(Stride { entries, next })
+    }
+
+    /// As [`Retained::page`], for what any of `filters` matches.
+    pub(crate) async fn page_of_any(
+        &self,
+        filters: &[Arc<str>],
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Page, PublishError> {
         let (mut found, mut end) = (Vec::<(Arc<str>, Slot)>::new(), None::<Arc<str>>);
         for filter in filters {
             let limit = limit.div_ceil(filters.len());
-            let selection = self.select(filter, walk.after.as_deref(), limit, |_, _| true);
+            let selection = self.select(filter, after, limit, |_, _| true);
             found.extend(selection.found);
             end = end.into_iter().chain(selection.next).min();
         }
@@ -160,8 +173,7 @@ impl Retained {
         found.sort_by(|one, other| one.0.cmp(&other.0));
         found.dedup_by(|one, other| one.0 == other.0);
         let entries = self.load(found).await?.entries;
-        let next = end.map(|end| Walk::after(Some(end)));
-        Ok(Stride { entries, next })
+        Ok(Page { entries, next: end })
     }
 
     pub(crate) fn cut(&self) -> Cut {

@@ -233,6 +233,18 @@ impl Hub {
         returned
     }
 
+    /// Whether `rights` allow a link to read a message that is stored in the topic `id`.
+    pub(crate) fn may_read_with(
+        &self,
+        rights: &MqttRights,
+        message: &Message,
+        id: TopicId,
+    ) -> bool {
+        let store = Store::of(&self.core.image(), id);
+        !store.withholds(self, message)
+            && rights.may_read(&message.topic, store.name(self, message))
+    }
+
     /// Whether no subscriber gets a retained message, because its publisher is removed or lacks Write.
     pub(crate) fn is_withheld(&self, entry: &RetainedEntry) -> bool {
         self.rules.as_ref().is_some_and(|rules| {

@@ -95,6 +95,10 @@ impl Hub {
         if request.client_id.len() > CLIENT_ID_BYTES_MAX || request.client_id.contains('\0') {
             return Err(ConnectError::ClientIdentifier);
         }
+        // A link would take its messages for its own, and not send them.
+        if request.client_id.starts_with(crate::LINK_CLIENT_PREFIX) {
+            return Err(ConnectError::ClientIdentifier);
+        }
         // What was kept of the session is not known: it must not begin as a new one.
         if !request.client_id.is_empty()
             && !self.sessions.store.serves(request.client_id.as_bytes())

@@ -191,6 +191,7 @@ impl Hub {
                 let part = &hub.sessions.owners.parts()[at];
                 let others = |record: &ReplayRecord<'_>| {
                     hub.shares.apply(record);
+                    hub.links.apply(record);
                     hub.presence.apply(part.index, record);
                 };
                 let owners = &hub.sessions.owners;

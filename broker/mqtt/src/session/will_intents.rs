@@ -60,7 +60,7 @@ impl Hub {
             once = Some((identity, doubt, destination));
         }
         let publisher = &self.publisher;
-        let enqueued = publisher.append_for(Some(entry), once, sender, publish.clone());
+        let enqueued = publisher.append_for(Some(entry), once, None, sender, publish.clone());
         enqueued.await?.stored().await
     }
 

@@ -321,6 +321,18 @@ pub enum ApplyError {
     /// So many decisions stand that no more are kept; the level goes to the overflow topic.
     #[error("too many MQTT topic routes")]
     TooManyRoutes,
+    /// A link is not as the proposer has seen it.
+    #[error("link {name} was changed concurrently; try again")]
+    LinkChanged {
+        /// Which link.
+        name: String,
+    },
+    /// The cluster would have too many links.
+    #[error("a cluster holds at most {limit} links")]
+    TooManyLinks {
+        /// How many there may be.
+        limit: usize,
+    },
     /// The cluster would have too many ACLs, quotas or bans.
     #[error("a cluster holds at most {limit} {what}")]
     SecurityLimit {

@@ -424,6 +424,8 @@ pub enum Command {
         /// The change.
         change: RouteChange,
     },
+    /// Adds, replaces or removes a link. Answers [`Applied::ConfigsAltered`].
+    AlterLink(crate::links::AlterLink),
     /// Records that a node runs with security. Answers [`Applied::SecurityAltered`].
     EnableSecurity,
     /// Removes and adds ACLs, all or none. Answers [`Applied::SecurityAltered`].
@@ -461,6 +463,7 @@ impl Command {
             Self::SetDiskState { .. }
             | Self::MarkCorrupt { .. }
             | Self::ReportLoss { .. }
+            | Self::AlterLink(_)
             | Self::SetRestore {
                 offset_floor: Some(_),
                 ..

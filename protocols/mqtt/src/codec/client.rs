@@ -1,6 +1,5 @@
-//! The other side of the codec: what clients write and read. The broker does not need it; tests,
-//! benches and small tools do, so that what the server's side decodes and encodes can be checked in
-//! a round trip. It trusts its caller (a test) and is not strict about what servers send.
+//! The other side of the codec: what clients write and read, for links to other brokers. What a server
+//! sends is checked as strictly as what a client sends.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -52,12 +51,8 @@ impl ServerPacket {
         let body = frame.body;
         match kind {
             PacketType::ConnAck => decode_connack(body, version).map(Self::ConnAck),
-            PacketType::PubAck => {
-                Ack::decode(AckKind::PubAck, body, version, limits).map(Self::PubAck)
-            }
-            PacketType::PubRec => {
-                Ack::decode(AckKind::PubRec, body, version, limits).map(Self::PubRec)
-            }
+            PacketType::PubAck => decode_receipt(AckKind::PubAck, body, version).map(Self::PubAck),
+            PacketType::PubRec => decode_receipt(AckKind::PubRec, body, version).map(Self::PubRec),
             PacketType::PubRel => {
                 Ack::decode(AckKind::PubRel, body, version, limits).map(Self::PubRel)
             }
@@ -65,7 +60,7 @@ impl ServerPacket {
                 Ack::decode(AckKind::PubComp, body, version, limits).map(Self::PubComp)
             }
             PacketType::SubAck => {
-                decode_reasons(body, version).map(|(packet_id, properties, reasons)| {
+                decode_reasons(kind, body, version).map(|(packet_id, properties, reasons)| {
                     Self::SubAck(SubAck {
                         packet_id,
                         reasons,
@@ -74,7 +69,7 @@ impl ServerPacket {
                 })
             }
             PacketType::UnsubAck => {
-                decode_reasons(body, version).map(|(packet_id, properties, reasons)| {
+                decode_reasons(kind, body, version).map(|(packet_id, properties, reasons)| {
                     Self::UnsubAck(UnsubAck {
                         packet_id,
                         reasons,
@@ -94,12 +89,22 @@ impl ServerPacket {
     }
 }
 
-/// What a server says is not bounded beyond its frame.
+/// A server's topics are bounded by their length alone.
 fn limits() -> Limits {
     Limits {
         topic_levels_max: usize::MAX,
-        user_properties_max: usize::MAX,
+        ..Limits::default()
     }
+}
+
+/// PUBACK or PUBREC. Mosquitto answers a payload above its limit with Packet too large, which the standard
+/// does not list for them.
+fn decode_receipt(kind: AckKind, body: Bytes, version: Version) -> Result<Ack, DecodeError> {
+    if version.is_v5() && body.get(2) == Some(&ReasonCode::PACKET_TOO_LARGE.0) {
+        let packet_id = Reader::new(body).packet_id()?;
+        return Ok(Ack::new(packet_id, ReasonCode::PACKET_TOO_LARGE));
+    }
+    Ack::decode(kind, body, version, &limits())
 }
 
 fn decode_connack(body: Bytes, version: Version) -> Result<ConnAck, DecodeError> {
@@ -111,6 +116,15 @@ fn decode_connack(body: Bytes, version: Version) -> Result<ConnAck, DecodeError>
     if flags > 1 {
         return Err(DecodeError::malformed("reserved flags of CONNACK are set"));
     }
+    let is_known = match version.is_v5() {
+        true => reason.is_error(),
+        false => reason.0 <= 5,
+    };
+    if reason != ReasonCode::SUCCESS && (!is_known || flags == 1) {
+        return Err(DecodeError::protocol(
+            "CONNACK has an invalid reason code, or rejects with a session present",
+        ));
+    }
     Ok(ConnAck {
         session_present: flags == 1,
         reason,
@@ -119,13 +133,24 @@ fn decode_connack(body: Bytes, version: Version) -> Result<ConnAck, DecodeError>
 }
 
 fn decode_reasons(
+    kind: PacketType,
     body: Bytes,
     version: Version,
 ) -> Result<(super::PacketId, Properties, Vec<ReasonCode>), DecodeError> {
     let mut reader = Reader::new(body);
     let packet_id = reader.packet_id()?;
     let properties = block(&mut reader, version, Allowed::ACK)?;
-    let reasons = reader.take_rest().iter().copied().map(ReasonCode).collect();
+    let reasons: Vec<_> = reader.take_rest().iter().copied().map(ReasonCode).collect();
+    let is_known = |reason: &ReasonCode| match (kind == PacketType::SubAck, version.is_v5()) {
+        (true, true) => reason.0 <= 2 || reason.is_error(),
+        (true, false) => reason.0 <= 2 || reason.0 == 0x80,
+        (false, true) => matches!(reason.0, 0 | 0x11) || reason.is_error(),
+        (false, false) => false,
+    };
+    let needs_one = kind == PacketType::SubAck || version.is_v5();
+    if !reasons.iter().all(is_known) || (needs_one && reasons.is_empty()) {
+        return Err(DecodeError::protocol("invalid or missing reason codes"));
+    }
     Ok((packet_id, properties, reasons))
 }
 

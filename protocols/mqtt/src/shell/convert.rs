@@ -9,7 +9,8 @@ use crate::codec::{
     self, Properties, PropertyId, PropertyWriter, SubscribeOptions, properties::Value,
 };
 
-pub(crate) fn qos_up(qos: codec::QoS) -> broker::QoS {
+/// A packet's QoS as the broker has it.
+pub fn qos_up(qos: codec::QoS) -> broker::QoS {
     match qos {
         codec::QoS::AtMostOnce => broker::QoS::AtMostOnce,
         codec::QoS::AtLeastOnce => broker::QoS::AtLeastOnce,
@@ -26,7 +27,7 @@ pub(crate) fn qos_down(qos: broker::QoS) -> codec::QoS {
 }
 
 /// The properties of a message that travel with it. Correlation data stays a slice of its frame.
-pub(crate) fn properties_up(properties: &Properties) -> broker::MessageProperties {
+pub fn properties_up(properties: &Properties) -> broker::MessageProperties {
     let mut up = broker::MessageProperties::default();
     for property in properties.iter() {
         match (property.id, property.value) {
@@ -57,7 +58,7 @@ fn text(bytes: &[u8]) -> String {
 
 /// The block of a PUBLISH, without what differs between receivers. What is no legal value, or has
 /// a control character, is left out: retained messages do not pass the checks of the log's records.
-pub(crate) fn properties_down(message: &broker::MessageProperties) -> Properties {
+pub fn properties_down(message: &broker::MessageProperties) -> Properties {
     let mut block = PropertyWriter::new();
     if let Some(format) = message.payload_format {
         block.byte(PropertyId::PayloadFormatIndicator, format);

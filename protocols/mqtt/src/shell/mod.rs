@@ -33,7 +33,7 @@ mod aliases;
 mod client_id;
 mod connect;
 mod connection;
-mod convert;
+pub(crate) mod convert;
 mod deadlines;
 mod deliver;
 mod end;

@@ -76,6 +76,23 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Kafka and MQTT meet as records of a partition, never as code.
     ("mainstem-kafka", PROTOCOL),
     ("mainstem-mqtt", PROTOCOL),
+    // Links are clients of both protocols.
+    (
+        "mainstem-links",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-config",
+            "mainstem-log",
+            "mainstem-peers",
+            "mainstem-metadata",
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-broker",
+            "mainstem-kafka",
+            "mainstem-mqtt",
+        ],
+    ),
     (
         "mainstem",
         &[
@@ -89,6 +106,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-replication",
             "mainstem-broker",
             "mainstem-net",
+            "mainstem-links",
             "mainstem-kafka",
             "mainstem-mqtt",
         ],
@@ -105,6 +123,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "mainstem-fuzz",
         &[
             "mainstem",
+            "mainstem-links",
             "mainstem-broker",
             "mainstem-env",
             "mainstem-config",

@@ -6,6 +6,7 @@ mod clients;
 mod codec;
 mod files;
 mod journal;
+mod links;
 mod mosquitto;
 mod node;
 mod peers;
@@ -67,6 +68,7 @@ pub static TARGETS: &[Target] = &[
     security::USER_RECORD,
     security::MOSQUITTO_PASSWORDS,
     security::MOSQUITTO_ACLS,
+    links::MQTT_REMOTE,
     mosquitto::CONF,
     mosquitto::DATABASE,
     mosquitto::DYNAMIC_SECURITY,

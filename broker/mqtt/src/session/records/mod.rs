@@ -28,6 +28,7 @@
 //!                         connection; QoS byte 3 means QoS 2, followed by a partition and a time
 //! 11                   -> share groups: see `share/takes.rs`
 //! 12, 13               -> presence: see `presence/records.rs`
+//! 20                   -> links: see `links.rs`
 //! ```
 
 mod outbound;

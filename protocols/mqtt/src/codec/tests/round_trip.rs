@@ -348,6 +348,7 @@ proptest! {
         let mut out = BytesMut::new();
         suback.encode(&peer, &mut out).unwrap();
         prop_assert_eq!(decode_server(&out, Version::V5), ServerPacket::SubAck(suback));
+        let reasons = vec![ReasonCode::NO_SUBSCRIPTION_EXISTED; reasons.len()];
         let unsuback = UnsubAck { packet_id, reasons, properties: properties.clone() };
         out.clear();
         unsuback.encode(&peer, &mut out).unwrap();

@@ -1,0 +1,275 @@
+//! What a link to another broker needs of the MQTT side: a place for its positions, and a subscriber's
+//! view of the log.
+//!
+//! ```text
+//! 20 name   -> the checkpoint of a link, in `__mqtt_sessions` and hashed by the name; from feature level 3
+//! ```
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    Caller, ErrorCode,
+    codec::{Reader, Writer},
+    coordinator::{Batch, KeyValue, ReplayRecord, StateLog},
+    core::leads_since,
+};
+use mainstem_broker_mapping::{Message, first_offset};
+use mainstem_broker_security::MqttRights;
+use mainstem_env::BoxFuture;
+use mainstem_log::AppendChain;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, TopicId};
+use parking_lot::Mutex;
+
+use crate::{
+    MessageTicket, Publish, PublishError, Publisher, Sender, hub::Hub, retained::RetainedEntry,
+    routes::Stamp,
+};
+
+/// What the client id of a link's inbound messages begins with. No client may have such an id.
+pub const LINK_CLIENT_PREFIX: &str = "$link/";
+
+/// The kind of a checkpoint's key.
+const CHECKPOINT: u8 = 20;
+/// The retained messages of one page.
+const RETAINED_PAGE: usize = 256;
+
+/// The committed checkpoints, by link.
+#[derive(Default)]
+pub(crate) struct LinkCheckpoints(Mutex<BTreeMap<String, Bytes>>);
+
+/// The checkpoints of links. The leader of a link's partition runs that link. Cheap to clone.
+#[derive(Clone)]
+pub struct LinkStore(pub(crate) Arc<Hub>);
+
+/// What some filters of a link may read.
+pub struct LinkView {
+    hub: Arc<Hub>,
+    filters: Vec<Arc<str>>,
+    caller: Caller,
+    /// Rights that allow something of each filter.
+    rights: Mutex<Option<MqttRights>>,
+}
+
+/// A retained message, with the place of its record.
+pub struct RetainedRecord {
+    /// The message.
+    pub message: Arc<Message>,
+    /// The partition of its record.
+    pub partition: PartitionId,
+    /// The offset of its record.
+    pub offset: Offset,
+}
+
+/// Some retained messages in the order of topics.
+pub struct RetainedPage {
+    /// It may be empty although more follow.
+    pub records: Vec<RetainedRecord>,
+    /// The topic after which to continue; `None` on the last page.
+    pub next: Option<Arc<str>>,
+}
+
+/// Messages that are appended without waiting for each other, and of which none may overtake one that
+/// fails. After a failure, wait for all tickets and repeat the rest in a new one.
+#[derive(Debug, Default)]
+pub struct AppendOrder {
+    chain: AppendChain,
+    /// The version of the metadata that routed the first message.
+    routed_since: Option<u64>,
+}
+
+// === impl AppendOrder ===
+
+impl AppendOrder {
+    /// The chain of the next message, unless a leader may reject an earlier one for its route.
+    pub(crate) fn admit(&mut self, stamp: &Stamp) -> Result<AppendChain, PublishError> {
+        match self.routed_since {
+            None => self.routed_since = Some(stamp.routed.as_ref().map_or(0, |it| it.version)),
+            Some(since) if stamp.changed_at > since => {
+                let reason = "messages from before a change of the routes are in flight";
+                return Err(PublishError::Transient(reason.to_owned()));
+            }
+            Some(_) => {}
+        }
+        Ok(self.chain.clone())
+    }
+}
+
+impl Publisher {
+    /// As [`Publisher::append`], behind the earlier messages of `order`.
+    pub fn append_in<'a>(
+        &'a self,
+        order: &'a mut AppendOrder,
+        sender: Sender<'a>,
+        publish: Publish,
+    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
+        self.append_for(None, None, Some(order), sender, publish)
+    }
+}
+
+// === impl LinkCheckpoints ===
+
+impl LinkCheckpoints {
+    /// Applies a committed record of `__mqtt_sessions`.
+    pub(crate) fn apply(&self, record: &ReplayRecord<'_>) {
+        let key = Reader::versioned(record.key, CHECKPOINT);
+        let Some(name) = key.and_then(|mut key| key.text()) else {
+            return;
+        };
+        let mut all = self.0.lock();
+        match record.value {
+            Some(value) => all.insert(name.to_owned(), Bytes::copy_from_slice(value)),
+            None => all.remove(name),
+        };
+    }
+}
+
+// === impl LinkStore ===
+
+impl LinkStore {
+    /// The partition of a link's checkpoint.
+    pub fn partition(&self, name: &str) -> PartitionId {
+        let store = &self.0.sessions.store;
+        store.partition_id(store.partition_of(name.as_bytes()))
+    }
+
+    /// The present leader epoch, if this node has led that partition without a break `since` then.
+    pub fn term(&self, name: &str, since: Option<LeaderEpoch>) -> Option<LeaderEpoch> {
+        let image = self.0.core.image();
+        let record = image.partition(self.partition(name))?;
+        let since = since.unwrap_or_else(|| record.epoch());
+        leads_since(record, self.0.core.me(), since).then(|| record.epoch())
+    }
+
+    /// The links that have a checkpoint.
+    pub fn names(&self) -> Vec<String> {
+        self.0.links.0.lock().keys().cloned().collect()
+    }
+
+    /// The last checkpoint of a link whose partition this node leads.
+    pub fn load<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, ErrorCode>> {
+        Box::pin(async move {
+            let id = self.partition(name);
+            let end = self.0.core.partition(id)?.ends().log_end;
+            self.0.sessions.owners.wait_applied(id.index, end).await?;
+            Ok(self.0.links.0.lock().get(name).cloned())
+        })
+    }
+
+    /// Stores or deletes that checkpoint, durably.
+    pub fn save<'a>(
+        &'a self,
+        name: &'a str,
+        value: Option<Bytes>,
+    ) -> BoxFuture<'a, Result<(), ErrorCode>> {
+        Box::pin(async move {
+            let mut key = Writer::new(CHECKPOINT);
+            key.text(name);
+            let key = key.finish();
+            let batch = Batch::Plain(vec![KeyValue { key, value }]);
+            let store = &self.0.sessions.store;
+            let enqueued = store.enqueue(self.partition(name).index, batch).await?;
+            enqueued.await.map(drop)
+        })
+    }
+}
+
+// === impl LinkView ===
+
+impl LinkView {
+    pub(crate) fn new(hub: Arc<Hub>, caller: Caller, filters: Vec<Arc<str>>) -> Self {
+        Self {
+            hub,
+            filters,
+            caller,
+            rights: Mutex::default(),
+        }
+    }
+
+    /// The filters.
+    pub fn filters(&self) -> &[Arc<str>] {
+        &self.filters
+    }
+
+    /// Where the filters begin to match in a partition of `topic`; `None` if they match nothing there.
+    pub fn first_offset(&self, image: &Image, topic: &Topic, id: PartitionId) -> Option<Offset> {
+        let filters = self.filters.iter();
+        let relevant = filters.filter(|filter| self.hub.is_relevant(image, filter, topic));
+        relevant
+            .map(|filter| first_offset(image, filter, topic, id))
+            .min()
+    }
+
+    /// Whether `mqtt.access` lets subscribers read a topic.
+    pub fn is_readable(&self, topic: &Topic) -> bool {
+        self.hub.is_readable(topic)
+    }
+
+    /// Whether the metadata of version `known` has every change of the routes that precedes what was
+    /// just read from a partition.
+    pub fn knows_routes(&self, id: PartitionId, known: u64) -> BoxFuture<'_, bool> {
+        Box::pin(self.hub.router.knows_changes(id, known))
+    }
+
+    /// Whether this node knows the retained messages among what `partitions` have committed. It waits
+    /// for that, within limits.
+    pub fn knows_retained(&self, partitions: Vec<PartitionId>) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let filters: Vec<&str> = self.filters.iter().map(|filter| &**filter).collect();
+            let partitions = partitions.into_iter().collect();
+            self.hub.retained.join(&filters, partitions).await
+        })
+    }
+
+    /// The retained messages after the topic `after`; `None` if they cannot be read now.
+    pub fn retained(&self, after: Option<Arc<str>>) -> BoxFuture<'_, Option<RetainedPage>> {
+        Box::pin(async move {
+            let retained = &self.hub.retained;
+            let page = retained.page_of_any(&self.filters, after.as_deref(), RETAINED_PAGE);
+            let mut page = page.await.ok()?;
+            let rules = self.hub.rules.as_ref();
+            if rules.is_some_and(|rules| !rules.knows_users()) {
+                return None;
+            }
+            self.hub.withhold_retained(&mut page.entries);
+            let record = |entry: RetainedEntry| RetainedRecord {
+                message: entry.message,
+                partition: entry.partition,
+                offset: entry.offset,
+            };
+            Some(RetainedPage {
+                records: page.entries.into_iter().map(record).collect(),
+                next: page.next,
+            })
+        })
+    }
+
+    /// Whether the link's user may read a message, which is stored in the given topic.
+    ///
+    /// # Errors
+    /// Why the link has to wait: the user may read nothing of a filter, or its roles are not known.
+    pub fn may_read(&self, message: Option<(&Message, TopicId)>) -> Result<bool, String> {
+        let Some(rules) = &self.hub.rules else {
+            return Ok(true);
+        };
+        if !rules.knows_users() {
+            return Err("the users of this node are not loaded yet".to_owned());
+        }
+        let mut known = self.rights.lock();
+        let rights = match known.take().filter(|rights| rules.is_current(rights)) {
+            Some(rights) => rights,
+            None => {
+                let rights = rules.compile(&self.caller).by_acls_alone();
+                let mut filters = self.filters.iter();
+                if let Some(filter) = filters.find(|filter| rights.narrow(filter).is_empty()) {
+                    let user = &self.caller.principal;
+                    return Err(format!("the local {user} is not allowed to read {filter}"));
+                }
+                rights
+            }
+        };
+        let rights = known.insert(rights);
+        Ok(message.is_none_or(|(message, id)| self.hub.may_read_with(rights, message, id)))
+    }
+}

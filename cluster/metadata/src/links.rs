@@ -1,0 +1,171 @@
+//! Links: the connections that the cluster opens to other brokers. From feature level 3.
+
+use std::sync::Arc;
+
+use mainstem_record::{Offset, PartitionId};
+use serde::{Deserialize, Serialize};
+
+use crate::{Applied, ApplyError, Image};
+
+/// The links of a cluster.
+pub const LINKS_MAX: usize = 100;
+
+/// What an operator has chosen for a link. It names secrets by file, and holds none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct LinkSpec {
+    /// `mqtt`, `mqtts`, `kafka` or `kafkas`, then `://` and hosts that commas separate.
+    pub url: String,
+    /// The filters or topics to send, without their prefix.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub out: Vec<String>,
+    /// The filters or topics to receive, without their prefix.
+    #[serde(rename = "in", skip_serializing_if = "Vec::is_empty")]
+    pub inbound: Vec<String>,
+    /// What their names begin with here.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub local_prefix: String,
+    /// What their names begin with at the remote.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub remote_prefix: String,
+    /// `now`, `earliest`, or milliseconds since the Unix epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// The user name at the remote.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The file whose first line is the password.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub password_file: Option<String>,
+    /// The PEM file of the CAs to trust instead of the system's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+    /// The PEM file of the client certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cert: Option<String>,
+    /// The PEM file of its key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// The protocols to offer in the TLS handshake.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub alpn: Vec<String>,
+    /// The local user whose ACLs bind the link.
+    #[serde(rename = "as", skip_serializing_if = "Option::is_none")]
+    pub local_user: Option<String>,
+    /// The most messages that it sends in a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_messages_per_second: Option<u64>,
+    /// The most bytes of messages that it sends in a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_bytes_per_second: Option<u64>,
+    /// MQTT: `5` or `3.1.1`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
+    /// MQTT: the QoS of its publishes and subscriptions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub qos: Option<u8>,
+    /// The client id at the remote.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_id: Option<String>,
+    /// MQTT: the keep alive in seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_alive: Option<u16>,
+    /// MQTT: the most unacknowledged messages in each direction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_inflight: Option<u16>,
+    /// MQTT: whether it sends every message without RETAIN.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_retain: bool,
+    /// Kafka: `PLAIN`, `SCRAM-SHA-256` or `SCRAM-SHA-512`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sasl_mechanism: Option<String>,
+    /// Kafka: whether it creates missing topics.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub create_topics: bool,
+}
+
+/// One link.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Link {
+    /// Random. It tells the link's positions from those of an earlier link of its name.
+    pub id: u64,
+    /// Rises with each change.
+    pub revision: u64,
+    /// Its options.
+    pub spec: LinkSpec,
+    /// Whether it stays disconnected.
+    pub paused: bool,
+    /// When it was added, in milliseconds since the Unix epoch.
+    pub created_ms: i64,
+    /// It sends nothing from the log below these offsets. Sorted.
+    pub starts: Vec<(PartitionId, Offset)>,
+}
+
+/// Adds, replaces or removes a link, by compare-and-set.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlterLink {
+    /// Which link.
+    pub name: String,
+    /// The id and revision that the proposer has seen; `None` for a new link.
+    pub expected: Option<(u64, u64)>,
+    /// `None` removes it.
+    pub link: Option<Arc<Link>>,
+}
+
+pub(crate) fn alter(image: &mut Image, change: &AlterLink) -> Result<Applied, ApplyError> {
+    let present = image.links.get(&change.name);
+    if present == change.link.as_ref() {
+        return Ok(Applied::ConfigsAltered);
+    }
+    if present.map(|link| (link.id, link.revision)) != change.expected {
+        let name = change.name.clone();
+        return Err(ApplyError::LinkChanged { name });
+    }
+    if present.is_none() && image.links.len() >= LINKS_MAX {
+        return Err(ApplyError::TooManyLinks { limit: LINKS_MAX });
+    }
+    match &change.link {
+        Some(link) => image.links.insert(change.name.clone(), link.clone()),
+        None => image.links.remove(&change.name),
+    };
+    Ok(Applied::ConfigsAltered)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Command, FeatureLevel, apply, snapshot};
+
+    fn change(name: &str, expected: Option<u64>, revision: u64) -> Command {
+        Command::AlterLink(AlterLink {
+            name: name.to_owned(),
+            expected: expected.map(|revision| (7, revision)),
+            link: Some(Arc::new(Link {
+                id: 7,
+                revision,
+                spec: LinkSpec::default(),
+                paused: false,
+                created_ms: 0,
+                starts: Vec::new(),
+            })),
+        })
+    }
+
+    #[test]
+    fn links_change_by_compare_and_set_within_their_limit() {
+        let mut image = Image::default();
+        assert_eq!(change("0", None, 0).feature_level(), FeatureLevel::V3);
+        for number in 0..LINKS_MAX {
+            apply(&mut image, 1, &change(&number.to_string(), None, 0)).unwrap();
+        }
+        assert!(apply(&mut image, 2, &change("more", None, 0)).is_err());
+        for _repeat in 0..2 {
+            apply(&mut image, 3, &change("0", Some(0), 1)).unwrap();
+        }
+        assert!(apply(&mut image, 4, &change("0", Some(0), 2)).is_err());
+        let bytes = snapshot::encode(&image).unwrap();
+        assert_eq!(snapshot::decode(&bytes).unwrap(), image);
+    }
+}

@@ -1,0 +1,23 @@
+//! Keys of links to other brokers.
+
+use std::path::PathBuf;
+
+use crate::{node::Config, table::section, value::OPTIONAL_PATH};
+
+section! {
+    /// What concerns links to other brokers.
+    pub struct LinkConfig, at link, titled "Links" {
+        /// The only directory from which links read passwords, certificates and keys. Every broker
+        /// needs the same files. Empty: `link-secrets` in the data directory.
+        "mainstem.link.secrets.dir" => secrets_dir: Option<PathBuf> = None, String, OPTIONAL_PATH;
+    }
+    also {}
+}
+
+impl Config {
+    /// `mainstem.link.secrets.dir`, or its default.
+    pub fn link_secrets_dir(&self) -> PathBuf {
+        let chosen = self.link.secrets_dir.clone();
+        chosen.unwrap_or_else(|| self.data_dir.join("link-secrets"))
+    }
+}

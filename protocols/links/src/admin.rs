@@ -1,0 +1,475 @@
+//! An operator's changes of links, and questions about them. Any broker or gateway serves them.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_broker::{Broker, Caller, Core, FeatureLevel, Image, TopicError, leader_of, op};
+use mainstem_broker_core::query::{
+    common::Error,
+    fanout::{self, Responder},
+};
+use mainstem_env::BoxFuture;
+use mainstem_metadata::{
+    Command, TopicOrigin,
+    links::{AlterLink, LINKS_MAX, Link},
+};
+use mainstem_peers::Service;
+use mainstem_record::{BrokerId, Offset, PartitionId, TimestampMs};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::{
+    LinkSpec,
+    api::{LinkInfo, State, Status},
+    kafka, mqtt,
+    remote::Remote,
+    selection::Selection,
+    spec::{self, Kind, Start},
+    supervisor::Supervisor,
+};
+
+/// How long the check of a remote may take. The node that asks waits 10 s.
+const PROBE_WAIT: Duration = Duration::from_secs(9);
+/// How long a node waits for a link to start in the revision that it is asked about.
+const START_WAIT: Duration = Duration::from_secs(4);
+
+/// How a link is added.
+#[derive(Debug, Clone, Copy)]
+pub struct AddOptions {
+    /// Whether it waits for `resume`.
+    pub paused: bool,
+    /// Whether its connection is tried first.
+    pub check: bool,
+}
+
+/// The links of a cluster, as one node serves them. Cheap to clone.
+#[derive(Clone)]
+pub struct Links(Arc<Supervisor>);
+
+/// What the node of a link is asked. A link is named with its id and revision.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Request {
+    Status(Vec<(String, u64, u64)>),
+    Skip(String, u64, u64),
+    Probe(String, Box<LinkSpec>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Answer {
+    Status(BTreeMap<String, Status>),
+    Skipped(String),
+    Reachable,
+}
+
+impl Responder for Supervisor {
+    const SERVICE: Service = Service::LINKS;
+    type Request = Request;
+    type Answer = Answer;
+
+    fn core(&self) -> &Arc<Core> {
+        self.broker.core()
+    }
+
+    fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {
+        Box::pin(async move {
+            let env = &self.core().env;
+            let deadline = env.now() + START_WAIT;
+            match request {
+                Request::Status(links) => {
+                    let mut all = BTreeMap::new();
+                    for (name, id, revision) in links {
+                        let left = deadline.saturating_sub(env.now());
+                        let link = env.timeout(left, self.running(&name, id, revision)).await;
+                        all.extend(link.ok().flatten().map(|link| (name, link.status())));
+                    }
+                    Ok(Answer::Status(all))
+                }
+                Request::Skip(name, id, revision) => {
+                    let link = env.timeout(START_WAIT, self.running(&name, id, revision));
+                    let skipped = link.await.ok().flatten().and_then(|link| link.skip());
+                    let free =
+                        || Error::Conflict(format!("link {name} is not blocked at a record"));
+                    skipped.map(Answer::Skipped).ok_or_else(free)
+                }
+                Request::Probe(name, spec) => probe(self.core(), &name, &spec).await,
+            }
+        })
+    }
+}
+
+async fn probe(core: &Core, name: &str, spec: &LinkSpec) -> Result<Answer, Error> {
+    let remote = Remote::new(core, name, spec);
+    let probe: BoxFuture<'_, _> = match Kind::of(spec) {
+        Kind::Mqtt => Box::pin(mqtt::probe(&remote)),
+        Kind::Kafka => Box::pin(kafka::probe(&remote)),
+    };
+    let reason = match core.env.timeout(PROBE_WAIT, probe).await {
+        Ok(Ok(())) => return Ok(Answer::Reachable),
+        Ok(Err(failure)) => failure.reason,
+        Err(_) => format!("{} did not answer within {PROBE_WAIT:?}", spec.url),
+    };
+    let node = core.node_id().0;
+    Err(Error::Invalid(format!(
+        "{reason} (tried from node {node}; --no-check skips this test)"
+    )))
+}
+
+fn link_of(image: &Image, name: &str) -> Result<Arc<Link>, Error> {
+    let link = image.links.get(name).cloned();
+    link.ok_or_else(|| Error::NotFound(format!("link {name} does not exist")))
+}
+
+/// `spec` with the options of `changes`, where null stands for the default.
+fn merged(spec: &LinkSpec, changes: Map<String, Value>) -> Result<LinkSpec, serde_json::Error> {
+    let mut options: Map<String, Value> = serde_json::from_value(serde_json::to_value(spec)?)?;
+    options.extend(changes);
+    options.retain(|_, value| !value.is_null());
+    serde_json::from_value(Value::Object(options))
+}
+
+impl Links {
+    /// Runs the links that fall to this node, and answers other nodes.
+    ///
+    /// # Errors
+    /// The metrics cannot be registered.
+    pub fn start(broker: Broker) -> prometheus::Result<Self> {
+        let supervisor = Supervisor::start(broker)?;
+        fanout::serve(&supervisor);
+        Ok(Self(supervisor))
+    }
+
+    /// Stops the links of this node, which store their positions.
+    pub fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.close())
+    }
+
+    /// All links, by name. The caller has checked the right to describe the cluster.
+    pub fn list(&self) -> BoxFuture<'_, Vec<LinkInfo>> {
+        Box::pin(async move {
+            let links = self.0.broker.image().links.clone();
+            self.describe(links.into_iter().collect()).await
+        })
+    }
+
+    /// One link. The caller has checked the right to describe the cluster.
+    pub fn show<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<LinkInfo, Error>> {
+        Box::pin(async move {
+            let link = match link_of(&self.0.broker.image(), name) {
+                Ok(link) => link,
+                // It may just have been added at another node.
+                Err(_) => link_of(&*self.0.broker.newest_image().await?, name)?,
+            };
+            Ok(self.info(name, link, Vec::new()).await)
+        })
+    }
+
+    /// Adds a link. With `from` now, it sends all that is published after this returns.
+    pub fn add<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+        spec: LinkSpec,
+        options: AddOptions,
+    ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
+        Box::pin(async move {
+            let (image, env) = (self.permit(caller).await?, &self.0.core().env);
+            if image.links.contains_key(name) {
+                return Err(Error::Conflict(format!("link {name} already exists")));
+            }
+            if image.links.len() >= LINKS_MAX {
+                let full = format!("a cluster holds at most {LINKS_MAX} links");
+                return Err(Error::Invalid(full));
+            }
+            let created_ms = env.wall_ms();
+            let selection = self.check(name, &spec, options.check).await?;
+            let from = spec::start(&spec).map_err(Error::Invalid)?;
+            let mut starts = Vec::new();
+            for (id, ..) in selection.partitions(&image) {
+                starts.push((id, self.start_of(id, from).await?));
+            }
+            starts.retain(|(_, offset)| *offset > Offset::ZERO);
+            starts.sort_unstable();
+            let link = Arc::new(Link {
+                // JSON readers keep 53 bits.
+                id: env.random_u64() >> 11,
+                revision: 0,
+                spec,
+                paused: options.paused,
+                created_ms,
+                starts,
+            });
+            self.commit(caller, "add-link", name, None, Some(link.clone()))
+                .await?;
+            let notes = self
+                .retention_note(&selection, &link.spec)
+                .into_iter()
+                .collect();
+            Ok(self.info(name, link, notes).await)
+        })
+    }
+
+    /// Changes some options, given as in JSON. The link keeps its positions, and begins at the present end
+    /// of the partitions that are new to it.
+    pub fn alter<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+        changes: Map<String, Value>,
+        check: bool,
+    ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
+        Box::pin(async move {
+            let image = self.permit(caller).await?;
+            let old = link_of(&image, name)?;
+            let spec = merged(&old.spec, changes).map_err(|it| Error::Invalid(it.to_string()))?;
+            if spec.from != old.spec.from || Kind::of(&spec) != Kind::of(&old.spec) {
+                let fixed =
+                    "--from and the kind of a link cannot change; remove it and add it again";
+                return Err(Error::Invalid(fixed.to_owned()));
+            }
+            let selection = self.check(name, &spec, check).await?;
+            let followed = Selection::new(&self.0.broker, name, &old.spec).partitions(&image);
+            let mut starts: BTreeMap<_, _> = old.starts.iter().copied().collect();
+            starts.retain(|id, _| image.partition(*id).is_some());
+            for (id, ..) in selection.partitions(&image) {
+                if followed.binary_search_by_key(&id, |it| it.0).is_err() {
+                    starts.insert(id, self.start_of(id, None).await?);
+                }
+            }
+            let link = Arc::new(Link {
+                revision: old.revision + 1,
+                spec,
+                starts: starts.into_iter().collect(),
+                ..*old
+            });
+            self.commit(caller, "alter-link", name, Some(&old), Some(link.clone()))
+                .await?;
+            Ok(self.info(name, link, Vec::new()).await)
+        })
+    }
+
+    /// Pauses or resumes a link. Either way it starts again, without a back-off.
+    pub fn set_paused<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+        paused: bool,
+    ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
+        Box::pin(async move {
+            let old = link_of(&*self.permit(caller).await?, name)?;
+            let link = Arc::new(Link {
+                revision: old.revision + 1,
+                paused,
+                ..(*old).clone()
+            });
+            let operation = if paused { "pause-link" } else { "resume-link" };
+            self.commit(caller, operation, name, Some(&old), Some(link.clone()))
+                .await?;
+            Ok(self.info(name, link, Vec::new()).await)
+        })
+    }
+
+    /// Removes a link and its positions.
+    pub fn remove<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let old = link_of(&*self.permit(caller).await?, name)?;
+            self.commit(caller, "remove-link", name, Some(&old), None)
+                .await
+        })
+    }
+
+    /// Passes the record at which a link is blocked.
+    pub fn skip<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
+        Box::pin(async move {
+            let link = link_of(&*self.permit(caller).await?, name)?;
+            let request = Request::Skip(name.to_owned(), link.id, link.revision);
+            let Answer::Skipped(record) = self.ask(name, request).await? else {
+                return Err(Error::Unavailable("unexpected response".to_owned()));
+            };
+            self.audit(caller, "skip-link-record", &format!("{name}: {record}"));
+            Ok(self
+                .info(name, link, vec![format!("skipped {record}")])
+                .await)
+        })
+    }
+
+    /// The newest image, for a caller who may change links: one can send any topic anywhere.
+    async fn permit(&self, caller: &Caller) -> Result<Arc<Image>, Error> {
+        let broker = &self.0.broker;
+        let permit = broker.core().rights(caller).cluster(op::Alter);
+        permit.map_err(|code| Error::Denied(code.to_string()))?;
+        if let Some(security) = broker.security()
+            && !security.authorizer().is_super_user(&caller.principal)
+        {
+            security.audit().denied(caller, "alter", &"links");
+            return Err(Error::Denied(
+                "only a super user may change links".to_owned(),
+            ));
+        }
+        let image = broker.newest_image().await?;
+        if image.feature_level < FeatureLevel::V3 {
+            let early = "links need feature level 3: upgrade every node first";
+            return Err(Error::Conflict(early.to_owned()));
+        }
+        Ok(image)
+    }
+
+    /// Checks the options, and with `tries` the local rights and the remote.
+    async fn check(&self, name: &str, spec: &LinkSpec, tries: bool) -> Result<Selection, Error> {
+        spec::validate(name, spec).map_err(Error::Invalid)?;
+        if self.0.broker.security().is_some() && spec.local_user.is_none() {
+            let missing = "with security, a link needs --as: the local user whose ACLs bind it";
+            return Err(Error::Invalid(missing.to_owned()));
+        }
+        let selection = Selection::new(&self.0.broker, name, spec);
+        if tries {
+            selection.check().map_err(|it| Error::Invalid(it.reason))?;
+            let request = Request::Probe(name.to_owned(), Box::new(spec.clone()));
+            self.ask(name, request).await?;
+        }
+        Ok(selection)
+    }
+
+    async fn start_of(&self, id: PartitionId, from: Option<Start>) -> Result<Offset, Error> {
+        let core = self.0.core();
+        let found = match (core.leader_ends(id).await, from) {
+            (Err(_), _) => None,
+            (Ok(ends), None) => Some(ends.stable_end),
+            (Ok(ends), Some(Start::Earliest)) => Some(ends.log_start),
+            (Ok(ends), Some(Start::Time(ms))) => {
+                let found = core.leader_offset_at(id, TimestampMs(ms)).await;
+                found.map(|offset| offset.min(ends.stable_end))
+            }
+        };
+        found.ok_or_else(|| {
+            let partition = core.partition_name(id);
+            Error::Unavailable(format!("partition {partition} has no leader; try again"))
+        })
+    }
+
+    /// How long an outage may last before retention deletes unsent records.
+    fn retention_note(&self, selection: &Selection, spec: &LinkSpec) -> Option<String> {
+        spec.out.first()?;
+        let (core, image) = (self.0.core(), self.0.broker.image());
+        let mqtt = &core.config.mqtt;
+        let span = |ms: i64| match ms {
+            ..0 => "any time".to_owned(),
+            0..7_200_000 => format!("{} seconds", ms / 1000),
+            7_200_000..172_800_000 => format!("{} hours", ms / 3_600_000),
+            _ => format!("{} days", ms / 86_400_000),
+        };
+        let mut note = format!(
+            "the link skips what retention deletes during an outage: topics that MQTT creates keep \
+             messages for {}, within {}% of the disk",
+            span(mqtt.created_topic_retention_ms),
+            mqtt.created_topics_disk_percent
+        );
+        let topics = selection.partitions(&image).into_iter();
+        let kept = topics.map(|(_, topic, _)| (core.topic_config(topic).retention_ms, topic));
+        let limited = kept.filter(|(ms, topic)| {
+            let is_usual =
+                topic.origin == TopicOrigin::Mqtt && *ms == mqtt.created_topic_retention_ms;
+            *ms >= 0 && !is_usual
+        });
+        if let Some((ms, topic)) = limited.min_by_key(|(ms, _)| *ms) {
+            note += &format!("; {} keeps them for {}", topic.name, span(ms));
+        }
+        Some(note)
+    }
+
+    async fn commit(
+        &self,
+        caller: &Caller,
+        operation: &'static str,
+        name: &str,
+        old: Option<&Arc<Link>>,
+        link: Option<Arc<Link>>,
+    ) -> Result<(), Error> {
+        let options = link
+            .as_ref()
+            .and_then(|it| serde_json::to_string(&it.spec).ok());
+        let command = Command::AlterLink(AlterLink {
+            name: name.to_owned(),
+            expected: old.map(|old| (old.id, old.revision)),
+            link,
+        });
+        let proposed = self.0.core().metadata.propose(command).await;
+        proposed.map_err(TopicError::from)?;
+        let resource = format!("{name} {}", options.unwrap_or_default());
+        self.audit(caller, operation, resource.trim_end());
+        Ok(())
+    }
+
+    fn audit(&self, caller: &Caller, operation: &'static str, resource: &str) {
+        if let Some(security) = self.0.broker.security() {
+            security.audit().changed(caller, operation, &resource);
+        }
+    }
+
+    fn node_of(&self, name: &str) -> Option<BrokerId> {
+        let image = self.0.broker.image();
+        leader_of(&image, image.partition(self.0.store.partition(name))?)
+    }
+
+    async fn ask(&self, name: &str, request: Request) -> Result<Answer, Error> {
+        let leaderless = || Error::Unavailable(format!("no node can run link {name} now"));
+        let node = self.node_of(name).ok_or_else(leaderless)?;
+        Ok(fanout::ask(&self.0, node, request).await?)
+    }
+
+    async fn info(&self, name: &str, link: Arc<Link>, notes: Vec<String>) -> LinkInfo {
+        let mut described = self.describe(vec![(name.to_owned(), link)]).await;
+        LinkInfo {
+            notes,
+            ..described.swap_remove(0)
+        }
+    }
+
+    /// One for each of `links`.
+    async fn describe(&self, links: Vec<(String, Arc<Link>)>) -> Vec<LinkInfo> {
+        let nodes: Vec<_> = links.iter().map(|(name, _)| self.node_of(name)).collect();
+        let mut asked: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();
+        for ((name, link), node) in links.iter().zip(&nodes) {
+            if let Some(node) = node {
+                let key = (name.clone(), link.id, link.revision);
+                asked.entry(*node).or_default().push(key);
+            }
+        }
+        let requests = asked
+            .into_iter()
+            .map(|(node, all)| (node, Request::Status(all)));
+        let requests = requests.collect();
+        let mut known = BTreeMap::new();
+        for (_, answer) in fanout::ask_each(&self.0, requests).await.answered {
+            if let Answer::Status(all) = answer {
+                known.extend(all);
+            }
+        }
+        let all = links.into_iter().zip(nodes).map(|((name, link), node)| {
+            let status = known.remove(&name).unwrap_or_else(|| Status {
+                state: if link.paused {
+                    State::Paused
+                } else {
+                    State::Connecting
+                },
+                last_error: Some("no node reports that it runs the link".to_owned()),
+                ..Status::default()
+            });
+            LinkInfo {
+                name,
+                kind: Kind::of(&link.spec).name().to_owned(),
+                options: link.spec.clone(),
+                node: node.map(|node| node.0),
+                status,
+                notes: Vec::new(),
+            }
+        });
+        all.collect()
+    }
+}

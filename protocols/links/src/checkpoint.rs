@@ -1,0 +1,136 @@
+//! What a link stores of its progress. Pure.
+//!
+//! ```text
+//! format 1, the link's id, per partition the next offset to send, how far the retained messages are
+//! sent, per remote partition the position, the subscriptions at the remote
+//! ```
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_broker_core::codec::{Reader, Writer};
+use mainstem_record::{Offset, PartitionId};
+
+const FORMAT: u8 = 1;
+
+/// How far the remote has acknowledged.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Sent {
+    pub(crate) offsets: BTreeMap<PartitionId, Offset>,
+    pub(crate) retained: RetainedSent,
+}
+
+/// How far the retained messages from before the link's start are sent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum RetainedSent {
+    #[default]
+    Nothing,
+    /// Up to this topic.
+    Through(Arc<str>),
+    All,
+}
+
+/// Where a Kafka link goes on in a partition of the remote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RemotePosition {
+    pub(crate) offset: i64,
+    pub(crate) epoch: i32,
+    pub(crate) topic_id: u128,
+}
+
+/// The inbound side.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Received {
+    /// By remote topic and partition.
+    pub(crate) positions: BTreeMap<(String, i32), RemotePosition>,
+    /// The filters of the session at the remote, with their QoS.
+    pub(crate) subscribed: BTreeMap<String, u8>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Checkpoint {
+    pub(crate) link_id: u64,
+    pub(crate) sent: Sent,
+    pub(crate) received: Received,
+}
+
+impl Checkpoint {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(FORMAT);
+        writer.u64(self.link_id);
+        writer.varint(self.sent.offsets.len() as u64);
+        for (id, offset) in &self.sent.offsets {
+            writer.partition(*id).offset(*offset);
+        }
+        match &self.sent.retained {
+            RetainedSent::Nothing => writer.u8(0),
+            RetainedSent::Through(topic) => writer.u8(1).text(topic),
+            RetainedSent::All => writer.u8(2),
+        };
+        writer.varint(self.received.positions.len() as u64);
+        for ((topic, index), at) in &self.received.positions {
+            writer.text(topic).u32(index.cast_unsigned());
+            writer.i64(at.offset).u32(at.epoch.cast_unsigned());
+            writer.raw(&at.topic_id.to_be_bytes());
+        }
+        writer.varint(self.received.subscribed.len() as u64);
+        for (filter, qos) in &self.received.subscribed {
+            writer.text(filter).u8(*qos);
+        }
+        writer.finish()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut reader = Reader::versioned(bytes, FORMAT)?;
+        let link_id = reader.u64()?;
+        let offsets = reader.list(|r| Some((r.partition()?, r.offset()?)))?;
+        let retained = match reader.u8()? {
+            0 => RetainedSent::Nothing,
+            1 => RetainedSent::Through(reader.text()?.into()),
+            2 => RetainedSent::All,
+            _ => return None,
+        };
+        let positions = reader.list(|r| {
+            let key = (r.text()?.to_owned(), r.u32()?.cast_signed());
+            let at = RemotePosition {
+                offset: r.i64()?,
+                epoch: r.u32()?.cast_signed(),
+                topic_id: u128::from_be_bytes(r.id()?),
+            };
+            Some((key, at))
+        })?;
+        let subscribed = reader.list(|r| Some((r.text()?.to_owned(), r.u8()?)))?;
+        Some(Self {
+            link_id,
+            sent: Sent {
+                offsets: offsets.into_iter().collect(),
+                retained,
+            },
+            received: Received {
+                positions: positions.into_iter().collect(),
+                subscribed: subscribed.into_iter().collect(),
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_round_trips_and_a_part_of_one_is_rejected() {
+        let mut checkpoint = Checkpoint::default();
+        checkpoint.sent.retained = RetainedSent::Through("a/b".into());
+        let at = RemotePosition {
+            offset: 5,
+            epoch: -1,
+            topic_id: 9,
+        };
+        checkpoint.received.positions.insert(("t".into(), 2), at);
+        checkpoint.received.subscribed.insert("c/#".into(), 1);
+        let bytes = checkpoint.encode();
+        assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint));
+        assert!((0..bytes.len()).all(|cut| Checkpoint::decode(&bytes[..cut]).is_none()));
+    }
+}

@@ -1,0 +1,169 @@
+//! From a read of the log to the items of the outbox. It leaves out what the link has stored itself (I-LINK-4).
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_broker::{Chunk, Image};
+use mainstem_broker_mapping::{self as mapping, TopicOf, View, topic};
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_record::{BatchHeader, Batches, Offset, PartitionId, RecordView, records};
+
+use crate::{
+    MARK_HEADER,
+    metrics::Skip,
+    outbox::{Body, Item, Progress, Record, Source},
+    selection::Selection,
+};
+
+/// A read is decoded until its records have this many bytes. A compressed batch may have many more.
+const DECODED_BYTES_MAX: usize = 4 << 20;
+
+/// Decodes one read.
+pub(crate) struct Decoder<'a> {
+    selection: &'a Selection,
+    image: &'a Image,
+    topic: Arc<str>,
+    partition: PartitionId,
+    /// The offsets that are left to decode.
+    left: Range<Offset>,
+    items: Vec<Item>,
+    bytes: usize,
+    /// The MQTT topic of the present record.
+    mqtt_topic: String,
+}
+
+impl<'a> Decoder<'a> {
+    /// For the offsets from `from` to `end`.
+    pub(crate) fn new(
+        selection: &'a Selection,
+        image: &'a Image,
+        from: Source,
+        end: Offset,
+    ) -> Self {
+        Self {
+            selection,
+            image,
+            topic: from.topic,
+            partition: from.partition,
+            left: from.offset..end,
+            items: Vec::new(),
+            bytes: 0,
+            mqtt_topic: String::new(),
+        }
+    }
+
+    /// The items of `chunk`, and the offset at which to go on.
+    pub(crate) fn decode(mut self, chunk: &Chunk) -> (Vec<Item>, Offset) {
+        for batch in chunk.batches.iter().cloned().flat_map(Batches::new) {
+            let Ok((header, bytes)) = batch else {
+                self.lose(self.left.end);
+                break;
+            };
+            let end = header.next_offset().min(self.left.end);
+            if end <= self.left.start {
+                continue;
+            }
+            let is_data = !header.attributes.is_control() && !chunk.is_aborted(&header);
+            if is_data && self.batch(&header, &bytes).is_none() {
+                self.left.start = self.left.start.max(header.base_offset);
+                self.lose(end);
+            }
+            self.left.start = end.min(self.left.end);
+        }
+        let reached = Progress::Log(self.partition, self.left.end);
+        self.items.push(Item::Reached(reached));
+        (self.items, self.left.end)
+    }
+
+    fn source(&self, offset: Offset) -> Source {
+        Source {
+            topic: self.topic.clone(),
+            partition: self.partition,
+            offset,
+        }
+    }
+
+    /// What is left below `end` cannot be read.
+    fn lose(&mut self, end: Offset) {
+        let from = self.left.start;
+        if from < end {
+            let count = self.image.count_offsets(self.partition, from..end);
+            let lost = Item::Lost(self.source(from), end, Skip::Corrupt, count.unsigned_abs());
+            self.items.push(lost);
+        }
+    }
+
+    /// `None` if the batch cannot be read to its end.
+    fn batch(&mut self, header: &BatchHeader, bytes: &Bytes) -> Option<()> {
+        let storage = &self.selection.core.config.storage;
+        let opened = records(bytes, storage.decompressed_batch_bytes_max).ok()?;
+        for record in opened.iter() {
+            let record = record.ok()?;
+            if !self.left.contains(&record.offset) {
+                continue;
+            }
+            if let Some(body) = self.body(&record, header.attributes.is_mqtt()) {
+                self.bytes += body.queued_bytes();
+                let source = self.source(record.offset);
+                self.items
+                    .push(Item::Record(source, record.timestamp.0, body));
+            }
+            self.left.start = record.offset.next();
+            if self.bytes >= DECODED_BYTES_MAX {
+                self.left.end = self.left.start;
+                break;
+            }
+        }
+        Some(())
+    }
+
+    /// `None` if the record is not for the link. The body is a copy, so it keeps no read in memory.
+    fn body(&mut self, record: &RecordView<'_>, is_mqtt: bool) -> Option<Body> {
+        let topic_of = TopicOf {
+            kafka_topic: &self.topic,
+            partition: self.partition,
+            image: self.image,
+            is_mqtt,
+        };
+        let Some(view) = &self.selection.view else {
+            let mark = (MARK_HEADER.as_bytes(), Some(self.selection.mark.as_bytes()));
+            if record.headers.iter().any(|header| header == mark) {
+                return None;
+            }
+            let is_hidden = is_mqtt
+                && record.headers.last(b"mqtt.topic").is_none()
+                && (*self.topic == *OVERFLOW_TOPIC
+                    || record.headers.last(b"mqtt.routed").is_some());
+            let is_named = is_hidden && topic_of.write(record, &mut self.mqtt_topic);
+            let name = is_named.then_some(self.mqtt_topic.as_str());
+            return Some(Body::Record(copy(record, name)));
+        };
+        let marks = View::new(record, is_mqtt);
+        let matches = |name: &str| view.filters().iter().any(|it| topic::matches(it, name));
+        let is_wanted = topic_of.write(record, &mut self.mqtt_topic)
+            && matches(&self.mqtt_topic)
+            && marks.publisher() != Some(self.selection.caller.client_id.as_bytes());
+        is_wanted.then(|| {
+            let batch = &Bytes::new();
+            let (message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
+            Body::Message(Arc::new(message))
+        })
+    }
+}
+
+fn copy(record: &RecordView<'_>, mqtt_topic: Option<&str>) -> Record {
+    let own = Bytes::copy_from_slice;
+    let named = mqtt_topic.map(|name| (&b"mqtt.topic"[..], Some(name.as_bytes())));
+    let headers = named
+        .into_iter()
+        .map(|(name, value)| (own(name), value.map(own)));
+    let stored = record
+        .headers
+        .iter()
+        .map(|(name, value)| (own(name), value.map(own)));
+    Record {
+        key: record.key.map(own),
+        value: record.value.map(own),
+        headers: headers.chain(stored).collect(),
+    }
+}

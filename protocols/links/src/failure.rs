@@ -1,0 +1,45 @@
+//! Why an attempt of a link has ended.
+
+use std::fmt::Display;
+
+/// The longest reason, in bytes. It may quote the remote.
+const REASON_BYTES_MAX: usize = 1000;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Failure {
+    /// For the operator.
+    pub(crate) reason: String,
+    /// Whether it lasts until an operator acts.
+    pub(crate) is_blocked: bool,
+    /// The record that `link skip` would pass.
+    pub(crate) record: Option<String>,
+}
+
+impl Failure {
+    /// A failure that may pass by itself.
+    pub(crate) fn retry(reason: impl Display) -> Self {
+        let mut reason = reason.to_string();
+        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+        Self {
+            reason,
+            is_blocked: false,
+            record: None,
+        }
+    }
+
+    /// A rejection that an operator can fix.
+    pub(crate) fn blocked(reason: impl Display) -> Self {
+        Self {
+            is_blocked: true,
+            ..Self::retry(reason)
+        }
+    }
+
+    /// The rejection of one record.
+    pub(crate) fn blocked_at(record: impl Display, reason: impl Display) -> Self {
+        Self {
+            record: Some(record.to_string()),
+            ..Self::blocked(reason)
+        }
+    }
+}

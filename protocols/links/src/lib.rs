@@ -1,0 +1,48 @@
+//! Links: store-and-forward to another MQTT broker, or to a Kafka cluster.
+//!
+//! A link's buffer is the log, and its state is a position in each partition. Its definition is in the
+//! metadata. One node runs it: the leader of the `__mqtt_sessions` partition that holds its checkpoint.
+//!
+//! ```text
+//!   admin.rs       an operator's changes and questions      spec.rs    the options and their checks
+//!   supervisor.rs  which links run at this node             remote.rs  TCP, TLS and secrets
+//!   running.rs     one link: attempts, back-off, checkpoints, state
+//!
+//!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
+//!                                     ▲ acknowledgements ◄────────────┘
+//! ```
+//!
+//! Invariants:
+//! - I-LINK-1: a position passes only records that the remote has acknowledged, or that are skipped and
+//!   counted (`outbox.rs`).
+//! - I-LINK-2: each connection sends from the first unacknowledged record on, in the order of each partition.
+//! - I-LINK-3: an inbound message is acknowledged only when it is durable here (`mqtt/inbound.rs`).
+//! - I-LINK-4: what a link has stored never leaves by it (`decode.rs`).
+
+mod admin;
+pub mod api;
+mod checkpoint;
+mod decode;
+mod failure;
+mod feeds;
+mod kafka;
+mod metrics;
+mod mqtt;
+mod outbox;
+pub mod planted;
+mod remote;
+mod running;
+mod selection;
+mod spec;
+mod supervisor;
+
+pub use mainstem_metadata::links::LinkSpec;
+
+pub use crate::{
+    admin::{AddOptions, Links},
+    mqtt::fuzz as fuzz_mqtt,
+    spec::validate,
+};
+
+/// The header with which a Kafka link marks the records that it stores.
+pub(crate) const MARK_HEADER: &str = "mqtt.link";

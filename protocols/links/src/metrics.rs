@@ -1,0 +1,168 @@
+//! The metrics of links. A link has them only at the node that runs it.
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use mainstem_broker_core::gauges::count;
+use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
+
+use crate::api::{State, Status};
+
+/// Why a record is not copied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Skip {
+    /// It was deleted before the link had read it.
+    Retention,
+    /// It cannot be read.
+    Corrupt,
+    TooLarge,
+    /// The other side takes no such topic or payload.
+    Invalid,
+    Expired,
+    /// The ACLs of the link's user withhold it.
+    NotAuthorized,
+    /// By `link skip`.
+    Operator,
+}
+
+pub(crate) struct Metrics {
+    /// Up, paused, blocked, and the lag in records and in seconds.
+    gauges: [IntGaugeVec; 5],
+    sent: IntCounterVec,
+    received: IntCounterVec,
+    skipped: IntCounterVec,
+}
+
+/// The counters of one link.
+#[derive(Clone)]
+pub(crate) struct Counters {
+    link: String,
+    pub(crate) sent: IntCounter,
+    pub(crate) received: IntCounter,
+    skipped: [IntCounter; Skip::LABELS.len()],
+}
+
+impl Skip {
+    /// In the order of the variants.
+    const LABELS: [&str; 7] = [
+        "retention",
+        "corrupt",
+        "too_large",
+        "invalid",
+        "expired",
+        "not_authorized",
+        "operator",
+    ];
+}
+
+// === impl Metrics ===
+
+impl Metrics {
+    pub(crate) fn new(registry: &Registry) -> prometheus::Result<Self> {
+        let gauge = |name: &str, help: &str| -> prometheus::Result<_> {
+            let gauge = IntGaugeVec::new(Opts::new(name, help), &["link"])?;
+            registry.register(Box::new(gauge.clone()))?;
+            Ok(gauge)
+        };
+        let counter = |name: &str, help: &str, labels: &[&str]| -> prometheus::Result<_> {
+            let counter = IntCounterVec::new(Opts::new(name, help), labels)?;
+            registry.register(Box::new(counter.clone()))?;
+            Ok(counter)
+        };
+        Ok(Self {
+            gauges: [
+                gauge("mainstem_link_up", "Whether the link is connected.")?,
+                gauge("mainstem_link_paused", "Whether the link is paused.")?,
+                gauge(
+                    "mainstem_link_blocked",
+                    "Whether the link waits for an operator to fix a rejection.",
+                )?,
+                gauge(
+                    "mainstem_link_lag_records",
+                    "Records that the remote has not acknowledged, or that the link has not read.",
+                )?,
+                gauge(
+                    "mainstem_link_lag_seconds",
+                    "The age of the first record that the remote has not acknowledged.",
+                )?,
+            ],
+            sent: counter(
+                "mainstem_link_sent_total",
+                "Records that the remote has acknowledged.",
+                &["link"],
+            )?,
+            received: counter(
+                "mainstem_link_received_total",
+                "Records from the remote that are stored here.",
+                &["link"],
+            )?,
+            skipped: counter(
+                "mainstem_link_skipped_total",
+                "Records that the link has not copied.",
+                &["link", "reason"],
+            )?,
+        })
+    }
+
+    pub(crate) fn counters(&self, link: &str) -> Counters {
+        Counters {
+            link: link.to_owned(),
+            sent: self.sent.with_label_values(&[link]),
+            received: self.received.with_label_values(&[link]),
+            skipped: Skip::LABELS.map(|reason| self.skipped.with_label_values(&[link, reason])),
+        }
+    }
+
+    /// A figure that is not known has no sample.
+    pub(crate) fn show(&self, link: &str, status: &Status) {
+        let is = |state| Some(u64::from(status.state == state));
+        let values = [
+            is(State::Connected),
+            is(State::Paused),
+            is(State::Blocked),
+            status.lag_records,
+            status.lag_seconds,
+        ];
+        for (gauge, value) in self.gauges.iter().zip(values) {
+            match value {
+                Some(value) => gauge.with_label_values(&[link]).set(count(value)),
+                None => drop(gauge.remove_label_values(&[link])),
+            }
+        }
+    }
+
+    /// The link no longer runs here. Some of its samples may not exist.
+    pub(crate) fn forget(&self, link: &str) {
+        for gauge in &self.gauges {
+            let _ = gauge.remove_label_values(&[link]);
+        }
+        for counter in [&self.sent, &self.received] {
+            let _ = counter.remove_label_values(&[link]);
+        }
+        for reason in Skip::LABELS {
+            let _ = self.skipped.remove_label_values(&[link, reason]);
+        }
+    }
+}
+
+// === impl Counters ===
+
+impl Counters {
+    /// Counts and logs `count` records, of which `record` is the first.
+    pub(crate) fn skip(&self, why: Skip, count: u64, record: &dyn Display) {
+        self.skipped[why as usize].inc_by(count);
+        let reason = Skip::LABELS[why as usize];
+        tracing::warn!(link = %self.link, reason, count, %record, "link skipped records");
+    }
+
+    /// The reasons that have occurred.
+    pub(crate) fn skipped(&self) -> BTreeMap<String, u64> {
+        let all = Skip::LABELS.iter().zip(&self.skipped);
+        let all = all.map(|(reason, counter)| ((*reason).to_owned(), counter.get()));
+        all.filter(|(_, count)| *count > 0).collect()
+    }
+
+    /// Rises whenever the link gets on.
+    pub(crate) fn progress(&self) -> u64 {
+        self.sent.get() + self.received.get()
+    }
+}

@@ -1,0 +1,114 @@
+//! What a link sends: its partitions, and the rights of its user to them.
+
+use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
+
+use mainstem_broker::{
+    Broker, Caller, Core, Image, LINK_CLIENT_PREFIX, LinkView, Principal, Protocol, Topic,
+    security::{Operation, Resource},
+};
+use mainstem_record::{Offset, PartitionId, PartitionIndex};
+
+use crate::{
+    LinkSpec,
+    failure::Failure,
+    outbox::{Body, Outgoing},
+    spec::{Kind, prefixed},
+};
+
+pub(crate) struct Selection {
+    pub(crate) core: Arc<Core>,
+    /// The link's user, with the client id of the messages that it stores.
+    pub(crate) caller: Caller,
+    /// The value of [`crate::MARK_HEADER`] in the records that it stores.
+    pub(crate) mark: String,
+    /// The filters of an MQTT link.
+    pub(crate) view: Option<LinkView>,
+    /// The topics of a Kafka link.
+    topics: BTreeSet<String>,
+}
+
+impl Selection {
+    pub(crate) fn new(broker: &Broker, name: &str, spec: &LinkSpec) -> Self {
+        let (core, kind) = (broker.core().clone(), Kind::of(spec));
+        let user = spec.local_user.as_deref();
+        let caller = Caller {
+            principal: user.map_or_else(Principal::anonymous, Principal::user),
+            protocol: match kind {
+                Kind::Mqtt => Protocol::Mqtt,
+                Kind::Kafka => Protocol::Kafka,
+            },
+            address: (Ipv4Addr::UNSPECIFIED, 0).into(),
+            client_id: format!("{LINK_CLIENT_PREFIX}{name}").into(),
+        };
+        let names = prefixed(&spec.local_prefix, &spec.out).into_iter();
+        let (view, topics) = match kind {
+            Kind::Mqtt => {
+                let filters = names.map(Arc::from).collect();
+                let view = broker.mqtt().link_view(caller.clone(), filters);
+                (Some(view), BTreeSet::new())
+            }
+            Kind::Kafka => (None, names.collect()),
+        };
+        Self {
+            mark: format!("{}/{name}", core.image().cluster_id),
+            core,
+            caller,
+            view,
+            topics,
+        }
+    }
+
+    /// The partitions that may have records for the link, each with the first offset of those.
+    pub(crate) fn partitions<'i>(&self, image: &'i Image) -> Vec<(PartitionId, &'i Topic, Offset)> {
+        let mut found = Vec::new();
+        for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
+            for index in (0..).map(PartitionIndex).take(topic.partitions.len()) {
+                let id = PartitionId {
+                    topic: topic.id,
+                    index,
+                };
+                let first = match &self.view {
+                    Some(view) => view.first_offset(image, topic, id),
+                    None => self.topics.contains(&topic.name).then_some(Offset::ZERO),
+                };
+                let Some(first) = first else { break };
+                found.push((id, &**topic, first));
+            }
+        }
+        found
+    }
+
+    /// Whether `mqtt.access` leaves a topic to the link.
+    pub(crate) fn is_open(&self, topic: &Topic) -> bool {
+        self.view
+            .as_ref()
+            .is_none_or(|view| view.is_readable(topic))
+    }
+
+    /// Fails unless the link's user may read each topic, or something of each filter.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        if let Some(view) = &self.view {
+            view.may_read(None).map_err(Failure::blocked)?;
+        }
+        let rights = self.core.rights(&self.caller);
+        let mut topics = self.topics.iter();
+        match topics.find(|name| !rights.allows(Operation::Read, Resource::Topic(name))) {
+            Some(name) => Err(Failure::blocked(format!(
+                "the local {} is not allowed to read the topic {name}",
+                self.caller.principal
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// After [`Selection::check`]: whether the user may read this record.
+    pub(crate) fn allows(&self, record: &Outgoing) -> Result<bool, Failure> {
+        match (&self.view, &record.body) {
+            (Some(view), Body::Message(message)) => {
+                let stored = (&**message, record.source.partition.topic);
+                view.may_read(Some(stored)).map_err(Failure::blocked)
+            }
+            _ => Ok(true),
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The options of a link: their meaning and their checks. Pure.
+
+use std::{
+    net::Ipv6Addr,
+    path::{Component, Path},
+};
+
+use mainstem_broker_core::core::is_legal_topic_name;
+use mainstem_broker_mapping::topic;
+
+use crate::LinkSpec;
+
+/// Characters of a link's name.
+const NAME_BYTES_MAX: usize = 64;
+/// Filters or topics in each direction, hosts, and ALPN protocols.
+const ITEMS_MAX: usize = 256;
+/// Bytes of each text among the options.
+const TEXT_BYTES_MAX: usize = 1024;
+/// The highest `max_inflight`.
+const INFLIGHT_MAX: u16 = 10_000;
+const SASL_MECHANISMS: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Mqtt,
+    Kafka,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Url {
+    pub(crate) kind: Kind,
+    pub(crate) has_tls: bool,
+    /// Each as `host:port`.
+    pub(crate) hosts: Vec<String>,
+}
+
+/// Where a link begins in a partition that exists when it is added.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Start {
+    Earliest,
+    /// In milliseconds since the Unix epoch.
+    Time(i64),
+}
+
+impl Kind {
+    pub(crate) fn of(spec: &LinkSpec) -> Self {
+        match spec.url.starts_with("kafka") {
+            true => Self::Kafka,
+            false => Self::Mqtt,
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Mqtt => "mqtt",
+            Self::Kafka => "kafka",
+        }
+    }
+}
+
+impl Url {
+    /// An error does not quote the URL, which may hold a password.
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
+        let (scheme, hosts) = url.split_once("://").unwrap_or_default();
+        let (kind, has_tls, port) = match scheme {
+            "mqtt" => (Kind::Mqtt, false, 1883),
+            "mqtts" => (Kind::Mqtt, true, 8883),
+            "kafka" => (Kind::Kafka, false, 9092),
+            "kafkas" => (Kind::Kafka, true, 9093),
+            _ => {
+                return Err(
+                    "--url must begin with mqtt://, mqtts://, kafka:// or kafkas://".into(),
+                );
+            }
+        };
+        if hosts.contains('@') {
+            return Err("--url takes no login: use --user and --password-file".into());
+        }
+        let hosts = hosts.strip_suffix('/').unwrap_or(hosts).split(',');
+        let hosts: Option<_> = hosts.map(|host| with_port(host, port)).collect();
+        let hosts = hosts.ok_or("--url needs HOST or HOST:PORT, and commas between several")?;
+        Ok(Self {
+            kind,
+            has_tls,
+            hosts,
+        })
+    }
+}
+
+fn with_port(address: &str, default: u16) -> Option<String> {
+    let (host, port) = match address.rsplit_once(':') {
+        Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
+        _ => (address, default),
+    };
+    let is_host = match host.strip_prefix('[') {
+        Some(rest) => rest.strip_suffix(']')?.parse::<Ipv6Addr>().is_ok(),
+        None => is_word(host, 255),
+    };
+    (is_host && port != 0).then(|| format!("{host}:{port}"))
+}
+
+fn is_word(text: &str, bytes_max: usize) -> bool {
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=bytes_max).contains(&text.len()) && text.bytes().all(is_legal)
+}
+
+/// What `from` says; `None` for `now`.
+pub(crate) fn start(spec: &LinkSpec) -> Result<Option<Start>, String> {
+    match spec.from.as_deref() {
+        None | Some("now") => Ok(None),
+        Some("earliest") => Ok(Some(Start::Earliest)),
+        Some(time) => match time.parse() {
+            Ok(ms) if ms >= 0 => Ok(Some(Start::Time(ms))),
+            _ => Err("--from must be now, earliest, or milliseconds since the epoch".into()),
+        },
+    }
+}
+
+/// `names` as one side calls them.
+pub(crate) fn prefixed(prefix: &str, names: &[String]) -> Vec<String> {
+    names.iter().map(|name| format!("{prefix}{name}")).collect()
+}
+
+/// Checks a link's name and options, as far as that is possible without a cluster.
+///
+/// # Errors
+/// The first mistake, for the operator.
+pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
+    if !is_word(name, NAME_BYTES_MAX) {
+        return Err(format!(
+            "a link's name has 1 to {NAME_BYTES_MAX} letters, digits, dots, hyphens and underscores"
+        ));
+    }
+    let url = Url::parse(&spec.url)?;
+    check_sizes(spec, &url)?;
+    start(spec)?;
+    check_rules(spec, &url)?;
+    for (option, names) in [("--out", &spec.out), ("--in", &spec.inbound)] {
+        let local = prefixed(&spec.local_prefix, names);
+        let remote = prefixed(&spec.remote_prefix, names);
+        let is_legal = |name: &str, is_local: bool| match url.kind {
+            Kind::Mqtt => {
+                let is_special = name.starts_with("$share/") || name.starts_with("$replay/");
+                topic::is_legal_filter(name)
+                    && !is_special
+                    && !(is_local && topic::is_reserved(name))
+            }
+            Kind::Kafka => is_legal_topic_name(name) && !name.starts_with("__"),
+        };
+        let local = local.iter().map(|name| (name, true));
+        let mut all = local.chain(remote.iter().map(|name| (name, false)));
+        if let Some((name, _)) = all.find(|(name, is_local)| !is_legal(name, *is_local)) {
+            let what = match url.kind {
+                Kind::Mqtt => "an MQTT filter",
+                Kind::Kafka => "a Kafka topic",
+            };
+            return Err(format!(
+                "{option}: {name:?} is not {what} that a link can copy"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
+    let lists = [&spec.out, &spec.inbound, &spec.alpn, &url.hosts];
+    if lists.iter().any(|list| list.len() > ITEMS_MAX) {
+        return Err(format!(
+            "an option of a link has at most {ITEMS_MAX} values"
+        ));
+    }
+    let files = [&spec.password_file, &spec.ca, &spec.cert, &spec.key];
+    let names = [&spec.user, &spec.local_user, &spec.client_id, &spec.from];
+    let prefixes = [&spec.local_prefix, &spec.remote_prefix];
+    let mut texts = (lists.into_iter().flatten())
+        .chain(files.into_iter().chain(names).flatten())
+        .chain(prefixes.into_iter().filter(|prefix| !prefix.is_empty()));
+    let is_fit = |text: &String| {
+        (1..=TEXT_BYTES_MAX).contains(&text.len()) && !topic::has_control_character(text.as_bytes())
+    };
+    if !texts.all(is_fit) {
+        return Err(format!(
+            "a value of a link's option has 1 to {TEXT_BYTES_MAX} bytes, and no control character"
+        ));
+    }
+    let climbs = |file: &String| {
+        Path::new(file)
+            .components()
+            .any(|it| it == Component::ParentDir)
+    };
+    match files.into_iter().flatten().any(climbs) {
+        true => Err("a link's files must be in mainstem.link.secrets.dir, and have no `..`".into()),
+        false => Ok(()),
+    }
+}
+
+fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
+    let is_mqtt = url.kind == Kind::Mqtt;
+    let needs_tls = spec.ca.is_some() || spec.cert.is_some() || !spec.alpn.is_empty();
+    let needs_mqtt = spec.protocol.is_some()
+        || spec.qos.is_some()
+        || spec.keep_alive.is_some()
+        || spec.max_inflight.is_some()
+        || spec.no_retain;
+    let (mechanism, protocol) = (spec.sasl_mechanism.as_deref(), spec.protocol.as_deref());
+    let (has_user, has_password) = (spec.user.is_some(), spec.password_file.is_some());
+    let prefixes = [&spec.local_prefix, &spec.remote_prefix];
+    let rates = [spec.max_messages_per_second, spec.max_bytes_per_second];
+    #[rustfmt::skip]
+    let mistakes = [
+        (spec.out.is_empty() && spec.inbound.is_empty(), "a link needs --out or --in"),
+        (needs_tls && !url.has_tls, "--ca, --cert and --alpn need mqtts:// or kafkas://"),
+        (spec.cert.is_some() != spec.key.is_some(), "--cert and --key go together"),
+        (spec.alpn.iter().any(|it| it.len() > 255), "--alpn has at most 255 bytes"),
+        (has_password && !has_user, "--password-file needs --user"),
+        (!is_mqtt && has_user && !has_password, "--user of a Kafka link needs --password-file"),
+        (prefixes.iter().any(|it| it.contains(['+', '#'])), "a prefix has no wildcard"),
+        (rates.contains(&Some(0)), "a rate must be above 0"),
+        (!is_mqtt && needs_mqtt,
+            "--protocol, --qos, --keep-alive, --max-inflight and --no-retain are for MQTT links"),
+        (is_mqtt && (mechanism.is_some() || spec.create_topics),
+            "--sasl-mechanism and --create-topics are for Kafka links"),
+        (mechanism.is_some() && !has_user, "--sasl-mechanism needs --user"),
+        (mechanism.is_some_and(|it| !SASL_MECHANISMS.contains(&it)),
+            "--sasl-mechanism must be PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512"),
+        (!matches!(protocol, None | Some("5" | "3.1.1")), "--protocol must be 5 or 3.1.1"),
+        (spec.qos > Some(2), "--qos must be 0, 1 or 2"),
+        (spec.keep_alive == Some(0), "--keep-alive must be above 0"),
+        (spec.max_inflight.is_some_and(|it| !(1..=INFLIGHT_MAX).contains(&it)),
+            "--max-inflight must be from 1 to 10000"),
+    ];
+    match mistakes.into_iter().find(|(is_made, _)| *is_made) {
+        Some((_, mistake)) => Err(mistake.to_owned()),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_url_has_hosts_with_default_ports_and_no_login() {
+        let hosts = Url::parse("mqtts://a,b:1,[::1],[::1]:2/").unwrap().hosts;
+        assert_eq!(hosts, ["a:8883", "b:1", "[::1]:8883", "[::1]:2"]);
+        for url in [
+            "a:1",
+            "mqtt://",
+            "mqtt://a:0",
+            "mqtt://::1",
+            "mqtt://a/b",
+            "mqtt://u:secret@a",
+        ] {
+            assert!(!Url::parse(url).unwrap_err().contains("secret"), "{url}");
+        }
+    }
+
+    #[test]
+    fn each_mistake_is_named() {
+        let cases = [
+            (json!({"out": []}), "--out or --in"),
+            (json!({"out": ["a/#/b"]}), "not an MQTT filter"),
+            (json!({"in": ["$SYS/#"]}), "not an MQTT filter"),
+            (
+                json!({"out": ["#"], "local_prefix": "a"}),
+                "not an MQTT filter",
+            ),
+            (
+                json!({"url": "kafka://a", "out": ["__mainstem_users"]}),
+                "not a Kafka topic",
+            ),
+            (json!({"url": "kafka://a", "qos": 1}), "for MQTT links"),
+            (json!({"ca": "ca.pem"}), "mqtts://"),
+            (json!({"user": "u", "password_file": "../x"}), "secrets.dir"),
+            (json!({"from": "soon"}), "--from"),
+        ];
+        for (mut options, expected) in cases {
+            let map = options.as_object_mut().unwrap();
+            map.entry("url").or_insert(json!("mqtt://a"));
+            map.entry("out").or_insert(json!(["a"]));
+            let error = validate("x", &serde_json::from_value(options).unwrap()).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Which links run at this node: those whose partition of `__mqtt_sessions` it leads.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_broker::{Broker, Image, LinkStore};
+use mainstem_metadata::links::Link;
+use mainstem_record::LeaderEpoch;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::{checkpoint::Checkpoint, metrics::Metrics, running::Running};
+
+/// How often a node with links checks that it is not fenced, and retries a load.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a link that stops waits for its last checkpoint.
+const SAVE_WAIT: Duration = Duration::from_secs(2);
+
+/// A link that has been started here.
+struct Task {
+    link: Arc<Link>,
+    /// This node has led its partition without a break since this epoch.
+    since: LeaderEpoch,
+    stop: CancellationToken,
+    ended: oneshot::Receiver<()>,
+}
+
+pub(crate) struct Supervisor {
+    pub(crate) broker: Broker,
+    pub(crate) store: LinkStore,
+    metrics: Metrics,
+    /// The links that have loaded their checkpoint.
+    running: watch::Sender<BTreeMap<String, Arc<Running>>>,
+    stop: CancellationToken,
+    /// Cancelled when all links have stopped.
+    ended: CancellationToken,
+}
+
+impl Supervisor {
+    pub(crate) fn start(broker: Broker) -> prometheus::Result<Arc<Self>> {
+        let core = broker.core().clone();
+        let supervisor = Arc::new(Self {
+            store: broker.mqtt().link_store(),
+            metrics: Metrics::new(&core.registry)?,
+            running: watch::channel(BTreeMap::new()).0,
+            stop: core.stop.child_token(),
+            ended: CancellationToken::new(),
+            broker,
+        });
+        core.spawn("links", supervisor.clone().supervise());
+        Ok(supervisor)
+    }
+
+    /// Stops all links, which store their positions.
+    pub(crate) async fn close(&self) {
+        self.stop.cancel();
+        self.ended.cancelled().await;
+    }
+
+    /// The link with this id, once it runs here in this revision or a later one.
+    pub(crate) async fn running(&self, name: &str, id: u64, revision: u64) -> Option<Arc<Running>> {
+        let mut all = self.running.subscribe();
+        loop {
+            let found = all.borrow_and_update().get(name).cloned();
+            match found {
+                Some(it) if it.link.id == id && it.link.revision >= revision => return Some(it),
+                _ => all.changed().await.ok()?,
+            }
+        }
+    }
+
+    /// Whether this node may act on links. A fenced one may have a successor without knowing it, and a
+    /// restore has yet to write the checkpoints.
+    fn is_active(&self, image: &Image) -> bool {
+        !self.stop.is_cancelled()
+            && !self.broker.core().may_be_fenced()
+            && image.restore.is_none_or(|restore| restore.is_finished)
+    }
+
+    async fn supervise(self: Arc<Self>) {
+        let (core, _ended) = (self.broker.core(), self.ended.clone().drop_guard());
+        let (mut changes, mut led) = (core.metadata.changes(), core.led_changes());
+        let mut tasks = BTreeMap::new();
+        loop {
+            changes.borrow_and_update();
+            led.borrow_and_update();
+            let is_stopped = self.stop.is_cancelled();
+            self.end_outdated(&mut tasks).await;
+            if is_stopped {
+                return;
+            }
+            let image = core.image();
+            if self.is_active(&image) {
+                self.begin_missing(&image, &mut tasks);
+                self.delete_orphans(&image, &tasks).await;
+            }
+            let is_idle = image.links.is_empty() && self.store.names().is_empty();
+            drop(image);
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => {}
+                Ok(()) = changes.changed() => {}
+                Ok(()) = led.changed() => {}
+                () = async { core.env.sleep(CHECK_INTERVAL).await }, if !is_idle => {}
+            }
+        }
+    }
+
+    async fn end_outdated(&self, tasks: &mut BTreeMap<String, Task>) {
+        let image = self.broker.image();
+        let mut ending = Vec::new();
+        for (name, mut task) in std::mem::take(tasks) {
+            let term = self.store.term(&name, Some(task.since));
+            let present = image
+                .links
+                .get(&name)
+                .filter(|link| link.id == task.link.id);
+            let present = present.zip(term).filter(|_| self.is_active(&image));
+            match present {
+                Some((link, epoch)) if link.revision == task.link.revision => {
+                    task.since = epoch;
+                    tasks.insert(name, task);
+                }
+                _ => {
+                    task.stop.cancel();
+                    ending.push((name, task.ended, present.is_some()));
+                }
+            }
+        }
+        for (name, ended, stays) in ending {
+            // It has ended either way.
+            let _ = ended.await;
+            self.running.send_modify(|all| drop(all.remove(&name)));
+            if !stays {
+                self.metrics.forget(&name);
+            }
+        }
+    }
+
+    fn begin_missing(self: &Arc<Self>, image: &Image, tasks: &mut BTreeMap<String, Task>) {
+        for (name, link) in &image.links {
+            let term = self.store.term(name, None);
+            let Some(since) = term.filter(|_| !tasks.contains_key(name)) else {
+                continue;
+            };
+            let stop = self.stop.child_token();
+            let run = self.clone().run(name.clone(), link.clone(), stop.clone());
+            let task = Task {
+                link: link.clone(),
+                since,
+                stop,
+                ended: self.broker.core().env.start("link", Box::pin(run)),
+            };
+            tasks.insert(name.clone(), task);
+        }
+    }
+
+    /// Deletes the checkpoints of removed links.
+    async fn delete_orphans(&self, image: &Image, tasks: &BTreeMap<String, Task>) {
+        for name in self.store.names() {
+            let is_used = image.links.contains_key(&name) || tasks.contains_key(&name);
+            if !is_used && self.store.term(&name, None).is_some() {
+                let deleted = self.store.save(&name, None);
+                // It is tried again for as long as the checkpoint is there.
+                let _ = self.broker.core().env.timeout(SAVE_WAIT, deleted).await;
+            }
+        }
+    }
+
+    async fn run(self: Arc<Self>, name: String, link: Arc<Link>, stop: CancellationToken) {
+        let Some(checkpoint) = stop.run_until_cancelled(self.load(&name, link.id)).await else {
+            return;
+        };
+        let counters = self.metrics.counters(&name);
+        let running = Running::new(&self.broker, &name, link, checkpoint, counters);
+        let running = Arc::new(running);
+        self.running
+            .send_modify(|all| drop(all.insert(name, running.clone())));
+        let run = Box::pin(running.run(&self.metrics));
+        stop.run_until_cancelled(run).await;
+        // Without it, the next run repeats what was acknowledged since the last one.
+        let _ = running.remote.env.timeout(SAVE_WAIT, running.save()).await;
+    }
+
+    async fn load(&self, name: &str, link_id: u64) -> Checkpoint {
+        let mut pause = Duration::from_millis(50);
+        let stored = loop {
+            match self.store.load(name).await {
+                Ok(stored) => break stored,
+                Err(code) => tracing::debug!(link = %name, %code, "failed to load link checkpoint"),
+            }
+            self.broker.core().env.sleep(pause).await;
+            pause = CHECK_INTERVAL.min(pause * 2);
+        };
+        let decoded = stored.as_deref().map(Checkpoint::decode);
+        if decoded == Some(None) {
+            tracing::error!(link = %name, "link checkpoint is corrupt; repeating from the start");
+        }
+        let own = decoded.flatten().filter(|it| it.link_id == link_id);
+        own.unwrap_or_else(|| Checkpoint {
+            link_id,
+            ..Checkpoint::default()
+        })
+    }
+}
