@@ -108,12 +108,14 @@ impl Routes {
         routes.map(|route| RouteInfo::of(&image, route)).collect()
     }
 
-    /// Where a publish to `mqtt_topic` would go, and why. Nothing is created or decided.
+    /// Where a publish to `mqtt_topic` would go, and why. For a delayed one, that is when it is due. Nothing
+    /// is created or decided.
     ///
     /// # Errors
     /// 42 if no client may publish to it.
     pub fn explain(&self, mqtt_topic: &str) -> Result<RouteDecision, AdminError> {
-        self.hub.router.explain(mqtt_topic)
+        let target = self.hub.publisher.delayed.topics.target(mqtt_topic);
+        self.hub.router.explain(target)
     }
 
     /// Adds a route in front of the first wider one, or else last; audited. When it returns, every
