@@ -549,3 +549,49 @@ tests:
               summary: Cluster mainstem found a corrupt or missing object in its store.
               description: See "Verify" in Mainstem's docs/reference/tiering.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#verify
+
+  - name: One link loses its remote and is overtaken by retention, and another is paused
+    interval: 1m
+    input_series:
+      - series: mainstem_link_up{job="mainstem", instance="a", link="centre"}
+        values: 1x9 0x90
+      - series: mainstem_link_paused{job="mainstem", instance="a", link="centre"}
+        values: 0x100
+      - series: mainstem_link_up{job="mainstem", instance="a", link="spare"}
+        values: 0x100
+      - series: mainstem_link_paused{job="mainstem", instance="a", link="spare"}
+        values: 1x100
+      - series: mainstem_link_lag_seconds{job="mainstem", instance="a", link="centre"}
+        values: 0x9 0+60x90
+      - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="expired"}
+        values: 0+1x100
+      - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="retention"}
+        values: 0x89 500x10
+    alert_rule_test:
+      - {eval_time: 15m, alertname: MainstemLinkDown, exp_alerts: []}
+      - eval_time: 25m
+        alertname: MainstemLinkDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, link: centre}
+            exp_annotations:
+              summary: "Link centre of mainstem is disconnected or blocked."
+              description: See "Links" in Mainstem's docs/reference/alerts.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+      - {eval_time: 75m, alertname: MainstemLinkLag, exp_alerts: []}
+      - eval_time: 85m
+        alertname: MainstemLinkLag
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, link: centre}
+            exp_annotations:
+              summary: "Link centre of mainstem is over an hour behind."
+              description: See "Links" in Mainstem's docs/reference/alerts.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+      - {eval_time: 85m, alertname: MainstemLinkSkipped, exp_alerts: []}
+      - eval_time: 95m
+        alertname: MainstemLinkSkipped
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, link: centre, reason: retention}
+            exp_annotations:
+              summary: "Link centre of mainstem has skipped records: retention."
+              description: See "Links" in Mainstem's docs/reference/alerts.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links

@@ -291,3 +291,36 @@ groups:
           summary: "Cluster {{ $labels.job }} found a corrupt or missing object in its store."
           description: See "Verify" in Mainstem's docs/reference/tiering.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#verify
+
+  # By link, because a link moves between nodes.
+  - name: mainstem-links
+    rules:
+      - alert: MainstemLinkDown
+        expr: max by (job, namespace, link) (mainstem_link_up + mainstem_link_paused) == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Link {{ $labels.link }} of {{ $labels.job }} is disconnected or blocked."
+          description: See "Links" in Mainstem's docs/reference/alerts.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+
+      - alert: MainstemLinkLag
+        expr: max by (job, namespace, link) (mainstem_link_lag_seconds) > 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Link {{ $labels.link }} of {{ $labels.job }} is over an hour behind."
+          description: See "Links" in Mainstem's docs/reference/alerts.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+
+      - alert: MainstemLinkSkipped
+        expr: |
+          sum by (job, namespace, link, reason) (increase(mainstem_link_skipped_total{reason!~"expired|operator"}[1h])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Link {{ $labels.link }} of {{ $labels.job }} has skipped records: {{ $labels.reason }}."
+          description: See "Links" in Mainstem's docs/reference/alerts.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links

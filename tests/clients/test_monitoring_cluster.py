@@ -74,7 +74,10 @@ def prometheus(cluster):
 
 
 def leave_state(cluster):
-    """One offline session, one retained message, and a group whose partitions are each on only one node."""
+    """One offline session, one retained message, a paused link, and a group whose partitions are each on one node."""
+    first = cluster.members[0]
+    link = ["--url", f"kafka://{first.bootstrap}", "--out", "spare", "--as", cluster.login[0], "--no-check", "--paused"]
+    first.cli("link", "add", "spare", *link)
     with mqtt(cluster.members[1], "sleeper", *cluster.login) as client:
         assert client.publish("events/state", b"on", retain=True) < 0x80
     cluster.create_topic("unread", PARTITIONS, replicas=1)
