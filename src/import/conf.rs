@@ -73,6 +73,13 @@ impl Conf {
             .collect()
     }
 
+    /// Each `connection` line, with the lines up to the next one.
+    pub(super) fn bridges(&self) -> impl Iterator<Item = &[Line]> {
+        let is_start = |line: &Line| line.text.name == "connection";
+        let sections = self.lines.chunk_by(move |_, next| !is_start(next));
+        sections.filter(move |lines| is_start(&lines[0]))
+    }
+
     /// Carries over the last line of these options, for the whole node.
     pub(super) fn take(&self, names: &[&str]) -> Option<&Line> {
         last_of(&self.all(names))
@@ -110,7 +117,7 @@ impl Conf {
     }
 }
 
-fn last_of<'a>(lines: &[&'a Line]) -> Option<&'a Line> {
+pub(super) fn last_of<'a>(lines: &[&'a Line]) -> Option<&'a Line> {
     let last = *lines.last()?;
     for line in lines {
         match line.text.value == last.text.value {
@@ -145,7 +152,7 @@ impl Line {
         self.left_out.set(Some(reason));
     }
 
-    fn note(&self, text: &str) -> String {
+    pub(super) fn note(&self, text: &str) -> String {
         let (file, ConfLine { line, name, .. }) = (self.file.display(), &self.text);
         format!("{file}: line {line}: {name}: {text}")
     }

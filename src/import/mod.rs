@@ -3,6 +3,7 @@
 //! All of Mosquitto's files are read first. A node without listeners then stores their content in the new
 //! data directory, and stops. The configuration gets its name last, so that no node starts on half an import.
 
+mod bridges;
 mod conf;
 mod listeners;
 mod options;
@@ -27,7 +28,7 @@ use mainstem_config::{Config, Sources};
 use mainstem_env::{Env, Scheduler, SchedulerOptions};
 use mainstem_metadata::StoreKind;
 
-use self::{conf::Conf, settings::Settings, source::Source};
+use self::{bridges::Bridges, conf::Conf, settings::Settings, source::Source};
 use crate::{BLOCKED_THREADS_WAIT_MAX, cli::path, config_command, data_dir, escape};
 
 /// Not `admin`, which is often a user of Mosquitto or the name in a certificate.
@@ -36,6 +37,7 @@ const CONFIG: &str = "mainstem.toml";
 const UNFINISHED_CONFIG: &str = "unfinished.toml";
 const PASSWORD: &str = "admin.password";
 const DATA: &str = "data";
+const LINK_SECRETS: &str = "link-secrets";
 /// The number of losses that an error lists.
 const LOSSES_SHOWN_MAX: usize = 20;
 
@@ -43,8 +45,8 @@ const LOSSES_SHOWN_MAX: usize = 20;
 pub(crate) enum ImportCommand {
     /// Create a node's configuration and data from those of a stopped Mosquitto.
     ///
-    /// Carries over listeners, certificates, limits, users, ACLs, retained messages and persistent
-    /// sessions, and lists what it could not. Changes nothing of Mosquitto's.
+    /// Carries over listeners, certificates, limits, users, ACLs, bridges, retained messages and
+    /// persistent sessions, and lists what it could not. Changes nothing of Mosquitto's.
     ///
     /// Exit codes: 0 success, 1 nothing was written, 2 usage error.
     Mosquitto(MosquittoArguments),
@@ -100,17 +102,22 @@ fn import(arguments: &MosquittoArguments) -> Result<Vec<String>, Failure> {
     let conf = Conf::read(&arguments.conf)?;
     let source = Source::read(&conf, arguments.mosquitto_version)?;
     let dir = std::path::absolute(&arguments.out).map_err(at(&arguments.out))?;
-    let settings = Settings::of(&conf, &source, &dir)?;
+    let mut settings = Settings::of(&conf, &source, &dir)?;
+    let bridges = Bridges::of(&conf, settings.has_security)?;
+    if !bridges.links.is_empty() {
+        settings.set_path("mainstem.link.secrets.dir", &dir.join(LINK_SECRETS))?;
+    }
     let is_new = !dir.exists();
     fs::create_dir_all(&dir).map_err(at(&dir))?;
     if fs::read_dir(&dir).map_err(at(&dir))?.next().is_some() {
         return Err(at(&dir)("the directory is not empty"));
     }
     // Of two imports into one directory, only one gets past this.
-    create(&dir.join(UNFINISHED_CONFIG), 0o644, "")?;
-    let stored = write(&dir, &settings, &source, arguments).inspect_err(|_| {
+    create(&dir.join(UNFINISHED_CONFIG), 0o644, b"")?;
+    let stored = write(&dir, &settings, &source, &bridges, arguments).inspect_err(|_| {
         // The first error is the one to report.
         let _ = fs::remove_dir_all(dir.join(DATA));
+        let _ = fs::remove_dir_all(dir.join(LINK_SECRETS));
         for name in [CONFIG, PASSWORD, UNFINISHED_CONFIG] {
             let _ = fs::remove_file(dir.join(name));
         }
@@ -127,7 +134,7 @@ fn import(arguments: &MosquittoArguments) -> Result<Vec<String>, Failure> {
         stored.sessions,
         stored.queued,
     )];
-    let notes = [conf.left_out(), settings.notes, source.notes, stored.notes].concat();
+    let notes = [conf.left_out(), settings.notes, source.notes, bridges.notes, stored.notes].concat();
     if !notes.is_empty() {
         report.push("Not carried over, or not exactly:".to_owned());
         report.extend(notes.iter().map(|note| format!("  {note}")));
@@ -148,6 +155,8 @@ fn import(arguments: &MosquittoArguments) -> Result<Vec<String>, Failure> {
         "Start the node: mainstem serve --config {}",
         config.display()
     ));
+    let paused = bridges.links.iter().map(|(name, _)| name);
+    report.extend(paused.map(|name| format!("Then start its link: mainstem link resume {name}")));
     Ok(report)
 }
 
@@ -155,6 +164,7 @@ fn write(
     dir: &Path,
     settings: &Settings,
     source: &Source,
+    bridges: &Bridges,
     arguments: &MosquittoArguments,
 ) -> Result<store::Stored, Failure> {
     let route = (!arguments.no_route).then_some(arguments.route_topic.as_str());
@@ -164,15 +174,16 @@ fn write(
     synced.map_err(at(&unfinished))?;
     if settings.has_security {
         let password = generate_password(&*Env::real().random);
-        create(&dir.join(PASSWORD), 0o600, &format!("{password}\n"))?;
+        create(&dir.join(PASSWORD), 0o600, format!("{password}\n").as_bytes())?;
     }
+    bridges.write_secrets(&dir.join(LINK_SECRETS))?;
     let loaded = config_command::load(Some(&unfinished), Sources::default());
     let config = loaded.config.map_err(|errors| {
         let lines: Vec<_> = errors.0.iter().map(ToString::to_string).collect();
         Failure(lines.join("\n"))
     })?;
     let scheduler = Scheduler::start(SchedulerOptions::new(std::thread::available_parallelism()?))?;
-    let stored = scheduler.block_on(Box::pin(run_node(scheduler.env(), config, source, route)));
+    let stored = scheduler.block_on(Box::pin(run_node(scheduler.env(), config, source, bridges, route)));
     scheduler.shut_down(BLOCKED_THREADS_WAIT_MAX);
     let stored = stored?;
     if !stored.lost.is_empty() && !arguments.allow_message_loss {
@@ -193,6 +204,7 @@ async fn run_node(
     env: Env,
     config: Config,
     source: &Source,
+    bridges: &Bridges,
     route: Option<&str>,
 ) -> Result<store::Stored, Failure> {
     let problems = unusable_files(&env, &config).await;
@@ -205,18 +217,18 @@ async fn run_node(
     }
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
     let node = Node::start(deps).await?;
-    let stored = Box::pin(store::store(&node, source, route)).await;
+    let stored = Box::pin(store::store(&node, source, bridges, route)).await;
     let drained = Box::pin(node.try_drain()).await;
     let stored = stored?;
     drained.map_err(Failure)?;
     Ok(stored)
 }
 
-fn create(path: &Path, mode: u32, content: &str) -> Result<(), Failure> {
+fn create(path: &Path, mode: u32, content: &[u8]) -> Result<(), Failure> {
     let mut options = OpenOptions::new();
     let options = options.write(true).create_new(true).mode(mode);
     let mut file = options.open(path).map_err(at(path))?;
-    let written = file.write_all(content.as_bytes());
+    let written = file.write_all(content);
     written.and_then(|()| file.sync_all()).map_err(at(path))
 }
 

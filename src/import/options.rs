@@ -43,7 +43,7 @@ const OTHERS: &str = "\
 pub(super) fn why_unused(name: &str) -> Option<&'static str> {
     let is_in = |names: &str| names.split(' ').any(|it| it == name);
     if is_in(OF_BRIDGES) {
-        Some("Mainstem starts no bridges: configure this one at the other broker")
+        Some("its bridge is left out, or a link has no such option")
     } else if is_in(OF_LISTENERS) {
         Some("its listener is left out, or does not use it")
     } else {

@@ -19,8 +19,9 @@ use mainstem_broker::{
     security::{AdminError, ImportedUser, NewPassword, Security, Subject},
 };
 use mainstem_env::Env;
+use mainstem_links::AddOptions;
 
-use super::{Failure, SUPER_USER, source::Source};
+use super::{Failure, SUPER_USER, bridges::Bridges, source::Source};
 
 /// How long the node may take to become ready, or to apply the users.
 const WAIT_MAX: Duration = Duration::from_secs(120);
@@ -57,6 +58,7 @@ struct Importer<'a> {
 pub(super) async fn store(
     node: &Node,
     source: &Source,
+    bridges: &Bridges,
     route: Option<&str>,
 ) -> Result<Stored, Failure> {
     let no_broker = || Failure("the node is no broker".to_owned());
@@ -90,6 +92,15 @@ pub(super) async fn store(
     };
     importer.stored.lost.clone_from(&source.lost);
     importer.run(source.checks_retained).await?;
+    // Last, so that they send no imported message again. Paused, so that the import connects nowhere.
+    let options = AddOptions {
+        paused: true,
+        check: false,
+    };
+    for (name, spec) in &bridges.links {
+        let links = node.links.as_ref().ok_or_else(no_broker)?;
+        links.add(&admin, name, spec.clone(), options).await?;
+    }
     Ok(importer.stored)
 }
 

@@ -1,0 +1,273 @@
+//! Mosquitto's `connection` sections as links.
+//!
+//! A link has one pair of prefixes, so a bridge becomes one link for each pair among its `topic` lines.
+
+use std::{
+    fs,
+    os::unix::fs::DirBuilderExt,
+    path::Path,
+};
+
+use mainstem_links::{LinkSpec, validate};
+
+use super::{
+    Failure, SUPER_USER, at,
+    conf::{Conf, Line, flag, last_of},
+    create, read,
+};
+
+const DEFAULT_PORT: u16 = 1883;
+const DEFAULT_KEEP_ALIVE_S: u16 = 60;
+/// Leaves room for a number in a link's name.
+const NAME_CHARS_MAX: usize = 60;
+
+/// Options with the value with which a bridge behaves as a link does.
+const AS_IT_IS: [(&str, &str); 9] = [
+    ("bridge_insecure", "false"),
+    ("bridge_require_ocsp", "false"),
+    ("bridge_tls_version", "tlsv1.2"),
+    ("cleansession", "false"),
+    ("local_cleansession", "false"),
+    ("notifications", "false"),
+    ("round_robin", "false"),
+    ("start_type", "automatic"),
+    ("try_private", "true"),
+];
+
+/// Never `Debug`: it holds passwords and keys.
+#[derive(Default)]
+pub(super) struct Bridges {
+    pub(super) links: Vec<(String, LinkSpec)>,
+    /// The names and contents of the files that the links name.
+    secrets: Vec<(String, Vec<u8>)>,
+    pub(super) notes: Vec<String>,
+}
+
+/// A `connection` line, and the lines up to the next one.
+struct Section<'a>(&'a [Line]);
+
+// === impl Bridges ===
+
+impl Bridges {
+    pub(super) fn of(conf: &Conf, has_security: bool) -> Result<Self, Failure> {
+        let mut bridges = Self::default();
+        for section in conf.bridges().map(Section) {
+            let psk = section.all(&["bridge_psk", "bridge_identity"]);
+            let (links, secrets) = (bridges.links.len(), bridges.secrets.len());
+            let added = match psk.is_empty() {
+                true => bridges.add(&section, has_security)?,
+                false => Err("a link cannot log in with a pre-shared key".to_owned()),
+            };
+            section.0[0].carry_over();
+            if let Err(why) = added {
+                bridges.links.truncate(links);
+                bridges.secrets.truncate(secrets);
+                let note = format!("the bridge is left out: {why}");
+                bridges.notes.push(section.0[0].note(&note));
+            }
+        }
+        Ok(bridges)
+    }
+
+    /// The inner error is a bridge that no link can stand for.
+    fn add(&mut self, section: &Section<'_>, has_security: bool) -> Result<Result<(), String>, Failure> {
+        let connection = &section.0[0];
+        let name = self.unused_name(&connection.text.value);
+        let mut common = self.remote(section, &name)?;
+        let local_user = section.text(&["local_username"]);
+        common.local_user = has_security.then(|| local_user.unwrap_or_else(|| SUPER_USER.into()));
+        let mut specs = section.topics(&common)?;
+        if specs.is_empty() {
+            return Ok(Err("it has no topic that a link can carry".to_owned()));
+        }
+        // The remote's session, with the commands that wait in it, goes to a link that receives.
+        specs.sort_by_key(|spec| spec.inbound.is_empty());
+        if specs.len() > 1 {
+            self.notes.push(connection.note(&format!(
+                "it becomes {} links, one for each pair of prefixes; only {name} has its client \
+                 id, and takes what waits at the remote for its own topics",
+                specs.len()
+            )));
+        }
+        for (number, mut spec) in specs.into_iter().enumerate() {
+            let name = self.unused_name(&name);
+            if number > 0 {
+                spec.client_id = None;
+            }
+            if let Err(why) = validate(&name, &spec) {
+                return Ok(Err(why));
+            }
+            self.links.push((name, spec));
+        }
+        Ok(Ok(()))
+    }
+
+    /// Everything but the topics.
+    fn remote(&mut self, section: &Section<'_>, name: &str) -> Result<LinkSpec, Failure> {
+        section.mark_equivalents();
+        let mut keep = |suffix: &str, content: Vec<u8>| {
+            self.secrets.push((format!("{name}.{suffix}"), content));
+            format!("{name}.{suffix}")
+        };
+        let password = section.text(&["remote_password", "password"]);
+        let password_file = password.map(|text| keep("password", text.into_bytes()));
+        let mut copy = |option: &str, suffix: &str| -> Result<Option<String>, Failure> {
+            let Some(line) = section.take(&[option]) else {
+                return Ok(None);
+            };
+            Ok(Some(keep(suffix, read(&line.path()?)?)))
+        };
+        let ca = copy("bridge_cafile", "ca.pem")?;
+        let is_tls = ca.is_some()
+            || !section.all(&["bridge_capath"]).is_empty()
+            || flag(section.take(&["bridge_tls_use_os_certs"]))? == Some(true);
+        let keep_alive = section.take(&["keepalive_interval"]).map(Line::number);
+        let client_id = section.text(&["remote_clientid", "clientid"]);
+        Ok(LinkSpec {
+            url: section.url(is_tls)?,
+            user: section.text(&["remote_username", "username"]),
+            password_file,
+            ca,
+            cert: is_tls.then(|| copy("bridge_certfile", "cert.pem")).transpose()?.flatten(),
+            key: is_tls.then(|| copy("bridge_keyfile", "key.pem")).transpose()?.flatten(),
+            alpn: section.text(&["bridge_alpn"]).filter(|_| is_tls).into_iter().collect(),
+            protocol: Some(section.protocol()?.to_owned()),
+            client_id: Some(client_id.unwrap_or_else(|| section.default_client_id())),
+            keep_alive: Some(keep_alive.transpose()?.unwrap_or(DEFAULT_KEEP_ALIVE_S)),
+            no_retain: flag(section.take(&["bridge_outgoing_retain"]))? == Some(false),
+            ..LinkSpec::default()
+        })
+    }
+
+    /// `wanted` in the characters of a link's name, with a number if a link has that name.
+    fn unused_name(&self, wanted: &str) -> String {
+        let legal = |char: char| match char.is_ascii_alphanumeric() || "_-".contains(char) {
+            true => char,
+            false => '_',
+        };
+        let base: String = wanted.chars().take(NAME_CHARS_MAX).map(legal).collect();
+        let (mut name, mut number) = (base.clone(), 1);
+        while self.links.iter().any(|(other, _)| *other == name) {
+            number += 1;
+            name = format!("{base}-{number}");
+        }
+        name
+    }
+
+    pub(super) fn write_secrets(&self, dir: &Path) -> Result<(), Failure> {
+        if self.secrets.is_empty() {
+            return Ok(());
+        }
+        let created = fs::DirBuilder::new().mode(0o700).create(dir);
+        created.map_err(at(dir))?;
+        for (name, content) in &self.secrets {
+            create(&dir.join(name), 0o600, content)?;
+        }
+        let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
+        synced.map_err(at(dir))
+    }
+}
+
+// === impl Section ===
+
+impl<'a> Section<'a> {
+    fn all(&self, names: &[&str]) -> Vec<&'a Line> {
+        let is_named = |line: &&Line| names.contains(&line.text.name.as_str());
+        self.0.iter().filter(is_named).collect()
+    }
+
+    fn take(&self, names: &[&str]) -> Option<&'a Line> {
+        last_of(&self.all(names))
+    }
+
+    fn text(&self, names: &[&str]) -> Option<String> {
+        self.take(names).map(|line| line.text.value.clone())
+    }
+
+    fn mark_equivalents(&self) {
+        for line in self.all(&["bridge_insecure"]) {
+            line.leave_out("a link always verifies the remote's certificate and name");
+        }
+        for line in self.all(&["bridge_capath"]) {
+            line.leave_out("without bridge_cafile, the link trusts the system's CAs");
+        }
+        for (name, value) in AS_IT_IS {
+            for line in self.all(&[name]).iter().filter(|it| it.text.value == value) {
+                line.carry_over();
+            }
+        }
+    }
+
+    fn default_client_id(&self) -> String {
+        let system = rustix::system::uname();
+        let host = system.nodename().to_string_lossy();
+        format!("{host}.{}", self.0[0].text.value)
+    }
+
+    /// As in Mosquitto, the last colon of an address comes before its port.
+    fn url(&self, is_tls: bool) -> Result<String, Failure> {
+        let line = self.take(&["address", "addresses"]);
+        let line = line.ok_or_else(|| self.0[0].bad("the bridge has no address"))?;
+        let address = |word: &str| match word.rsplit_once(':') {
+            None => format!("{word}:{DEFAULT_PORT}"),
+            Some((host, port)) if host.contains(':') && !host.starts_with('[') => {
+                format!("[{host}]:{port}")
+            }
+            Some(_) => word.to_owned(),
+        };
+        let hosts: Vec<_> = line.text.words().map(address).collect();
+        let scheme = if is_tls { "mqtts" } else { "mqtt" };
+        Ok(format!("{scheme}://{}", hosts.join(",")))
+    }
+
+    fn protocol(&self) -> Result<&'static str, Failure> {
+        let Some(line) = self.take(&["bridge_protocol_version"]) else {
+            return Ok("3.1.1");
+        };
+        match line.text.value.as_str() {
+            "mqttv50" => return Ok("5"),
+            "mqttv311" => {}
+            "mqttv31" => line.leave_out("the link uses MQTT 3.1.1"),
+            _ => return Err(line.bad("expected mqttv31, mqttv311 or mqttv50")),
+        }
+        Ok("3.1.1")
+    }
+
+    /// `topic PATTERN [out|in|both [QOS [LOCAL_PREFIX [REMOTE_PREFIX]]]]`, as one link for each pair of prefixes.
+    fn topics(&self, common: &LinkSpec) -> Result<Vec<LinkSpec>, Failure> {
+        let mut specs: Vec<LinkSpec> = Vec::new();
+        for line in self.all(&["topic"]) {
+            let mut words = line.text.words();
+            let [pattern, direction, qos, local, remote] = ["", "out", "0", "", ""]
+                .map(|default| words.next().unwrap_or(default));
+            let direction = direction.to_ascii_lowercase();
+            if !["out", "in", "both"].contains(&&*direction) || !["0", "1", "2"].contains(&qos) {
+                return Err(line.bad("expected a pattern, then out, in or both, then a QoS"));
+            }
+            if pattern.is_empty() {
+                line.leave_out("a link cannot rename a single topic");
+                continue;
+            }
+            match qos {
+                "2" => line.leave_out("the link carries these topics at QoS 1"),
+                _ => line.carry_over(),
+            }
+            let is_same = |it: &LinkSpec| it.local_prefix == local && it.remote_prefix == remote;
+            let place = specs.iter().position(is_same).unwrap_or_else(|| {
+                specs.push(LinkSpec {
+                    local_prefix: local.to_owned(),
+                    remote_prefix: remote.to_owned(),
+                    ..common.clone()
+                });
+                specs.len() - 1
+            });
+            let spec = &mut specs[place];
+            for (opposite, filters) in [("in", &mut spec.out), ("out", &mut spec.inbound)] {
+                if direction != opposite && !filters.iter().any(|it| it == pattern) {
+                    filters.push(pattern.to_owned());
+                }
+            }
+        }
+        Ok(specs)
+    }
+}
