@@ -2,11 +2,7 @@
 //!
 //! A link has one pair of prefixes, so a bridge becomes one link for each pair among its `topic` lines.
 
-use std::{
-    fs,
-    os::unix::fs::DirBuilderExt,
-    path::Path,
-};
+use std::{fs, os::unix::fs::DirBuilderExt, path::Path};
 
 use mainstem_links::{LinkSpec, validate};
 
@@ -70,7 +66,11 @@ impl Bridges {
     }
 
     /// The inner error is a bridge that no link can stand for.
-    fn add(&mut self, section: &Section<'_>, has_security: bool) -> Result<Result<(), String>, Failure> {
+    fn add(
+        &mut self,
+        section: &Section<'_>,
+        has_security: bool,
+    ) -> Result<Result<(), String>, Failure> {
         let connection = &section.0[0];
         let name = self.unused_name(&connection.text.value);
         let mut common = self.remote(section, &name)?;
@@ -128,9 +128,19 @@ impl Bridges {
             user: section.text(&["remote_username", "username"]),
             password_file,
             ca,
-            cert: is_tls.then(|| copy("bridge_certfile", "cert.pem")).transpose()?.flatten(),
-            key: is_tls.then(|| copy("bridge_keyfile", "key.pem")).transpose()?.flatten(),
-            alpn: section.text(&["bridge_alpn"]).filter(|_| is_tls).into_iter().collect(),
+            cert: is_tls
+                .then(|| copy("bridge_certfile", "cert.pem"))
+                .transpose()?
+                .flatten(),
+            key: is_tls
+                .then(|| copy("bridge_keyfile", "key.pem"))
+                .transpose()?
+                .flatten(),
+            alpn: section
+                .text(&["bridge_alpn"])
+                .filter(|_| is_tls)
+                .into_iter()
+                .collect(),
             protocol: Some(section.protocol()?.to_owned()),
             client_id: Some(client_id.unwrap_or_else(|| section.default_client_id())),
             keep_alive: Some(keep_alive.transpose()?.unwrap_or(DEFAULT_KEEP_ALIVE_S)),
@@ -238,8 +248,8 @@ impl<'a> Section<'a> {
         let mut specs: Vec<LinkSpec> = Vec::new();
         for line in self.all(&["topic"]) {
             let mut words = line.text.words();
-            let [pattern, direction, qos, local, remote] = ["", "out", "0", "", ""]
-                .map(|default| words.next().unwrap_or(default));
+            let [pattern, direction, qos, local, remote] =
+                ["", "out", "0", "", ""].map(|default| words.next().unwrap_or(default));
             let direction = direction.to_ascii_lowercase();
             if !["out", "in", "both"].contains(&&*direction) || !["0", "1", "2"].contains(&qos) {
                 return Err(line.bad("expected a pattern, then out, in or both, then a QoS"));

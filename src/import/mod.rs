@@ -134,7 +134,14 @@ fn import(arguments: &MosquittoArguments) -> Result<Vec<String>, Failure> {
         stored.sessions,
         stored.queued,
     )];
-    let notes = [conf.left_out(), settings.notes, source.notes, bridges.notes, stored.notes].concat();
+    let notes = [
+        conf.left_out(),
+        settings.notes,
+        source.notes,
+        bridges.notes,
+        stored.notes,
+    ]
+    .concat();
     if !notes.is_empty() {
         report.push("Not carried over, or not exactly:".to_owned());
         report.extend(notes.iter().map(|note| format!("  {note}")));
@@ -174,7 +181,11 @@ fn write(
     synced.map_err(at(&unfinished))?;
     if settings.has_security {
         let password = generate_password(&*Env::real().random);
-        create(&dir.join(PASSWORD), 0o600, format!("{password}\n").as_bytes())?;
+        create(
+            &dir.join(PASSWORD),
+            0o600,
+            format!("{password}\n").as_bytes(),
+        )?;
     }
     bridges.write_secrets(&dir.join(LINK_SECRETS))?;
     let loaded = config_command::load(Some(&unfinished), Sources::default());
@@ -183,7 +194,13 @@ fn write(
         Failure(lines.join("\n"))
     })?;
     let scheduler = Scheduler::start(SchedulerOptions::new(std::thread::available_parallelism()?))?;
-    let stored = scheduler.block_on(Box::pin(run_node(scheduler.env(), config, source, bridges, route)));
+    let stored = scheduler.block_on(Box::pin(run_node(
+        scheduler.env(),
+        config,
+        source,
+        bridges,
+        route,
+    )));
     scheduler.shut_down(BLOCKED_THREADS_WAIT_MAX);
     let stored = stored?;
     if !stored.lost.is_empty() && !arguments.allow_message_loss {

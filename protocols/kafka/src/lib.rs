@@ -24,6 +24,7 @@ mod access;
 mod api;
 mod bounded;
 mod chain;
+pub mod client;
 mod connection;
 mod context;
 mod fetch;

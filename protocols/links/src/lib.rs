@@ -40,9 +40,10 @@ pub use mainstem_metadata::links::LinkSpec;
 
 pub use crate::{
     admin::{AddOptions, Links},
+    kafka::fuzz as fuzz_kafka,
     mqtt::fuzz as fuzz_mqtt,
     spec::validate,
 };
 
-/// The header with which a Kafka link marks the records that it stores.
+/// The header with which a Kafka link marks the records that it copies.
 pub(crate) const MARK_HEADER: &str = "mqtt.link";

@@ -7,6 +7,7 @@
 //! take; only what passes goes on to the codec. The Produce decoder is our own, but its requests
 //! pass the same gate, so that there is one rule.
 
+pub(crate) mod responses;
 pub(crate) mod schema;
 
 use schema::{Scalar, Struct, Type};
@@ -46,17 +47,27 @@ struct Walker<'a> {
 /// Checks the body of a request of `api` and returns what its decoded form takes besides the
 /// bytes of the body, in bytes (an upper estimate).
 pub(crate) fn check(api: &Api, version: i16, body: &[u8]) -> Result<usize, DecodeError> {
+    check_message(api.schema, version, version >= api.flexible_from, body)
+}
+
+/// As [`check`], for any message: the responses of another cluster pass the same gate.
+pub(crate) fn check_message(
+    schema: &Struct,
+    version: i16,
+    flexible: bool,
+    body: &[u8],
+) -> Result<usize, DecodeError> {
     let mut walker = Walker {
         reader: Reader::new(body),
         version,
-        flexible: version >= api.flexible_from,
+        flexible,
         cost: 0,
         cost_max: body
             .len()
             .saturating_mul(COST_FACTOR_MAX)
             .clamp(COST_BYTES_FLOOR, COST_BYTES_MAX),
     };
-    walker.structure(api.schema)?;
+    walker.structure(schema)?;
     // Bytes behind the last field are left alone, as Kafka does.
     Ok(walker.cost)
 }

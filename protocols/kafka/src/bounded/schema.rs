@@ -74,11 +74,11 @@ pub(crate) struct Struct {
 use Scalar::{Bool, Bytes, I8, I16, I32, I64, Str, Uuid};
 use Type::{Many, Nested, Nullable, One, Structs};
 
-const fn all(kind: Type) -> Field {
+pub(super) const fn all(kind: Type) -> Field {
     between(0, i16::MAX, kind)
 }
 
-const fn from(min: i16, kind: Type) -> Field {
+pub(super) const fn from(min: i16, kind: Type) -> Field {
     between(min, i16::MAX, kind)
 }
 
@@ -90,7 +90,7 @@ const fn between(min: i16, max: i16, kind: Type) -> Field {
     Field { min, max, kind }
 }
 
-const fn plain(fields: &'static [Field]) -> Struct {
+pub(super) const fn plain(fields: &'static [Field]) -> Struct {
     Struct { fields, tags: &[] }
 }
 

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     api::{APIS, Api},
+    client::{self, Call},
     wire::{DecodeError, put_varint},
 };
 
@@ -188,8 +189,46 @@ fn every_version() -> impl Iterator<Item = (&'static Api, i16)> {
         .flat_map(|api| (api.min..=api.max).map(move |version| (api, version)))
 }
 
+/// A generated response of each version passes the gate, and the codec reads the same fields.
+fn responses_round_trip<R: Call>(dice: &[u8]) {
+    let shape = R::SHAPE;
+    for version in shape.min..=shape.max {
+        let mut writer = Writer {
+            dice: Dice(dice.iter().cycle()),
+            version,
+            flexible: version >= shape.flexible_from,
+            out: BytesMut::new(),
+        };
+        writer.out.put_bytes(0, 4 + usize::from(writer.flexible));
+        let header_bytes = writer.out.len();
+        writer.structure(shape.response);
+        let frame = writer.out.freeze();
+        let response = client::decode::<R>(version, 0, frame.clone());
+        let mut again = BytesMut::new();
+        response.unwrap().encode(&mut again, version).unwrap();
+        assert_eq!(again, frame[header_bytes..], "{} {version}", shape.name);
+        assert!(client::decode::<R>(version, 1, frame.clone()).is_err());
+        assert!(client::decode::<R>(version, 0, frame.slice(..frame.len() - 1)).is_err());
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn generated_responses_pass_and_the_codec_reads_the_same_fields(
+        dice in proptest::collection::vec(any::<u8>(), 1..64)
+    ) {
+        responses_round_trip::<m::ApiVersionsRequest>(&dice);
+        responses_round_trip::<m::SaslHandshakeRequest>(&dice);
+        responses_round_trip::<m::SaslAuthenticateRequest>(&dice);
+        responses_round_trip::<m::MetadataRequest>(&dice);
+        responses_round_trip::<m::CreateTopicsRequest>(&dice);
+        responses_round_trip::<m::InitProducerIdRequest>(&dice);
+        responses_round_trip::<m::ProduceRequest>(&dice);
+        responses_round_trip::<m::ListOffsetsRequest>(&dice);
+        responses_round_trip::<m::FetchRequest>(&dice);
+    }
 
     #[test]
     fn generated_requests_pass_and_the_codec_reads_the_same_fields(

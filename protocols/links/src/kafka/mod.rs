@@ -1,11 +1,186 @@
-//! Kafka links.
+//! Kafka links: an idempotent producer, and a consumer without a group.
+//!
+//! Each direction has its own connections ([`cluster`]), and works in sessions. A session ends at the first
+//! error, also at a change of leaders. The next one follows at once and repeats the unacknowledged batches
+//! with their sequences, so the remote stores them once. Only a failure that lasts ends the attempt.
 
-use crate::{failure::Failure, remote::Remote, running::Running};
+mod cluster;
+mod committed;
+mod connection;
+pub mod fuzz;
+mod inbound;
+mod lane;
+mod local;
+mod outbound;
+mod sasl;
 
-pub(crate) async fn probe(_: &Remote) -> Result<(), Failure> {
-    Err(Failure::blocked("Kafka links are not supported"))
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    fmt::Display,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
+
+use kafka_protocol::{ResponseError, messages::TopicName, protocol::StrBytes};
+use mainstem_env::Env;
+
+use self::cluster::{Cluster, Missing, Right};
+use crate::{LinkSpec, failure::Failure, remote::Remote, running::Running};
+
+/// How long sessions may fail before the attempt does.
+const PATIENCE: Duration = Duration::from_secs(10);
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Characters of a remote's text that an error repeats.
+const QUOTED_CHARS_MAX: usize = 200;
+
+/// Decides whether another session follows one that has failed.
+struct Patience {
+    env: Env,
+    /// When the attempt ends; `None` while the link works.
+    until: Option<Duration>,
+    failed_at: Duration,
+    pause: Duration,
 }
 
-pub(crate) async fn run(_: &Running) -> Failure {
-    Failure::blocked("Kafka links are not supported")
+/// Logs in at every leader, and checks the topics and the rights to them.
+pub(crate) async fn probe(remote: &Remote) -> Result<(), Failure> {
+    let spec = &remote.spec;
+    for (names, right) in [(&spec.out, Right::Write), (&spec.inbound, Right::Read)] {
+        if names.is_empty() {
+            continue;
+        }
+        let names = remote_names(spec, names);
+        let mut cluster = Cluster::open(remote, names, Missing::Validate, &mut Vec::new()).await?;
+        cluster.check(right)?;
+        if right == Right::Write {
+            outbound::producer_id(&mut cluster).await?;
+        }
+    }
+    Ok(())
+}
+
+/// One attempt, in both directions.
+pub(crate) async fn run(link: &Running) -> Failure {
+    let spec = &link.remote.spec;
+    let directions = usize::from(!spec.out.is_empty()) + usize::from(!spec.inbound.is_empty());
+    let closed = AtomicUsize::new(directions);
+    let opened = || {
+        if closed.fetch_sub(1, Ordering::Relaxed) == 1 {
+            link.connected();
+        }
+    };
+    let outbound = Box::pin(outbound::run(link, opened));
+    let inbound = Box::pin(inbound::run(link, opened));
+    let ended: Result<Infallible, Failure> = tokio::select! {
+        biased;
+        ended = inbound, if !spec.inbound.is_empty() => ended,
+        ended = outbound, if !spec.out.is_empty() => ended,
+        else => Err(Failure::blocked("the link names no topic")),
+    };
+    let Err(failure) = ended;
+    failure
+}
+
+fn remote_names(spec: &LinkSpec, names: &[String]) -> BTreeSet<String> {
+    let prefixed = |name| format!("{}{name}", spec.remote_prefix);
+    names.iter().map(prefixed).collect()
+}
+
+fn local_name(link: &Running, remote_name: &str) -> String {
+    let spec = &link.remote.spec;
+    remote_name.replacen(&spec.remote_prefix, &spec.local_prefix, 1)
+}
+
+fn topic_name(name: &str) -> TopicName {
+    TopicName(StrBytes::from_string(name.to_owned()))
+}
+
+/// A remote's text, fit for a log line.
+fn quoted(text: &str) -> String {
+    let shown = text.chars().take(QUOTED_CHARS_MAX);
+    shown
+        .map(|char| if char.is_control() { ' ' } else { char })
+        .collect()
+}
+
+/// Kafka's name of an error code, with the remote's message.
+fn described(code: i16, message: Option<&StrBytes>) -> String {
+    let mut text = String::new();
+    match ResponseError::try_from_code(code) {
+        None | Some(ResponseError::Unknown(_)) => text = format!("error code {code}"),
+        Some(error) => {
+            for char in error.to_string().chars() {
+                if char.is_ascii_uppercase() && !text.is_empty() {
+                    text.push('_');
+                }
+                text.push(char.to_ascii_uppercase());
+            }
+        }
+    }
+    match message.filter(|message| !message.is_empty()) {
+        Some(message) => format!("{text} ({})", quoted(message)),
+        None => text,
+    }
+}
+
+/// An error code as a failure, which blocks the link unless it passes by itself.
+fn accepted(what: &dyn Display, code: i16, message: Option<&StrBytes>) -> Result<(), Failure> {
+    use ResponseError::{
+        BrokerNotAvailable, InvalidProducerEpoch, OutOfOrderSequenceNumber, UnknownProducerId,
+        UnknownServerError,
+    };
+    let Some(error) = ResponseError::try_from_code(code) else {
+        return Ok(());
+    };
+    let reason = format!("{what}: {}", described(code, message));
+    // The next attempt is a new producer.
+    let is_of_producer = matches!(
+        error,
+        OutOfOrderSequenceNumber | UnknownProducerId | InvalidProducerEpoch
+    );
+    let passes = error.is_retriable() || matches!(error, BrokerNotAvailable | UnknownServerError);
+    Err(match passes || is_of_producer {
+        true => Failure::retry(reason),
+        false => Failure::blocked(reason),
+    })
+}
+
+// === impl Patience ===
+
+impl Patience {
+    /// It has none until the link has worked, so that a remote that is down shows at once.
+    fn new(env: &Env) -> Self {
+        Self {
+            env: env.clone(),
+            until: Some(Duration::ZERO),
+            failed_at: Duration::ZERO,
+            pause: PAUSE_MIN,
+        }
+    }
+
+    fn is_failing(&self) -> bool {
+        self.until.is_some()
+    }
+
+    fn works(&mut self) {
+        self.until = None;
+    }
+
+    /// Waits for the next session, or gives `failure` back.
+    async fn endure(&mut self, failure: Failure) -> Result<(), Failure> {
+        let now = self.env.now();
+        if failure.is_blocked || now >= *self.until.get_or_insert(now + PATIENCE) {
+            return Err(failure);
+        }
+        tracing::debug!(reason = failure.reason, "link reconnects to kafka");
+        self.pause = match now > self.failed_at + PATIENCE {
+            true => PAUSE_MIN,
+            false => PAUSE_MAX.min(self.pause * 2),
+        };
+        self.failed_at = now;
+        self.env.sleep(self.pause).await;
+        Ok(())
+    }
 }

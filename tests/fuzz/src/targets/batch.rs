@@ -31,7 +31,7 @@ pub(super) const BATCH: Target = Target {
 };
 
 /// A batch of `count` records of some variety.
-fn sample(codec: Codec, count: i32, attributes: Attributes) -> Vec<u8> {
+pub(super) fn sample(codec: Codec, count: i32, attributes: Attributes) -> Vec<u8> {
     let mut builder = BatchBuilder::new(BatchOptions {
         codec,
         attributes,
@@ -57,7 +57,7 @@ fn sample(codec: Codec, count: i32, attributes: Attributes) -> Vec<u8> {
 }
 
 /// A commit marker as a transaction coordinator writes it.
-fn marker() -> Vec<u8> {
+pub(super) fn marker() -> Vec<u8> {
     let none: [(&[u8], Option<&[u8]>); 0] = [];
     let mut builder = BatchBuilder::new(BatchOptions {
         codec: Codec::None,
@@ -102,7 +102,7 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-fn repair_first(input: &mut [u8]) {
+pub(super) fn repair_first(input: &mut [u8]) {
     let len = input.len();
     repair(input, len);
 }

@@ -6,6 +6,7 @@ mod clients;
 mod codec;
 mod files;
 mod journal;
+mod kafka_link;
 mod links;
 mod mosquitto;
 mod node;
@@ -57,6 +58,7 @@ pub static TARGETS: &[Target] = &[
     peers::FRAMES,
     bodies::BODIES,
     clients::kafka::REQUESTS,
+    kafka_link::RESPONSES,
     clients::mqtt::PACKETS,
     clients::websocket::FRAMES,
     security::SCRAM,

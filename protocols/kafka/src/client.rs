@@ -1,0 +1,126 @@
+//! The client's side of the wire, for links: frames of requests, and responses behind the same gate as
+//! the requests that we serve. Sans I/O.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use kafka_protocol::{
+    messages::{self as m, RequestHeader},
+    protocol::{Decodable, Encodable, HeaderVersion, Request, StrBytes},
+};
+
+use crate::{
+    bounded::{check_message, responses, schema::Struct},
+    wire::{DecodeError, Reader},
+};
+
+const NEVER: i16 = i16::MAX;
+
+/// A request that a link sends.
+pub trait Call: Request {
+    /// Its versions and its response.
+    const SHAPE: Shape;
+}
+
+/// The versions of an API that a link speaks. Kafka 2.4 has the lowest of each.
+#[derive(Debug, Clone, Copy)]
+pub struct Shape {
+    /// The API's name.
+    pub name: &'static str,
+    /// The lowest version.
+    pub min: i16,
+    /// The highest version.
+    pub max: i16,
+    pub(crate) flexible_from: i16,
+    pub(crate) response: &'static Struct,
+}
+
+/// Why a request was not encoded, or a response not decoded.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// The codec rejects a field of the request.
+    #[error("failed to encode a {0} request: {1}")]
+    Request(&'static str, String),
+    /// The response is not what the protocol says, or belongs to another request.
+    #[error("malformed {0} response")]
+    Response(&'static str),
+}
+
+macro_rules! calls {
+    ($($name:literal $request:ident $min:literal..=$max:literal, $flexible_from:expr, $response:ident;)*) => {
+        $(impl Call for m::$request {
+            const SHAPE: Shape = Shape {
+                name: $name,
+                min: $min,
+                max: $max,
+                flexible_from: $flexible_from,
+                response: &responses::$response,
+            };
+        })*
+    };
+}
+
+calls! {
+    "ApiVersions" ApiVersionsRequest 0..=0, NEVER, API_VERSIONS;
+    "SaslHandshake" SaslHandshakeRequest 1..=1, NEVER, SASL_HANDSHAKE;
+    "SaslAuthenticate" SaslAuthenticateRequest 0..=1, NEVER, SASL_AUTHENTICATE;
+    "Metadata" MetadataRequest 8..=10, 9, METADATA;
+    "CreateTopics" CreateTopicsRequest 4..=4, NEVER, CREATE_TOPICS;
+    "InitProducerId" InitProducerIdRequest 0..=1, NEVER, INIT_PRODUCER_ID;
+    "Produce" ProduceRequest 7..=8, NEVER, PRODUCE;
+    "ListOffsets" ListOffsetsRequest 4..=5, NEVER, LIST_OFFSETS;
+    "Fetch" FetchRequest 10..=12, 12, FETCH;
+}
+
+/// The frame of a request, with its length.
+///
+/// # Errors
+/// `version` lacks a field that is set, or a field is too long.
+pub fn encode<R: Call>(
+    request: &R,
+    version: i16,
+    correlation_id: i32,
+    client_id: &StrBytes,
+) -> Result<Bytes, CallError> {
+    let failed = |text: String| CallError::Request(R::SHAPE.name, text);
+    let header = RequestHeader::default()
+        .with_request_api_key(R::KEY)
+        .with_request_api_version(version)
+        .with_correlation_id(correlation_id)
+        .with_client_id(Some(client_id.clone()));
+    let body_bytes = request.compute_size(version).unwrap_or(0);
+    let mut frame = BytesMut::with_capacity(16 + client_id.len() + body_bytes);
+    frame.put_i32(0);
+    header
+        .encode(&mut frame, <R as HeaderVersion>::header_version(version))
+        .and_then(|()| request.encode(&mut frame, version))
+        .map_err(|error| failed(error.to_string()))?;
+    let length = i32::try_from(frame.len() - 4).map_err(|error| failed(error.to_string()))?;
+    frame[..4].copy_from_slice(&length.to_be_bytes());
+    Ok(frame.freeze())
+}
+
+/// The response to the request with `correlation_id`. `frame` is without its length.
+///
+/// # Errors
+/// [`CallError::Response`]. Nothing has then been allocated for a count that the bytes do not back.
+pub fn decode<R: Call>(
+    version: i16,
+    correlation_id: i32,
+    frame: Bytes,
+) -> Result<R::Response, CallError> {
+    let shape = R::SHAPE;
+    let flexible = version >= shape.flexible_from;
+    let checked = || -> Result<Option<usize>, DecodeError> {
+        let mut reader = Reader::new(&frame);
+        let is_ours = reader.i32()? == correlation_id;
+        if flexible {
+            reader.skip_tags()?;
+        }
+        let start = reader.position();
+        check_message(shape.response, version, flexible, &frame[start..])?;
+        Ok(is_ours.then_some(start))
+    };
+    let start = checked().ok().flatten();
+    start
+        .and_then(|start| R::Response::decode(&mut frame.slice(start..), version).ok())
+        .ok_or(CallError::Response(shape.name))
+}

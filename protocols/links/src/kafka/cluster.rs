@@ -1,0 +1,318 @@
+//! The connections of one session: one for metadata, and one to each leader of the link's partitions.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::{Future, poll_fn},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        CreateTopicsRequest, MetadataRequest, MetadataResponse,
+        create_topics_request::CreatableTopic, metadata_request::MetadataRequestTopic,
+        metadata_response::MetadataResponseTopic,
+    },
+};
+use mainstem_env::{BoxFuture, Env};
+use mainstem_kafka::client::Call;
+
+use super::{accepted, connection::Connection, remote_names, topic_name};
+use crate::{failure::Failure, remote::Remote};
+
+/// The partitions of one direction.
+const PARTITIONS_MAX: usize = 10_000;
+/// The brokers that lead them.
+const LEADERS_MAX: usize = 200;
+const HOST_BYTES_MAX: usize = 255;
+/// Incomplete responses of all leaders together.
+const BUFFERED_BYTES_MAX: usize = 64 << 20;
+/// Metadata shows new partitions, and that an idle remote is still there.
+const REFRESH_EVERY: Duration = Duration::from_secs(30);
+const CREATE_TIMEOUT_MS: i32 = 15_000;
+/// A new topic takes a moment to appear in the metadata of every broker.
+const CREATED_LOOKS: u32 = 40;
+const CREATED_LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// What becomes of a missing topic that `--create-topics` covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Missing {
+    Create,
+    /// The remote says whether it would create it, and the session goes on without it.
+    Validate,
+}
+
+/// An ACL operation, with Kafka's code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Right {
+    Read = 3,
+    Write = 4,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) struct Topic {
+    /// 0 where the remote has no topic ids.
+    pub(super) id: u128,
+    /// The leader of each partition; never empty.
+    pub(super) leaders: Vec<i32>,
+    /// A bit for each operation that the user may do; not positive if the remote does not say.
+    operations: i32,
+}
+
+pub(super) struct Cluster {
+    pub(super) topics: BTreeMap<String, Topic>,
+    pub(super) leaders: BTreeMap<i32, Connection>,
+    pub(super) control: Connection,
+    pub(super) env: Env,
+    request: MetadataRequest,
+    refresh: BoxFuture<'static, ()>,
+}
+
+impl Cluster {
+    /// `known` are the leaders of the session before, which serve if the URL's hosts are down.
+    pub(super) async fn open(
+        remote: &Remote,
+        mut names: BTreeSet<String>,
+        missing: Missing,
+        known: &mut Vec<String>,
+    ) -> Result<Self, Failure> {
+        let (mut control, mut metadata) = bootstrap(remote, &names, known).await?;
+        let mut absent = unknown_topics(&metadata);
+        let creatable = remote_names(&remote.spec, &remote.spec.out);
+        absent.retain(|name| remote.spec.create_topics && creatable.contains(name));
+        if !absent.is_empty() {
+            create(&mut control, &absent, missing).await?;
+            names.retain(|name| missing == Missing::Create || !absent.contains(name));
+            for _ in 0..CREATED_LOOKS {
+                metadata = control.call(&request_for(&names)).await?;
+                if topics_of(&metadata, &request_for(&names)).is_ok() {
+                    break;
+                }
+                remote.env.sleep(CREATED_LOOK_EVERY).await;
+            }
+        }
+        let request = request_for(&names);
+        let topics = topics_of(&metadata, &request)?;
+        let addresses = leader_addresses(&metadata, &topics)?;
+        *known = addresses.values().cloned().collect();
+        let mut leaders = BTreeMap::new();
+        for (id, address) in addresses {
+            let connection = Connection::open(remote, &address).await;
+            let connection = connection.map_err(|mut failure| {
+                failure.reason = format!("advertised broker {id}: {}", failure.reason);
+                failure
+            })?;
+            leaders.insert(id, connection);
+        }
+        Ok(Self {
+            topics,
+            leaders,
+            control,
+            env: remote.env.clone(),
+            request,
+            refresh: remote.env.sleep(REFRESH_EVERY),
+        })
+    }
+
+    /// Fails if the remote says that the user lacks `right` to a topic.
+    pub(super) fn check(&self, right: Right) -> Result<(), Failure> {
+        let lacks =
+            |topic: &Topic| topic.operations > 0 && topic.operations >> (right as i32) & 1 == 0;
+        match self.topics.iter().find(|(_, topic)| lacks(topic)) {
+            Some((name, _)) => Err(Failure::blocked(format!(
+                "remote topic {name}: the link's user lacks the right {right:?}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn leader(&mut self, id: i32) -> Result<&mut Connection, Failure> {
+        let connection = self.leaders.get_mut(&id);
+        connection.ok_or_else(|| Failure::retry(format!("no connection to broker {id}")))
+    }
+
+    /// The next response of any leader, all of whose requests are `R`. It is cancel-safe, and fails also
+    /// when the partitions or their leaders have changed.
+    pub(super) fn next<R: Call>(
+        &mut self,
+    ) -> impl Future<Output = Result<(i32, R::Response), Failure>> + Send + '_ {
+        poll_fn(move |context| {
+            self.poll_metadata(context)?;
+            let mut buffered = 0;
+            for (id, connection) in &mut self.leaders {
+                if let Poll::Ready(response) = connection.poll_response::<R>(context)? {
+                    return Poll::Ready(Ok((*id, response)));
+                }
+                buffered += connection.buffered_bytes();
+                if buffered > BUFFERED_BYTES_MAX {
+                    let text = format!("the responses exceed {BUFFERED_BYTES_MAX} bytes together");
+                    return Poll::Ready(Err(Failure::retry(text)));
+                }
+            }
+            Poll::Pending
+        })
+    }
+
+    fn poll_metadata(&mut self, context: &mut Context<'_>) -> Result<(), Failure> {
+        while self.refresh.as_mut().poll(context).is_ready() {
+            self.refresh = self.env.sleep(REFRESH_EVERY);
+            if self.control.in_flight() == 0 {
+                self.control.send(&self.request)?;
+            }
+        }
+        while let Poll::Ready(response) = self.control.poll_response::<MetadataRequest>(context)? {
+            if topics_of(&response, &self.request)? != self.topics {
+                return Err(Failure::retry("the remote's partitions have changed"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The first host that answers. If none does, the failure is that of the first.
+async fn bootstrap(
+    remote: &Remote,
+    names: &BTreeSet<String>,
+    known: &[String],
+) -> Result<(Connection, MetadataResponse), Failure> {
+    let mut first = None;
+    let mut addresses = remote.hosts.clone();
+    addresses.extend(
+        known
+            .iter()
+            .filter(|it| !remote.hosts.contains(it))
+            .cloned(),
+    );
+    for address in &addresses {
+        let failure = match Connection::open(remote, address).await {
+            Err(failure) => failure,
+            Ok(mut connection) => match connection.call(&request_for(names)).await {
+                Ok(metadata) => return Ok((connection, metadata)),
+                Err(mut failure) => {
+                    if remote.spec.user.is_none() {
+                        failure.reason += "; check whether the listener needs a login";
+                    }
+                    failure
+                }
+            },
+        };
+        if failure.is_blocked {
+            return Err(failure);
+        }
+        first.get_or_insert(failure);
+    }
+    Err(first.unwrap_or_else(|| Failure::blocked("the URL has no host")))
+}
+
+fn request_for(names: &BTreeSet<String>) -> MetadataRequest {
+    let topic = |name: &String| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
+    MetadataRequest::default()
+        .with_topics(Some(names.iter().map(topic).collect()))
+        .with_allow_auto_topic_creation(false)
+        .with_include_topic_authorized_operations(true)
+}
+
+fn is_unknown(topic: &MetadataResponseTopic) -> bool {
+    topic.error_code == ResponseError::UnknownTopicOrPartition.code()
+}
+
+fn unknown_topics(metadata: &MetadataResponse) -> BTreeSet<String> {
+    let unknown = metadata.topics.iter().filter(|topic| is_unknown(topic));
+    unknown
+        .filter_map(|topic| Some(topic.name.as_ref()?.0.to_string()))
+        .collect()
+}
+
+/// With the remote's default partitions and replicas.
+async fn create(
+    connection: &mut Connection,
+    names: &BTreeSet<String>,
+    missing: Missing,
+) -> Result<(), Failure> {
+    for name in names {
+        let topic = CreatableTopic::default()
+            .with_name(topic_name(name))
+            .with_num_partitions(-1)
+            .with_replication_factor(-1);
+        let request = CreateTopicsRequest::default()
+            .with_topics(vec![topic])
+            .with_timeout_ms(CREATE_TIMEOUT_MS)
+            .with_validate_only(missing == Missing::Validate);
+        for result in connection.call(&request).await?.topics {
+            if result.error_code != ResponseError::TopicAlreadyExists.code() {
+                let what = format!("failed to create remote topic {name}");
+                accepted(&what, result.error_code, result.error_message.as_ref())?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The topics that `request` names, each with all of its partitions.
+pub(super) fn topics_of(
+    metadata: &MetadataResponse,
+    request: &MetadataRequest,
+) -> Result<BTreeMap<String, Topic>, Failure> {
+    let (mut topics, mut partitions) = (BTreeMap::new(), 0);
+    for asked in request.topics.iter().flatten() {
+        let name = asked.name.as_ref().map_or("", |name| name.0.as_str());
+        let what = format!("remote topic {name}");
+        let found = metadata.topics.iter().find(|it| it.name == asked.name);
+        let found = found.filter(|topic| !is_unknown(topic));
+        let found = found.ok_or_else(|| Failure::blocked(format!("{what} does not exist")))?;
+        accepted(&what, found.error_code, None)?;
+        partitions += found.partitions.len();
+        if partitions > PARTITIONS_MAX {
+            let text = format!("the remote topics have more than {PARTITIONS_MAX} partitions");
+            return Err(Failure::blocked(text));
+        }
+        let mut leaders = vec![-1; found.partitions.len().max(1)];
+        for partition in &found.partitions {
+            let index = usize::try_from(partition.partition_index).ok();
+            if let Some(leader) = index.and_then(|index| leaders.get_mut(index)) {
+                *leader = partition.leader_id.0;
+            }
+        }
+        if let Some(index) = leaders.iter().position(|leader| *leader < 0) {
+            let text = format!("remote partition {name}-{index} has no leader");
+            return Err(Failure::retry(text));
+        }
+        let topic = Topic {
+            id: found.topic_id.as_u128(),
+            leaders,
+            operations: found.topic_authorized_operations,
+        };
+        topics.insert(name.to_owned(), topic);
+    }
+    Ok(topics)
+}
+
+pub(super) fn leader_addresses(
+    metadata: &MetadataResponse,
+    topics: &BTreeMap<String, Topic>,
+) -> Result<BTreeMap<i32, String>, Failure> {
+    let ids: BTreeSet<i32> = topics
+        .values()
+        .flat_map(|it| &it.leaders)
+        .copied()
+        .collect();
+    if ids.len() > LEADERS_MAX {
+        let text = format!("the remote partitions have more than {LEADERS_MAX} leaders");
+        return Err(Failure::blocked(text));
+    }
+    let is_host = |host: &str| {
+        host.len() <= HOST_BYTES_MAX && host.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    let address = |id| {
+        let broker = metadata.brokers.iter().find(|it| it.node_id.0 == id);
+        let broker = broker.filter(|broker| is_host(&broker.host));
+        let broker = broker.ok_or_else(|| Failure::retry(format!("broker {id} has no address")))?;
+        let (host, port) = (broker.host.trim_matches(['[', ']']), broker.port);
+        match host.contains(':') {
+            true => Ok((id, format!("[{host}]:{port}"))),
+            false => Ok((id, format!("{host}:{port}"))),
+        }
+    };
+    ids.into_iter().map(address).collect()
+}

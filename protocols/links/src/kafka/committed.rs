@@ -1,0 +1,72 @@
+//! The batches of a `read_committed` Fetch response, and which of them count. Sans I/O.
+
+use std::collections::BTreeSet;
+
+use kafka_protocol::messages::fetch_response::PartitionData;
+use mainstem_record::{BatchError, BatchHeader, Batches, Marker, check_stored};
+
+/// The records of one batch, decompressed.
+pub(super) const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
+
+pub(super) enum Fetched {
+    /// Records for applications.
+    Records(BatchHeader, bytes::Bytes),
+    /// A marker, or records of an aborted transaction.
+    Hidden(BatchHeader),
+    /// Its checksum or its header is wrong.
+    Corrupt(BatchHeader, BatchError),
+}
+
+/// Ends at a batch that the response has cut off. An error is a batch whose end is unknown.
+pub(super) struct Committed {
+    batches: Batches,
+    /// The first offset and the producer of the aborted transactions that have not begun, the next one last.
+    aborted: Vec<(i64, i64)>,
+    /// The producers that are in an aborted transaction.
+    aborting: BTreeSet<i64>,
+}
+
+impl Committed {
+    pub(super) fn new(data: &PartitionData) -> Self {
+        let aborted = data.aborted_transactions.iter().flatten();
+        let mut aborted: Vec<_> = aborted
+            .map(|it| (it.first_offset, it.producer_id.0))
+            .collect();
+        aborted.sort_unstable_by(|left, right| right.cmp(left));
+        Self {
+            batches: Batches::new(data.records.clone().unwrap_or_default()),
+            aborted,
+            aborting: BTreeSet::new(),
+        }
+    }
+}
+
+impl Iterator for Committed {
+    type Item = Result<Fetched, BatchError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (header, batch) = match self.batches.next()? {
+            Ok(found) => found,
+            Err(BatchError::Truncated { .. }) => return None,
+            Err(error) => return Some(Err(error)),
+        };
+        match check_stored(&batch) {
+            Ok(_) => {}
+            Err(error @ BatchError::BaseOffset(_)) => return Some(Err(error)),
+            Err(error) => return Some(Ok(Fetched::Corrupt(header, error))),
+        }
+        let last = header.last_offset().0;
+        while let Some((_, producer)) = self.aborted.pop_if(|(first, _)| *first <= last) {
+            self.aborting.insert(producer);
+        }
+        let (attributes, producer) = (header.attributes, header.producer_id.0);
+        if Marker::of(&header, &batch).is_some_and(|marker| !marker.commit) {
+            self.aborting.remove(&producer);
+        }
+        let is_aborted = attributes.is_transactional() && self.aborting.contains(&producer);
+        Some(Ok(match attributes.is_control() || is_aborted {
+            true => Fetched::Hidden(header),
+            false => Fetched::Records(header, batch),
+        }))
+    }
+}

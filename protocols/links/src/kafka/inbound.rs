@@ -1,0 +1,463 @@
+//! From all partitions of the remote's topics to local topics, as a `read_committed` consumer without a group.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        BrokerId, FetchRequest, FetchResponse, ListOffsetsRequest,
+        fetch_request::{FetchPartition, FetchTopic},
+        fetch_response::PartitionData,
+        list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
+    },
+};
+use mainstem_env::charge_work;
+use mainstem_record::{BatchError, BatchHeader, RecordView, records};
+
+use super::{
+    Patience, accepted,
+    cluster::{Cluster, Missing},
+    committed::{Committed, DECOMPRESSED_BYTES_MAX, Fetched},
+    connection::Connection,
+    local::{LocalTopic, Unfit},
+    local_name, remote_names, topic_name,
+};
+use crate::{
+    MARK_HEADER,
+    failure::Failure,
+    metrics::Skip,
+    running::{RemotePosition, Running, Start},
+};
+
+const READ_COMMITTED: i8 = 1;
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const NO_EPOCH: i32 = -1;
+/// The first version of Fetch in which the broker compares its log with the epoch of the last record read.
+const EPOCH_FROM: i16 = 12;
+const FETCH_WAIT_MS: i32 = 5_000;
+/// After a response without records, in case the remote does not wait.
+const IDLE_PAUSE: Duration = Duration::from_millis(10);
+/// Of one leader, and of all together.
+const FETCH_BYTES_MAX: usize = 1 << 20;
+const ALL_FETCHES_BYTES_MAX: usize = 16 << 20;
+
+struct Consumer<'a> {
+    link: &'a Running,
+    cluster: Cluster,
+    /// Counts each leader's fetches. Another partition comes first in each, so that none starves.
+    turns: BTreeMap<i32, usize>,
+    /// The offsets that each partition has left, where there are any.
+    lags: BTreeMap<(String, i32), u64>,
+}
+
+/// Copies the batches of one partition of a response.
+struct Copier<'a> {
+    link: &'a Running,
+    topic: &'a str,
+    partition: i32,
+    local: LocalTopic<'a>,
+    /// The topic goes both ways, so the link's own records come back.
+    has_echoes: bool,
+    /// Behind the records that are pushed to `local`.
+    position: RemotePosition,
+}
+
+/// Calls `opened` once every partition has a position.
+pub(super) async fn run(link: &Running, opened: impl FnOnce()) -> Result<Infallible, Failure> {
+    let (mut patience, mut known) = (Patience::new(&link.remote.env), Vec::new());
+    let mut opened = Some(opened);
+    loop {
+        let Err(failure) = match Consumer::open(link, &mut known).await {
+            Ok(consumer) => {
+                if let Some(opened) = opened.take() {
+                    opened();
+                    patience.works();
+                }
+                consumer.serve(&mut patience).await
+            }
+            Err(failure) => Err(failure),
+        };
+        patience.endure(failure).await?;
+    }
+}
+
+/// The offset of `timestamp` in each of `partitions`; negative if no record is that late.
+async fn list_offsets(
+    connection: &mut Connection,
+    topic: &str,
+    partitions: &[i32],
+    timestamp: i64,
+) -> Result<Vec<i64>, Failure> {
+    let asked = partitions.iter().map(|index| {
+        ListOffsetsPartition::default()
+            .with_partition_index(*index)
+            .with_timestamp(timestamp)
+    });
+    let asked = ListOffsetsTopic::default()
+        .with_name(topic_name(topic))
+        .with_partitions(asked.collect());
+    let request = ListOffsetsRequest::default()
+        .with_replica_id(BrokerId(-1))
+        .with_isolation_level(READ_COMMITTED)
+        .with_topics(vec![asked]);
+    let response = connection.call(&request).await?;
+    let found = response.topics.iter().flat_map(|topic| &topic.partitions);
+    let found: BTreeMap<_, _> = found.map(|it| (it.partition_index, it)).collect();
+    let offset = |index: &i32| {
+        let what = format!("remote partition {topic}-{index}");
+        let missing = || Failure::retry(format!("{what} has no offset"));
+        let found = found.get(index).ok_or_else(missing)?;
+        accepted(&what, found.error_code, None)?;
+        match found.offset < 0 && timestamp < 0 {
+            true => Err(missing()),
+            false => Ok(found.offset),
+        }
+    };
+    partitions.iter().map(offset).collect()
+}
+
+// === impl Consumer ===
+
+impl<'a> Consumer<'a> {
+    async fn open(link: &'a Running, known: &mut Vec<String>) -> Result<Self, Failure> {
+        let spec = &link.remote.spec;
+        let names = remote_names(spec, &spec.inbound);
+        let mut consumer = Self {
+            link,
+            cluster: Cluster::open(&link.remote, names.clone(), Missing::Create, known).await?,
+            turns: BTreeMap::new(),
+            lags: BTreeMap::new(),
+        };
+        let mut has_placed = false;
+        for name in &names {
+            LocalTopic::open(link, &local_name(link, name)).await?;
+            has_placed |= consumer.place(name).await?;
+        }
+        if has_placed {
+            link.save().await?;
+        }
+        Ok(consumer)
+    }
+
+    /// Gives the partitions without a position one. Only a topic that the link has never read begins at
+    /// `--from`: all records of an added partition, or of a recreated topic, are new.
+    async fn place(&mut self, name: &str) -> Result<bool, Failure> {
+        let (link, topic) = (self.link, &self.cluster.topics[name]);
+        let topic_id = topic.id;
+        let is_same = |it: RemotePosition| [0, topic_id].contains(&it.topic_id) || topic_id == 0;
+        let mut unplaced = BTreeMap::<i32, Vec<i32>>::new();
+        for (index, leader) in (0..).zip(&topic.leaders) {
+            if !link.remote_position(name, index).is_some_and(is_same) {
+                unplaced.entry(*leader).or_default().push(index);
+            }
+        }
+        let start = match link.remote_position(name, 0) {
+            Some(_) => Start::Earliest,
+            None => link.start(),
+        };
+        let mut offsets = BTreeMap::new();
+        for (leader, partitions) in unplaced {
+            let connection = self.cluster.leader(leader)?;
+            let found = match start {
+                Start::Earliest => list_offsets(connection, name, &partitions, EARLIEST).await?,
+                Start::Time(time) => {
+                    // The ends first: a record that arrives between the two requests is then not passed.
+                    let ends = list_offsets(connection, name, &partitions, LATEST).await?;
+                    let timed = list_offsets(connection, name, &partitions, time.max(0)).await?;
+                    let earlier = |(end, at): (i64, i64)| if at < 0 { end } else { at.min(end) };
+                    ends.into_iter().zip(timed).map(earlier).collect()
+                }
+            };
+            offsets.extend(partitions.into_iter().zip(found));
+        }
+        // Partition 0 last, since its position says that all have one.
+        for (&index, &offset) in offsets.iter().rev() {
+            let position = RemotePosition {
+                offset,
+                epoch: NO_EPOCH,
+                topic_id,
+            };
+            link.set_remote_position(name, index, position);
+        }
+        Ok(!offsets.is_empty())
+    }
+
+    async fn serve(mut self, patience: &mut Patience) -> Result<Infallible, Failure> {
+        let mut unanswered: BTreeSet<i32> = self.cluster.leaders.keys().copied().collect();
+        for leader in &unanswered {
+            self.fetch(*leader, 0)?;
+        }
+        loop {
+            let (leader, response) = self.cluster.next::<FetchRequest>().await?;
+            if !self.take(leader, &response).await? {
+                self.link.remote.env.sleep(IDLE_PAUSE).await;
+            }
+            if unanswered.remove(&leader) && unanswered.is_empty() {
+                patience.works();
+            }
+            self.link.inbound_lag(
+                self.lags
+                    .values()
+                    .fold(0, |sum, lag| lag.saturating_add(sum)),
+            );
+            self.fetch(leader, FETCH_WAIT_MS)?;
+        }
+    }
+
+    fn fetch(&mut self, leader: i32, wait_ms: i32) -> Result<(), Failure> {
+        let bytes = FETCH_BYTES_MAX.min(ALL_FETCHES_BYTES_MAX / self.cluster.leaders.len()) as i32;
+        let has_epochs = self.cluster.leader(leader)?.version::<FetchRequest>()? >= EPOCH_FROM;
+        let mut topics = Vec::new();
+        for (name, topic) in &self.cluster.topics {
+            let led = (0..).zip(&topic.leaders).filter(|(_, id)| **id == leader);
+            let partitions = led.filter_map(|(index, _)| {
+                let position = self.link.remote_position(name, index)?;
+                let partition = FetchPartition::default()
+                    .with_partition(index)
+                    .with_fetch_offset(position.offset)
+                    .with_last_fetched_epoch(if has_epochs { position.epoch } else { NO_EPOCH })
+                    .with_partition_max_bytes(bytes);
+                Some(partition)
+            });
+            let topic = FetchTopic::default()
+                .with_topic(topic_name(name))
+                .with_partitions(partitions.collect());
+            topics.extend((!topic.partitions.is_empty()).then_some(topic));
+        }
+        let (turn, count) = (self.turns.entry(leader).or_default(), topics.len().max(1));
+        *turn += 1;
+        topics.rotate_left(*turn % count);
+        for FetchTopic { partitions, .. } in &mut topics {
+            let first = *turn / count % partitions.len();
+            partitions.rotate_left(first);
+        }
+        let request = FetchRequest::default()
+            .with_max_wait_ms(wait_ms)
+            .with_min_bytes(1)
+            .with_max_bytes(bytes)
+            .with_isolation_level(READ_COMMITTED)
+            .with_topics(topics);
+        self.cluster.leader(leader)?.send(&request)
+    }
+
+    /// Returns whether a position has advanced.
+    async fn take(&mut self, leader: i32, response: &FetchResponse) -> Result<bool, Failure> {
+        let connection = self.cluster.leader(leader)?;
+        connection.throttled(response.throttle_time_ms);
+        accepted(&connection.address, response.error_code, None)?;
+        let mut has_advanced = false;
+        for topic in &response.responses {
+            let name = topic.topic.0.as_str();
+            for data in &topic.partitions {
+                let index = data.partition_index;
+                let leaders = self.cluster.topics.get(name).map(|it| &it.leaders);
+                let is_asked = leaders.and_then(|it| it.get(index as usize)) == Some(&leader);
+                let position = self.link.remote_position(name, index).filter(|_| is_asked);
+                let before = position.ok_or_else(|| Failure::retry("malformed Fetch response"))?;
+                let position = self.take_partition(leader, name, data, before).await?;
+                has_advanced |= position.offset > before.offset;
+                self.link.set_remote_position(name, index, position);
+                let lag = data.last_stable_offset.saturating_sub(position.offset);
+                match u64::try_from(lag) {
+                    Ok(lag @ 1..) => self.lags.insert((name.to_owned(), index), lag),
+                    _ => self.lags.remove(&(name.to_owned(), index)),
+                };
+            }
+        }
+        Ok(has_advanced)
+    }
+
+    /// Returns the position behind what is durable here.
+    async fn take_partition(
+        &mut self,
+        leader: i32,
+        topic: &str,
+        data: &PartitionData,
+        position: RemotePosition,
+    ) -> Result<RemotePosition, Failure> {
+        let (link, partition) = (self.link, data.partition_index);
+        let what = || format!("remote partition {topic}-{partition}");
+        let moved = |offset: i64, epoch: i32| {
+            if offset < position.offset {
+                let (link, partition, from) = (&link.name, what(), position.offset);
+                tracing::warn!(
+                    link,
+                    partition,
+                    from,
+                    to = offset,
+                    "link rewinds in a truncated log"
+                );
+            }
+            Ok(RemotePosition {
+                offset,
+                epoch,
+                ..position
+            })
+        };
+        if data.error_code == ResponseError::OffsetOutOfRange.code() {
+            let connection = self.cluster.leader(leader)?;
+            let start = list_offsets(connection, topic, &[partition], EARLIEST).await?[0];
+            if start > position.offset {
+                let record = format!("{} offset {}", what(), position.offset);
+                link.skipped(Skip::Retention, start.abs_diff(position.offset), &record);
+            }
+            return moved(start, NO_EPOCH);
+        }
+        if data.error_code != 0 {
+            accepted(&what(), data.error_code, None)?;
+        }
+        let diverging = &data.diverging_epoch;
+        if diverging.end_offset >= 0 {
+            let is_earlier = diverging.epoch < position.epoch;
+            let epoch = if is_earlier {
+                diverging.epoch
+            } else {
+                NO_EPOCH
+            };
+            return moved(diverging.end_offset.min(position.offset), epoch);
+        }
+        if data.records.as_ref().is_none_or(Bytes::is_empty) {
+            return Ok(position);
+        }
+        let spec = &link.remote.spec;
+        let unprefixed = topic.strip_prefix(&spec.remote_prefix);
+        let copier = Copier {
+            link,
+            topic,
+            partition,
+            local: LocalTopic::open(link, &local_name(link, topic)).await?,
+            has_echoes: spec.out.iter().any(|name| Some(&**name) == unprefixed),
+            position,
+        };
+        copier.copy(data).await
+    }
+}
+
+// === impl Copier ===
+
+impl Copier<'_> {
+    async fn copy(mut self, data: &PartitionData) -> Result<RemotePosition, Failure> {
+        for fetched in Committed::new(data) {
+            let header = match fetched {
+                Ok(Fetched::Hidden(header)) => header,
+                Ok(Fetched::Records(header, batch)) => {
+                    if let Err(error) = self.copy_batch(&header, &batch).await? {
+                        self.pass_batch(&header, &error).await?;
+                    }
+                    header
+                }
+                Ok(Fetched::Corrupt(header, error)) => {
+                    self.pass_batch(&header, &error).await?;
+                    header
+                }
+                Err(error) => {
+                    self.flush().await?;
+                    let record = self.record_name(self.position.offset);
+                    return Err(Failure::blocked(format!("{record}: {error}")));
+                }
+            };
+            self.advance(&header, header.next_offset().0);
+        }
+        self.flush().await?;
+        Ok(self.position)
+    }
+
+    /// The inner error is a batch that cannot be read.
+    async fn copy_batch(
+        &mut self,
+        header: &BatchHeader,
+        batch: &[u8],
+    ) -> Result<Result<(), BatchError>, Failure> {
+        let records = match records(batch, DECOMPRESSED_BYTES_MAX) {
+            Ok(records) => records,
+            Err(error) => return Ok(Err(error)),
+        };
+        charge_work(records.body_bytes()).await;
+        for record in &records {
+            let record = match record {
+                Ok(record) => record,
+                Err(error) => return Ok(Err(error)),
+            };
+            if record.offset.0 >= self.position.offset && !self.is_echo(&record) {
+                self.copy_record(&record).await?;
+            }
+            self.advance(header, record.offset.next().0);
+        }
+        Ok(Ok(()))
+    }
+
+    fn is_echo(&self, record: &RecordView<'_>) -> bool {
+        let mark = (MARK_HEADER.as_bytes(), Some(self.link.mark.as_bytes()));
+        self.has_echoes && record.headers.iter().any(|header| header == mark)
+    }
+
+    async fn copy_record(&mut self, record: &RecordView<'_>) -> Result<(), Failure> {
+        match self.local.encode(record) {
+            Ok(encoded) => {
+                if self.local.is_full(&encoded) {
+                    self.flush().await?;
+                }
+                self.local.push(self.partition, record, encoded);
+            }
+            Err(Unfit::TooLarge) => {
+                let name = self.record_name(record.offset.0);
+                self.link.skipped(Skip::TooLarge, 1, &name);
+            }
+            Err(Unfit::Invalid(why)) => self.block(record.offset.0, 1, why).await?,
+        }
+        Ok(())
+    }
+
+    async fn pass_batch(
+        &mut self,
+        header: &BatchHeader,
+        error: &BatchError,
+    ) -> Result<(), Failure> {
+        let first = self.position.offset.max(header.base_offset.0);
+        match u64::try_from(header.next_offset().0.saturating_sub(first)) {
+            Ok(count @ 1..) => self.block(first, count, error.to_string()).await,
+            _ => Err(Failure::blocked(format!(
+                "{}: {error}",
+                self.record_name(first)
+            ))),
+        }
+    }
+
+    /// Blocks the link at `count` records from `offset`, unless the operator has skipped them.
+    async fn block(&mut self, offset: i64, count: u64, why: String) -> Result<(), Failure> {
+        self.flush().await?;
+        let name = self.record_name(offset);
+        if !self.link.take_skip(&name) {
+            return Err(Failure::blocked_at(name, why));
+        }
+        self.link.skipped(Skip::Operator, count, &name);
+        Ok(())
+    }
+
+    fn advance(&mut self, header: &BatchHeader, offset: i64) {
+        if offset > self.position.offset {
+            (self.position.offset, self.position.epoch) = (offset, header.leader_epoch.0);
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), Failure> {
+        self.local.flush().await?;
+        let position = self.position;
+        self.link
+            .set_remote_position(self.topic, self.partition, position);
+        Ok(())
+    }
+
+    fn record_name(&self, offset: i64) -> String {
+        format!(
+            "remote partition {}-{} offset {offset}",
+            self.topic, self.partition
+        )
+    }
+}

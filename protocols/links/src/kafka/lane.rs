@@ -1,0 +1,183 @@
+//! What waits for one remote partition, and its producer state. Sans I/O.
+//!
+//! The remote's check of sequences keeps the order: once it rejects a batch, it rejects those behind it. But
+//! it accepts any sequence of a producer that it does not know, so batches are pipelined only shortly after
+//! an acknowledgement.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use mainstem_record::{
+    BatchBuilder, BatchOptions, Codec, ProducerEpoch, ProducerId, Sequence, TimestampMs,
+};
+
+use crate::{
+    MARK_HEADER,
+    failure::Failure,
+    outbox::{Body, Outgoing, Record},
+};
+
+/// Kafka recognises a repeat of one of a producer's last five batches.
+pub(super) const IN_FLIGHT_MAX: usize = 5;
+/// Far below the time for which Kafka keeps an idle producer.
+const KNOWN_FOR: Duration = Duration::from_secs(60);
+/// The lengths and deltas of a record, or the lengths of a header: an estimate.
+const RECORD_OVERHEAD_BYTES: usize = 10;
+const HEADER_OVERHEAD_BYTES: usize = 2;
+
+pub(super) struct Batch {
+    pub(super) records: Vec<Arc<Outgoing>>,
+    pub(super) encoded: Bytes,
+    /// Before compression.
+    pub(super) bytes: usize,
+    is_repeated: bool,
+}
+
+pub(super) struct Lane {
+    producer_id: ProducerId,
+    pub(super) epoch: ProducerEpoch,
+    next_sequence: Sequence,
+    waiting: VecDeque<Arc<Outgoing>>,
+    waiting_bytes: usize,
+    /// Not acknowledged yet. The first `sent` are in flight.
+    sealed: VecDeque<Batch>,
+    sent: usize,
+    /// Halved by each rejection of a batch, which finds the remote's limit or the record at fault.
+    batch_bytes_max: usize,
+    acknowledged_at: Option<Duration>,
+}
+
+pub(super) fn record_of(outgoing: &Outgoing) -> &Record {
+    match &outgoing.body {
+        Body::Record(record) => record,
+        Body::Message(_) => unreachable!("the outbox of a Kafka link hands out records"),
+    }
+}
+
+fn size_bytes(outgoing: &Outgoing) -> usize {
+    let record = record_of(outgoing);
+    let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+    let headers = record.headers.iter();
+    let headers = headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.len() + length(value));
+    RECORD_OVERHEAD_BYTES + length(&record.key) + length(&record.value) + headers.sum::<usize>()
+}
+
+impl Lane {
+    pub(super) fn new((producer_id, epoch): (ProducerId, ProducerEpoch)) -> Self {
+        Self {
+            producer_id,
+            epoch,
+            next_sequence: Sequence(0),
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            sealed: VecDeque::new(),
+            sent: 0,
+            batch_bytes_max: usize::MAX,
+            acknowledged_at: None,
+        }
+    }
+
+    pub(super) fn push(&mut self, outgoing: Arc<Outgoing>) {
+        self.waiting_bytes += size_bytes(&outgoing);
+        self.waiting.push_back(outgoing);
+    }
+
+    /// If a batch may be sent now: the outbox's sequence of its first record, and the bytes that wait.
+    pub(super) fn ready(&self, now: Duration) -> Option<(u64, usize)> {
+        let is_known = self.acknowledged_at.is_some_and(|at| now < at + KNOWN_FOR);
+        if self.sent >= if is_known { IN_FLIGHT_MAX } else { 1 } {
+            return None;
+        }
+        match self.sealed.get(self.sent) {
+            Some(batch) => Some((batch.records.first()?.sequence, batch.bytes)),
+            None => Some((self.waiting.front()?.sequence, self.waiting_bytes)),
+        }
+    }
+
+    /// The next batch of a lane that is ready. It is in flight from now on.
+    pub(super) fn send(&mut self, bytes_max: usize, mark: &str) -> Result<&Batch, Failure> {
+        if self.sent == self.sealed.len() {
+            let batch = self.seal(bytes_max.min(self.batch_bytes_max), mark)?;
+            self.sealed.push_back(batch);
+        }
+        self.sent += 1;
+        Ok(&self.sealed[self.sent - 1])
+    }
+
+    fn seal(&mut self, bytes_max: usize, mark: &str) -> Result<Batch, Failure> {
+        let options = BatchOptions {
+            codec: Codec::Zstd,
+            producer_id: self.producer_id,
+            producer_epoch: self.epoch,
+            base_sequence: self.next_sequence,
+            ..BatchOptions::default()
+        };
+        let mut builder = BatchBuilder::with_capacity(options, self.waiting_bytes.min(bytes_max));
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mark = (MARK_HEADER.as_bytes(), Some(mark.as_bytes()));
+        while let Some(outgoing) = self.waiting.pop_front() {
+            let size = size_bytes(&outgoing);
+            if bytes > 0 && bytes + size > bytes_max {
+                self.waiting.push_front(outgoing);
+                break;
+            }
+            let record = record_of(&outgoing);
+            let (key, value) = (record.key.as_deref(), record.value.as_deref());
+            let headers = record.headers.iter();
+            let headers = headers.map(|(name, value)| (&name[..], value.as_deref()));
+            let timestamp = TimestampMs(outgoing.timestamp_ms);
+            builder.push_record(0, timestamp, key, value, headers.chain([mark]));
+            bytes += size;
+            records.push(outgoing);
+        }
+        self.waiting_bytes -= bytes;
+        self.next_sequence = self.next_sequence.next(records.len() as i32);
+        Ok(Batch {
+            records,
+            encoded: builder.finish().map_err(Failure::blocked)?.freeze(),
+            bytes,
+            is_repeated: false,
+        })
+    }
+
+    /// The remote has stored the oldest batch. Returns its records.
+    pub(super) fn acknowledged(&mut self, now: Duration) -> Vec<Arc<Outgoing>> {
+        self.acknowledged_at = Some(now);
+        self.sent = self.sent.saturating_sub(1);
+        let batch = self.sealed.pop_front();
+        batch.map(|batch| batch.records).unwrap_or_default()
+    }
+
+    /// The remote will never take the oldest batch. All records wait again, except one that was alone in it,
+    /// which is returned. The new epoch keeps the remote from taking a new batch for a repeat of an old one.
+    pub(super) fn rejected(&mut self) -> Result<Option<Arc<Outgoing>>, Failure> {
+        let epoch = self.epoch.0.checked_add(1);
+        self.epoch.0 = epoch.ok_or_else(|| Failure::retry("the producer's epochs are used up"))?;
+        (self.next_sequence, self.sent, self.acknowledged_at) = (Sequence(0), 0, None);
+        let mut culprit = None;
+        match self.sealed.front() {
+            Some(batch) if batch.records.len() > 1 => self.batch_bytes_max = batch.bytes / 2,
+            _ => culprit = self.sealed.pop_front().and_then(|mut it| it.records.pop()),
+        }
+        while let Some(batch) = self.sealed.pop_back() {
+            self.waiting_bytes += batch.bytes;
+            for outgoing in batch.records.into_iter().rev() {
+                self.waiting.push_front(outgoing);
+            }
+        }
+        Ok(culprit)
+    }
+
+    /// The connection is gone: what was in flight is sent again, unchanged.
+    pub(super) fn rewind(&mut self) {
+        (self.sent, self.acknowledged_at) = (0, None);
+        for batch in &mut self.sealed {
+            batch.is_repeated = true;
+        }
+    }
+
+    /// Whether a batch of an earlier session is not acknowledged.
+    pub(super) fn is_behind(&self) -> bool {
+        self.sealed.front().is_some_and(|batch| batch.is_repeated)
+    }
+}

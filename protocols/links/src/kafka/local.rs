@@ -1,0 +1,146 @@
+//! Appends inbound records to a local topic, under the rules of a Kafka producer.
+
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
+
+use mainstem_broker::{Topic, op};
+use mainstem_log::{Ack, Append};
+use mainstem_record::{
+    BATCH_HEADER_BYTES, EncodedRecord, PartitionId, PartitionIndex, RecordView, TimestampMs,
+    TimestampType, partition_for_key,
+};
+
+use crate::{MARK_HEADER, failure::Failure, running::Running};
+
+/// What waits for all partitions, unless it is one record.
+const PENDING_BYTES_MAX: usize = 256 << 10;
+/// The most that a record's length, attributes and deltas take.
+const RECORD_OVERHEAD_BYTES: usize = 21;
+
+/// Why the topic does not take a record.
+pub(super) enum Unfit {
+    TooLarge,
+    /// By a config, which an operator can change.
+    Invalid(String),
+}
+
+/// One append of each partition is in flight at a time, so a failure lets no record overtake another.
+pub(super) struct LocalTopic<'a> {
+    link: &'a Running,
+    topic: Arc<Topic>,
+    batch_bytes_max: usize,
+    needs_key: bool,
+    timestamps: RangeInclusive<i64>,
+    pending: BTreeMap<PartitionIndex, Vec<(EncodedRecord, TimestampMs)>>,
+    pending_bytes: usize,
+}
+
+impl<'a> LocalTopic<'a> {
+    /// Checks the right to write, and creates a missing topic as for a producer.
+    pub(super) async fn open(link: &'a Running, name: &str) -> Result<Self, Failure> {
+        let core = link.broker.core();
+        let blocked = |why: &str| Failure::blocked(format!("local topic {name}: {why}"));
+        if core.rights(&link.caller).topic(op::Write, name).is_err() {
+            return Err(blocked("the user of --as lacks the right Write"));
+        }
+        let found = core.image().topic(name).cloned();
+        let topic = match found {
+            Some(topic) => topic,
+            None => {
+                let names = [name.to_owned()];
+                let created = Box::pin(link.broker.auto_create_topics(&link.caller, &names)).await;
+                let created = created.into_iter().next();
+                let created = created.ok_or_else(|| blocked("it does not exist"))?;
+                created.map_err(|error| blocked(&format!("failed to create it: {error}")))?
+            }
+        };
+        if topic.internal {
+            return Err(blocked("it is internal"));
+        }
+        let (config, now) = (core.topic_config(&topic), link.remote.env.wall_ms());
+        Ok(Self {
+            link,
+            topic,
+            batch_bytes_max: config.batch_bytes_max().saturating_sub(BATCH_HEADER_BYTES),
+            needs_key: config.cleanup.compact,
+            timestamps: match config.message_timestamp_type {
+                TimestampType::LogAppendTime => i64::MIN..=i64::MAX,
+                TimestampType::CreateTime => {
+                    now.saturating_sub(config.timestamp_before_max_ms)
+                        ..=now.saturating_add(config.timestamp_after_max_ms)
+                }
+            },
+            pending: BTreeMap::new(),
+            pending_bytes: 0,
+        })
+    }
+
+    /// The record with the link's mark, which keeps it from leaving by the same link.
+    pub(super) fn encode(&self, record: &RecordView<'_>) -> Result<EncodedRecord, Unfit> {
+        let invalid = |why| Unfit::Invalid(format!("local topic {}: {why}", self.topic.name));
+        if self.needs_key && record.key.is_none() {
+            return Err(invalid("it is compacted, and the record has no key"));
+        }
+        if record.timestamp != TimestampMs::NONE && !self.timestamps.contains(&record.timestamp.0) {
+            return Err(invalid("the record's timestamp is out of its range"));
+        }
+        if record
+            .value
+            .is_some_and(|it| it.len() > self.batch_bytes_max)
+        {
+            return Err(Unfit::TooLarge);
+        }
+        let mark = (MARK_HEADER.as_bytes(), Some(self.link.mark.as_bytes()));
+        let headers = record.headers.iter().chain([mark]);
+        let encoded = EncodedRecord::new(record.key, record.value, headers);
+        match encoded.size_bytes() + RECORD_OVERHEAD_BYTES > self.batch_bytes_max {
+            true => Err(Unfit::TooLarge),
+            false => Ok(encoded),
+        }
+    }
+
+    /// Whether [`LocalTopic::flush`] must come before `encoded`.
+    pub(super) fn is_full(&self, encoded: &EncodedRecord) -> bool {
+        let bytes = self.pending_bytes + encoded.size_bytes() + RECORD_OVERHEAD_BYTES;
+        bytes > PENDING_BYTES_MAX.min(self.batch_bytes_max)
+    }
+
+    /// Records without a key stay in the order of their remote partition, `from`.
+    pub(super) fn push(&mut self, from: i32, record: &RecordView<'_>, encoded: EncodedRecord) {
+        let count = self.topic.partitions.len().max(1) as i32;
+        let index = match record.key {
+            Some(key) => partition_for_key(key, count),
+            None => PartitionIndex(from % count),
+        };
+        self.pending_bytes += encoded.size_bytes() + RECORD_OVERHEAD_BYTES;
+        let pending = self.pending.entry(index).or_default();
+        pending.push((encoded, record.timestamp));
+    }
+
+    /// Returns when everything that was pushed is durable.
+    pub(super) async fn flush(&mut self) -> Result<(), Failure> {
+        let (link, topic) = (self.link, &self.topic);
+        let failed = |index: PartitionIndex, why: String| {
+            Failure::retry(format!("local partition {}-{index}: {why}", topic.name))
+        };
+        self.pending_bytes = 0;
+        let mut tickets = Vec::new();
+        for (index, records) in std::mem::take(&mut self.pending) {
+            let (count, ack) = (records.len() as u64, Ack::Durable);
+            let id = PartitionId {
+                topic: topic.id,
+                index,
+            };
+            let writer = link.broker.core().queued_writer(id);
+            let writer = writer.map_err(|code| failed(index, code.to_string()))?;
+            let ticket = writer.append(Append::Records { records, ack }).await;
+            let ticket = ticket.map_err(|error| failed(index, error.to_string()))?;
+            tickets.push((index, count, ticket));
+        }
+        for (index, count, ticket) in tickets {
+            let appended = ticket.await;
+            appended.map_err(|error| failed(index, error.to_string()))?;
+            link.received(count);
+        }
+        Ok(())
+    }
+}

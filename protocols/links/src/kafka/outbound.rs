@@ -1,0 +1,358 @@
+//! From the outbox to the remote's partitions, as an idempotent producer with `acks=all`.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    convert::Infallible,
+    sync::Arc,
+    time::Duration,
+};
+
+use kafka_protocol::{
+    ResponseError,
+    messages::{
+        InitProducerIdRequest, ProduceRequest, ProduceResponse,
+        produce_request::{PartitionProduceData, TopicProduceData},
+        produce_response::PartitionProduceResponse,
+    },
+};
+use mainstem_env::{BoxFuture, charge_work};
+use mainstem_record::{ProducerEpoch, ProducerId, partition_for_key};
+
+use super::{
+    Patience, accepted,
+    cluster::{Cluster, Missing},
+    connection::SILENCE_MAX,
+    described,
+    lane::{IN_FLIGHT_MAX, Lane, record_of},
+    local_name, remote_names, topic_name,
+};
+use crate::{failure::Failure, metrics::Skip, outbox::Outgoing, running::Running};
+
+/// Requests begin small, and double while responses are quick, so that a slow line makes progress between
+/// two cuts. Both sizes are before compression.
+const REQUEST_BYTES_MIN: usize = 16 << 10;
+const REQUEST_BYTES_MAX: usize = 512 << 10;
+const QUICK: Duration = Duration::from_secs(2);
+/// The least time between two requests that are not full.
+const LINGER: Duration = Duration::from_millis(5);
+const PRODUCE_TIMEOUT_MS: i32 = SILENCE_MAX.as_millis() as i32 * 3 / 4;
+const TAKE_MAX: usize = 4096;
+
+/// A remote topic, by its place in [`Producer::names`], and a partition of it.
+type Key = (usize, i32);
+
+/// Lanes, each behind the sequence of its oldest record, and the bytes that wait in them.
+type Ready = (Vec<(u64, Key)>, usize);
+
+struct Producer<'a> {
+    link: &'a Running,
+    id: (ProducerId, ProducerEpoch),
+    /// The remote topics.
+    names: Vec<String>,
+    /// The place in `names` for each local topic.
+    places: BTreeMap<String, usize>,
+    lanes: BTreeMap<Key, Lane>,
+}
+
+/// A request in flight.
+struct Sent {
+    batches: Vec<(Key, ProducerEpoch)>,
+    at: Duration,
+}
+
+struct Session {
+    cluster: Cluster,
+    /// The leaders of each topic of [`Producer::names`].
+    leaders: Vec<Vec<i32>>,
+    in_flight: BTreeMap<i32, VecDeque<Sent>>,
+    request_bytes: usize,
+    linger: Option<BoxFuture<'static, ()>>,
+}
+
+enum Event {
+    Response(i32, ProduceResponse),
+    Records(Vec<Arc<Outgoing>>),
+    Lingered,
+}
+
+/// Calls `opened` once the remote has let the producer in.
+pub(super) async fn run(link: &Running, opened: impl FnOnce()) -> Result<Infallible, Failure> {
+    let (remote, mut known) = (&link.remote, Vec::new());
+    let names = remote_names(&remote.spec, &remote.spec.out);
+    let mut cluster = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await?;
+    let mut producer = Producer::new(link, producer_id(&mut cluster).await?, &cluster);
+    opened();
+    let (mut patience, mut next) = (Patience::new(&remote.env), Ok(cluster));
+    loop {
+        let Err(failure) = match next {
+            Ok(cluster) => producer.serve(cluster, &mut patience).await,
+            Err(failure) => Err(failure),
+        };
+        patience.endure(failure).await?;
+        producer.lanes.values_mut().for_each(Lane::rewind);
+        next = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await;
+    }
+}
+
+pub(super) async fn producer_id(
+    cluster: &mut Cluster,
+) -> Result<(ProducerId, ProducerEpoch), Failure> {
+    /// A broker that has just started fetches its first ids on demand.
+    const LOOKS: u32 = 20;
+    const LOOK_EVERY: Duration = Duration::from_millis(250);
+    let request = InitProducerIdRequest::default()
+        .with_transactional_id(None)
+        .with_transaction_timeout_ms(i32::MAX);
+    let mut response = cluster.control.call(&request).await?;
+    for _ in 0..LOOKS {
+        if response.error_code != ResponseError::CoordinatorLoadInProgress.code() {
+            break;
+        }
+        cluster.env.sleep(LOOK_EVERY).await;
+        response = cluster.control.call(&request).await?;
+    }
+    accepted(&"failed to get a producer id", response.error_code, None)?;
+    let (id, epoch) = (response.producer_id.0, response.producer_epoch);
+    match id >= 0 && epoch >= 0 {
+        true => Ok((ProducerId(id), ProducerEpoch(epoch))),
+        false => Err(Failure::retry("the remote gave an invalid producer id")),
+    }
+}
+
+// === impl Producer ===
+
+impl<'a> Producer<'a> {
+    fn new(link: &'a Running, id: (ProducerId, ProducerEpoch), cluster: &Cluster) -> Self {
+        let names: Vec<String> = cluster.topics.keys().cloned().collect();
+        let local = |name: &String| local_name(link, name);
+        Self {
+            link,
+            id,
+            places: names.iter().map(local).zip(0..).collect(),
+            names,
+            lanes: BTreeMap::new(),
+        }
+    }
+
+    async fn serve(
+        &mut self,
+        cluster: Cluster,
+        patience: &mut Patience,
+    ) -> Result<Infallible, Failure> {
+        let mut session = Session {
+            leaders: cluster
+                .topics
+                .values()
+                .map(|it| it.leaders.clone())
+                .collect(),
+            in_flight: BTreeMap::new(),
+            cluster,
+            request_bytes: REQUEST_BYTES_MIN,
+            linger: None,
+        };
+        loop {
+            if patience.is_failing() && !self.lanes.values().any(Lane::is_behind) {
+                patience.works();
+            }
+            let sent_bytes = self.send(&mut session)?;
+            charge_work(sent_bytes).await;
+            let linger = async {
+                match &mut session.linger {
+                    Some(timer) => timer.await,
+                    None => std::future::pending().await,
+                }
+            };
+            let event = tokio::select! {
+                biased;
+                next = session.cluster.next::<ProduceRequest>() => {
+                    next.map(|(leader, response)| Event::Response(leader, response))
+                }
+                () = linger => Ok(Event::Lingered),
+                records = self.link.outbox.take(TAKE_MAX) => records.map(Event::Records),
+            };
+            match event? {
+                Event::Response(leader, response) => {
+                    self.settle(&mut session, leader, &response)?
+                }
+                Event::Records(records) => self.enqueue(&session, records)?,
+                Event::Lingered => session.linger = None,
+            }
+        }
+    }
+
+    /// Records without a key stay in the order of their local partition.
+    fn enqueue(&mut self, session: &Session, records: Vec<Arc<Outgoing>>) -> Result<(), Failure> {
+        for outgoing in records {
+            let source = &outgoing.source;
+            let place = self.places.get(&*source.topic);
+            let unnamed = || Failure::blocked(format!("the link does not name {}", source.topic));
+            let place = *place.ok_or_else(unnamed)?;
+            let count = session.leaders[place].len() as i32;
+            let partition = match &record_of(&outgoing).key {
+                Some(key) => partition_for_key(key, count).0,
+                None => source.partition.index.0 % count,
+            };
+            let lane = self.lanes.entry((place, partition));
+            lane.or_insert_with(|| Lane::new(self.id)).push(outgoing);
+        }
+        Ok(())
+    }
+
+    /// Fills the window of each leader. Returns the bytes that it has encoded.
+    fn send(&mut self, session: &mut Session) -> Result<usize, Failure> {
+        let env = &self.link.remote.env;
+        let (mut sent_bytes, mut has_sent_part) = (0, false);
+        loop {
+            let before = sent_bytes;
+            for (leader, (mut keys, bytes)) in self.ready(session)? {
+                let is_full = bytes >= session.request_bytes;
+                if is_full || session.linger.is_none() {
+                    has_sent_part |= !is_full;
+                    // The oldest records first, so that no partition starves.
+                    keys.sort_unstable();
+                    sent_bytes += self.request(session, leader, &keys)?;
+                }
+            }
+            if sent_bytes == before {
+                break;
+            }
+        }
+        if has_sent_part {
+            session.linger = Some(env.sleep(LINGER));
+        }
+        Ok(sent_bytes)
+    }
+
+    /// What may be sent to each leader that has room in its window.
+    fn ready(&self, session: &Session) -> Result<BTreeMap<i32, Ready>, Failure> {
+        let (mut ready, now) = (BTreeMap::<i32, Ready>::new(), self.link.remote.env.now());
+        for (&(place, partition), lane) in &self.lanes {
+            let Some((sequence, bytes)) = lane.ready(now) else {
+                continue;
+            };
+            let leader = session.leaders[place].get(partition as usize);
+            let gone = || Failure::retry(format!("{} is gone", self.name((place, partition))));
+            let leader = *leader.ok_or_else(gone)?;
+            if session.in_flight.get(&leader).map_or(0, VecDeque::len) < IN_FLIGHT_MAX {
+                let (keys, total) = ready.entry(leader).or_default();
+                keys.push((sequence, (place, partition)));
+                *total += bytes;
+            }
+        }
+        Ok(ready)
+    }
+
+    fn request(
+        &mut self,
+        session: &mut Session,
+        leader: i32,
+        keys: &[(u64, Key)],
+    ) -> Result<usize, Failure> {
+        let (mut topics, mut batches, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
+        for (_, key) in keys {
+            let Some(lane) = self.lanes.get_mut(key) else {
+                continue;
+            };
+            batches.push((*key, lane.epoch));
+            let batch = lane.send(session.request_bytes, &self.link.mark)?;
+            let data = PartitionProduceData::default()
+                .with_index(key.1)
+                .with_records(Some(batch.encoded.clone()));
+            topics.entry(key.0).or_default().push(data);
+            bytes += batch.bytes;
+            if bytes >= session.request_bytes {
+                break;
+            }
+        }
+        let topics = topics.into_iter().map(|(place, partitions)| {
+            TopicProduceData::default()
+                .with_name(topic_name(&self.names[place]))
+                .with_partition_data(partitions)
+        });
+        let request = ProduceRequest::default()
+            .with_transactional_id(None)
+            .with_acks(-1)
+            .with_timeout_ms(PRODUCE_TIMEOUT_MS)
+            .with_topic_data(topics.collect());
+        session.cluster.leader(leader)?.send(&request)?;
+        let at = self.link.remote.env.now();
+        let in_flight = session.in_flight.entry(leader).or_default();
+        in_flight.push_back(Sent { batches, at });
+        Ok(bytes)
+    }
+
+    /// Confirms every batch that the response acknowledges, and then reports its first error.
+    fn settle(
+        &mut self,
+        session: &mut Session,
+        leader: i32,
+        response: &ProduceResponse,
+    ) -> Result<(), Failure> {
+        let connection = session.cluster.leader(leader)?;
+        connection.throttled(response.throttle_time_ms);
+        let in_flight = session.in_flight.entry(leader).or_default();
+        let sent = in_flight.pop_front();
+        let sent = sent.ok_or_else(|| Failure::retry("unexpected Produce response"))?;
+        if self.link.remote.env.now() < sent.at + QUICK {
+            session.request_bytes = REQUEST_BYTES_MAX.min(session.request_bytes * 2);
+        }
+        let mut results = BTreeMap::new();
+        for topic in &response.responses {
+            for result in &topic.partition_responses {
+                results.insert((topic.name.0.as_str(), result.index), result);
+            }
+        }
+        let mut outcome = Ok(());
+        for (key, epoch) in sent.batches {
+            let result = results.get(&(self.names[key.0].as_str(), key.1)).copied();
+            let settled = match result {
+                Some(result) => self.settle_batch(key, epoch, result),
+                None => Err(Failure::retry(format!("no result for {}", self.name(key)))),
+            };
+            outcome = outcome.and(settled);
+        }
+        outcome
+    }
+
+    fn settle_batch(
+        &mut self,
+        key: Key,
+        epoch: ProducerEpoch,
+        result: &PartitionProduceResponse,
+    ) -> Result<(), Failure> {
+        use ResponseError::{
+            DuplicateSequenceNumber, InvalidRecord, InvalidTimestamp, MessageTooLarge,
+            RecordListTooLarge,
+        };
+        // A batch of an earlier epoch was behind a rejected one, and its records wait again.
+        let Some(lane) = self.lanes.get_mut(&key).filter(|it| it.epoch == epoch) else {
+            return Ok(());
+        };
+        let (outbox, message) = (&self.link.outbox, result.error_message.as_ref());
+        match ResponseError::try_from_code(result.error_code) {
+            None | Some(DuplicateSequenceNumber) => {
+                let records = lane.acknowledged(self.link.remote.env.now());
+                outbox.confirm(records.iter().map(|outgoing| outgoing.sequence));
+            }
+            Some(MessageTooLarge | RecordListTooLarge) => {
+                if let Some(outgoing) = lane.rejected()? {
+                    outbox.skip(outgoing.sequence, Skip::TooLarge);
+                }
+            }
+            // A topic's config causes these, and may reject every record, so the operator decides.
+            Some(InvalidRecord | InvalidTimestamp) => {
+                if let Some(outgoing) = lane.rejected()? {
+                    let why = described(result.error_code, message);
+                    let why = format!("{}: {why}", self.name(key));
+                    return Err(Failure::blocked_at(&outgoing.source, why));
+                }
+            }
+            Some(_) => accepted(&self.name(key), result.error_code, message)?,
+        }
+        Ok(())
+    }
+
+    fn name(&self, (place, partition): Key) -> String {
+        format!("remote partition {}-{partition}", self.names[place])
+    }
+}
