@@ -41,6 +41,9 @@ MOSQUITTO_DEFAULT = Setup("Mosquitto", "mosquitto")
 # Otherwise it deletes a topic's files a minute later, during another measurement.
 KAFKA = Setup("Kafka", "kafka", ("log.segment.delete.delay.ms=500",))
 DISK = Setup("The disk", "disk")
+# Only logins.py starts the first.
+LOGIN_SERVICE = Setup("Mainstem", "node-logins")
+NO_LOGINS = Setup("Without security", "node", NO_FSYNC)
 # Only fleet.py starts these.
 MAINSTEM_TLS = Setup("Mainstem", "node-tls")
 BRIDGED = Setup("Mosquitto, bridge and Kafka", "bridged")

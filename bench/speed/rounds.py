@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ..core import machine
 from ..core.context import Context, say
-from . import fleet, kafka
+from . import fleet, kafka, logins
 from .brokers import KAFKA, Setup, Target, Values, binary_of, is_available, running
 from .rows import ROWS, Row
 
@@ -45,6 +45,8 @@ class Runner:
     def start(self, stack: ExitStack, row: Row, setup: Setup, binary: str) -> Target:
         if row.name.startswith("fleet"):
             return fleet.start(stack, self.context, setup, binary, self.seconds)
+        if row.name == "logins":
+            return logins.start(stack, self.context, setup, binary, self.seconds)
         if setup != KAFKA:
             return stack.enter_context(running(self.context, setup, binary, self.seconds))
         if self.kafka is None:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from . import fleet, kafka, mqtt, readings
+from . import fleet, kafka, logins, mqtt, readings
 from .brokers import (
     BRIDGED,
     BRIDGED_CLUSTER,
@@ -10,12 +10,14 @@ from .brokers import (
     BRIDGED_ZSTD,
     DISK,
     KAFKA,
+    LOGIN_SERVICE,
     MAINSTEM,
     MAINSTEM_DEFAULT,
     MAINSTEM_TLS,
     MOSQUITTO,
     MOSQUITTO_DEFAULT,
     MOSQUITTO_NODELAY,
+    NO_LOGINS,
     NO_PRESENCE,
     ONE_NODE,
     PRESENCE,
@@ -138,6 +140,14 @@ ROWS = (
         NO_PRESENCE,
         rate("MQTT connects with presence", "connects/s", 0.7),
         rounds_max=5,
+    ),
+    Row(
+        "logins",
+        logins.load,
+        LOGIN_SERVICE,
+        NO_LOGINS,
+        (Figure("10,000 devices log in through a service that takes 20 ms", "seconds", "s", 5.0, aim_is_absolute=True),),
+        rounds_max=3,
     ),
     Row(
         "mqtt-idle",

@@ -427,6 +427,24 @@ tests:
               description: See "Failed logins" in Mainstem's docs/reference/alerts.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#failed-logins
 
+  - name: half of the calls to the login service fail from minute 10; denials are no failures
+    interval: 1m
+    input_series:
+      - series: mainstem_auth_http_requests_total{job="mainstem", instance="a", result="deny"}
+        values: 0+10x25
+      - series: mainstem_auth_http_requests_total{job="mainstem", instance="a", result="timeout"}
+        values: 0x10 10+10x14
+    alert_rule_test:
+      - {eval_time: 12m, alertname: MainstemLoginServiceFailing, exp_alerts: []}
+      - eval_time: 22m
+        alertname: MainstemLoginServiceFailing
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: 50% of the calls from a to the login service fail.
+              description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/login-service.md#when-the-service-fails
+
   - name: 31, 29 and 6 days are left; the last is for the critical alert
     interval: 1m
     input_series:

@@ -221,6 +221,18 @@ groups:
           description: See "Failed logins" in Mainstem's docs/reference/alerts.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#failed-logins
 
+      - alert: MainstemLoginServiceFailing
+        expr: >-
+          sum by (job, namespace, instance) (rate(mainstem_auth_http_requests_total{result=~"error|timeout"}[5m]))
+          / sum by (job, namespace, instance) (rate(mainstem_auth_http_requests_total[5m])) > 0.1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the calls from {{ $labels.instance }} to the login service fail."
+          description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
+          runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/login-service.md#when-the-service-fails
+
       - alert: MainstemCertificateExpiring
         expr: mainstem_certificate_expiry_seconds < 30 * 86400 >= 7 * 86400
         labels:

@@ -84,6 +84,7 @@ def walk_security(api):
     hashed = b"$".join(map(base64.b64encode, (salt, hashlib.sha512(b"secret" + salt).digest()))).decode()
     assert api.post("/users/add", name="ann", roles=["staff"])["password"]
     api.post("/users/passwd", name="ann", password="chosen")
+    assert api.post("/users/test", name="ann", password="chosen")["result"] == "allowed"
     api.post("/users/import", users=[{"name": "bob", "hash": f"$6${hashed}"}])
     assert len(api.get("/users")["users"]) == 2
     api.post("/users/remove", name="bob")

@@ -13,7 +13,9 @@
 #include <time.h>
 #include <unistd.h>
 
+#ifndef WINDOW
 #define WINDOW 32
+#endif
 
 static void check(int is_fine, const char *what) {
     if (is_fine) return;

@@ -13,6 +13,7 @@ from confluent_kafka import TopicPartition
 from harness import tier
 from harness.broker import Broker
 from harness.device import Device
+from harness.login_service import LoginService
 from harness.records import Record
 from harness.secured import SecuredNode
 from harness.wait import Late, until
@@ -86,8 +87,8 @@ def of_tiering_node(directory: Path) -> dict[str, Family]:
 
 
 def of_secured_node(directory: Path) -> dict[str, Family]:
-    """Some families exist only with security or TLS."""
-    node = SecuredNode(directory, SETTINGS).start()
+    """Some families exist only with security, a login service or TLS. Nobody logs in, so the service is not called."""
+    node = SecuredNode(directory, SETTINGS | LoginService().settings).start()
     try:
         return parse(node.get("/metrics", limit_s=LIMIT_S)[2].decode())
     finally:
