@@ -23,7 +23,7 @@ pub(crate) mod route_order;
 mod scan;
 mod search;
 pub(crate) mod unread;
-mod waiting;
+pub(crate) mod waiting;
 
 use std::{collections::HashMap, sync::Arc};
 
