@@ -2,9 +2,11 @@
 
 mod opening;
 
-use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    fmt, future::poll_fn, io, net::SocketAddr, pin::pin, sync::Arc, task::Poll, time::Duration,
+};
 
-use mainstem_env::{BoxFuture, Env, Listener, Pacer, Stream};
+use mainstem_env::{BoxFuture, Env, Listener, Pacer, Seldom, Stream};
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
@@ -478,12 +480,20 @@ impl Acceptor {
         let live = shared.metrics.live();
         let abort = shared.abort.clone();
         let is_guarded = shared.has_tls() || shared.options.proxy.is_some() || eviction.is_some();
-        let served = match is_guarded {
+        let mut served = match is_guarded {
             true => self.serve_guarded(connection, eviction),
             false => (self.handler)(connection.counted(shared)),
         };
         let task = shared.connections.track_future(async move {
-            abort.run_until_cancelled(served).await;
+            let (mut aborted, mut seldom) = (pin!(abort.cancelled()), Seldom::default());
+            poll_fn(
+                |task| match seldom.poll(task, |own| aborted.as_mut().poll(own)) {
+                    Some(Poll::Ready(())) => Poll::Ready(()),
+                    _ => served.as_mut().poll(task),
+                },
+            )
+            .await;
+            drop(served);
             // Captured, so they are also dropped if the task is.
             drop((live, admitted, cohort));
         });

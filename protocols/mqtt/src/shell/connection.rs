@@ -19,7 +19,7 @@ use mainstem_broker::{
     Delivery, OutboundPhase, QOS2_UNANSWERED_MAX, Session, SessionEvent, security::Rate,
 };
 use mainstem_config::V3Rejection as ConfiguredRejection;
-use mainstem_env::Stream;
+use mainstem_env::{Seldom, Stream};
 use tokio_util::sync::CancellationToken;
 
 use self::takeover::Takeover;
@@ -141,6 +141,7 @@ impl<'s> Shell<'s> {
         let mut drained = pin!(drain.cancelled());
         let session = self.session;
         let mut superseded = pin!(session.superseded());
+        let mut seldom = Seldom::default();
         while self.end.is_none() {
             let wanted = self.wanted();
             let bytes_max = self.throttle.step(Rate::ConsumedBytes);
@@ -151,20 +152,14 @@ impl<'s> Shell<'s> {
                 }
             });
             poll_fn(|task| {
-                if !self.deadlines.is_draining() && drained.as_mut().poll(task).is_ready() {
-                    self.deadlines.drain();
-                }
-                if self.takeover == Takeover::None && superseded.as_mut().poll(task).is_ready() {
-                    self.takeover = Takeover::Reading;
-                    self.throttle.lift();
-                    if let Some(pacer) = &self.context.pacer {
-                        // What has arrived must be read before the session is handed over.
-                        pacer.pass();
+                seldom.poll(task, |own| {
+                    if !self.deadlines.is_draining() && drained.as_mut().poll(own).is_ready() {
+                        self.deadlines.drain();
                     }
-                    if session.is_kicked() {
-                        self.end(End::Kicked);
+                    if self.takeover == Takeover::None && superseded.as_mut().poll(own).is_ready() {
+                        self.begin_takeover();
                     }
-                }
+                });
                 self.poll_login(task);
                 match self.passes(task, wanted, next.as_mut()) {
                     Poll::Pending => {

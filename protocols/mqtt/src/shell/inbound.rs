@@ -172,7 +172,11 @@ impl<'s> Inbound<'s> {
     }
 
     pub(crate) fn wait_for(&mut self, ticket: Ticket<'s>) {
-        self.tickets.reserve(self.burst.len() + 1);
+        match self.tickets.capacity() {
+            // Room for a device's one ticket is small enough for the allocator's fast path.
+            0 => self.tickets.reserve_exact(self.burst.len() + 1),
+            _ => self.tickets.reserve(self.burst.len() + 1),
+        }
         self.ticket_bytes += ticket.bytes();
         self.tickets.push_back(ticket);
     }

@@ -18,6 +18,18 @@ pub(super) enum Takeover {
 }
 
 impl Shell<'_> {
+    pub(super) fn begin_takeover(&mut self) {
+        self.takeover = Takeover::Reading;
+        self.throttle.lift();
+        if let Some(pacer) = &self.context.pacer {
+            // What has arrived must be read before the session is handed over.
+            pacer.pass();
+        }
+        if self.session.is_kicked() {
+            self.end(End::Kicked);
+        }
+    }
+
     /// After a pass without progress. Ready: the session is handed over.
     pub(super) fn poll_takeover(&mut self, task: &mut TaskContext<'_>) -> Poll<()> {
         if self.takeover == Takeover::None {

@@ -1,0 +1,76 @@
+//! Polling what is seldom ready only when it has asked for that.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Wake, Waker},
+};
+
+/// Stands before futures that a task would poll at each wake-up, and that are ready once in its life. Polling a
+/// cancellation token or a notifier takes locks that many tasks share.
+#[derive(Default)]
+pub struct Seldom(Option<Arc<Signal>>);
+
+struct Signal {
+    is_raised: AtomicBool,
+    task: Waker,
+}
+
+// === impl Seldom ===
+
+impl Seldom {
+    /// Calls `poll` the first time, and again only after the waker that it got has been woken.
+    pub fn poll<T>(
+        &mut self,
+        context: &Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> T,
+    ) -> Option<T> {
+        // `will_wake` also compares the addresses of vtables, of which one task can have several.
+        self.0
+            .take_if(|it| it.task.data() != context.waker().data());
+        let signal = self.0.get_or_insert_with(|| {
+            Arc::new(Signal {
+                is_raised: AtomicBool::new(true),
+                task: context.waker().clone(),
+            })
+        });
+        if !signal.is_raised.load(Ordering::Acquire) {
+            return None;
+        }
+        signal.is_raised.swap(false, Ordering::AcqRel);
+        Some(poll(&mut Context::from_waker(&signal.clone().into())))
+    }
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.is_raised.store(true, Ordering::Release);
+        self.task.wake_by_ref();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_polls_at_first_after_a_wake_up_and_for_another_task() {
+        let task = |is_raised| {
+            let (is_raised, task) = (AtomicBool::new(is_raised), Waker::noop().clone());
+            Arc::new(Signal { is_raised, task })
+        };
+        let (first, mut seldom) = (task(false), Seldom::default());
+        let mut poll =
+            |task: &Waker| seldom.poll(&Context::from_waker(task), |it| it.waker().clone());
+        let waker = first.clone().into();
+        let own = poll(&waker).expect("the first poll");
+        assert!(poll(&waker).is_none());
+        own.wake();
+        assert!(first.is_raised.load(Ordering::Acquire));
+        assert!(poll(&waker).is_some());
+        assert!(poll(&waker).is_none());
+        assert!(poll(&task(false).into()).is_some());
+    }
+}
