@@ -20,6 +20,7 @@ mod finding;
 mod group;
 mod kafka;
 mod limits;
+mod links;
 mod mqtt;
 mod node;
 mod nodes;

@@ -219,6 +219,11 @@ impl Node {
         self.wired.drain().await;
     }
 
+    /// The links of its cluster.
+    pub(crate) fn links(&self) -> &mainstem_links::Links {
+        self.wired.links.as_ref().expect("a broker")
+    }
+
     /// Its metadata service.
     pub(crate) fn metadata(&self) -> &Metadata {
         &self.wired.metadata

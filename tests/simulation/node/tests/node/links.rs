@@ -1,0 +1,348 @@
+//! A site of three nodes, or of one, has a two-way link to a centre, while the line and all nodes fail. Each
+//! side gets what the other has stored, in order, and never its own messages back.
+
+use std::{
+    cell::Cell,
+    collections::BTreeSet,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
+
+use mainstem_broker::{Caller, Protocol, mqtt_api::Error};
+use mainstem_env::Clock as _;
+use mainstem_links::{AddOptions, LinkSpec, api::State};
+use mainstem_simulation::{
+    ChaosOptions, Dice, Fault, FaultClass, HostId, LinkOptions, Seeds, SimFs, Step, World, schedule,
+};
+
+use crate::{
+    kafka::{Gone, Kafka},
+    mqtt::{Mqtt, Packet},
+    node::{self, Door},
+    nodes::Nodes,
+    seeds,
+    world::CLIENTS,
+};
+
+const SEEDS: Seeds = Seeds {
+    short: 2,
+    long: 200,
+};
+/// The Kafka topic of all messages, at both sides.
+const TOPIC: &str = "both";
+const FAULTS: Duration = Duration::from_secs(20);
+/// All has arrived by then, after the longest back-off.
+const HEALS: Duration = Duration::from_secs(150);
+const PATIENCE: Duration = Duration::from_secs(3);
+const LOOK: Duration = Duration::from_millis(500);
+const FLAGS: &[(&str, &str)] = &[
+    ("mainstem.flush", "always"),
+    ("min.insync.replicas", "2"),
+    ("log.segment.bytes", "65536"),
+    ("mainstem.io.shards", "1"),
+    ("mqtt.cursor.checkpoint.ms", "500"),
+];
+const CLASSES: [FaultClass; 8] = [
+    FaultClass::Partition,
+    FaultClass::Isolate,
+    FaultClass::Hold,
+    FaultClass::Stall,
+    FaultClass::Pause,
+    FaultClass::Restart,
+    FaultClass::Kill,
+    FaultClass::PowerCut,
+];
+
+/// One end of the link, with its device. The device never repeats a number.
+struct Side {
+    name: &'static str,
+    door: Door,
+    dice: Dice,
+    next: u64,
+    acknowledged: Vec<String>,
+}
+
+impl Side {
+    fn new(name: &'static str, door: Door, dice: Dice) -> Self {
+        Self {
+            name,
+            door,
+            dice,
+            next: 0,
+            acknowledged: Vec::new(),
+        }
+    }
+
+    async fn burst(&mut self, mqtt: &mut Option<Mqtt>) -> Result<(), Gone> {
+        if mqtt.is_none() {
+            *mqtt = Some(Mqtt::connect(&self.door, self.name, true).await?.0);
+        }
+        let mqtt = mqtt.as_mut().ok_or(Gone)?;
+        let (topic, mut sent) = (format!("{TOPIC}/{}", self.name), Vec::new());
+        for id in (1..).take(1 + self.dice.index(8)) {
+            self.next += 1;
+            let payload = format!("{} {}", self.name, self.next);
+            mqtt.publish((&topic, 1, id), &payload, false).await?;
+            sent.push((id, payload));
+        }
+        for (id, payload) in sent {
+            assert_eq!(mqtt.receive().await?, Packet::PubAck(id));
+            self.acknowledged.push(payload);
+        }
+        Ok(())
+    }
+
+    async fn publish_until(&mut self, is_done: impl Fn(&Self) -> bool) {
+        let (env, mut mqtt) = (self.door.clients.clone(), None);
+        while !is_done(self) {
+            if !matches!(
+                env.timeout(PATIENCE, self.burst(&mut mqtt)).await,
+                Ok(Ok(()))
+            ) {
+                mqtt = None;
+            }
+            env.sleep(Duration::from_millis(self.dice.below(400))).await;
+        }
+    }
+
+    /// Its log of [`TOPIC`].
+    async fn log(&self) -> Vec<String> {
+        let env = &self.door.clients;
+        for _ in 0..HEALS.as_secs() {
+            let read = async {
+                let mut leader = Kafka::leading(&self.door, TOPIC, &[]).await?;
+                leader.read_all(TOPIC).await
+            };
+            if let Ok(Ok(records)) = env.timeout(PATIENCE, Box::pin(read)).await {
+                return records.into_values().collect();
+            }
+            env.sleep(LOOK).await;
+        }
+        panic!("the log of the {} cannot be read", self.name);
+    }
+
+    /// Waits until `other` has all of this side's messages. Returns how many copies of them it has.
+    async fn check_copied_to(&self, other: &Self) -> usize {
+        let env = &self.door.clients;
+        let own = |log: Vec<String>| log.into_iter().filter(|it| it.starts_with(self.name));
+        let deadline = env.now() + HEALS;
+        loop {
+            let source: Vec<_> = own(self.log().await).collect();
+            let stored: BTreeSet<_> = source.iter().collect();
+            assert_eq!(stored.len(), source.len(), "the {} got an echo", self.name);
+            assert!(self.acknowledged.iter().all(|it| stored.contains(it)));
+            let copies: Vec<_> = own(other.log().await).collect();
+            let mut seen = BTreeSet::new();
+            let first = copies.iter().filter(|it| seen.insert(*it));
+            for (copy, original) in first.zip(&source) {
+                assert_eq!(
+                    copy, original,
+                    "missing or out of order at the {}",
+                    other.name
+                );
+            }
+            if seen.len() == source.len() {
+                return copies.len();
+            }
+            assert!(
+                env.now() < deadline,
+                "the {} lacks the last messages",
+                other.name
+            );
+            env.sleep(LOOK * 2).await;
+        }
+    }
+}
+
+/// Faults of all nodes, and outages of the line in one direction or both.
+fn steps(world: &World, site: &[HostId], centre: HostId) -> Vec<Step> {
+    let (hosts, mut dice) = ([site, &[centre]].concat(), world.dice(5000));
+    let options = ChaosOptions {
+        hosts: hosts.clone(),
+        processes: hosts,
+        classes: CLASSES.to_vec(),
+        ends: FAULTS,
+        pause_max: Duration::from_secs(5),
+        lasts_max: Duration::from_secs(6),
+    };
+    let mut steps = schedule(&mut dice, &options);
+    for _ in 0..2 {
+        let from = Duration::from_millis(dice.below(14_000));
+        let until = from + Duration::from_millis(dice.below(6_000));
+        let direction = dice.index(3);
+        for host in site.iter().copied() {
+            let (up, down) = (Fault::Cut(host, centre), Fault::Cut(centre, host));
+            let fault = [up, down, Fault::Partition(host, centre)][direction];
+            steps.extend([(from, true), (until, false)].map(|(at, begins)| Step {
+                at,
+                fault,
+                begins,
+            }));
+        }
+    }
+    steps.sort_by_key(|step| step.at);
+    steps
+}
+
+async fn add_link(nodes: &Nodes, centre: HostId, seed: u64) {
+    let both = vec![format!("{TOPIC}/#")];
+    let spec = LinkSpec {
+        url: format!("mqtt://{}", centre.ip()),
+        out: both.clone(),
+        inbound: both,
+        protocol: (seed % 2 == 1).then(|| "3.1.1".to_owned()),
+        qos: (seed % 3 == 2).then_some(2),
+        max_inflight: (seed % 5 == 4).then_some(3),
+        keep_alive: Some(2),
+        ..LinkSpec::default()
+    };
+    let options = AddOptions {
+        paused: false,
+        check: true,
+    };
+    let caller = Caller::anonymous(Protocol::Admin, (CLIENTS.ip(), 1).into(), "");
+    let node = nodes.started(HostId(1)).await;
+    for _ in 0..20 {
+        match node
+            .links()
+            .add(&caller, "centre", spec.clone(), options)
+            .await
+        {
+            Ok(_) => return,
+            Err(Error::Unavailable(_)) => nodes.world.clock().sleep(LOOK).await,
+            Err(error) => panic!("{error}"),
+        }
+    }
+    panic!("the link cannot be added");
+}
+
+async fn fail(nodes: &mut Nodes, steps: Vec<Step>) {
+    let world = nodes.world.clone();
+    let began = world.clock().now();
+    for step in steps {
+        let left = (began + step.at).saturating_sub(world.clock().now());
+        world.clock().sleep(left).await;
+        if let Some(stopping) = nodes.stopping(step) {
+            stopping.await;
+        }
+        tracing::warn!(at = ?world.clock().now(), ?step, "fault");
+        nodes.apply(step);
+    }
+    world.net().heal_all();
+}
+
+/// Waits until all nodes run, and the link has been connected and idle at one of them for a while.
+async fn settle(nodes: &mut Nodes) {
+    let (world, mut quiet, mut last) = (nodes.world.clone(), 0, None);
+    let deadline = world.clock().now() + HEALS;
+    while quiet < 8 {
+        assert!(
+            world.clock().now() < deadline,
+            "the link does not settle: {last:?}"
+        );
+        world.clock().sleep(LOOK).await;
+        nodes.start_again();
+        let living = nodes.living();
+        if living.len() < nodes.hosts().len() {
+            continue;
+        }
+        let link = living[0].2.links().list().await.remove(0);
+        let up: f64 = living
+            .iter()
+            .map(|it| it.2.metric("mainstem_link_up"))
+            .sum();
+        assert!(link.status.skipped.is_empty(), "{link:?}");
+        let now = Some((link.node, link.status.sent, link.status.received));
+        let is_idle = link.status.state == State::Connected && link.status.lag_records == Some(0);
+        quiet = if is_idle && up == 1.0 && now == last {
+            quiet + 1
+        } else {
+            0
+        };
+        last = now;
+    }
+}
+
+/// Returns how many messages were acknowledged.
+fn run(seed: u64) -> usize {
+    mainstem_simulation::run(seed, |world| async move {
+        let mut configs = match seed % 4 {
+            3 => vec![node::config(FLAGS)],
+            _ => node::configs(3, FLAGS),
+        };
+        configs.push(node::config(FLAGS));
+        let mut nodes = Nodes::new(&world, configs.clone());
+        let mut hosts = nodes.hosts();
+        hosts.iter().for_each(|host| nodes.start(*host));
+        for host in &hosts {
+            nodes.started(*host).await;
+        }
+        let far = hosts.pop().expect("the centre");
+        let line = LinkOptions {
+            delay: Duration::from_millis(20),
+            jitter: Duration::from_millis(10),
+            loss_per_10_000: 100,
+        };
+        for host in &hosts {
+            world.net().set_link(*host, far, Some(line));
+            world.net().set_link(far, *host, Some(line));
+        }
+        let clients = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
+        let members: Vec<_> = hosts
+            .iter()
+            .copied()
+            .zip(configs.iter().map(|it| &**it))
+            .collect();
+        let mut site = Side::new("site", Door::of_cluster(clients, &members), world.dice(1));
+        let mut centre = Side::new("centre", nodes.door(far), world.dice(2));
+        Box::pin(add_link(&nodes, far, seed)).await;
+        let stops = Cell::new(false);
+        let faults = async {
+            fail(&mut nodes, steps(&world, &hosts, far)).await;
+            stops.set(true);
+        };
+        let is_over = |_: &Side| stops.get();
+        let publishing =
+            async { tokio::join!(site.publish_until(is_over), centre.publish_until(is_over)) };
+        tokio::join!(Box::pin(faults), Box::pin(publishing));
+        Box::pin(settle(&mut nodes)).await;
+        Box::pin(check(&mut site, &centre)).await;
+        Box::pin(check(&mut centre, &site)).await;
+        site.acknowledged.len() + centre.acknowledged.len()
+    })
+}
+
+/// All has arrived, and without faults each further message arrives once.
+async fn check(from: &mut Side, to: &Side) {
+    let copies = from.check_copied_to(to).await;
+    let (published, acknowledged) = (from.next, from.acknowledged.len());
+    from.publish_until(|it| it.acknowledged.len() >= acknowledged + 10)
+        .await;
+    from.door.clients.sleep(LOOK * 2).await;
+    let more = from.check_copied_to(to).await - copies;
+    assert!(
+        more as u64 <= from.next - published,
+        "{more} copies at the {}",
+        to.name
+    );
+}
+
+#[test]
+fn links_copy_everything_in_order_and_without_echo() {
+    let acknowledged = AtomicUsize::new(0);
+    let count = seeds::all("links", SEEDS.count(), |seed| {
+        acknowledged.fetch_add(run(seed), Ordering::Relaxed);
+    });
+    println!("{acknowledged:?} acknowledged in {count} seeds");
+}
+
+#[test]
+fn a_link_that_advances_before_the_acknowledgement_is_caught() {
+    let found = seeds::first_failure(8, |seed| {
+        mainstem_links::planted::advance_before_acknowledgement(true);
+        run(seed);
+    });
+    mainstem_links::planted::advance_before_acknowledgement(false);
+    // The same seed passes without the bug.
+    run(found.expect("the planted bug was not found"));
+}
