@@ -151,11 +151,9 @@ class Cluster:
         return {folder: count for folder, count in counts.items() if count and not folder.endswith("-delete")}
 
     def stop(self):
-        """All at once, as for a shutdown of the whole cluster."""
-        for node in self.running():
-            node.process.send_signal(signal.SIGTERM)
+        """Kills and erases all. A graceful stop would wait for a quorum that is stopping too."""
         for node in self.nodes.values():
-            node.stop()
+            node.stop(signal.SIGKILL)
             node.erase()
 
 

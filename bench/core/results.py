@@ -76,7 +76,7 @@ class Results:
                 continue
             # Without rows of its own a section has them as they come.
             known = {**self.values, **self.reasons}
-            rows = section.rows or [row for name, row, _ in known if name == section.name]
+            rows = section.rows or dict.fromkeys(row for name, row, _ in known if name == section.name)
             lines += ["", f"### {section.title}", "", section.note, ""]
             lines.append("| | " + " | ".join(section.columns) + " |")
             lines.append("|---" * (len(section.columns) + 1) + "|")

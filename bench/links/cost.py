@@ -6,6 +6,7 @@ from functools import partial
 
 from ..core.context import Context
 from ..speed import fleet
+from ..speed.apache import SharedKafka
 from ..speed.brokers import BRIDGED, MAINSTEM, MAINSTEM_DEFAULT, Target, Values, binary_of, is_available, running
 from . import link
 from .sections import BRIDGE, COSTS, LINK, LINK_NO_FSYNC, OF_BRIDGE
@@ -22,14 +23,16 @@ def run(context: Context) -> None:
     with ExitStack() as stack:
         # All sides take turns at one Kafka, so a shorter warm-up favours none.
         warming = replace(context, scale=context.scale * WARM_UP_SHARE)
-        targets = {BRIDGE: fleet.bridged(stack, warming, BRIDGED.kind, ROUND_S)}
+        shared = SharedKafka(context)
+        stack.callback(shared.stop)
+        targets = {BRIDGE: fleet.bridged(stack, warming, BRIDGED.kind, shared, ROUND_S)}
         kafka = targets[BRIDGE].nodes[-1]
         for column, setup in ((LINK, MAINSTEM_DEFAULT), (LINK_NO_FSYNC, MAINSTEM)):
             (node,) = stack.enter_context(running(context, setup, binary_of("BROKER_BINARY"), ROUND_S)).nodes
             fleet.create_topic([node])
             link.add(node, "--url", f"kafka://127.0.0.1:{kafka.kafka_port}", "--out", fleet.TOPIC)
-            arguments = fleet.arguments(context, [node.mqtt_port], kafka.kafka_port)
-            targets[column] = Target(context, [node, kafka], None, ROUND_S, arguments)
+            devices = fleet.anonymous_devices(stack, context, [node.mqtt_port], kafka.kafka_port)
+            targets[column] = Target(context, [node, kafka], None, ROUND_S, devices)
         for round_ in range(context.rounds):
             context.begin_round("cost", round_)
             context.attempt("cost", COLUMNS, list(COSTS), partial(measure, targets, round_))

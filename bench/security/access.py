@@ -43,9 +43,7 @@ def populate(context: Context, node: Node) -> list[Login]:
     node.start()
     for part in ([], names[:half], names[half:]):
         say(f"adding {len(part)} users")
-        shares = [part[first::ADMIN_CONNECTIONS] for first in range(ADMIN_CONNECTIONS)]
-        with ThreadPoolExecutor(ADMIN_CONNECTIONS) as pool:
-            logins += [login for share in pool.map(partial(add_users, node), shares) for login in share]
+        logins += add_all_users(node, part)
         node.stop()
         node.start()
         resident.append(resident_bytes(node))
@@ -54,6 +52,14 @@ def populate(context: Context, node: Node) -> list[Login]:
     context.results.add(SECTION, ON, memory)
     import_acls(node, names[: int(ACLS * context.scale)], context.work / "acls")
     return logins
+
+
+def add_all_users(node: Node, names: list[str]) -> list[Login]:
+    """Over several connections at once. The logins are in the order of `names`."""
+    shares = [names[first::ADMIN_CONNECTIONS] for first in range(ADMIN_CONNECTIONS)]
+    with ThreadPoolExecutor(ADMIN_CONNECTIONS) as pool:
+        passwords = dict(login for share in pool.map(partial(add_users, node), shares) for login in share)
+    return [(name, passwords[name]) for name in names]
 
 
 def add_users(node: Node, names: list[str]) -> list[Login]:

@@ -23,6 +23,10 @@ def init(context: Context) -> Path:
     return home
 
 
+def admin_password(context: Context) -> str:
+    return (init(context) / "admin.password").read_text().strip()
+
+
 class Node(targets.Mainstem):
     """A node with a plain MQTT listener and one for each TLS provider."""
 

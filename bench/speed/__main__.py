@@ -6,7 +6,8 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable
 from pathlib import Path
 
-from ..core.context import Context, say
+from ..core import pages
+from ..core.context import Context
 from ..core.results import Section
 from ..core.run import Suite, main
 from ..core.targets import Fleet
@@ -15,9 +16,12 @@ from ..first_light.sections import SECTIONS
 from . import chart, report, rounds
 from .rows import ROWS
 
-DOCS = Path(__file__).parents[2] / "docs" / "reference"
+PAGE = pages.DOCS / "reference" / "benchmarks.md"
 NAMES = tuple(row.name for row in ROWS)
+FLEET = tuple(name for name in NAMES if name.startswith("fleet"))
 ROUND_S_MAX = 30
+# Fewer give no median that is worth publishing.
+PAGE_ROUNDS_MIN = 3
 
 Work = Callable[[Context, Namespace], None]
 
@@ -48,7 +52,7 @@ def with_fleet(work: Callable[[Context], None]) -> Work:
 
 
 def tables(context: Context, options: Namespace) -> str:
-    """The report. A whole run without failures is also written to the docs."""
+    """The report."""
     results = context.results
     parts = [results.markdown([name for name in options.names if name not in NAMES])]
     lines = report.lines_of(results, options.names)
@@ -56,15 +60,21 @@ def tables(context: Context, options: Namespace) -> str:
         parts += [report.details(results, NAMES), report.table(lines)]
     if any(line.baseline for line in lines):
         parts.append(report.baseline_table(lines))
-    is_whole = not (options.only or options.quick or options.seconds or options.perf or context.problems)
-    if is_whole and all(line.ratios(line.reference) for line in lines):
-        try:
-            report.write_page(DOCS / "benchmarks.md", results, lines)
-            (DOCS / report.CHART).write_text(chart.svg(lines))
-            say(f"wrote benchmarks.md and {report.CHART} in {DOCS}")
-        except (OSError, ValueError) as error:
-            context.problems.append(f"the docs were not written: {error}")
+    if context.rounds >= PAGE_ROUNDS_MIN and not (options.quick or options.seconds or options.perf):
+        write_page(context)
     return "\n\n".join(parts)
+
+
+def write_page(context: Context) -> None:
+    """Rewrites each table of the manual whose rows all ran in full."""
+    conditions = pages.conditions("make bench", context.results)
+    fleet = report.lines_of(context.results, FLEET)
+    if all(line.is_whole(context.rounds) for line in fleet):
+        pages.write(context, PAGE, "make bench, fleet", report.fleet_table(fleet), conditions)
+    others = report.lines_of(context.results, [name for name in NAMES if name not in FLEET])
+    if all(line.is_whole(context.rounds) for line in others):
+        if pages.write(context, PAGE, "make bench", report.main_table(others), conditions):
+            PAGE.with_name(report.CHART).write_text(chart.svg(others))
 
 
 SUITE = Suite(
@@ -83,7 +93,7 @@ SUITE = Suite(
     extend=extend,
     defaults=NAMES,
     aliases={
-        "fleet-all": ("fleet", "fleet-tls", "fleet-cluster", "fleet-bytes"),
+        "fleet-all": FLEET,
         "mqtt-cost": ("mqtt-qos0", "mqtt-qos1", "mqtt-qos2", "mqtt-defaults"),
         "kafka-cost": ("kafka-produce", "kafka-consume", "kafka-defaults"),
         "footprint": tuple(section.name for section in SECTIONS),

@@ -63,8 +63,8 @@ class Target:
     cluster: Any = None
     # The length of a round.
     seconds: float = 0.0
-    # In the fleet rows: where and how the devices and the consumer connect.
-    fleet_arguments: list[str] = field(default_factory=list)
+    # In the fleet rows: the devices and the consumer.
+    devices: Any = None
 
     def cpu_seconds(self) -> float:
         return float(sum(process.cpu_seconds(node.pid) for node in self.nodes))
@@ -74,12 +74,19 @@ Values = dict[str, float]
 Load = Callable[[Target], Values]
 
 
+def directory(context: Context) -> Path:
+    """A new one, which the end of the run deletes."""
+    path = context.work / f"fleet-{next(DIRECTORY_NUMBERS)}"
+    path.mkdir()
+    return path
+
+
 @cache
 def program(source: Path, work: Path, *flags: str) -> Path:
     """Compiles a load generator once for each set of flags."""
-    directory = work / f"client-{next(DIRECTORY_NUMBERS)}"
-    directory.mkdir()
-    return Path(compiled(source, directory, *flags))
+    home = work / f"client-{next(DIRECTORY_NUMBERS)}"
+    home.mkdir()
+    return Path(compiled(source, home, *flags))
 
 
 def is_available(setup: Setup) -> bool:

@@ -6,35 +6,37 @@ import subprocess
 import time
 from base64 import b64encode
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 from ..cluster.nodes import KafkaCluster
-from ..core import peers, targets, topics, wire
-from ..core.context import Context, output, say
-from ..security.access import LIMIT_S, Login, add_users
+from ..core import peers, targets, topics
+from ..core.context import Context, say
+from ..security.access import LIMIT_S, Login, add_all_users
 from ..security.brokers import Node, init
-from .brokers import DIRECTORY_NUMBERS, MOSQUITTO_LIMITS, Setup, Target, Values, program, running, single_node
-from .kafka import WARM_UP_S
+from .apache import WARM_UP_S, SharedKafka
+from .brokers import MOSQUITTO_LIMITS, Setup, Target, Values, directory, program, running, single_node
+from .devices import CLIENTS, TOPIC, Devices, bootstrap
 
-CLIENTS = Path(__file__).parent / "clients"
-TOPIC = "fleet"
 DEVICES = [f"device-{number}" for number in range(2000)]
 RATE = 10_000
 # A round of the other rows is too short for a p99.
 ROUND_FACTOR = 2.5
-WARM_UP_RUNS = 5
+LINGER = "linger.ms=5"
+# Kafka's JIT compiler counts calls, and a bridge that does not linger makes several times as many.
+EAGER = ("linger.ms=0", "max.in.flight=1")
+# The end of a warm-up, which has the bridge that is measured.
+SETTLE_S = 10.0
+WARM_UP_RUN_S = 4.0
 ACL = f"pattern write {TOPIC}/%u\n"
 # What mosquitto_passwd 2.0 uses.
 PBKDF2_ITERATIONS = 101
 
 
 class Bridge(targets.Child):
-    def __init__(self, context: Context, mqtt_port: int, kafka_port: int, codec: str) -> None:
+    def __init__(self, context: Context, mqtt_port: int, kafka_port: int, *settings: str) -> None:
         super().__init__(directory(context))  # type: ignore[no-untyped-call]
         bridge = program(CLIENTS / "fleet_bridge.c", context.work, "-lmosquitto", "-lrdkafka")
-        settings = [bootstrap(kafka_port), "linger.ms=5", f"compression.type={codec}"]
-        self.arguments = [str(bridge), TOPIC, str(mqtt_port), *settings]
+        self.arguments = [str(bridge), TOPIC, str(mqtt_port), bootstrap(kafka_port), *settings]
 
     def command(self) -> list[str]:
         return self.arguments
@@ -48,36 +50,13 @@ def load(target: Target) -> Values:
 
 
 def measure(target: Target, seconds: float) -> Values:
-    client = program(CLIENTS / "fleet_load.c", target.context.work, "-lrdkafka", "-lssl", "-lcrypto", "-lpthread")
-    pids = ",".join(str(node.pid) for node in target.nodes)
-    command = [client, pids, seconds, TOPIC, len(DEVICES), RATE, *target.fleet_arguments]
-    return dict(output(list(map(str, command)), seconds + LIMIT_S))
+    if not target.devices.is_connected:
+        target.devices.connect(target.nodes)
+    return dict(target.devices.publish(target.nodes, seconds, RATE))
 
 
-def directory(context: Context) -> Path:
-    path = context.work / f"fleet-{next(DIRECTORY_NUMBERS)}"
-    path.mkdir()
-    return path
-
-
-def bootstrap(port: int) -> str:
-    return f"bootstrap.servers=127.0.0.1:{port}"
-
-
-def admin_password(context: Context) -> str:
-    return (init(context) / "admin.password").read_text().strip()
-
-
-def arguments(context: Context, mqtt_ports: list[int], kafka_port: int, logins: list[Login] | None = None) -> list[str]:
-    """Those of fleet_load.c from PORTS on. With logins, the devices and the consumer use TLS."""
-    connects = directory(context) / "connects"
-    packets = [wire.mqtt_connect(name, name, password) for name, password in logins or ()]
-    connects.write_bytes(b"".join(packets or map(wire.mqtt_connect, DEVICES)))
-    common = [",".join(map(str, mqtt_ports)), str(connects), "tls" if logins else "tcp", bootstrap(kafka_port)]
-    if not logins:
-        return common
-    login = ["sasl.mechanism=PLAIN", "sasl.username=admin", f"sasl.password={admin_password(context)}"]
-    return [*common, "security.protocol=SASL_SSL", f"ssl.ca.location={init(context) / 'ca.pem'}", *login]
+def anonymous_devices(stack: ExitStack, context: Context, mqtt_ports: list[int], kafka_port: int) -> Devices:
+    return stack.enter_context(Devices(context, mqtt_ports, kafka_port, [(name,) for name in DEVICES]))
 
 
 def create_topic(nodes: list[Any]) -> None:
@@ -93,61 +72,77 @@ def started(stack: ExitStack, server: Any) -> Any:
 
 
 def start(stack: ExitStack, context: Context, setup: Setup, binary: str, seconds: float) -> Target:
-    """Starts a setup of the fleet rows, which runs until `stack` closes."""
-    if setup.kind.startswith("bridged"):
-        return bridged(stack, context, setup.kind, seconds)
+    """Starts Mainstem's side of a fleet row, which runs until `stack` closes."""
     if setup.kind == "node-tls":
-        return secured_node(stack, context, binary, seconds)
+        node = secured_node(stack, context, binary, ACL)
+        devices = Devices(context, [node.tls_port], node.kafka_port, add_all_users(node, DEVICES))
+        return Target(context, [node], None, seconds, stack.enter_context(devices))
     target = stack.enter_context(running(context, setup, binary, seconds))
     create_topic(target.nodes)
-    target.fleet_arguments = arguments(context, [node.mqtt_port for node in target.nodes], target.nodes[0].kafka_port)
+    mqtt_ports = [node.mqtt_port for node in target.nodes]
+    target.devices = anonymous_devices(stack, context, mqtt_ports, target.nodes[0].kafka_port)
     return target
 
 
-def secured_node(stack: ExitStack, context: Context, binary: str, seconds: float) -> Target:
+def secured_node(stack: ExitStack, context: Context, binary: str, acls: str) -> Any:
+    """A running node with TLS, the topic, and `acls` in Mosquitto's format."""
     home = directory(context)
     overrides = {"mainstem.flush": "always", "listener.security.protocol.map": "kafka:SASL_SSL"}
     node: Any = Node(context, home.name, is_secured=True, overrides=overrides)
     node.binary = binary
     started(stack, node)
-    (home / "acls").write_text(ACL)
+    (home / "acls").write_text(acls)
+    administer(node, "topic", "create", TOPIC)
+    administer(node, "acl", "import", "--mosquitto", str(home / "acls"))
+    return node
+
+
+def administer(node: Any, *words: str) -> None:
     login = ["--login", "admin", "--login-password-file", node.home / "admin.password"]
-    for words in (["topic", "create", TOPIC], ["acl", "import", "--mosquitto", home / "acls"]):
-        command = [binary, *words, "--admin", f"127.0.0.1:{node.admin_port}", *login]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=LIMIT_S)
-    logins = add_users(node, DEVICES)
-    return Target(context, [node], None, seconds, arguments(context, [node.tls_port], node.kafka_port, logins))
+    command = [node.binary, *words, "--admin", f"127.0.0.1:{node.admin_port}", *login]
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=LIMIT_S)
 
 
-def bridged(stack: ExitStack, context: Context, kind: str, seconds: float) -> Target:
+def bridged(stack: ExitStack, context: Context, kind: str, kafka: SharedKafka, seconds: float) -> Target:
     """Mosquitto, the bridge and Kafka, warmed up. The bridge's own connections have neither TLS nor logins."""
-    mosquitto = single_node(context, Setup("", "mosquitto", MOSQUITTO_LIMITS), "", directory(context))
-    kafka = single_node(context, Setup("", "kafka"), "", directory(context))
-    mosquitto.port, kafka.port, mqtt_tls_port, kafka_tls_port = targets.free_ports(4)
-    logins = [(name, os.urandom(16).hex()) for name in DEVICES]
-    if kind == "bridged-tls":
-        mosquitto.settings += mosquitto_security(context, mqtt_tls_port, logins)
-        kafka.settings += kafka_security(context, kafka.port, kafka_tls_port)
     if kind == "bridged-cluster":
         fetched = subprocess.check_output([str(peers.script(targets.KAFKA_SCRIPTS)), "fetch"], text=True)
-        brokers = list(started(stack, KafkaCluster(kafka.directory, fetched.splitlines()[-1])).nodes.values())
+        brokers = list(started(stack, KafkaCluster(directory(context), fetched.splitlines()[-1])).nodes.values())
     else:
-        brokers = [started(stack, kafka)]
+        brokers = [kafka.node()]
+        stack.callback(topics.delete, brokers[0].kafka_port, TOPIC)
     create_topic(brokers)
-    started(stack, mosquitto)
-    codec = "zstd" if kind == "bridged-zstd" else "none"
-    bridge = started(stack, Bridge(context, mosquitto.port, brokers[0].kafka_port, codec))
-    target = Target(context, [mosquitto, bridge, *brokers], seconds=seconds)
+    mosquitto = single_node(context, Setup("", "mosquitto", MOSQUITTO_LIMITS), "", directory(context))
+    mosquitto.port, tls_port = targets.free_ports(2)
+    kafka_port = brokers[0].kafka_port
     if kind == "bridged-tls":
-        target.fleet_arguments = arguments(context, [mqtt_tls_port], kafka_tls_port, logins)
+        logins = [(name, os.urandom(16).hex()) for name in DEVICES]
+        mosquitto.settings += mosquitto_security(context, tls_port, logins)
+        devices = stack.enter_context(Devices(context, [tls_port], kafka.tls_port, logins))
     else:
-        target.fleet_arguments = arguments(context, [mosquitto.port], brokers[0].kafka_port)
+        devices = anonymous_devices(stack, context, [mosquitto.port], kafka_port)
+    started(stack, mosquitto)
+
+    def with_bridge(stack: ExitStack, *settings: str) -> Target:
+        bridge = started(stack, Bridge(context, mosquitto.port, kafka_port, *settings))
+        return Target(context, [mosquitto, bridge, *brokers], None, seconds, devices)
+
     # Bytes do not depend on a warm JVM, and are counted in an empty topic.
-    length = 0 if kind == "bridged-zstd" else WARM_UP_S * context.scale
-    end = time.monotonic() + length
-    while time.monotonic() < end:
-        say(f"Kafka warm-up: {measure(target, length / WARM_UP_RUNS)['cpu_us']:.0f} CPU-µs per message")
+    if kind == "bridged-zstd":
+        return with_bridge(stack, LINGER, "compression.type=zstd")
+    length = WARM_UP_S if kind == "bridged-cluster" else kafka.warm_up_s(kind)
+    with ExitStack() as first:
+        warm_up(with_bridge(first, *EAGER), length - SETTLE_S)
+    target = with_bridge(stack, LINGER)
+    warm_up(target, SETTLE_S)
     return target
+
+
+def warm_up(target: Target, seconds: float) -> None:
+    scale = target.context.scale
+    end = time.monotonic() + seconds * scale
+    while time.monotonic() < end:
+        say(f"Kafka warm-up: {measure(target, WARM_UP_RUN_S * scale)['cpu_us']:.0f} CPU-µs per message")
 
 
 def mosquitto_security(context: Context, port: int, logins: list[Login]) -> tuple[str, ...]:
@@ -162,19 +157,3 @@ def mosquitto_security(context: Context, port: int, logins: list[Login]) -> tupl
     (home / "acls").write_text(f"topic read {TOPIC}/#\n{ACL}")
     files = (f"password_file {home / 'passwords'}", f"acl_file {home / 'acls'}")
     return (*files, f"listener {port} 127.0.0.1", f"certfile {keystore}", f"keyfile {keystore}")
-
-
-def kafka_security(context: Context, plain_port: int, port: int) -> tuple[str, ...]:
-    controller = f"127.0.0.1:{targets.free_ports(1)[0]}"
-    listeners = f"PLAINTEXT://127.0.0.1:{plain_port},SASL_SSL://127.0.0.1:{port},CONTROLLER://{controller}"
-    module = "org.apache.kafka.common.security.plain.PlainLoginModule"
-    return (
-        f"listeners={listeners}",
-        f"advertised.listeners={listeners}",
-        f"controller.quorum.bootstrap.servers={controller}",
-        "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
-        "ssl.keystore.type=PEM",
-        f"ssl.keystore.location={init(context) / 'node.pem'}",
-        "sasl.enabled.mechanisms=PLAIN",
-        f'listener.name.sasl_ssl.plain.sasl.jaas.config={module} required user_admin="{admin_password(context)}";',
-    )

@@ -21,7 +21,6 @@ CLIENT_LIMIT_S = 20.0
 SMALL_RECORD_BYTES = 100
 # Room for one small record, and not for two.
 SMALL_BATCH_BYTES = 200
-WARM_UP_S = 100.0
 # Long enough that what is unsynced at the end is a small share.
 REPLICATED_ROUND_FACTOR = 2
 # The kernel frees a deleted topic's pages and blocks in the broker's CPU time, and Kafka deletes after a delay.
@@ -78,9 +77,9 @@ def small_requests(target: Target) -> Values:
     return {"cpu_us": used / done["acknowledged"] * 1e6, "rate": done["acknowledged"] / done["seconds"]}
 
 
-def warm_up(target: Target) -> None:
+def warm_up(target: Target, seconds: float) -> None:
     """Runs all three loads without pauses, until the JVM has had its time to compile them."""
-    end = time.monotonic() + WARM_UP_S * target.context.scale
+    end = time.monotonic() + seconds
     while time.monotonic() < end:
         with topic(target, 0) as name:
             produced, consumed = (transfer(target, verb, name)["cpu_s_per_gb"] for verb in ("produce", "consume"))

@@ -9,7 +9,8 @@ from confluent_kafka import Consumer, TopicPartition
 from ..core import wire
 from ..core.context import CLIENT_SLACK_S, ClientError
 from .brokers import Target, Values
-from .fleet import DEVICES, TOPIC
+from .devices import TOPIC
+from .fleet import DEVICES
 
 READINGS = 10_000
 # Mainstem's and Kafka's.

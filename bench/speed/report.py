@@ -2,14 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
 
+from ..core.pages import markdown
 from ..core.results import Results, number
 from .rounds import BASELINE, OURS, REFERENCE
 from .rows import ROWS, Figure, Row
 
-BEGIN, END = "<!-- make bench: begin -->", "<!-- make bench: end -->"
 CHART = "benchmarks.svg"
 
 
@@ -26,6 +25,10 @@ class Line:
     def ratios(self, other: list[float]) -> list[float]:
         """Round by round; none if a side lacks a round, since the rest would not pair up."""
         return [a / b for a, b in zip(self.ours, other, strict=True) if b] if len(other) == len(self.ours) else []
+
+    def is_whole(self, rounds: int) -> bool:
+        """Whether both sides have every round."""
+        return len(self.ratios(self.reference)) == min(rounds, self.row.rounds_max)
 
     def is_met(self) -> bool | None:
         values = self.ours if self.figure.aim_is_absolute else self.ratios(self.reference)
@@ -61,10 +64,6 @@ def middle(values: list[float]) -> str:
 
 def spread(values: list[float]) -> str:
     return f"{middle(values)} ({number(min(values))}–{number(max(values))})" if len(values) > 1 else middle(values)
-
-
-def markdown(head: Sequence[str], body: Sequence[Sequence[str]]) -> str:
-    return "\n".join("| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *body))
 
 
 def aim_text(line: Line) -> str:
@@ -117,22 +116,15 @@ def details(results: Results, names: Sequence[str]) -> str:
     return markdown(("Row", "Value", *sides), body)
 
 
-def conditions(results: Results) -> str:
-    facts, during = results.facts, results.minutes()
-    return (
-        f"`make bench`, {facts['rounds']} rounds, on {facts['cores']} cores of {facts['cpu']} "
-        f"({facts['memory_gib']} GiB, Linux {facts['kernel']}).\n"
-        f"fdatasync took {during['fdatasync after 64 KiB, p50']}, and "
-        f"{during['CPU time stolen']} of CPU time was stolen."
-    )
+def fleet_table(lines: Sequence[Line]) -> str:
+    """For the manual, whose text describes the stack."""
+    body = [
+        (*cells_of(line)[:3], middle(line.reference), spread(line.ratios(line.reference)))
+        for line in lines
+    ]
+    return markdown(("Load", "Unit", "Mainstem", "The stack", "Ratio"), body)
 
 
-def write_page(page: Path, results: Results, lines: Sequence[Line]) -> None:
-    """Replaces what is between the markers."""
-    before, begin, rest = page.read_text().partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise ValueError(f"{page} lacks the marker {BEGIN} or {END}")
-    chart = f"![The ratios of the table below]({CHART})"
-    figures = markdown(HEAD, [cells_of(line) for line in lines])
-    page.write_text("\n\n".join((before + BEGIN, chart, figures, conditions(results), END + after)))
+def main_table(lines: Sequence[Line]) -> str:
+    """For the manual."""
+    return f"![The ratios of the table below]({CHART})\n\n" + markdown(HEAD, [cells_of(line) for line in lines])

@@ -13,7 +13,8 @@ from pathlib import Path
 from ..core import machine
 from ..core.context import Context, say
 from . import fleet, kafka, logins
-from .brokers import KAFKA, Setup, Target, Values, binary_of, is_available, running
+from .apache import SharedKafka
+from .brokers import BRIDGED, BRIDGED_TLS, BRIDGED_ZSTD, KAFKA, Setup, Target, Values, binary_of, is_available, running
 from .rows import ROWS, Row
 
 OURS, REFERENCE, BASELINE = "Mainstem", "reference", "baseline"
@@ -21,6 +22,8 @@ ROUND_S = 1.2
 QUICK_ROUND_S = 0.3
 # The release build has no frame pointers, so perf copies the top of each stack and unwinds it with `.eh_frame`.
 PERF = ("perf", "record", "--quiet", "-e", "cpu-clock", "-F", "499", "--call-graph", "dwarf,32768")
+# The rows against these run first, in this order, and share one Kafka.
+WITH_SHARED_KAFKA = (KAFKA, BRIDGED, BRIDGED_TLS, BRIDGED_ZSTD)
 
 
 class Runner:
@@ -31,8 +34,7 @@ class Runner:
         self.seconds = options.seconds or (QUICK_ROUND_S if options.quick else ROUND_S)
         self.binary = binary_of("BROKER_BINARY")
         self.baseline = binary_of("BENCH_BASELINE") if os.environ.get("BENCH_BASELINE") else None
-        self.kafka_stack = ExitStack()
-        self.kafka: Target | None = None
+        self.kafka = SharedKafka(context)
 
     def sides(self, row: Row) -> dict[str, tuple[Setup, str]]:
         sides = {OURS: (row.ours, self.binary)}
@@ -43,26 +45,22 @@ class Runner:
         return sides
 
     def start(self, stack: ExitStack, row: Row, setup: Setup, binary: str) -> Target:
+        if setup.kind.startswith("bridged"):
+            return fleet.bridged(stack, self.context, setup.kind, self.kafka, self.seconds)
         if row.name.startswith("fleet"):
             return fleet.start(stack, self.context, setup, binary, self.seconds)
         if row.name == "logins":
             return logins.start(stack, self.context, setup, binary, self.seconds)
         if setup != KAFKA:
             return stack.enter_context(running(self.context, setup, binary, self.seconds))
-        if self.kafka is None:
-            target = self.kafka_stack.enter_context(running(self.context, setup, binary, self.seconds))
-            kafka.warm_up(target)
-            self.kafka = target
-        return self.kafka
-
-    def stop_kafka(self) -> None:
-        self.kafka = None
-        self.kafka_stack.close()
+        target = Target(self.context, [self.kafka.node()], seconds=self.seconds)
+        kafka.warm_up(target, self.kafka.warm_up_s(setup.kind) * self.context.scale)
+        return target
 
     def measure(self, row: Row) -> None:
         context, sides = self.context, self.sides(row)
-        if row.reference != KAFKA:
-            self.stop_kafka()
+        if row.reference not in WITH_SHARED_KAFKA:
+            self.kafka.stop()
         machine.wait_for_disk(context.work)
         with ExitStack() as stack:
             targets: dict[str, Target] = {}
@@ -98,8 +96,10 @@ def recorded(target: Target, path: Path) -> Iterator[None]:
 def run(context: Context, options: Namespace) -> None:
     """All selected rows. A row that fails does not end the run."""
     runner = Runner(context, options)
+    rows = [row for setup in WITH_SHARED_KAFKA for row in ROWS if row.reference == setup]
+    rows += [row for row in ROWS if row.reference not in WITH_SHARED_KAFKA]
     try:
-        for row in (row for row in ROWS if row.name in options.names):
+        for row in (row for row in rows if row.name in options.names):
             began = time.monotonic()
             try:
                 if context.late():
@@ -110,4 +110,4 @@ def run(context: Context, options: Namespace) -> None:
                 say(f"FAILED {context.problems[-1]}")
             say(f"{row.name} took {time.monotonic() - began:.0f} s")
     finally:
-        runner.stop_kafka()
+        runner.kafka.stop()

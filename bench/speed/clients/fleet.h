@@ -16,8 +16,9 @@ static rd_kafka_t *kafka_client(rd_kafka_type_t type, char **settings) {
     char error[512];
     rd_kafka_conf_t *conf = rd_kafka_conf_new();
     for (; *settings; settings++) {
-        char *key = strsep(settings, "=");
-        require(rd_kafka_conf_set(conf, key, *settings, error, sizeof error) == RD_KAFKA_CONF_OK, error);
+        char *copy = strdup(*settings), *value = copy, *key = strsep(&value, "=");
+        require(rd_kafka_conf_set(conf, key, value, error, sizeof error) == RD_KAFKA_CONF_OK, error);
+        free(copy);
     }
     rd_kafka_t *client = rd_kafka_new(type, conf, error, sizeof error);
     require(client != NULL, error);

@@ -1,11 +1,15 @@
 /* MQTT 3.1.1 devices that publish in turn at QoS 1, and a librdkafka consumer that reads their messages.
  *
- *   fleet_load PIDS SECONDS TOPIC DEVICES RATE PORTS CONNECTS tcp|tls KEY=VALUE...
+ *   fleet_load TOPIC DEVICES PORTS CONNECTS tcp|tls KEY=VALUE...
  *
- * Device N publishes to TOPIC/device-N, and all together RATE messages a second. The devices take the PORTS of 127.0.0.1
- * in turn. The file CONNECTS has a CONNECT packet of under 130 bytes for each. The consumer has the KEY=VALUE settings,
- * and reads partition 0 of TOPIC. The CPU time of the processes PIDS is read around the measured period, which follows
- * a warm-up. PIDS and PORTS are lists with commas. Prints one JSON object.
+ * Device N publishes to TOPIC/device-N. The devices take the PORTS of 127.0.0.1 in turn. The file CONNECTS has a CONNECT
+ * packet of under 130 bytes for each. The consumer has the KEY=VALUE settings, and reads partition 0 of TOPIC.
+ * Each line of standard input is a command, which is answered with one line of JSON:
+ *
+ *   connect PIDS               Connects all devices anew. A new persistent session subscribes to commands/device-N.
+ *   publish PIDS SECONDS RATE  The devices together publish RATE messages a second: for a warm-up, and then for SECONDS.
+ *
+ * The CPU time of the processes PIDS is read around the measured period. PIDS and PORTS are lists with commas.
  *
  * A message that is unacknowledged, lost, duplicated, changed or out of its device's order ends the run with exit code 1.
  * The devices are the main thread, so the CPU time of all other threads is the consumer's. */
@@ -21,7 +25,7 @@
 
 #include "fleet.h"
 
-enum { PAYLOAD_BYTES = 200, LIST_MAX = 8, STALL_LIMIT_S = 15, WARM_UP_S = 1 };
+enum { PAYLOAD_BYTES = 200, LIST_MAX = 8, STALL_LIMIT_S = 15, WARM_UP_S = 1, CONNECTING_MAX = 32, SOURCE_ADDRESSES = 16 };
 #define NS 1000000000LL
 
 /* `number` counts the messages of all devices. */
@@ -32,6 +36,7 @@ struct payload {
 
 struct device {
     BIO *stream;
+    uint8_t connect[130];
     int is_in_flight;
     /* The consumer's: how many of this device's messages it has read. */
     int64_t consumed;
@@ -40,9 +45,10 @@ struct device {
 static struct device *devices;
 static struct payload blank;
 static const char *name;
-static int pids[LIST_MAX], pid_count;
+static SSL_CTX *tls;
+static int pids[LIST_MAX], pid_count, ports[LIST_MAX], port_count;
 static int64_t device_count, rate, total, sent, *latencies;
-static _Atomic int64_t consumed;
+static _Atomic int64_t consumed, next_device, resumed;
 
 static int64_t clock_ns(clockid_t clock) {
     struct timespec time;
@@ -81,27 +87,67 @@ static void *consume(void *topic) {
     return NULL;
 }
 
-static void expect(struct device *device, const char response[4], const char *otherwise) {
-    char received[4];
-    for (int at = 0, count; at < 4; at += count) require((count = BIO_read(device->stream, received + at, 4 - at)) > 0, otherwise);
-    require(!memcmp(received, response, 4), otherwise);
+static void receive(struct device *device, char *bytes, int len, const char *otherwise) {
+    for (int at = 0, count; at < len; at += count) require((count = BIO_read(device->stream, bytes + at, len - at)) > 0, otherwise);
 }
 
-static void open_device(struct device *device, int port, SSL_CTX *tls, FILE *connects) {
-    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons((uint16_t)port), .sin_addr = {htonl(INADDR_LOOPBACK)}};
+static void expect(struct device *device, const char *response, const char *otherwise) {
+    char received[8];
+    receive(device, received, 2 + response[1], otherwise);
+    require(!memcmp(received, response, 2u + response[1]), otherwise);
+}
+
+/* Several source addresses, because the kernel searches long for a port once half of an address's ports are in use. */
+static int open_socket(int number) {
+    struct sockaddr_in source = {.sin_family = AF_INET, .sin_addr = {htonl(INADDR_LOOPBACK + number % SOURCE_ADDRESSES)}};
+    struct sockaddr_in server = {AF_INET, htons((uint16_t)ports[number % port_count]), {htonl(INADDR_LOOPBACK)}, {0}};
     struct timeval limit = {.tv_sec = STALL_LIMIT_S};
     int fd = socket(AF_INET, SOCK_STREAM, 0), yes = 1;
-    require(fd >= 0 && !connect(fd, (struct sockaddr *)&address, sizeof address), "failed to connect");
+    setsockopt(fd, IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, &yes, sizeof yes);
+    require(fd >= 0 && !bind(fd, (struct sockaddr *)&source, sizeof source) && !connect(fd, (struct sockaddr *)&server, sizeof server),
+            "failed to connect");
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
     setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &limit, sizeof limit);
+    return fd;
+}
+
+static void subscribe(struct device *device) {
+    uint8_t packet[64] = {0x82, 0, 0, 1};
+    int filter_len = sprintf((char *)packet + 6, "commands/device-%d", (int)(device - devices));
+    packet[1] = (uint8_t)(5 + filter_len), packet[5] = (uint8_t)filter_len, packet[6 + filter_len] = 1;
+    require(BIO_write(device->stream, packet, 7 + filter_len) == 7 + filter_len, "failed to send SUBSCRIBE");
+    expect(device, "\x90\3\0\1\1", "SUBSCRIBE was not granted");
+}
+
+static void open_device(struct device *device) {
+    BIO_free_all(device->stream);
+    int fd = open_socket((int)(device - devices)), yes = 1, len = 2 + device->connect[1];
     device->stream = BIO_new_socket(fd, BIO_CLOSE);
     if (tls) device->stream = BIO_push(BIO_new_ssl(tls, 1), device->stream);
-    uint8_t packet[130];
-    require(fread(packet, 2, 1, connects) && packet[1] < 128 && fread(packet + 2, packet[1], 1, connects), "CONNECTS is malformed");
-    require(BIO_write(device->stream, packet, 2 + packet[1]) == 2 + packet[1], "failed to send CONNECT");
+    require(BIO_write(device->stream, device->connect, len) == len, "failed to send CONNECT");
     /* A server with Nagle's algorithm holds its CONNACK until the session tickets are acknowledged: 40 ms for each device. */
     setsockopt(fd, IPPROTO_TCP, TCP_QUICKACK, &yes, sizeof yes);
-    expect(device, "\x20\2\0\0", "CONNECT was not accepted");
+    char connack[4];
+    receive(device, connack, 4, "CONNECT was not answered");
+    require(connack[0] == 0x20 && connack[3] == 0, "CONNECT was not accepted");
+    int is_present = connack[2] & 1, is_clean = device->connect[9] & 2;
+    resumed += is_present;
+    if (!is_present && !is_clean) subscribe(device);
+}
+
+static void *open_devices(void *unused) {
+    for (int64_t number; (number = next_device++) < device_count;) open_device(&devices[number]);
+    return unused;
+}
+
+static void measure_connects(void) {
+    pthread_t threads[CONNECTING_MAX];
+    int64_t began = clock_ns(CLOCK_MONOTONIC), servers = servers_cpu_ns();
+    next_device = resumed = 0;
+    for (int i = 0; i < CONNECTING_MAX; i++) require(!pthread_create(&threads[i], NULL, open_devices, NULL), "no thread");
+    for (int i = 0; i < CONNECTING_MAX; i++) pthread_join(threads[i], NULL);
+    printf("{\"seconds\": %.3f, \"cpu_us\": %.3f, \"resumed\": %d}\n", (clock_ns(CLOCK_MONOTONIC) - began) / 1e9,
+           (servers_cpu_ns() - servers) / 1e3 / device_count, (int)resumed);
 }
 
 /* A device reads its PUBACK only before its next message, which leaves more of the machine to the servers. */
@@ -159,41 +205,59 @@ static int ascending(const void *left, const void *right) {
     return (a > b) - (a < b);
 }
 
-int main(int argc, char **argv) {
-    require(argc > 9, "usage: see the top of fleet_load.c");
-    signal(SIGPIPE, SIG_IGN);
-    pid_count = parse_list(argv[1], pids);
-    name = argv[3], device_count = atoi(argv[4]), rate = atoi(argv[5]);
-    int ports[LIST_MAX], port_count = parse_list(argv[6], ports);
-    int64_t warm_up = WARM_UP_S * rate, count = (int64_t)(atof(argv[2]) * rate);
-    FILE *connects = fopen(argv[7], "rb");
-    require(connects && device_count > 0 && rate > 0 && count > 0, "an argument is out of range");
-    total = warm_up + count;
-    devices = calloc((size_t)device_count, sizeof *devices);
-    latencies = calloc((size_t)total, sizeof *latencies);
-    require(devices && latencies, "out of memory");
-    memset(blank.filling, 'x', sizeof blank.filling);
-    SSL_CTX *tls = strcmp(argv[8], "tls") ? NULL : SSL_CTX_new(TLS_client_method());
-    for (int i = 0; i < device_count; i++) open_device(&devices[i], ports[i % port_count], tls, connects);
-
-    rd_kafka_t *kafka = kafka_client(RD_KAFKA_CONSUMER, argv + 9);
+static void measure_messages(int64_t count, char **settings) {
+    int64_t warm_up = WARM_UP_S * rate;
+    require(rate > 0 && count > 0, "SECONDS or RATE is out of range");
+    total = warm_up + count, sent = consumed = 0;
+    require((latencies = calloc((size_t)total, sizeof *latencies)) != NULL, "out of memory");
+    for (int i = 0; i < device_count; i++) devices[i].consumed = 0;
+    rd_kafka_t *kafka = kafka_client(RD_KAFKA_CONSUMER, settings);
     rd_kafka_topic_t *topic = rd_kafka_topic_new(kafka, name, NULL);
     int64_t first = end_offset(kafka);
     pthread_t consumer;
     require(!rd_kafka_consume_start(topic, 0, first) && !pthread_create(&consumer, NULL, consume, topic), "failed to consume");
-    /* The default slack of 50 µs would count as latency. */
+    /* The default slack of 50 µs would count as latency. The consumer's threads, which inherit it, have started. */
     prctl(PR_SET_TIMERSLACK, 1);
 
     run(warm_up);
     int64_t servers = servers_cpu_ns(), own = consumer_cpu_ns();
     run(count);
     servers = servers_cpu_ns() - servers, own = consumer_cpu_ns() - own;
+    prctl(PR_SET_TIMERSLACK, 0);
+    pthread_join(consumer, NULL);
+    rd_kafka_consume_stop(topic, 0);
     require(end_offset(kafka) == first + total, "the partition has more records than were published");
+    rd_kafka_topic_destroy(topic);
+    rd_kafka_destroy(kafka);
     int64_t *measured = latencies + warm_up;
     qsort(measured, (size_t)count, sizeof *measured, ascending);
-    printf("{\"cpu_us\": %.3f, \"consumer_cpu_us\": %.3f, \"p50_ms\": %.3f, \"p99_ms\": %.3f}\n", servers / 1e3 / count,
-           own / 1e3 / count, measured[count / 2] / 1e6, measured[count * 99 / 100] / 1e6);
-    fflush(stdout);
-    /* OpenSSL's exit handler must not run while librdkafka's threads use it. */
-    _exit(0);
+    printf("{\"cpu_us\": %.3f, \"consumer_cpu_us\": %.3f, \"p50_ms\": %.3f, \"p99_ms\": %.3f, \"messages\": %ld}\n",
+           servers / 1e3 / count, own / 1e3 / count, measured[count / 2] / 1e6, measured[count * 99 / 100] / 1e6, (long)total);
+    free(latencies);
+}
+
+int main(int argc, char **argv) {
+    require(argc > 6, "usage: see the top of fleet_load.c");
+    signal(SIGPIPE, SIG_IGN);
+    name = argv[1], device_count = atoi(argv[2]), port_count = parse_list(argv[3], ports);
+    FILE *connects = fopen(argv[4], "rb");
+    require(connects && device_count > 0, "an argument is out of range");
+    require((devices = calloc((size_t)device_count, sizeof *devices)) != NULL, "out of memory");
+    for (int i = 0; i < device_count; i++) {
+        uint8_t *packet = devices[i].connect;
+        require(fread(packet, 2, 1, connects) && packet[1] < 128 && fread(packet + 2, packet[1], 1, connects), "CONNECTS is malformed");
+    }
+    memset(blank.filling, 'x', sizeof blank.filling);
+    tls = strcmp(argv[5], "tls") ? NULL : SSL_CTX_new(TLS_client_method());
+    /* OpenSSL's own first choice. A machine's openssl.cnf may prefer P-384, whose handshake costs ten times as much. */
+    require(!tls || SSL_CTX_set1_groups_list(tls, "X25519"), "OpenSSL lacks X25519");
+    for (char line[256], verb[16], list[128]; fgets(line, sizeof line, stdin); fflush(stdout)) {
+        double seconds;
+        int words = sscanf(line, "%15s %127s %lf %ld", verb, list, &seconds, &rate);
+        require((words == 2 && !strcmp(verb, "connect")) || (words == 4 && !strcmp(verb, "publish")), "unknown command");
+        pid_count = parse_list(list, pids);
+        if (words == 2) measure_connects();
+        else measure_messages((int64_t)(seconds * rate), argv + 6);
+    }
+    return 0;
 }

@@ -1,0 +1,38 @@
+"""The generated parts of the manual's pages."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from .context import Context, say
+from .results import Results
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def markdown(head: Sequence[str], body: Sequence[Sequence[str]]) -> str:
+    return "\n".join("| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *body))
+
+
+def conditions(command: str, results: Results) -> str:
+    facts, during = results.facts, results.minutes()
+    rounds = "one round" if facts["rounds"] == 1 else f"{facts['rounds']} rounds"
+    return (
+        f"`{command}`, {rounds}, on {facts['cores']} cores of {facts['cpu']} "
+        f"({facts['memory_gib']} GiB, Linux {facts['kernel']}).\n"
+        f"fdatasync took {during['fdatasync after 64 KiB, p50']}, and "
+        f"{during['CPU time stolen']} of CPU time was stolen."
+    )
+
+
+def write(context: Context, page: Path, name: str, *paragraphs: str) -> bool:
+    """Replaces what is between the markers of `name`. A failure is one of the run's problems."""
+    begin, end = f"<!-- {name}: begin -->", f"<!-- {name}: end -->"
+    try:
+        before, rest = page.read_text().split(begin)
+        _, after = rest.split(end)
+        page.write_text("\n\n".join((before + begin, *paragraphs, end + after)))
+    except (OSError, ValueError) as error:
+        context.problems.append(f"failed to write between {begin} and {end} in {page}: {error}")
+        return False
+    say(f"wrote the table of `{name}` in {page}")
+    return True
