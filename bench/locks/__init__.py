@@ -1,0 +1,1 @@
+"""The locks that a node takes for each message."""

@@ -1,0 +1,1 @@
+"""What a fleet with TLS, logins and persistent sessions costs one node."""
