@@ -10,7 +10,7 @@ mod policies;
 pub(crate) mod tests;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     sync::{
         Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use dashmap::DashMap;
 use mainstem_config::{Config, TopicConfig};
 use mainstem_env::{BoxFuture, Env};
 use mainstem_log::{Log, LogEvent};
@@ -26,7 +27,6 @@ use mainstem_peers::Peers;
 use mainstem_record::{BrokerId, PartitionId, PartitionName, SegmentId};
 use mainstem_replication::{Policies, Replication, ReplicationDeps, RollError};
 use mainstem_tier::Store;
-use parking_lot::RwLock;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use uuid::Uuid;
@@ -108,7 +108,7 @@ pub struct Core {
     /// Which partitions this node leads and holds.
     pub replication: Replication,
     /// Partitions of internal topics that could not be read back, with the reason.
-    failed: RwLock<HashMap<PartitionId, String>>,
+    failed: DashMap<PartitionId, String>,
     topic_configs: Arc<TopicConfigs>,
     /// Producer ids that this node may give out.
     pub(crate) producer_ids: Mutex<ProducerIds>,
@@ -193,7 +193,7 @@ impl Core {
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
                 replication,
-                failed: RwLock::default(),
+                failed: DashMap::default(),
                 topic_configs,
                 producer_ids: Mutex::default(),
                 validation: Lane::new("validate"),
@@ -369,24 +369,24 @@ impl Core {
 
     /// Remembers that a partition of an internal topic does not work and why.
     pub(crate) fn mark_failed(&self, id: PartitionId, reason: String) {
-        self.failed.write().insert(id, reason);
+        self.failed.insert(id, reason);
     }
 
     /// Whether it is one that could not be read back.
     pub fn is_broken(&self, id: PartitionId) -> bool {
-        self.failed.read().contains_key(&id)
+        self.failed.contains_key(&id)
     }
 
     /// Forgets a partition that is gone.
     pub(crate) fn forget_failed(&self, id: PartitionId) {
         self.topic_configs.forget(id.topic);
-        self.failed.write().remove(&id);
+        self.failed.remove(&id);
     }
 
     /// Those that have failed, by id, with the reason.
     fn failures(&self) -> BTreeMap<PartitionId, String> {
-        let failed = self.failed.read();
-        let mut all: BTreeMap<PartitionId, String> = failed.clone().into_iter().collect();
+        let failed = self.failed.iter().map(|it| (*it.key(), it.value().clone()));
+        let mut all: BTreeMap<PartitionId, String> = failed.collect();
         all.extend(self.replication.failures());
         all
     }

@@ -67,8 +67,13 @@ async fn follow(
 ) -> End {
     // Subscribed before the ends are looked at, so that no change is missed.
     let _subscription = reader.subscribe(&dispatcher.notify);
+    // With the version of the metadata: all partitions of a topic would take the lock of its config.
+    let mut known_isolation: Option<(u64, _)> = None;
     loop {
-        let isolation = hub.delivery.isolation_of(dispatcher.id);
+        let version = hub.core.image().version;
+        known_isolation.take_if(|&mut (at, _)| at != version);
+        let resolve = || (version, hub.delivery.isolation_of(dispatcher.id));
+        let (_, isolation) = *known_isolation.get_or_insert_with(resolve);
         let ends = reader.ends();
         dispatcher.position.set_known_end(ends.committed_end);
         let ahead = dispatcher.position.done()..ends.committed_end;

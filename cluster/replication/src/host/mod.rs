@@ -48,18 +48,19 @@ mod spec;
 mod start;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     sync::atomic::{AtomicBool, AtomicU64},
     time::Duration,
 };
 
+use dashmap::DashMap;
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_log::{Log, Moved};
 use mainstem_metadata::{Image, IncarnationFile, Metadata};
 use mainstem_record::{Member, PartitionId, PartitionName, SegmentId};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -115,9 +116,9 @@ struct Inner {
     rolling: tokio::sync::Mutex<()>,
     /// How long no planned seal follows one that a slow replica has caused.
     seal_backoff: Duration,
-    hosted: RwLock<HashMap<PartitionId, Arc<Hosted>>>,
+    hosted: DashMap<PartitionId, Arc<Hosted>>,
     /// Partitions that do not work, with the reason.
-    failed: RwLock<BTreeMap<PartitionId, String>>,
+    failed: DashMap<PartitionId, String>,
     /// How often a partition could not be opened or go on to its next segment for lack of space.
     space_errors: AtomicU64,
     /// How often a partition could not be opened or rolled for another fault of the disk or the process.
@@ -163,8 +164,8 @@ impl Host {
             timers: timers(config),
             rolling: tokio::sync::Mutex::default(),
             seal_backoff: Duration::from_millis(config.cluster.segment_seal_backoff_ms),
-            hosted: RwLock::default(),
-            failed: RwLock::default(),
+            hosted: DashMap::default(),
+            failed: DashMap::default(),
             space_errors: AtomicU64::new(0),
             file_errors: AtomicU64::new(0),
             doors: std::array::from_fn(|_| tokio::sync::Mutex::new(())),
@@ -229,12 +230,17 @@ impl Host {
 
     /// A partition that is open here.
     pub(crate) fn hosted(&self, id: PartitionId) -> Option<Arc<Hosted>> {
-        self.inner.hosted.read().get(&id).cloned()
+        self.inner.hosted.get(&id).map(|it| it.value().clone())
     }
 
     /// All partitions that are open here, by id.
     pub(crate) fn all(&self) -> Vec<Arc<Hosted>> {
-        let mut all: Vec<_> = self.inner.hosted.read().values().cloned().collect();
+        let mut all: Vec<_> = self
+            .inner
+            .hosted
+            .iter()
+            .map(|it| it.value().clone())
+            .collect();
         all.sort_unstable_by_key(|hosted| hosted.id());
         all
     }

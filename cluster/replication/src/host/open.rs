@@ -44,7 +44,7 @@ impl Host {
                 });
                 hosted.state.lock().synced = unreported.map(|it| it.id).collect();
                 self.set_aside_at_open(&hosted, record).await;
-                self.inner.hosted.write().insert(id, hosted.clone());
+                self.inner.hosted.insert(id, hosted.clone());
                 Ok(Some(hosted))
             }
             Err(error) => {
@@ -69,8 +69,7 @@ impl Host {
     pub(super) async fn remove(&self, id: PartitionId) {
         let _door = self.door(id).lock().await;
         self.forget_failed(id);
-        let hosted = self.inner.hosted.write().remove(&id);
-        if let Some(hosted) = hosted {
+        if let Some((_, hosted)) = self.inner.hosted.remove(&id) {
             hosted.set_led(None);
             let _turn = hosted.turn.lock().await;
             hosted.detach();
@@ -95,7 +94,7 @@ impl Host {
         if !self.hosted(id).is_some_and(|it| Arc::ptr_eq(&it, hosted)) {
             return;
         }
-        self.inner.hosted.write().remove(&id);
+        self.inner.hosted.remove(&id);
         hosted.set_led(None);
         let _turn = hosted.turn.lock().await;
         hosted.detach();
@@ -129,31 +128,32 @@ impl Host {
 impl Host {
     /// Remembers that a partition does not work, and why.
     pub(crate) fn mark_failed(&self, id: PartitionId, reason: String) {
-        self.inner.failed.write().insert(id, reason);
+        self.inner.failed.insert(id, reason);
         self.notify_watchers(id);
     }
 
     /// It works again, or is gone.
     pub(super) fn forget_failed(&self, id: PartitionId) {
-        let is_empty = self.inner.failed.read().is_empty();
-        if !is_empty && self.inner.failed.write().remove(&id).is_some() {
+        if self.inner.failed.remove(&id).is_some() {
             self.notify_watchers(id);
         }
     }
 
     /// Why a partition does not work.
     pub(crate) fn failure(&self, id: PartitionId) -> Option<String> {
-        self.inner.failed.read().get(&id).cloned()
+        self.inner.failed.get(&id).map(|it| it.value().clone())
     }
 
     /// How many do not work.
     pub(crate) fn failure_count(&self) -> usize {
-        self.inner.failed.read().len()
+        self.inner.failed.len()
     }
 
     /// All that do not work, by id, with the reason.
     pub(crate) fn failures(&self) -> Vec<(PartitionId, String)> {
-        let failed = self.inner.failed.read();
-        failed.iter().map(|(id, why)| (*id, why.clone())).collect()
+        let failed = self.inner.failed.iter();
+        let mut all: Vec<_> = failed.map(|it| (*it.key(), it.value().clone())).collect();
+        all.sort_unstable();
+        all
     }
 }
