@@ -12,13 +12,15 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from harness import openapi, tier
 from harness.api import Api
+from harness.broker import free_ports
 from harness.ruled import RuledClient
 from harness.secured import ADMIN
 from harness.wait import until
 
 PATHS = openapi.document()["paths"]
 # It needs a cluster: test_api_cluster.py calls it.
-NOT_WALKED = {"/cluster/remove"}
+# A skip needs a blocked link: test_links_mqtt.py has one.
+NOT_WALKED = {"/links/skip", "/cluster/remove"}
 
 
 def test_the_file_is_valid_openapi():
@@ -167,6 +169,17 @@ def walk_changes(api):
     api.post("/cluster/configs/alter", set={"log.roll.ms": "1d"}, dry_run=True)
 
 
+def walk_links(api):
+    """It is never connected: nobody listens at its port."""
+    options = {"url": f"mqtt://127.0.0.1:{free_ports(1)[0]}", "out": ["up/#"], "as": ADMIN}
+    assert api.post("/links/add", name="up", options=options, paused=True, check=False)["notes"]
+    api.post("/links/alter", name="up", options={"qos": 2}, check=False)
+    assert api.get("/links")[0]["options"] == api.get("/links/show", name="up")["options"] == options | {"qos": 2}
+    assert api.post_status("/links/skip", name="up") == 409
+    for change in ("resume", "pause", "remove"):
+        api.post(f"/links/{change}", name="up")
+
+
 def walk_restore(api, catalog):
     api.post("/tier/restore", topics=[], force=True)
     until(lambda: api.get("/tier/restore/status")["step"] is None, "the end of the restore")
@@ -189,6 +202,7 @@ def test_every_route_answers_as_described(make_secured, make_store):
     walk_mqtt(api)
     walk_kafka(api)
     walk_changes(api)
+    walk_links(api)
     assert api.post("/backup/records", store="users", partition=0, **{"from": 0})["entries"]
     catalog = api.post("/backup/catalog")
     backups = f"file://{make_store('api-walk-backups').root}"

@@ -1,0 +1,100 @@
+"""The ends of an MQTT link: Mosquitto as a remote, and what each end has got."""
+
+import getpass
+import os
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from .api import Api
+from .broker import Broker, free_ports
+from .device import Device
+from .records import Message
+from .wait import until
+
+LIMIT_S = 90.0
+
+
+class MosquittoServer:
+    """It has `host` and `mqtt_port`, as a node has, so a Device connects to it."""
+
+    host = "127.0.0.1"
+
+    def __init__(self, directory: Path, *lines: str) -> None:
+        (self.mqtt_port,) = free_ports(1)  # type: ignore[no-untyped-call]
+        self.config, self.database = directory / "mosquitto.conf", directory / "mosquitto.db"
+        own = [f"listener {self.mqtt_port} {self.host}", "allow_anonymous true", f"user {getpass.getuser()}"]
+        own += ["max_queued_messages 0", "persistence true", f"persistence_location {directory}/"]
+        self.config.write_text("\n".join([*own, *lines, ""]))
+        self.start()
+
+    def start(self) -> None:
+        program = shutil.which("mosquitto", path=os.environ["PATH"] + ":/usr/sbin")
+        assert program, "no mosquitto: run scripts/install-clients"
+        self.process = subprocess.Popen([program, "-c", self.config], stdin=subprocess.DEVNULL)
+
+        def listens() -> bool:
+            with socket.socket() as probe:
+                return probe.connect_ex((self.host, self.mqtt_port)) == 0
+
+        until(listens, "Mosquitto listens")
+
+    def save(self) -> None:
+        """Mosquitto acknowledges from memory, so a kill loses what it has not saved."""
+        self.database.unlink(missing_ok=True)
+        self.process.send_signal(signal.SIGUSR1)
+        until(self.database.exists, "Mosquitto has saved its sessions")
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+@contextmanager
+def mosquitto(directory: Path, *lines: str) -> Iterator[MosquittoServer]:
+    with closing(MosquittoServer(directory, *lines)) as server:
+        yield server
+
+
+@contextmanager
+def device(target: object) -> Iterator[Any]:
+    client: Any = Device(target).start()  # type: ignore[no-untyped-call]
+    try:
+        yield client
+    finally:
+        client.drop()
+
+
+def publish_all(target: object, topic: str, payloads: Iterable[str], qos: int = 1) -> None:
+    """Returns when all are acknowledged."""
+    with device(target) as client:
+        handles = [client.send(Message(topic, payload.encode(), qos)) for payload in payloads]
+        until(lambda: all(handle.is_published() for handle in handles), f"{topic} is published", LIMIT_S)
+        client.settled()
+
+
+def stored(node: Broker, topic: str) -> list[str]:
+    """The values in a Kafka topic of a node."""
+    api = Api(node)
+    if api.get_status("/topics/show", name=topic) == 404:
+        return []
+    return [record["value"]["text"] for record in api.records(topic=topic)]
+
+
+def wait_link(node: Broker, name: str, what: str, condition: Callable[[Any], object]) -> Any:
+    api = Api(node)
+
+    def met() -> Any:
+        status, shown = api.send("GET", "/links/show", {"name": name})
+        return status == 200 and condition(shown) and shown
+
+    return until(met, lambda: f"{what}: {api.get('/links')}", LIMIT_S, every_s=0.05)
+
+
+def wait_drained(node: Broker, name: str) -> Any:
+    return wait_link(node, name, "no lag", lambda link: link["state"] == "connected" and link["lag_records"] == 0)
