@@ -3,8 +3,10 @@
 import base64
 import http.client
 import json
+import secrets
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from ..core import process, targets
@@ -13,7 +15,8 @@ from ..core.results import Section
 from ..security.brokers import Node
 
 LIMIT_S = 120
-CHANGES = 100
+CHANGES = 50
+CONNECTIONS = 10
 # Topics, ACLs, quotas and bans each; a tenth as many routes.
 MUCH = 5000
 # For the work that follows the answer.
@@ -78,12 +81,16 @@ class Admin:
             self.post(*KINDS[kind](f"{prefix}-{number}"))
 
 
-def fill(admin: Admin, count: int) -> None:
+def fill(node: Node, admin: Admin, count: int) -> None:
     say(f"adding {count} topics, ACLs, quotas and bans")
     admin.post("acls/add", {"acls": [acl(f"base-{number}") for number in range(count)]})
     admin.repeat("add a route", "base", count // 10)
     for kind in ("set a quota", "add a ban", "create a topic"):
-        admin.repeat(kind, "base", count)
+        each = count // CONNECTIONS
+        with ThreadPoolExecutor(CONNECTIONS) as pool:
+            shares = [pool.submit(Admin(node).repeat, kind, f"base{n}", each) for n in range(CONNECTIONS)]
+        for share in shares:
+            share.result()
     time.sleep(SETTLE_S)
 
 
@@ -96,13 +103,13 @@ def cpu_ms(node: Node, admin: Admin, kind: str, prefix: str) -> float:
 
 def measure(context: Context) -> dict[str, dict[str, float]]:
     (port,) = targets.free_ports(1)
-    settings = {"cluster.listen": f"127.0.0.1:{port}"}
+    settings = {"cluster.listen": f"127.0.0.1:{port}", "cluster.secret": secrets.token_hex()}
     node = Node(context, "changes", is_secured=True, overrides=settings)
     node.start()
     try:
         admin, (little, much) = Admin(node), SECTION.columns
         values = {little: {kind: cpu_ms(node, admin, kind, "first") for kind in KINDS}}
-        fill(admin, int(MUCH * context.scale))
+        fill(node, admin, int(MUCH * context.scale))
         return {**values, much: {kind: cpu_ms(node, admin, kind, "second") for kind in KINDS}}
     finally:
         node.stop()

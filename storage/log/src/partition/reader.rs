@@ -246,13 +246,19 @@ fn read_ahead(shared: &Shared, tools: &Tools, base: Offset) {
     tools.env.tasks.blocking("log-read-ahead", Box::new(work));
 }
 
-/// Asks for what comes after a read at `position`. Returns whether it reaches the end of the
-/// segment.
+/// Asks for what comes after a read at `position`, unless it is in memory. Returns whether that reaches
+/// the end of the segment.
 fn ask_ahead(segment: &Segment, located: &Located, position: u64) -> bool {
     let Some(ahead) = segment.read_ahead.begin(position, located.limit) else {
         return false;
     };
     let Range { start, end } = ahead.range;
+    let is_cached = |at: u64| located.file.read_cached_at(&mut [0], at);
+    if is_cached(end - 1) && is_cached(start) {
+        // Or one missing page would keep the reader on this pool up to the active segment.
+        segment.read_ahead.withdraw(position);
+        return false;
+    }
     located.file.read_ahead(start, end - start);
     ahead.reaches_end
 }

@@ -62,6 +62,14 @@ impl ReadAhead {
         })
     }
 
+    /// The reader at `start` needs nothing asked for, so it is not [served](Self::serves).
+    pub(crate) fn withdraw(&self, start: u64) {
+        let mut streams = self.streams.lock();
+        if let Some(stream) = streams.iter_mut().find(|stream| stream.next == start) {
+            stream.asked = start;
+        }
+    }
+
     /// Whether a reader near `position` has bytes ahead of it that were asked for.
     pub(crate) fn serves(&self, position: u64) -> bool {
         let is_near = |stream: &Stream| stream.next.abs_diff(position) < WINDOW_BYTES;
@@ -102,6 +110,17 @@ mod tests {
             ahead.ended(at, at + step);
         }
         asked
+    }
+
+    #[test]
+    fn reader_that_finds_its_window_in_memory_is_served_again_after_a_miss() {
+        let ahead = ReadAhead::default();
+        assert!(ahead.begin(0, 256 * MIB).is_some());
+        ahead.withdraw(0);
+        ahead.ended(0, MIB);
+        assert!(!ahead.serves(MIB));
+        assert_eq!(read(&ahead, MIB, MIB, 1).first(), Some(&(MIB..9 * MIB)));
+        assert!(ahead.serves(2 * MIB));
     }
 
     #[test]
