@@ -9,6 +9,7 @@ import { node } from "./lib/commands";
 import { link, place, type Place } from "./lib/router";
 import { persisted, useStore } from "./lib/store";
 import { BrokerConfigs } from "./pages/cluster/configs";
+import { Links } from "./pages/cluster/links";
 import { Quotas } from "./pages/cluster/quotas";
 import { GroupPage } from "./pages/groups/group";
 import { Groups } from "./pages/groups/list";
@@ -76,6 +77,7 @@ const SECTIONS: [string, Entry[]][] = [
     "Cluster",
     [
       ["/configs", "Broker configs", "configs", BrokerConfigs],
+      ["/links", "Links", "links", Links],
       ["/quotas", "Quotas", "quotas", Quotas],
     ],
   ],

@@ -14,6 +14,7 @@ const PATHS = {
   traces: "M4 8h14M15 5l3 3-3 3M20 16H6M9 13l-3 3 3 3",
   configs: "M4 7h16M4 17h16M9 4v6M15 14v6",
   quotas: "M4 18a9 9 0 1 1 16 0M12 14l4-5",
+  links: "M10 7H7a5 5 0 0 0 0 10h3M14 7h3a5 5 0 0 1 0 10h-3M8 12h8",
   plus: "M12 5v14M5 12h14",
   send: "M21 3L3 10l8 3 3 8zM21 3L11 13",
   pause: "M8 5v14M16 5v14",

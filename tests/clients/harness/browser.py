@@ -33,6 +33,7 @@ PAGES = {
     "/traces": "Traces",
     "/bans": "Bans",
     "/configs": "Broker configs",
+    "/links": "Links",
     "/quotas": "Quotas",
 }
 
