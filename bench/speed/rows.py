@@ -146,7 +146,7 @@ ROWS = (
         logins.load,
         LOGIN_SERVICE,
         NO_LOGINS,
-        (Figure("10,000 devices log in through a service that takes 20 ms", "seconds", "s", 5.0, aim_is_absolute=True),),
+        (Figure("10,000 logins through a service that takes 20 ms", "seconds", "s", 5.0, aim_is_absolute=True),),
         rounds_max=3,
     ),
     Row(

@@ -1,7 +1,8 @@
 //! `POST /users/test`: what a login with a password would get.
 
 use mainstem_broker::{
-    Caller, LoginRights, LoginRule, Protocol,
+    Caller, Protocol,
+    mqtt_api::ShownRights,
     security::{LoginError, LoginTest},
 };
 use serde::{Deserialize, Serialize};
@@ -42,54 +43,6 @@ pub(crate) struct UserTested {
     pub(crate) expires_at_ms: Option<i64>,
     /// `None` if the login brings none.
     pub(crate) rights: Option<ShownRights>,
-}
-
-/// The rights that come with a login.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ShownRights {
-    pub(crate) is_superuser: bool,
-    pub(crate) roles: Vec<String>,
-    pub(crate) acl: Vec<ShownRule>,
-    /// Whether what no rule matches is denied.
-    pub(crate) denies_rest: bool,
-}
-
-/// A rule in the form in which a login service sends it.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ShownRule {
-    pub(crate) permission: String,
-    pub(crate) action: String,
-    pub(crate) topic: String,
-    pub(crate) qos: Vec<u8>,
-    pub(crate) retain: Option<bool>,
-}
-
-impl From<&LoginRights> for ShownRights {
-    fn from(rights: &LoginRights) -> Self {
-        Self {
-            is_superuser: rights.allows_all,
-            roles: rights.roles.clone(),
-            acl: rights.rules.iter().map(ShownRule::from).collect(),
-            denies_rest: rights.denies_rest,
-        }
-    }
-}
-
-impl From<&LoginRule> for ShownRule {
-    fn from(rule: &LoginRule) -> Self {
-        let action = match (rule.on_publish, rule.on_subscribe) {
-            (true, true) => "all",
-            (true, false) => "publish",
-            (false, _) => "subscribe",
-        };
-        Self {
-            permission: if rule.is_allow { "allow" } else { "deny" }.to_owned(),
-            action: action.to_owned(),
-            topic: format!("{}{}", if rule.is_exact { "eq " } else { "" }, rule.topic),
-            qos: (0..=2).filter(|qos| rule.qos & (1 << qos) != 0).collect(),
-            retain: rule.retain,
-        }
-    }
 }
 
 pub(super) async fn test(mut call: Call) -> Reply {

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use mainstem_broker::security::rfc3339;
+use mainstem_broker::{mqtt_api::ShownRights, security::rfc3339};
 
 use super::{CommandError, acl::DENIED, client::Client, input, options::ConnectionOptions, output};
 use crate::{
     escape,
-    http_api::user_test::{ShownRights, TestResult, TestUser, UserTested},
+    http_api::user_test::{TestResult, TestUser, UserTested},
 };
 
 #[derive(Debug, Args)]

@@ -53,6 +53,8 @@ def node(request, make_secured, service, issuer):
         "connection.failed.authentication.delay.ms": 0,
         "mainstem.log.level": "debug",
         "mqtt.tls.user.from": "password",
+        "mqtt.emqx.topics": "true",
+        "mqtt.presence.enable": "true",
         "super.users": "User:root",
         # Neither may let a client past the service.
         "mqtt.allow.anonymous": "true",
@@ -300,6 +302,24 @@ def test_wills_and_retained_messages_keep_what_the_login_allowed_until_a_stored_
     assert site.retained(ADMIN, f"{at}/#", f"{at}/zz") == [f"{at}/list"]
     node.deny(f"Role:{at}", "write", "--mqtt", f"{at}/list")
     assert site.retained(ADMIN, f"{at}/#", f"{at}/zz") == []
+
+
+def test_the_rules_bind_delayed_publishes_queues_and_presence(node, site, device):
+    at = site.level
+    device("deny publish $delayed/#", reason=UNAVAILABLE)
+    node.allow(f"User:{at}", "read", "--group", "mqtt:$queue")
+    rules = [f"allow all {at}/a", rule(f"allow publish {at}/b", retain=False), "allow subscribe $presence/${clientid}"]
+    device(*rules, will=(f"$delayed/1/{at}/c", 0), reason=NOT_AUTHORIZED)
+    watcher, client = site.subscriber(ADMIN, f"{at}/#"), device(*rules, client_id=at)
+    delayed = [client.publish(f"$delayed/0/{at}/{rest}", b"x", retain=True) for rest in "bca"]
+    assert delayed == [NOT_AUTHORIZED, NOT_AUTHORIZED, 0]
+    assert watcher.message().topic == f"{at}/a"
+    assert site.subscriber(ADMIN, f"{at}/a").message().topic == f"{at}/a"
+    assert client.subscribe(f"$queue/{at}/a", f"$queue/{at}/#") == [1, NOT_AUTHORIZED]
+    assert client.subscribe("$presence/other", "$SYS/brokers/+/clients/+/connected") == [NOT_AUTHORIZED] * 2
+    assert client.subscribe("$presence/+") == [1]
+    assert client.message().topic == f"$presence/{at}"
+    assert f"login allow all {at}/a" in node.cli("mqtt", "device", at).stdout
 
 
 def test_a_token_brings_rules_and_roles_and_a_key_verifies_only_its_algorithm(node, site, issuer):

@@ -2,7 +2,7 @@
 
 use mainstem_broker::{
     Principal,
-    mqtt_api::{Device, Session},
+    mqtt_api::Device,
     security::{AclFilter, Security},
 };
 use serde::{Deserialize, Serialize};
@@ -45,14 +45,17 @@ pub(crate) struct Rights {
     pub(crate) acls: Vec<Rule>,
 }
 
-fn rights(security: &Security, session: &Session, allow_without_acl: bool) -> Rights {
+fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Option<Rights> {
     let named = |name: &str| Principal(format!("User:{name}").into());
-    let user = session.user.as_deref();
+    let user = device.session.as_ref()?.user.as_deref();
     let principal = user.map_or_else(Principal::anonymous, named);
-    let (authorizer, roles) = (
+    let (authorizer, mut roles) = (
         security.authorizer(),
         security.users().roles(principal.name()),
     );
+    roles.extend(device.login_rights.iter().flat_map(|it| it.roles.clone()));
+    roles.sort_unstable();
+    roles.dedup();
     let super_user = authorizer.is_super_user(&principal);
     let of_roles = roles.iter().map(|role| format!("Role:{role}"));
     let holders = std::iter::once(principal.to_string()).chain(of_roles);
@@ -65,14 +68,14 @@ fn rights(security: &Security, session: &Session, allow_without_acl: bool) -> Ri
     });
     let acls: Vec<_> = acls.collect();
     let listed = acls.iter().take(ACLS_LISTED_MAX);
-    Rights {
+    Some(Rights {
         principal: principal.to_string(),
         super_user,
         allow_without_acl,
         roles,
         acl_count: acls.len(),
         acls: listed.map(|acl| Rule::from(&**acl)).collect(),
-    }
+    })
 }
 
 pub(in crate::http_api) async fn show(mut call: Call) -> Reply {
@@ -84,8 +87,7 @@ pub(in crate::http_api) async fn show(mut call: Call) -> Reply {
     // Without the users, their roles would not count.
     let security = node.security.as_ref();
     let security = security.filter(|it| it.users().check_held().is_ok());
-    let both = security.zip(device.session.as_ref());
-    let rights = both.map(|(security, session)| rights(security, session, is_open));
+    let rights = security.and_then(|security| rights(security, &device, is_open));
     Ok(as_json(&Described {
         client_id,
         device,

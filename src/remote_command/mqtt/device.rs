@@ -16,7 +16,7 @@ use crate::{
         client::Client,
         listing::{self, time},
         options::ConnectionOptions,
-        output,
+        output, user_test,
     },
 };
 
@@ -86,5 +86,7 @@ fn lines(described: &Described) -> Vec<String> {
     }));
     lines.extend(device.backlog.iter().flat_map(backlog_lines));
     lines.extend(described.rights.iter().flat_map(rights_lines));
+    let of_login = device.login_rights.iter().flat_map(user_test::rights_lines);
+    lines.extend(of_login.map(|line| format!("login {line}")));
     lines
 }

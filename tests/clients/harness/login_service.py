@@ -63,7 +63,7 @@ class LoginService:
     """Denies a password other than PASSWORD, or that in `passwords`. It hangs while `open` is cleared."""
 
     def __init__(self) -> None:
-        (self.port,) = free_ports(1)  # type: ignore[no-untyped-call]
+        (self.port,) = free_ports(1)
         self.settings = {"mainstem.auth.http.url": f"http://127.0.0.1:{self.port}/login"}
         self.responses: dict[str, tuple[int, bytes]] = {}
         self.passwords: dict[str, str] = {}

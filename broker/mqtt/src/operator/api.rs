@@ -12,6 +12,7 @@ use mainstem_broker_mapping::{MessageProperties, USER_PROPERTIES_MAX};
 use serde::{Deserialize, Serialize};
 
 pub use super::delayed::{Cancelled, Delayed};
+pub use super::login::{ShownRights, ShownRule};
 
 /// The duration of a trace unless the caller asks for another, in seconds.
 pub const TRACE_SECONDS_DEFAULT: u32 = 60;
@@ -95,6 +96,9 @@ pub struct Device {
     pub last_disconnect: Option<LastDisconnect>,
     /// `None` without a session.
     pub backlog: Option<Backlog>,
+    /// Those of the session's last login; `None` if that brought none.
+    #[serde(default)]
+    pub login_rights: Option<ShownRights>,
     /// The nodes that may know more.
     pub unreachable: Vec<Unreachable>,
 }

@@ -11,6 +11,7 @@ mod device;
 mod keys;
 mod lens;
 mod list;
+mod login;
 mod presence;
 mod publish;
 mod retained;

@@ -289,6 +289,8 @@ impl Authenticator {
         let config = &self.0.core.config.security;
         let [acl, roles] = [&config.jwt_acl_claim, &config.jwt_roles_claim];
         let rights = rights::parse(token.claim(acl.as_deref()), token.claim(roles.as_deref()));
+        let rights =
+            rights.and_then(|it| rights::check_prefixes(&it, &self.0.core.config).map(|()| it));
         let rights = rights.map_err(|error| {
             let (client_id, reason) = (&*caller.client_id, "token_rights");
             tracing::warn!(client_id, reason, %error, "the rights of a token are not understood");

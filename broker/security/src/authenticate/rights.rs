@@ -4,6 +4,7 @@
 
 use mainstem_broker_core::{LoginRights, LoginRule};
 use mainstem_broker_mapping::topic;
+use mainstem_config::Config;
 use serde_json::{Map, Value};
 
 use crate::{
@@ -17,6 +18,19 @@ const RULES_MAX: usize = 1000;
 const RULE_KEYS: [&str; 5] = ["permission", "action", "topic", "qos", "retain"];
 /// What stands before a filter in SUBSCRIBE. Rules are about the filter behind it.
 const PREFIXES: [&str; 2] = ["$share", "$replay"];
+/// The same with `mqtt.emqx.topics`; without it these are ordinary first levels.
+const EMQX_PREFIXES: [&str; 2] = ["$queue", "$delayed"];
+
+/// Rejects rules that could never match, because their topics are checked without their prefix.
+pub(super) fn check_prefixes(rights: &LoginRights, config: &Config) -> Result<(), String> {
+    let mut levels = (rights.rules.iter()).map(|rule| topic::split_first_level(&rule.topic).0);
+    match levels.find(|level| config.mqtt.emqx_topics && EMQX_PREFIXES.contains(level)) {
+        Some(level) => Err(format!(
+            "a rule of `acl` must name the topic behind {level}, without that prefix"
+        )),
+        None => Ok(()),
+    }
+}
 
 /// The rights of `acl` and `roles`, of which either may be null. The error quotes nothing of them.
 pub(crate) fn parse(acl: &Value, roles: &Value) -> Result<LoginRights, String> {

@@ -138,6 +138,37 @@ function Rights({ of: rights }: { of: NonNullable<Device["rights"]> }) {
   );
 }
 
+function LoginRules({ of: login }: { of: NonNullable<Device["login_rights"]> }) {
+  const rules = login.acl.map((rule, index) => ({ ...rule, number: index + 1 }));
+  const unmatched = login.denies_rest ? "Denied" : "Left to the ACLs";
+  return (
+    <Card title="Rules of its login">
+      <div class="part columns">
+        <Facts
+          of={[
+            ["Order", "A Deny of the ACLs, then the first rule that matches"],
+            ["Without a rule", login.is_superuser ? "Every MQTT topic is allowed" : unmatched],
+          ]}
+        />
+      </div>
+      {rules.length > 0 && (
+        <Table
+          label="Rules of its login"
+          items={rules}
+          id={(it) => String(it.number)}
+          columns={[
+            ["Permission", (it) => it.permission],
+            ["Action", (it) => it.action],
+            ["Topic", (it) => <Code of={it.topic} />],
+            ["QoS", (it) => it.qos.join(", ")],
+            ["Retain", (it) => String(it.retain ?? "any")],
+          ]}
+        />
+      )}
+    </Card>
+  );
+}
+
 /** Without a session, the page already says that there is none. */
 export function DeviceCards({ id, hasSession }: { id: string; hasSession: boolean }) {
   const { data: device, error } = useRead("/mqtt/device", { client_id: id });
@@ -150,6 +181,7 @@ export function DeviceCards({ id, hasSession }: { id: string; hasSession: boolea
       {device && <Connection device={device} />}
       {(device ? device.has_presence : error && !hasSession) && <Presence id={id} />}
       {device?.rights && <Rights of={device.rights} />}
+      {device?.login_rights && <LoginRules of={device.login_rights} />}
     </>
   );
 }

@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 pub use self::answer::ANSWER_BYTES_MAX;
 pub(super) use self::answer::Answer;
 use self::cache::{Cache, Key};
-use super::Failure;
+use super::{Failure, rights::check_prefixes};
 
 /// Logins that wait for a call.
 const WAITING_MAX: usize = 10_000;
@@ -240,8 +240,15 @@ impl Service {
         let response = response.unwrap_or_else(|_| Err(format!("no response within {timeout:?}")));
         let answer = response.and_then(|(status, body)| {
             let answer = Answer::parse(config.http_response, status, &body)?;
-            let has_rights = matches!(&answer, Answer::Allow { rights, .. } if rights.is_some());
-            Ok((answer, if has_rights { body.len() } else { 0 }))
+            let Answer::Allow {
+                rights: Some(rights),
+                ..
+            } = &answer
+            else {
+                return Ok((answer, 0));
+            };
+            check_prefixes(rights, &core.config)?;
+            Ok((answer, body.len()))
         });
         let result = match &answer {
             Ok((Answer::Allow { .. }, _)) => "allow",
