@@ -142,6 +142,12 @@ def test_retention_that_overtakes_a_link_is_counted(broker, cli, tmp_path):
         cli.run("link", "resume", "short")
         there.expect_payloads(b"kept")
         assert wait_drained(broker, "short")["skipped"] == {"retention": 30}
+        remote.close()
+        publish_all(broker, "short", ["x" * 100_000] * 30)
+        Api(broker).post("/topics/delete", name="short")
+        remote.start()
+        link = wait_drained(broker, "short")
+        assert link["skipped"]["retention"] > 30 and link["sent"] + link["skipped"]["retention"] == 61
 
 
 def test_a_rate_paces_a_backlog_and_alter_lifts_it(broker, cli, tmp_path):

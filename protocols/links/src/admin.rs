@@ -50,7 +50,8 @@ pub struct Links(Arc<Supervisor>);
 pub(crate) enum Request {
     Status(Vec<(String, u64, u64)>),
     Skip(String, u64, u64),
-    Probe(String, Box<LinkSpec>),
+    /// With the remote filters that the link has already.
+    Probe(String, Box<LinkSpec>, Vec<String>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -90,16 +91,21 @@ impl Responder for Supervisor {
                         || Error::Conflict(format!("link {name} is not blocked at a record"));
                     skipped.map(Answer::Skipped).ok_or_else(free)
                 }
-                Request::Probe(name, spec) => probe(self.core(), &name, &spec).await,
+                Request::Probe(name, spec, known) => probe(self.core(), &name, &spec, &known).await,
             }
         })
     }
 }
 
-async fn probe(core: &Core, name: &str, spec: &LinkSpec) -> Result<Answer, Error> {
+async fn probe(
+    core: &Core,
+    name: &str,
+    spec: &LinkSpec,
+    known: &[String],
+) -> Result<Answer, Error> {
     let remote = Remote::new(core, name, spec);
     let probe: BoxFuture<'_, _> = match Kind::of(spec) {
-        Kind::Mqtt => Box::pin(mqtt::probe(&remote)),
+        Kind::Mqtt => Box::pin(mqtt::probe(&remote, known)),
         Kind::Kafka => Box::pin(kafka::probe(&remote)),
     };
     let reason = match core.env.timeout(PROBE_WAIT, probe).await {
@@ -180,7 +186,7 @@ impl Links {
                 return Err(Error::Invalid(full));
             }
             let created_ms = env.wall_ms();
-            let selection = self.check(name, &spec, options.check).await?;
+            let selection = self.check(name, &spec, Vec::new(), options.check).await?;
             let from = spec::start(&spec).map_err(Error::Invalid)?;
             let mut starts = Vec::new();
             for (id, ..) in selection.partitions(&image) {
@@ -225,7 +231,8 @@ impl Links {
                     "--from and the kind of a link cannot change; remove it and add it again";
                 return Err(Error::Invalid(fixed.to_owned()));
             }
-            let selection = self.check(name, &spec, check).await?;
+            let known = spec::prefixed(&old.spec.remote_prefix, &old.spec.inbound);
+            let selection = self.check(name, &spec, known, check).await?;
             let followed = Selection::new(&self.0.broker, name, &old.spec).partitions(&image);
             let mut starts: BTreeMap<_, _> = old.starts.iter().copied().collect();
             starts.retain(|id, _| image.partition(*id).is_some());
@@ -321,7 +328,13 @@ impl Links {
     }
 
     /// Checks the options, and with `tries` the local rights and the remote.
-    async fn check(&self, name: &str, spec: &LinkSpec, tries: bool) -> Result<Selection, Error> {
+    async fn check(
+        &self,
+        name: &str,
+        spec: &LinkSpec,
+        known: Vec<String>,
+        tries: bool,
+    ) -> Result<Selection, Error> {
         spec::validate(name, spec).map_err(Error::Invalid)?;
         if self.0.broker.security().is_some() && spec.local_user.is_none() {
             let missing = "with security, a link needs --as: the local user whose ACLs bind it";
@@ -330,7 +343,7 @@ impl Links {
         let selection = Selection::new(&self.0.broker, name, spec);
         if tries {
             selection.check().map_err(|it| Error::Invalid(it.reason))?;
-            let request = Request::Probe(name.to_owned(), Box::new(spec.clone()));
+            let request = Request::Probe(name.to_owned(), Box::new(spec.clone()), known);
             self.ask(name, request).await?;
         }
         Ok(selection)

@@ -45,8 +45,8 @@ struct State {
     feeds: BTreeMap<PartitionId, Feed>,
     /// Where the partitions go on that have no feed.
     left: BTreeMap<PartitionId, Offset>,
-    /// The version of the image that `feeds` follows.
-    version: Option<u64>,
+    /// The image that `feeds` follows.
+    image: Option<Arc<Image>>,
     /// The version of the routes whose changes all feeds have passed.
     passed_routes: Option<u64>,
     /// The partition of the last read.
@@ -64,6 +64,17 @@ pub(crate) struct Feeds {
     link: Arc<Link>,
     state: Mutex<State>,
     readable: Arc<Notify>,
+}
+
+/// The records from `from` to `next` cannot be had.
+fn lose(image: &Image, from: Source, next: Offset, why: Skip) -> Item {
+    match image
+        .count_offsets(from.partition, from.offset..next)
+        .unsigned_abs()
+    {
+        0 => Item::Reached(Progress::Log(from.partition, next)),
+        count => Item::Lost(from, next, why, count),
+    }
 }
 
 impl Feed {
@@ -120,7 +131,10 @@ impl Feeds {
             changes.borrow_and_update();
             opened.borrow_and_update();
             let image = core.image();
-            self.refresh(&image);
+            let lost = self.refresh(&image);
+            if !lost.is_empty() {
+                outbox.push(lost);
+            }
             let has_room = outbox.has_room();
             let next = if has_room {
                 self.next(&image)
@@ -185,9 +199,11 @@ impl Feeds {
     }
 
     /// Follows the partitions of `image`, each by the way in which it can be read now.
-    fn refresh(&self, image: &Image) {
-        let state = &mut *self.state.lock();
-        let is_new = state.version.replace(image.version) != Some(image.version);
+    /// Returns what deleted topics have left unread.
+    fn refresh(&self, image: &Arc<Image>) -> Vec<Item> {
+        let (state, mut lost) = (&mut *self.state.lock(), Vec::new());
+        let before = state.image.replace(image.clone());
+        let is_new = before.as_ref().is_none_or(|it| it.version != image.version);
         if is_new {
             let mut former = std::mem::take(&mut state.feeds);
             for (id, topic, first) in self.selection.partitions(image) {
@@ -205,8 +221,18 @@ impl Feeds {
                 });
                 state.feeds.insert(id, feed);
             }
-            let ended = former.into_iter();
-            state.left.extend(ended.map(|(id, feed)| (id, feed.next)));
+            for (id, feed) in former {
+                state.left.insert(id, feed.next);
+                let unread = feed.unread().filter(|_| image.partition(id).is_none());
+                if let Some((unread, before)) = unread.zip(before.as_ref()) {
+                    let from = Source {
+                        topic: feed.topic,
+                        partition: id,
+                        offset: feed.next,
+                    };
+                    lost.push(lose(before, from, unread.end, Skip::Retention));
+                }
+            }
             state.left.retain(|id, _| image.partition(*id).is_some());
         }
         for (id, feed) in &mut state.feeds {
@@ -218,6 +244,7 @@ impl Feeds {
                 });
             }
         }
+        lost
     }
 
     /// The next read. Without one: whether a feed waits for something that wakes nobody.
@@ -272,13 +299,7 @@ impl Feeds {
             Some(view) => view.knows_routes(id, image.version).await,
             None => true,
         };
-        let lost = |next: Offset, why| {
-            let item = match image.count_offsets(id, offset..next).unsigned_abs() {
-                0 => Item::Reached(Progress::Log(id, next)),
-                count => Item::Lost(from.clone(), next, why, count),
-            };
-            Some((vec![item], next))
-        };
+        let lost = |next: Offset, why| Some((vec![lose(image, from.clone(), next, why)], next));
         let decoded = match found {
             Ok(chunk) if chunk.next > offset && knows_routes => {
                 let decoder =

@@ -11,6 +11,7 @@ from typing import Any, TypedDict
 from confluent_kafka import TopicPartition
 
 from harness import tier
+from harness.api import Api
 from harness.broker import Broker
 from harness.device import Device
 from harness.login_service import LoginService
@@ -113,6 +114,9 @@ def provoke(deployment: Deployment) -> None:
             while connection.recv(4096):
                 pass
     provoke_mqtt(node)
+    # A link, which stays paused.
+    options = {"url": f"mqtt://{node.host}:{node.mqtt_port}", "out": ["readings/#"]}
+    Api(node).post("/links/add", name="paused", options=options, paused=True, check=False)
     # A closed peer connection and failed dials. The node comes back, since lag is reported for live followers.
     restarted = deployment.nodes[-1]
     restarted.kill()

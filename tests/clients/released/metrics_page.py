@@ -49,6 +49,7 @@ AREAS = {
     "Consumer groups": ("consumer_group",),
     "Transactions": ("transaction",),
     "MQTT": ("mqtt_",),
+    "Links": ("link_",),
     "Topics and partitions": ("topic", "partition"),
     "Log": ("log_",),
     "Compaction": ("compaction_",),

@@ -302,11 +302,13 @@ pub(super) fn check_granted(
 }
 
 /// Logs in and subscribes as the link will, so the remote keeps its messages from now on. What arrives is
-/// not acknowledged, and comes again.
-pub(crate) async fn probe(remote: &Remote) -> Result<(), Failure> {
+/// not acknowledged, and comes again. The `known` filters of a session are left alone, since 3.1.1 would
+/// send their retained messages again.
+pub(crate) async fn probe(remote: &Remote, known: &[String]) -> Result<(), Failure> {
     let mut session = log_in(remote, READ_BYTES).await?;
     let (stream, mut bytes) = (&mut session.stream, BytesMut::new());
-    let filters = wanted(&remote.spec).into_keys();
+    let is_new = |filter: &String| !(session.terms.session_present && known.contains(filter));
+    let filters = wanted(&remote.spec).into_keys().filter(is_new);
     let filters: Vec<_> = filters.map(|it| (it, RetainHandling::DoNotSend)).collect();
     if !filters.is_empty() {
         subscribe(&remote.spec, &filters, &mut bytes)?;
