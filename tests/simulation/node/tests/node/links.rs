@@ -184,9 +184,9 @@ fn steps(world: &World, site: &[HostId], centre: HostId) -> Vec<Step> {
     steps
 }
 
-async fn add_link(nodes: &Nodes, centre: HostId, seed: u64) {
+fn mqtt_link(centre: HostId, seed: u64) -> LinkSpec {
     let both = vec![format!("{TOPIC}/#")];
-    let spec = LinkSpec {
+    LinkSpec {
         url: format!("mqtt://{}", centre.ip()),
         out: both.clone(),
         inbound: both,
@@ -195,13 +195,27 @@ async fn add_link(nodes: &Nodes, centre: HostId, seed: u64) {
         max_inflight: (seed % 5 == 4).then_some(3),
         keep_alive: Some(2),
         ..LinkSpec::default()
-    };
+    }
+}
+
+fn kafka_link(remote: &[HostId]) -> LinkSpec {
+    let hosts: Vec<_> = remote.iter().map(|host| host.ip().to_string()).collect();
+    LinkSpec {
+        url: format!("kafka://{}", hosts.join(",")),
+        out: vec![TOPIC.to_owned()],
+        inbound: vec![TOPIC.to_owned()],
+        from: Some("earliest".to_owned()),
+        ..LinkSpec::default()
+    }
+}
+
+async fn add_link(nodes: &Nodes, at: HostId, spec: LinkSpec) {
     let options = AddOptions {
         paused: false,
         check: true,
     };
     let caller = Caller::anonymous(Protocol::Admin, (CLIENTS.ip(), 1).into(), "");
-    let node = nodes.started(HostId(1)).await;
+    let node = nodes.started(at).await;
     for _ in 0..20 {
         match node
             .links()
@@ -232,7 +246,7 @@ async fn fail(nodes: &mut Nodes, steps: Vec<Step>) {
 }
 
 /// Waits until all nodes run, and the link has been connected and idle at one of them for a while.
-async fn settle(nodes: &mut Nodes) {
+async fn settle(nodes: &mut Nodes, at: HostId) {
     let (world, mut quiet, mut last) = (nodes.world.clone(), 0, None);
     let deadline = world.clock().now() + HEALS;
     while quiet < 8 {
@@ -246,7 +260,8 @@ async fn settle(nodes: &mut Nodes) {
         if living.len() < nodes.hosts().len() {
             continue;
         }
-        let link = living[0].2.links().list().await.remove(0);
+        let asked = living.iter().find(|it| it.0 == at).expect("it lives");
+        let link = asked.2.links().list().await.remove(0);
         let up: f64 = living
             .iter()
             .map(|it| it.2.metric("mainstem_link_up"))
@@ -264,7 +279,7 @@ async fn settle(nodes: &mut Nodes) {
 }
 
 /// Returns how many messages were acknowledged.
-fn run(seed: u64) -> usize {
+fn run(seed: u64, protocol: Protocol) -> usize {
     mainstem_simulation::run(seed, |world| async move {
         let mut configs = match seed % 4 {
             3 => vec![node::config(FLAGS)],
@@ -295,7 +310,17 @@ fn run(seed: u64) -> usize {
             .collect();
         let mut site = Side::new("site", Door::of_cluster(clients, &members), world.dice(1));
         let mut centre = Side::new("centre", nodes.door(far), world.dice(2));
-        Box::pin(add_link(&nodes, far, seed)).await;
+        let (at, spec) = match protocol {
+            // The centre's link follows the leaders of the site.
+            Protocol::Kafka if seed % 2 == 1 => (far, kafka_link(&hosts)),
+            Protocol::Kafka => (hosts[0], kafka_link(&[far])),
+            _ => (hosts[0], mqtt_link(far, seed)),
+        };
+        if protocol == Protocol::Kafka {
+            // Reading creates the topic.
+            tokio::join!(Box::pin(site.log()), Box::pin(centre.log()));
+        }
+        Box::pin(add_link(&nodes, at, spec)).await;
         let stops = Cell::new(false);
         let faults = async {
             fail(&mut nodes, steps(&world, &hosts, far)).await;
@@ -305,7 +330,7 @@ fn run(seed: u64) -> usize {
         let publishing =
             async { tokio::join!(site.publish_until(is_over), centre.publish_until(is_over)) };
         tokio::join!(Box::pin(faults), Box::pin(publishing));
-        Box::pin(settle(&mut nodes)).await;
+        Box::pin(settle(&mut nodes, at)).await;
         Box::pin(check(&mut site, &centre)).await;
         Box::pin(check(&mut centre, &site)).await;
         site.acknowledged.len() + centre.acknowledged.len()
@@ -331,18 +356,28 @@ async fn check(from: &mut Side, to: &Side) {
 fn links_copy_everything_in_order_and_without_echo() {
     let acknowledged = AtomicUsize::new(0);
     let count = seeds::all("links", SEEDS.count(), |seed| {
-        acknowledged.fetch_add(run(seed), Ordering::Relaxed);
+        acknowledged.fetch_add(run(seed, Protocol::Mqtt), Ordering::Relaxed);
     });
     println!("{acknowledged:?} acknowledged in {count} seeds");
+}
+
+#[test]
+fn links_copy_everything_by_kafka_too() {
+    seeds::all("kafka-links", SEEDS.count(), |seed| {
+        run(seed, Protocol::Kafka);
+    });
 }
 
 #[test]
 fn a_link_that_advances_before_the_acknowledgement_is_caught() {
     let found = seeds::first_failure(8, |seed| {
         mainstem_links::planted::advance_before_acknowledgement(true);
-        run(seed);
+        run(seed, Protocol::Mqtt);
     });
     mainstem_links::planted::advance_before_acknowledgement(false);
     // The same seed passes without the bug.
-    run(found.expect("the planted bug was not found"));
+    run(
+        found.expect("the planted bug was not found"),
+        Protocol::Mqtt,
+    );
 }
