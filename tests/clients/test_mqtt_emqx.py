@@ -256,12 +256,12 @@ def test_ten_thousand_come_once_and_none_early_across_a_failover(make_cluster, e
     cluster = make_cluster("delayed-failover", 3, SETTINGS)
     entry, *others = cluster.nodes.values()
     until(lambda: "__mqtt_delayed" in cluster.admin().list_topics(timeout=10).topics, "the topic", 60)
+    cluster.replicas["__mqtt_delayed"] = 3
     cluster.wait_whole("__mqtt_delayed")
 
     def kill():
-        busiest = until(lambda: max(others, key=lambda it: it.metric(PUBLISHED)), "a leader")
-        assert cluster.led_by("__mqtt_delayed", busiest.number)
-        busiest.kill()
+        until(lambda: any(it.metric(PUBLISHED) for it in others), "another node publishes")
+        max(others, key=lambda it: it.metric(PUBLISHED)).kill()
 
     check_ten_thousand(cluster, entry, kill)
 

@@ -66,9 +66,9 @@ fn line(delayed: &Delayed) -> String {
 
 fn cancel(body: &CancelDelayed, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
-    let mut total: Cancelled = client.post("/mqtt/delayed/cancel", body)?;
+    let mut total: Cancelled = client.post("/api/v1/mqtt/delayed/cancel", body)?;
     while total.more {
-        let next: Cancelled = client.post("/mqtt/delayed/cancel", body)?;
+        let next: Cancelled = client.post("/api/v1/mqtt/delayed/cancel", body)?;
         total = Cancelled {
             cancelled: total.cancelled + next.cancelled,
             too_late: total.too_late.max(next.too_late),
@@ -95,7 +95,7 @@ impl DelayedSelection {
                 limit,
                 cursor,
             };
-            client.look_up("/mqtt/delayed", &query)
+            client.look_up("/api/v1/mqtt/delayed", &query)
         };
         self.page.list(options, fetch, line)
     }
