@@ -40,6 +40,8 @@ MOSQUITTO_NODELAY = Setup("Mosquitto", "mosquitto", (*MOSQUITTO_LIMITS, "set_tcp
 MOSQUITTO_DEFAULT = Setup("Mosquitto", "mosquitto")
 # Otherwise it deletes a topic's files a minute later, during another measurement.
 KAFKA = Setup("Kafka", "kafka", ("log.segment.delete.delay.ms=500",))
+REPACKED = Setup("Repacked", "node", (*NO_FSYNC, "--set=log.cleaner.backoff.ms=200"))
+NOT_REPACKED = Setup("Not repacked", "node", REPACKED.settings)
 DISK = Setup("The disk", "disk")
 # Only logins.py starts the first.
 LOGIN_SERVICE = Setup("Mainstem", "node-logins")
@@ -65,6 +67,8 @@ class Target:
     seconds: float = 0.0
     # In the fleet rows: the devices and the consumer.
     devices: Any = None
+    # Of a single node.
+    setup: Setup | None = None
 
     def cpu_seconds(self) -> float:
         return float(sum(process.cpu_seconds(node.pid) for node in self.nodes))
@@ -114,7 +118,7 @@ def running(context: Context, setup: Setup, binary: str, seconds: float) -> Iter
         node = single_node(context, setup, binary, directory)
         try:
             node.start()
-            yield Target(context, [node], seconds=seconds)
+            yield Target(context, [node], seconds=seconds, setup=setup)
         finally:
             node.stop()
             node.erase()

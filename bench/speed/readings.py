@@ -1,18 +1,22 @@
 """The bytes that a small JSON reading takes in the log."""
 
 import random
+import subprocess
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, closing
+from typing import Any
 
 from confluent_kafka import Consumer, TopicPartition
 
 from ..core import wire
 from ..core.context import CLIENT_SLACK_S, ClientError
-from .brokers import Target, Values
+from .brokers import REPACKED, Target, Values
 from .devices import TOPIC
 from .fleet import DEVICES
 
 READINGS = 10_000
+REPACKS = b"\nmainstem_compaction_repack_segments_total "
 # Mainstem's and Kafka's.
 SEGMENTS = ("data/log/partitions/*/*/*.log", f"data/{TOPIC}-0/*.log")
 
@@ -36,10 +40,47 @@ def stored(target: Target) -> Values:
             stream.sendall(wire.mqtt_publish(f"{TOPIC}/{name}", payload, 1, 1))
             if wire.read_exactly(stream, 4) != bytes([wire.PUBACK, 2, 0, 1]):
                 raise ClientError("a reading was not acknowledged")
+    if target.setup == REPACKED and enable_repacking(first):
+        seal(first)
+        wait_repacked(first)
     if consumed(last.kafka_port, len(readings)) != readings:
         raise ClientError("a reading was lost, duplicated, changed or reordered")
     files = [file for pattern in SEGMENTS for file in last.directory.glob(pattern)]
     return {"bytes": sum(file.stat().st_size for file in files) / len(readings)}
+
+
+def enable_repacking(node: Any) -> bool:
+    """Gives the topic what one that a publish creates has. A baseline may be too old for that."""
+    if REPACKS not in node.ask("/metrics"):
+        return False
+    change = ["topic", "alter", TOPIC, "mqtt.history.compression=gzip", "--admin", f"127.0.0.1:{node.admin_port}"]
+    subprocess.run([node.binary, *change], check=True, stdout=subprocess.DEVNULL, timeout=CLIENT_SLACK_S)
+    return True
+
+
+def seal(node: Any) -> None:
+    """A restart seals the active segments."""
+    node.stop()
+    node.start()
+
+
+def wait_for(condition: Callable[[], object], otherwise: str) -> None:
+    deadline = time.monotonic() + CLIENT_SLACK_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise ClientError(otherwise)
+        time.sleep(0.1)
+
+
+def wait_repacked(node: Any) -> None:
+    """Until the only sealed segment is repacked, and its first form has left the disk."""
+
+    def is_replaced() -> bool:
+        places = [(file.parent, file.name.split("-")[0]) for file in node.directory.glob(SEGMENTS[0])]
+        return len(set(places)) == len(places)
+
+    wait_for(lambda: REPACKS + b"1" in node.ask("/metrics"), "nothing was repacked")
+    wait_for(is_replaced, "the replaced segment stays on the disk")
 
 
 def consumed(port: int, count: int) -> list[bytes | None]:

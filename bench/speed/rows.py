@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from . import fleet, kafka, logins, mqtt, readings
+from . import fleet, history, kafka, logins, mqtt, readings
 from .brokers import (
     BRIDGED,
     BRIDGED_CLUSTER,
@@ -19,8 +19,10 @@ from .brokers import (
     MOSQUITTO_NODELAY,
     NO_LOGINS,
     NO_PRESENCE,
+    NOT_REPACKED,
     ONE_NODE,
     PRESENCE,
+    REPACKED,
     THREE_NODES,
     THREE_NODES_DEFAULT,
     Load,
@@ -80,6 +82,13 @@ def fleet_figures(title: str) -> tuple[Figure, ...]:
     )
 
 
+def history_figures(title: str, key: str) -> tuple[Figure, ...]:
+    return (
+        Figure(title, f"{key}_rate", "messages/s", 1.0, higher_is_better=True),
+        Figure(f"{title}, CPU", f"{key}_cpu_us", "CPU-µs per message", None),
+    )
+
+
 ROWS = (
     Row("fleet", fleet.load, MAINSTEM_DEFAULT, BRIDGED, fleet_figures("Fleet to Kafka, default settings")),
     Row("fleet-tls", fleet.load, MAINSTEM_TLS, BRIDGED_TLS, fleet_figures("Fleet to Kafka, TLS and logins")),
@@ -89,7 +98,7 @@ ROWS = (
     Row(
         "fleet-bytes",
         readings.stored,
-        MAINSTEM,
+        REPACKED,
         BRIDGED_ZSTD,
         (Figure("Fleet to Kafka, a stored 80 B JSON reading", "bytes", "bytes", 2.0),),
         rounds_max=1,
@@ -164,6 +173,19 @@ ROWS = (
         MAINSTEM_DEFAULT,
         MOSQUITTO_DEFAULT,
         per_message("MQTT 1 to 1, QoS 1, default settings", None),
+    ),
+    Row(
+        "mqtt-history",
+        history.load,
+        REPACKED,
+        NOT_REPACKED,
+        (
+            *history_figures("Catch-up of repacked history", "catch_up"),
+            *history_figures("Replay of repacked history", "replay"),
+            *history_figures("Replay of one device in 2,000", "device"),
+        ),
+        restarts=True,
+        rounds_max=3,
     ),
     Row("kafka-produce", kafka.produce, MAINSTEM, KAFKA, per_gb("Kafka produce, 64 KiB batches", 0.4)),
     Row("kafka-consume", kafka.consume, MAINSTEM, KAFKA, per_gb("Kafka consume", 0.7)),
