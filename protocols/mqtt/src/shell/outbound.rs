@@ -28,9 +28,12 @@ pub(crate) struct Round {
     messages: Messages,
 }
 
-/// Everything to the client that is not in the output yet.
+/// Everything to the client that is not in the output yet. It takes memory from the first message on.
 #[derive(Default)]
-pub(crate) struct Outbound<'s> {
+pub(crate) struct Outbound<'s>(Option<Box<Queues<'s>>>);
+
+#[derive(Default)]
+struct Queues<'s> {
     completed: Vec<u16>,
     received: Vec<PacketId>,
     /// The broker does not know their identifiers.
@@ -45,62 +48,68 @@ pub(crate) struct Outbound<'s> {
 // === impl Outbound ===
 
 impl<'s> Outbound<'s> {
+    fn queues(&mut self) -> &mut Queues<'s> {
+        self.0.get_or_insert_default()
+    }
+
     /// Makes room for `count` more messages.
     pub(crate) fn reserve(&mut self, count: usize) {
-        self.unannounced.reserve(count);
+        self.queues().unannounced.reserve(count);
     }
 
     pub(crate) fn deliver(&mut self, message: SendPublish<Delivery>) {
-        self.unannounced.push_back(message);
+        self.queues().unannounced.push_back(message);
     }
 
     pub(crate) fn received(&mut self, id: PacketId) {
-        self.received.push(id);
+        self.queues().received.push(id);
     }
 
     pub(crate) fn completed(&mut self, id: PacketId) {
-        self.completed.push(id.get());
+        self.queues().completed.push(id.get());
     }
 
     /// Whether no message is on its way to the output. Only then is the broker asked for more: it
     /// takes what it handed out earlier and was not told of for given up.
     pub(crate) fn has_no_messages(&self) -> bool {
-        self.unannounced.is_empty() && self.ready.is_empty() && !self.round_has_messages
+        let queues = self.0.as_ref();
+queues.is_none_or(|it| it.unannounced.is_empty() && it.ready.is_empty() && !it.round_has_messages)
     }
 
     /// Whether there is nothing to tell the broker.
     pub(crate) fn is_settled(&self) -> bool {
-        self.round.is_none() && self.completed.is_empty() && self.received.is_empty()
+        let queues = self.0.as_ref();
+queues.is_none_or(|it| it.round.is_none() && it.completed.is_empty() && it.received.is_empty())
     }
 
     /// The next message to write.
     pub(crate) fn pop_ready(&mut self) -> Option<SendPublish<Delivery>> {
-        self.ready.pop_front()
+        self.0.as_mut()?.ready.pop_front()
     }
 
     /// Whether a message waits to be written.
     pub(crate) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+self.0.as_ref().is_some_and(|it| !it.ready.is_empty())
     }
 
     /// Starts a round if none runs and there is something for one. Returns whether messages became
     /// ready without one.
     pub(crate) fn start_round(&mut self, session: &'s Session) -> bool {
-        if self.round.is_some() {
+        let Some(queues) = self.0.as_deref_mut().filter(|it| it.round.is_none()) else {
             return false;
-        }
-        let has_news = !self.completed.is_empty() || !self.received.is_empty();
-        let unknown = self.unannounced.iter().any(must_be_announced);
+        };
+        let has_news = !queues.completed.is_empty() || !queues.received.is_empty();
+        let unknown = queues.unannounced.iter().any(must_be_announced);
         if !has_news && !unknown {
-            let moved = !self.unannounced.is_empty();
-            append(&mut self.ready, &mut self.unannounced);
+            let moved = !queues.unannounced.is_empty();
+            append(&mut queues.ready, &mut queues.unannounced);
             return moved;
         }
-        let completed = std::mem::take(&mut self.completed);
-        let received = std::mem::take(&mut self.received);
-        let messages = std::mem::take(&mut self.unannounced);
-        self.round_has_messages = !messages.is_empty();
-        self.round = Some(Box::pin(tell(session, completed, received, messages)));
+        let completed = std::mem::take(&mut queues.completed);
+        let received = std::mem::take(&mut queues.received);
+        let messages = std::mem::take(&mut queues.unannounced);
+        queues.round_has_messages = !messages.is_empty();
+        queues.round = Some(Box::pin(tell(session, completed, received, messages)));
         false
     }
 
@@ -109,13 +118,14 @@ impl<'s> Outbound<'s> {
         &mut self,
         task: &mut TaskContext<'_>,
     ) -> Option<Result<Round, PublishError>> {
-        let Poll::Ready(result) = self.round.as_mut()?.as_mut().poll(task) else {
+        let queues = self.0.as_deref_mut()?;
+        let Poll::Ready(result) = queues.round.as_mut()?.as_mut().poll(task) else {
             return None;
         };
-        self.round = None;
-        self.round_has_messages = false;
+        queues.round = None;
+        queues.round_has_messages = false;
         Some(result.map(|mut round| {
-            append(&mut self.ready, &mut round.messages);
+            append(&mut queues.ready, &mut round.messages);
             round
         }))
     }
@@ -126,17 +136,19 @@ impl<'s> Outbound<'s> {
     pub(crate) async fn settle(&mut self, session: &'s Session) -> Result<(), PublishError> {
         // A round begins with what this is about.
         poll_fn(|task| Poll::Ready(self.poll_round(task))).await;
-        self.round = None;
-        session.completed(std::mem::take(&mut self.completed)).await
+        let Some(queues) = self.0.as_deref_mut() else { return Ok(()) };
+        queues.round = None;
+        session.completed(std::mem::take(&mut queues.completed)).await
     }
 
     /// Gives back memory that an idle connection does not need.
     pub(crate) fn let_go(&mut self) {
-        if self.unannounced.is_empty() {
-            self.unannounced = Messages::new();
+let Some(queues) = self.0.as_deref_mut() else { return };
+        if queues.unannounced.is_empty() {
+            queues.unannounced = Messages::new();
         }
-        if self.ready.is_empty() {
-            self.ready = Messages::new();
+        if queues.ready.is_empty() {
+            queues.ready = Messages::new();
         }
     }
 }
