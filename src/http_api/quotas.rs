@@ -1,6 +1,6 @@
 //! The routes under `/quotas`, which also work without security.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use axum::response::Response;
 use mainstem_broker::security::{
@@ -44,7 +44,7 @@ pub(super) async fn remove(mut call: Call) -> Reply {
     // The quota may just have been set at another node.
     let metadata = call.admin().node()?.metadata.clone();
     metadata.barrier().await.map_err(AdminError::from)?;
-    let present = values_of(&quotas, &entity).into_keys();
+    let present = quotas.of(&entity).into_keys();
     let removed = present.filter(|key| body.keys.contains(key));
     let changes: Vec<_> = removed.map(|key| change(&entity, key, None)).collect();
     if changes.is_empty() {
@@ -75,14 +75,9 @@ fn change(entity: &QuotaEntity, key: QuotaKey, value: Option<f64>) -> QuotaChang
     QuotaChange { entity, key, value }
 }
 
-fn values_of(quotas: &Quotas, entity: &QuotaEntity) -> BTreeMap<QuotaKey, f64> {
-    let found = quotas.list().into_iter().find(|(one, _)| one == entity);
-    found.map(|(_, values)| values).unwrap_or_default()
-}
-
 fn shown(quotas: &Quotas, entity: &QuotaEntity) -> Response {
     as_json(&EntityQuotas {
         entity: Entity::from(entity),
-        quotas: values_of(quotas, entity),
+        quotas: quotas.of(entity),
     })
 }

@@ -4,7 +4,7 @@
 //! the former up to the change before it gets the latter past it. The route's own Kafka topic counts on
 //! both sides: under another key, an MQTT topic moves between its partitions.
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
@@ -31,6 +31,25 @@ struct Change<'i> {
     boundary: &'i Boundary,
     /// Whether the route's topic gains MQTT topics by it.
     is_addition: bool,
+}
+
+/// The Kafka topics that a route of the filter `plain` can concern, with the one named `own`: all that
+/// [`shares_topics`] or [`loses_topics`] accept, and few others unless its first level is a wildcard.
+pub fn topics_near<'i>(
+    image: &'i Image,
+    plain: &str,
+    own: Option<&str>,
+) -> impl Iterator<Item = &'i Arc<Topic>> + use<'i> {
+    let (level, _) = split_first_level(plain);
+    let all = matches!(level, "+" | "#").then(|| image.topics_by_id.values());
+    let mut named = Vec::new();
+    if all.is_none() {
+        let mut names: BTreeSet<&str> = image.mqtt_routes.topics().collect();
+        names.extend([level, OVERFLOW_TOPIC].into_iter().chain(own));
+        names.extend(image.presence_topic().map(|topic| topic.name.as_str()));
+        named.extend(names.into_iter().filter_map(|name| image.topic(name)));
+    }
+    all.into_iter().flatten().chain(named)
 }
 
 /// Whether a Kafka topic other than the route's own can have records of the route's MQTT topics.
@@ -187,7 +206,8 @@ impl<'i> Handovers<'i> {
                     is_addition,
                 };
                 if change.is_settling(image) {
-                    let is_followed = image.topics_by_id.values().any(|topic| {
+                    let mut near = topics_near(image, route.pattern.plain(), Some(&route.topic));
+let is_followed = near.any(|topic| {
                         loses_topics(image, route, topic)
                             && partitions(topic).any(|id| unread(id).is_some())
                     });

@@ -23,7 +23,7 @@ use mainstem_config::{MqttAccess, MqttRetained, OVERFLOW_TOPIC, TopicConfig};
 use mainstem_metadata::{Image, PRESENCE_TOPIC, RouteTarget, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::{Offset, PartitionId};
 
-pub use handover::{Handovers, loses_topics, must_settle_before, shares_topics};
+pub use handover::{Handovers, loses_topics, must_settle_before, shares_topics, topics_near};
 pub use limits::{
     REPLAY_FILTER_BYTES_MAX, SENT_TOPIC_LEVELS_MAX, SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART,
     USER_PROPERTIES_MAX,

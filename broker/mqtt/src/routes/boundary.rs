@@ -23,7 +23,7 @@ use mainstem_broker_core::{
     codec::{Reader, Writer},
     routing::Leader,
 };
-use mainstem_broker_mapping::{loses_topics, must_settle_before, shares_topics};
+use mainstem_broker_mapping::{loses_topics, must_settle_before, shares_topics, topics_near};
 use mainstem_broker_security::AdminError;
 use mainstem_metadata::{
     Command, FeatureLevel, Image, Topic,
@@ -74,7 +74,7 @@ pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> Admi
 
 /// The Kafka topics besides its own in which a record can have one of a route's MQTT topics.
 pub(super) fn others<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
-    let topics = image.topics_by_id.values().map(|topic| &**topic);
+    let topics = topics_near(image, route.pattern.plain(), Some(&route.topic)).map(|topic| &**topic);
     topics
         .filter(|topic| shares_topics(image, route, topic))
         .collect()
@@ -82,7 +82,7 @@ pub(super) fn others<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> 
 
 /// The Kafka topics from which the last change of `route` takes MQTT topics.
 fn losers<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
-    let topics = image.topics_by_id.values().map(|topic| &**topic);
+    let topics = topics_near(image, route.pattern.plain(), Some(&route.topic)).map(|topic| &**topic);
     topics
         .filter(|topic| loses_topics(image, route, topic))
         .collect()

@@ -2,7 +2,7 @@
 
 use std::{ops::ControlFlow, time::Duration};
 
-use mainstem_broker_mapping::{filter, topic};
+use mainstem_broker_mapping::{filter, topic, topics_near};
 use mainstem_broker_security::AdminError;
 use mainstem_config::MqttAccess;
 use mainstem_log::{Read, ReadError};
@@ -60,11 +60,10 @@ fn found(mqtt_topic: &str, place: &str) -> AdminError {
 
 impl Search<'_> {
     async fn run(&mut self) -> Result<(), AdminError> {
-        let image = self.image;
-        for id in image.topics.values() {
-            let Some(topic) = image.topic_by_id(*id).filter(|topic| self.may_hold(topic)) else {
-                continue;
-            };
+        let near = topics_near(self.image, self.filter, None);
+        let mut topics: Vec<_> = near.filter(|topic| self.may_hold(topic)).collect();
+        topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        for topic in topics {
             for partition in partitions_of(topic) {
                 self.search_partition(topic, partition).await?;
             }

@@ -226,8 +226,16 @@ impl Core {
     async fn commit(self: &Arc<Self>, command: Command) -> Result<(), TopicError> {
         let core = self.clone();
         let alter = async move {
+            let (topic, is_for_group) = match &command {
+                Command::AlterTopicConfigs { topic, .. } => (Some(*topic), false),
+                other => (None, matches!(other, Command::AlterGroupConfigs { .. })),
+            };
             core.metadata.propose(command).await?;
-            core.settle_configs().await;
+            match topic {
+                Some(topic) => core.settle_topic_configs(topic).await,
+                None if is_for_group => {}
+                None => core.settle_configs().await,
+            }
             Ok(())
         };
         self.to_the_end("alter configs", alter).await
