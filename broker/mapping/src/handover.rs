@@ -207,7 +207,7 @@ impl<'i> Handovers<'i> {
                 };
                 if change.is_settling(image) {
                     let mut near = topics_near(image, route.pattern.plain(), Some(&route.topic));
-let is_followed = near.any(|topic| {
+                    let is_followed = near.any(|topic| {
                         loses_topics(image, route, topic)
                             && partitions(topic).any(|id| unread(id).is_some())
                     });

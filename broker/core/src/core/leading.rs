@@ -203,10 +203,15 @@ impl Core {
 
     /// [`Core::settle_configs`] for the partitions of one topic.
     pub(crate) async fn settle_topic_configs(&self, topic: mainstem_record::TopicId) {
-        let count = self.image().topic_by_id(topic).map_or(0, |it| it.partitions.len());
+        let count = self
+            .image()
+            .topic_by_id(topic)
+            .map_or(0, |it| it.partitions.len());
         let indexes = (0..).map(PartitionIndex).take(count);
         let ids = indexes.map(|index| PartitionId { topic, index });
-        let ids: Vec<_> = ids.filter(|id| self.replication.held(*id).is_some()).collect();
+        let ids: Vec<_> = ids
+            .filter(|id| self.replication.held(*id).is_some())
+            .collect();
         self.settled(&ids).await;
     }
 }

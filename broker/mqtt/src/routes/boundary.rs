@@ -74,7 +74,8 @@ pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> Admi
 
 /// The Kafka topics besides its own in which a record can have one of a route's MQTT topics.
 pub(super) fn others<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
-    let topics = topics_near(image, route.pattern.plain(), Some(&route.topic)).map(|topic| &**topic);
+    let topics =
+        topics_near(image, route.pattern.plain(), Some(&route.topic)).map(|topic| &**topic);
     topics
         .filter(|topic| shares_topics(image, route, topic))
         .collect()
@@ -82,7 +83,8 @@ pub(super) fn others<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> 
 
 /// The Kafka topics from which the last change of `route` takes MQTT topics.
 fn losers<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
-    let topics = topics_near(image, route.pattern.plain(), Some(&route.topic)).map(|topic| &**topic);
+    let topics =
+        topics_near(image, route.pattern.plain(), Some(&route.topic)).map(|topic| &**topic);
     topics
         .filter(|topic| loses_topics(image, route, topic))
         .collect()

@@ -188,7 +188,12 @@ impl Quotas {
     /// The quotas of exactly this entity.
     pub fn of(&self, entity: &QuotaEntity) -> BTreeMap<QuotaKey, f64> {
         let image = self.0.core.image();
-        image.security.quotas.get(entity).cloned().unwrap_or_default()
+        image
+            .security
+            .quotas
+            .get(entity)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Kafka's checks of an entity, a key and a value.

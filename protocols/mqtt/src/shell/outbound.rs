@@ -73,13 +73,17 @@ impl<'s> Outbound<'s> {
     /// takes what it handed out earlier and was not told of for given up.
     pub(crate) fn has_no_messages(&self) -> bool {
         let queues = self.0.as_ref();
-queues.is_none_or(|it| it.unannounced.is_empty() && it.ready.is_empty() && !it.round_has_messages)
+        queues.is_none_or(|it| {
+            it.unannounced.is_empty() && it.ready.is_empty() && !it.round_has_messages
+        })
     }
 
     /// Whether there is nothing to tell the broker.
     pub(crate) fn is_settled(&self) -> bool {
         let queues = self.0.as_ref();
-queues.is_none_or(|it| it.round.is_none() && it.completed.is_empty() && it.received.is_empty())
+        queues.is_none_or(|it| {
+            it.round.is_none() && it.completed.is_empty() && it.received.is_empty()
+        })
     }
 
     /// The next message to write.
@@ -89,7 +93,7 @@ queues.is_none_or(|it| it.round.is_none() && it.completed.is_empty() && it.recei
 
     /// Whether a message waits to be written.
     pub(crate) fn has_ready(&self) -> bool {
-self.0.as_ref().is_some_and(|it| !it.ready.is_empty())
+        self.0.as_ref().is_some_and(|it| !it.ready.is_empty())
     }
 
     /// Starts a round if none runs and there is something for one. Returns whether messages became
@@ -136,14 +140,20 @@ self.0.as_ref().is_some_and(|it| !it.ready.is_empty())
     pub(crate) async fn settle(&mut self, session: &'s Session) -> Result<(), PublishError> {
         // A round begins with what this is about.
         poll_fn(|task| Poll::Ready(self.poll_round(task))).await;
-        let Some(queues) = self.0.as_deref_mut() else { return Ok(()) };
+        let Some(queues) = self.0.as_deref_mut() else {
+            return Ok(());
+        };
         queues.round = None;
-        session.completed(std::mem::take(&mut queues.completed)).await
+        session
+            .completed(std::mem::take(&mut queues.completed))
+            .await
     }
 
     /// Gives back memory that an idle connection does not need.
     pub(crate) fn let_go(&mut self) {
-let Some(queues) = self.0.as_deref_mut() else { return };
+        let Some(queues) = self.0.as_deref_mut() else {
+            return;
+        };
         if queues.unannounced.is_empty() {
             queues.unannounced = Messages::new();
         }
