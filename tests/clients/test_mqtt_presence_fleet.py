@@ -120,6 +120,7 @@ def test_the_table_is_true_after_the_only_node_was_killed(make_broker, count):
 def test_the_table_is_true_after_one_node_was_killed_and_another_frozen(make_cluster, end_cluster):
     cluster, count = make_cluster("presence-fleet", 3, SETTINGS), 1000
     killed, frozen, spared = cluster.nodes.values()
+    cluster.replicas[TOPIC] = 3
     cluster.wait_whole(TOPIC)
     with closing(Fleet(cluster.nodes.values(), count)) as fleet:
         fleet.wait_for(2 * count)
@@ -145,6 +146,7 @@ def test_events_wait_uncompacted_while_the_topic_is_down(make_cluster, end_clust
     cluster = make_cluster("presence-down", 3, SETTINGS | {"log.cleaner.backoff.ms": 100})
     node, _, stopped = cluster.nodes.values()
     api, rounds = Api(node), 150
+    cluster.replicas[TOPIC] = 3
     cluster.wait_whole(TOPIC)
     api.post("/topics/alter", name=TOPIC, set={"min.insync.replicas": "3"})
     api.post("/topics/alter", name="__mqtt_sessions", set={"internal.segment.bytes": "16384"})
