@@ -40,7 +40,8 @@ MOSQUITTO_NODELAY = Setup("Mosquitto", "mosquitto", (*MOSQUITTO_LIMITS, "set_tcp
 MOSQUITTO_DEFAULT = Setup("Mosquitto", "mosquitto")
 # Otherwise it deletes a topic's files a minute later, during another measurement.
 KAFKA = Setup("Kafka", "kafka", ("log.segment.delete.delay.ms=500",))
-REPACKED = Setup("Repacked", "node", (*NO_FSYNC, "--set=log.cleaner.backoff.ms=200"))
+PROMPT_CLEANER = ("--set=log.cleaner.backoff.ms=200", "--set=log.segment.delete.delay.ms=200")
+REPACKED = Setup("Mainstem", "node", (*NO_FSYNC, *PROMPT_CLEANER))
 NOT_REPACKED = Setup("Not repacked", "node", REPACKED.settings)
 DISK = Setup("The disk", "disk")
 # Only logins.py starts the first.

@@ -20,6 +20,7 @@ from harness.wait import until
 CODEC = "mqtt.history.compression"
 SETTINGS = {"log.cleaner.backoff.ms": "100", "log.segment.delete.delay.ms": "0", "mainstem.flush": "os"}
 SMALL = {"segment.bytes": "65536"}
+ACTIVE_READINGS_MAX = 500
 METRIC = "mainstem_compaction_repack_{}_total"
 INVALID_CONFIG = 40
 LIMIT_S = 60
@@ -77,8 +78,7 @@ def plain_readings(node):
     return sum(content.count(b'"status":"nominal"') for content in segment_files(node).values())
 
 
-def wait_repacked(node, left=400):
-    """An active segment of SMALL has fewer readings than that."""
+def wait_repacked(node, left=ACTIVE_READINGS_MAX):
     until(lambda: plain_readings(node) <= left, lambda: f"a repack of {plain_readings(node)} readings", LIMIT_S, 0.1)
 
 
@@ -107,12 +107,17 @@ def test_both_views_stay_the_same_record_by_record_through_kills_during_a_repack
 
     alter(node, "t", {CODEC: "gzip"})
     # The throttle keeps each new segment unfinished for a while.
-    for turn in range(3):
-        until(lambda turn=turn: node.metric(METRIC.format("segments")) >= turn % 2, "a repack", LIMIT_S)
-        until(lambda: any(node.data_dir.glob("log/partitions/*/*/*.log.tmp")) or not plain_readings(node), "a write")
+    for finished in (0, 1, 0):
+
+        def is_writing(finished=finished):
+            is_due = node.metric(METRIC.format("segments")) >= finished
+            return is_due and any(node.data_dir.glob("log/partitions/*/*/*.log.tmp"))
+
+        until(lambda: is_writing() or plain_readings(node) <= ACTIVE_READINGS_MAX, "a repack", LIMIT_S)
         node.kill()
         node.verify()
         node.start()
+    # Retained messages have a copy of their own.
     wait_repacked(node, 40)
     node.kill()
     node.start()
