@@ -20,14 +20,14 @@ LISTED_MIN = 0.05
 def columns(locks: list[Lock], messages: int) -> dict[str, dict[str, float]]:
     by_site = defaultdict(list)
     # So each site's first lock is its busiest.
-    for lock in sorted(locks, key=lambda lock: -lock.sites.total()):
+    for lock in sorted(locks, key=lambda lock: -lock.count):
         by_site["All sites"].append(lock)
         by_site[f"`{lock.site}`"].append(lock)
-    rows = {site: locks for site, locks in by_site.items() if locks[0].sites.total() >= LISTED_MIN * messages}
+    rows = {site: locks for site, locks in by_site.items() if locks[0].count >= LISTED_MIN * messages}
     return {
-        ALL: {site: sum(lock.sites.total() for lock in locks) / messages for site, locks in rows.items()},
+        ALL: {site: sum(lock.count for lock in locks) / messages for site, locks in rows.items()},
         LOCKS: {site: len(locks) for site, locks in rows.items()},
-        BUSIEST: {site: locks[0].sites.total() / messages for site, locks in rows.items()},
+        BUSIEST: {site: locks[0].count / messages for site, locks in rows.items()},
         THREADS: {site: len(locks[0].threads) for site, locks in rows.items()},
     }
 

@@ -21,11 +21,11 @@
 #include <unistd.h>
 
 /* The first two frames are those of the handler. */
-enum { FRAMES = 30, OWN_FRAMES = 2, PAGE = 4096, LOCK = 0xf0, BREAKPOINT = 0xcc };
+enum { FRAMES = 30, OWN_FRAMES = 2, SLOTS = 1 << 16, PAGE = 4096, LOCK = 0xf0, BREAKPOINT = 0xcc };
 
 struct event {
     uint64_t lock, thread;
-    /* Offsets in the program, innermost first, and zero beyond the stack's end. */
+    /* Offsets in the program, innermost first, and zero beyond the stack's end. All zero unless it is sampled. */
     uint64_t frames[FRAMES];
 };
 
@@ -56,6 +56,15 @@ static uint64_t operand(const uint8_t *code, int rex, const greg_t *registers) {
     return address + registers[names[from | (rex & 1) << 3]] + (mode == 2 ? displacement : mode == 1 ? (int8_t)*code : 0);
 }
 
+/* Unwinding is slow, so only two acquisitions of a lock at each power of two get their stack. */
+static int is_sampled(uint64_t lock) {
+    static struct slot { uint64_t lock, count; } slots[SLOTS];
+    struct slot *slot = &slots[(lock * 0x9e3779b97f4a7c15 >> 32) % SLOTS];
+    uint64_t count = slot->lock == lock ? slot->count + 1 : 1;
+    *slot = (struct slot){lock, count};
+    return !(count & (count - 1)) || !((count - 1) & (count - 2));
+}
+
 static void on_breakpoint(int signal, siginfo_t *info, void *context) {
     const greg_t *registers = ((ucontext_t *)context)->uc_mcontext.gregs;
     const uint8_t *code = (const uint8_t *)registers[REG_RIP];
@@ -64,7 +73,7 @@ static void on_breakpoint(int signal, siginfo_t *info, void *context) {
     if (registers[REG_RAX] & width) return;
     struct event event = {operand(code + 2, rex, registers), (uint64_t)gettid(), {0}};
     void *frames[OWN_FRAMES + FRAMES];
-    for (int i = backtrace(frames, OWN_FRAMES + FRAMES) - OWN_FRAMES; i-- > 0;)
+    for (int i = is_sampled(event.lock) ? backtrace(frames, OWN_FRAMES + FRAMES) - OWN_FRAMES : 0; i-- > 0;)
         event.frames[i] = (uint64_t)frames[OWN_FRAMES + i] - (uint64_t)base;
     if (write(log_fd, &event, sizeof event) != sizeof event) abort();
 }

@@ -26,13 +26,15 @@ OWN = re.compile(r"<*mainstem")
 class Lock:
     """The acquisitions at one address."""
 
+    count: int = 0
+    # Of a sample of them.
     sites: Counter[str] = field(default_factory=Counter)
     threads: set[int] = field(default_factory=set)
 
     @property
     def site(self) -> str:
         """The function that took it most often."""
-        return self.sites.most_common(1)[0][0]
+        return self.sites.most_common(1)[0][0] if self.sites else "unknown"
 
 
 class CountedProgram:
@@ -58,21 +60,27 @@ class CountedProgram:
     def begin(self, pid: int) -> None:
         os.kill(pid, signal.SIGUSR2)
 
-    def locks(self, pid: int) -> list[Lock]:
-        """Those that the process has taken since `begin`."""
+    def events(self, pid: int) -> int:
+        """How many locks the process has taken since `begin`."""
+        return (self.work / f"log-{pid}").stat().st_size // EVENT.size
+
+    def locks(self, pid: int, loaded: int, idled: int) -> list[Lock]:
+        """Those of the first `loaded` events. The rest up to `idled` are of the idle process, and are subtracted."""
         log = (self.work / f"log-{pid}").read_bytes()
         site = cache(self.site)
         locks: defaultdict[int, Lock] = defaultdict(Lock)
-        for event in EVENT.iter_unpack(log[: len(log) - len(log) % EVENT.size]):
+        for number, event in enumerate(EVENT.iter_unpack(log[: idled * EVENT.size])):
             lock = locks[event[0]]
-            lock.threads.add(event[1])
-            lock.sites[site(event[2:])] += 1
-        return list(locks.values())
+            lock.count += 1 if number < loaded else -1
+            if number < loaded:
+                lock.threads.add(event[1])
+                lock.sites.update([site(event[2:])] if event[2] else [])
+        return [lock for lock in locks.values() if lock.count > 0]
 
     def site(self, frames: tuple[int, ...]) -> str:
-        """The project's innermost function, and the library function that it called."""
+        """The project's innermost function and the one that it called, or else the innermost two."""
         names = [self.names[bisect_right(self.starts, frame - 1) - 1] for frame in frames if frame]
-        own = next((depth for depth, name in enumerate(names) if OWN.match(name)), 0)
+        own = next((depth for depth, name in enumerate(names) if OWN.match(name)), 1)
         return " > ".join(map(shortened, reversed(names[max(0, own - 1) : own + 1])))
 
 

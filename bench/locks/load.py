@@ -69,9 +69,14 @@ def count(program: CountedProgram, load: Load, passes: int) -> tuple[list[Lock],
         publish(devices, consumer)
         for node in nodes:
             program.begin(node.pid)
+        began = time.monotonic()
         for _ in range(passes):
             publish(devices, consumer)
-        return [lock for node in nodes for lock in program.locks(node.pid)], passes * DEVICES
+        loaded = {node.pid: program.events(node.pid) for node in nodes}
+        # What timers take in the same time is not the messages' cost.
+        time.sleep(time.monotonic() - began)
+        idled = {pid: program.events(pid) for pid in loaded}
+    return [lock for pid in loaded for lock in program.locks(pid, loaded[pid], idled[pid])], passes * DEVICES
 
 
 def assigned(port: int) -> Consumer:
