@@ -1,6 +1,7 @@
 """The ends of an MQTT link: Mosquitto as a remote, and what each end has got."""
 
 import getpass
+import json
 import os
 import shutil
 import signal
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 from .api import Api
 from .broker import Broker, free_ports
@@ -80,10 +82,16 @@ def publish_all(target: object, topic: str, payloads: Iterable[str], qos: int = 
 
 def stored(node: Broker, topic: str) -> list[str]:
     """The values in a Kafka topic of a node."""
-    api = Api(node)
-    if api.get_status("/topics/show", name=topic) == 404:
-        return []
-    return [record["value"]["text"] for record in api.records(topic=topic)]
+    values: list[str] = []
+    query = {"topic": topic, "limit": 1000}
+    # Without the check against the OpenAPI file, which takes seconds for this many.
+    while (answer := Api(node).exchange("GET", f"/api/v1/records?{urlencode(query)}"))[0] == 200:
+        page = json.loads(answer[2])
+        values += [record["value"]["text"] for record in page["items"]]
+        if not page["more"]:
+            break
+        query["cursor"] = page["next"]
+    return values
 
 
 def wait_link(node: Broker, name: str, what: str, condition: Callable[[Any], object]) -> Any:

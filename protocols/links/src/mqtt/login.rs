@@ -104,7 +104,10 @@ pub(super) async fn log_in(remote: &Remote, publish_bytes_max: usize) -> Result<
     {
         let mut out = spec.out.iter();
         match out.find(|out| spec.inbound.iter().any(|it| filter::overlaps(out, it))) {
-            None => answer = greet(remote, false, publish_bytes_max).await?,
+            None => {
+                drop(answer);
+                answer = greet(remote, false, publish_bytes_max).await?;
+            }
             Some(out) => {
                 let echo = format!(
                     "--in overlaps --out {out}, which needs MQTT 5 or the bridge bit of 3.1.1, \
