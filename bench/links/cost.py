@@ -8,11 +8,13 @@ from ..core.context import Context
 from ..speed import fleet
 from ..speed.apache import SharedKafka
 from ..speed.brokers import BRIDGED, MAINSTEM, MAINSTEM_DEFAULT, Target, Values, binary_of, is_available, running
+from ..speed.devices import TOPIC
 from . import link
 from .sections import BRIDGE, COSTS, LINK, LINK_NO_FSYNC, OF_BRIDGE
 
 ROUND_S = 3.0
-WARM_UP_SHARE = 0.35
+# All sides take turns at one Kafka, so a shorter warm-up favours none.
+WARM_UP_SHARE = 0.4
 COLUMNS = [LINK, LINK_NO_FSYNC, BRIDGE, OF_BRIDGE]
 
 
@@ -21,16 +23,15 @@ def run(context: Context) -> None:
         context.attempt("cost", COLUMNS, list(COSTS), "BENCH_PEERS lacks Kafka or Mosquitto")
         return
     with ExitStack() as stack:
-        # All sides take turns at one Kafka, so a shorter warm-up favours none.
-        warming = replace(context, scale=context.scale * WARM_UP_SHARE)
         shared = SharedKafka(context)
         stack.callback(shared.stop)
+        warming = replace(context, scale=context.scale * WARM_UP_SHARE)
         targets = {BRIDGE: fleet.bridged(stack, warming, BRIDGED.kind, shared, ROUND_S)}
-        kafka = targets[BRIDGE].nodes[-1]
+        kafka = shared.node()
         for column, setup in ((LINK, MAINSTEM_DEFAULT), (LINK_NO_FSYNC, MAINSTEM)):
             (node,) = stack.enter_context(running(context, setup, binary_of("BROKER_BINARY"), ROUND_S)).nodes
             fleet.create_topic([node])
-            link.add(node, "--url", f"kafka://127.0.0.1:{kafka.kafka_port}", "--out", fleet.TOPIC)
+            link.add(node, "--url", f"kafka://127.0.0.1:{kafka.kafka_port}", "--out", TOPIC)
             devices = fleet.anonymous_devices(stack, context, [node.mqtt_port], kafka.kafka_port)
             targets[column] = Target(context, [node, kafka], None, ROUND_S, devices)
         for round_ in range(context.rounds):

@@ -13,7 +13,8 @@ from harness.bad_line import BadLine
 from ..core import process, targets, topics
 from ..core.context import CLIENT_SLACK_S, ClientError, Context
 from ..speed import fleet
-from ..speed.brokers import NO_FSYNC, Values, binary_of
+from ..speed.brokers import NO_FSYNC, Values, binary_of, directory
+from ..speed.devices import TOPIC
 from . import link
 from .sections import ALLOWED, BACKLOGS, MEMORY, OF_ALLOWED, RATE
 
@@ -46,7 +47,7 @@ def measure(context: Context, scheme: str, row: str) -> dict[str, Values]:
         fill(local, count)
         consumer = stack.enter_context(closing(Consumer({**client(remote), "group.id": "bench"})))
         before_mib = process.resident_mib(local.pid)
-        out = [fleet.TOPIC] if scheme == "kafka" else [f"{fleet.TOPIC}/#", "--max-inflight", str(MQTT_WINDOW)]
+        out = [TOPIC] if scheme == "kafka" else [f"{TOPIC}/#", "--max-inflight", str(MQTT_WINDOW)]
         link.add(local, "--url", f"{scheme}://127.0.0.1:{line_port}", "--from", "earliest", "--out", *out)
         rate, peak_mib = follow(consumer, local, count)
         check(consumer, count)
@@ -56,10 +57,10 @@ def measure(context: Context, scheme: str, row: str) -> dict[str, Values]:
 
 
 def start(stack: ExitStack, context: Context, *settings: str) -> Any:
-    node = targets.Mainstem(fleet.directory(context), binary_of("BROKER_BINARY"), (*NO_FSYNC, *settings))
+    node = targets.Mainstem(directory(context), binary_of("BROKER_BINARY"), (*NO_FSYNC, *settings))
     stack.callback(node.erase)
     fleet.started(stack, node)
-    topics.create(node.kafka_port, fleet.TOPIC, {})
+    topics.create(node.kafka_port, TOPIC, {})
     return node
 
 
@@ -72,7 +73,7 @@ def fill(node: Any, count: int) -> None:
     producer, values = Producer({**client(node), "enable.idempotence": True}), random.Random(1)
     for number in range(count):
         payload = f"{number:08}{values.randbytes(PAYLOAD_BYTES // 2 - 4).hex()}"
-        producer.produce(fleet.TOPIC, payload, fleet.DEVICES[number % len(fleet.DEVICES)])
+        producer.produce(TOPIC, payload, fleet.DEVICES[number % len(fleet.DEVICES)])
         if number % 50_000 == 0:
             producer.flush()
     producer.flush()
@@ -83,7 +84,7 @@ def follow(consumer: Consumer, local: Any, count: int) -> tuple[float, float]:
     began, changed, arrived, peak_mib = 0.0, time.monotonic(), 0, 0.0
     while arrived < count:
         time.sleep(LOOK_EVERY_S)
-        _, end = consumer.get_watermark_offsets(TopicPartition(fleet.TOPIC, 0), CLIENT_SLACK_S)
+        _, end = consumer.get_watermark_offsets(TopicPartition(TOPIC, 0), CLIENT_SLACK_S)
         peak_mib = max(peak_mib, process.resident_mib(local.pid))
         if end > arrived:
             arrived, changed = end, time.monotonic()
@@ -94,7 +95,7 @@ def follow(consumer: Consumer, local: Any, count: int) -> tuple[float, float]:
 
 
 def check(consumer: Consumer, count: int) -> None:
-    consumer.assign([TopicPartition(fleet.TOPIC, 0, 0)])
+    consumer.assign([TopicPartition(TOPIC, 0, 0)])
     for first in range(0, count, 10_000):
         expected = range(first, min(first + 10_000, count))
         records = consumer.consume(len(expected), CLIENT_SLACK_S)
