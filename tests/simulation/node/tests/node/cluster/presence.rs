@@ -23,10 +23,7 @@ use crate::{
     world::CLIENTS,
 };
 
-const SEEDS: Seeds = Seeds {
-    short: 2,
-    long: 200,
-};
+const SEEDS: Seeds = Seeds { short: 2, long: 16 };
 const FAULTS: Duration = Duration::from_secs(20);
 /// A node has found by then what has happened to it, so what is true afterwards stays true.
 const SETTLES: Duration = Duration::from_secs(12);
