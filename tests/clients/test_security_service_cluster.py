@@ -1,9 +1,10 @@
 """The rights of a login on three nodes and through a gateway, and a fleet that logs in at once."""
 
-import asyncio
 import json
 import resource
+import socket
 import subprocess
+from contextlib import suppress
 
 import pytest
 from confluent_kafka import Producer
@@ -108,36 +109,6 @@ def test_a_gateway_relays_the_rights_of_the_present_login(cluster, service):
         assert errors(connection.call("ListOffsets v1", **offsets)) == {TOPIC_AUTHORIZATION_FAILED}
 
 
-async def storm(nodes):
-    """Like a device, each connects again until it is admitted."""
-
-    async def log_in(number):
-        node, name = nodes[number % len(nodes)], f"fleet-{number}"
-        while True:
-            reader, writer = await asyncio.open_connection(node.host, node.mqtt_port)
-            writer.write(connect_packet(name, user=name, password=PASSWORD))
-            connack = await reader.read(4)
-            if connack == b"\x20\x02\0\0":
-                return writer
-            assert connack in (b"", b"\x20\x02\0\3"), "a device is told that its password is wrong"
-            writer.close()
-
-    writers = await asyncio.gather(*map(log_in, range(FLEET)))
-    for writer in writers:
-        writer.close()
-
-
-@pytest.mark.parametrize("count", [1, 3])
-def test_a_fleet_logs_in_at_once_on_few_connections_to_the_service(cluster, service, count):
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    service.default, service.delay_s = (200, json.dumps({"result": "allow", "acl": {"pub": ["f"]}}).encode()), 0.02
-    opened, service.requests = len(service.connections), []
-    asyncio.run(storm(cluster.members[:count]))
-    service.default, service.delay_s = (404, b""), 0.0
-    assert len({request["username"] for request in service.requests}) == FLEET
-    assert len(service.connections) - opened < FLEET / 10
-
-
 def test_a_will_and_a_retained_message_outlive_their_node_and_the_service(cluster, service):
     first, second, third = cluster.members
     cluster.create_topic("left", 1)
@@ -152,3 +123,39 @@ def test_a_will_and_a_retained_message_outlive_their_node_and_the_service(cluste
     assert Site(third, "late").subscriber(ADMIN, "left/d/state").message().retain
     assert len(service.requests) == calls
     first.start()
+    cluster.wait_formed()
+
+
+def storm(nodes):
+    """All send their CONNECT before the first reads. Like a device, each comes again until it is admitted."""
+    waiting, admitted = range(FLEET), []
+    while waiting:
+        sockets = {}
+        for number in waiting:
+            node, name = nodes[number % len(nodes)], f"fleet-{number}"
+            sockets[number] = socket.create_connection((node.host, node.mqtt_port), 90)
+            sockets[number].sendall(connect_packet(name, user=name, password=PASSWORD))
+        waiting = []
+        for number, connection in sockets.items():
+            connack = b""
+            with suppress(ConnectionError):
+                connack = connection.recv(4)
+            if connack == b"\x20\x02\0\0":
+                admitted.append(connection)
+                continue
+            assert connack in (b"", b"\x20\x02\0\3"), "a device is told that its password is wrong"
+            waiting.append(number)
+            connection.close()
+    for connection in admitted:
+        connection.close()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_fleet_logs_in_at_once_on_few_connections_to_the_service(cluster, service, count):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    service.default, service.delay_s = (200, json.dumps({"result": "allow", "acl": {"pub": ["f"]}}).encode()), 0.02
+    opened, service.requests = len(service.connections), []
+    storm(cluster.members[:count])
+    service.default, service.delay_s = (404, b""), 0.0
+    assert len({request["username"] for request in service.requests}) == FLEET
+    assert len(service.connections) - opened < FLEET / 10

@@ -33,6 +33,9 @@ const WAITING_MAX: usize = 10_000;
 const WAITING_BYTES_MAX: usize = 32 << 20;
 /// A login is answered within this share of its time, so that its client learns why it has failed.
 const LOGIN_TIME_SHARE: f64 = 0.9;
+/// Of that time it waits at most this share for its turn. Under overload, every turn would otherwise go
+/// to a login that has no time left for its call.
+const WAIT_TIME_SHARE: f64 = 0.7;
 const DURATION_BUCKETS_S: [f64; 10] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0];
 
 /// Posts JSON to the login service, and returns the status and at most [`ANSWER_BYTES_MAX`] of body.
@@ -192,7 +195,9 @@ impl Service {
             Protocol::Kafka | Protocol::Admin => core.config.security.login_timeout_ms,
         });
         let asked = async {
-            let turn = self.turn(request.len()).await?;
+            let wait = limit.mul_f64(WAIT_TIME_SHARE);
+            let turn = core.env.timeout(wait, self.turn(request.len())).await;
+            let turn = turn.unwrap_or(Err(Failure::ServiceSlow))?;
             if let Some(answer) = self.cached(&key) {
                 return Ok(answer);
             }
