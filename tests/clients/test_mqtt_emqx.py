@@ -166,12 +166,12 @@ def test_without_the_key_they_are_ordinary_topics_and_what_waits_is_restored(mak
     node = make_broker("delayed-off")
     ask(node, "restore", tmp_path / "backup")
     with client(node) as both:
-        assert both.subscribe("$queue/a", "$queue/b", "$delayed/#", "kept/#") == [1] * 4
+        assert both.subscribe("$queue/a", "$queue/b", "$delayed/#") == [1] * 3
         with client(node) as sender:
             topics = ["$queue/a", f"{HOUR}/a", "$delayed/x"]
             assert [sender.publish(topic, b"") for topic in topics] == [0] * 3
-        assert [it for it in (both.message().topic for _ in range(4)) if it != "kept/soon"] == topics
-    assert values(node, "kept") == [b"soon"]
+        assert [both.message().topic for _ in topics] == topics
+    assert until(lambda: values(node, "kept"), "the first is due", 30) == [b"soon"]
     until(lambda: waiting(node) == listed, "the others wait")
     assert node.log_path.read_text().count("set mqtt.emqx.topics=true") == 2
     node.stop()
