@@ -27,7 +27,8 @@ curl -H 'Accept: application/openmetrics-text' 127.0.0.1:9404/metrics
 Most metrics describe one node and can be summed over nodes. Mind these points in your queries:
 
 - Use `max` for the `mainstem_cluster_` gauges. The active controller reports them, and other nodes report 0.
-- Use `max` for `mainstem_topics`, `mainstem_mqtt_retained_messages` and the `mainstem_gateways_` metrics. Every node
+- Use `max` for `mainstem_topics`, `mainstem_mqtt_retained_messages`, the two `mainstem_mqtt_delayed_` gauges
+  and the `mainstem_gateways_` metrics. Every node
   reports them for the whole cluster.
 - Use `max by (group)` for `mainstem_consumer_group_lag_records`. The group's coordinator reports it, for up to 1,000
   groups. A partition whose leader does not respond may be left out.
