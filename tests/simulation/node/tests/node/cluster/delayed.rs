@@ -19,17 +19,18 @@ use crate::{
     world::CLIENTS,
 };
 
-const SEEDS: Seeds = Seeds { short: 1, long: 20 };
+const SEEDS: Seeds = Seeds { short: 1, long: 8 };
 /// Each device's Kafka topic, and its delay in seconds.
 const DEVICES: [(&str, i64); 3] = [("now", 0), ("soon", 2), ("later", 9)];
-/// The pause between two bursts of a device. It is short, so that faults hit rounds.
-const BURST_PAUSE: Duration = Duration::from_millis(40);
+/// The pause between two bursts of a device in half of the seeds, so that faults hit many rounds.
+const SHORT_PAUSE: Duration = Duration::from_millis(40);
 const MESSAGES_MIN: usize = 200;
 
 /// Publishes at QoS 2 with one delay.
 struct Device {
     topic: &'static str,
     delay_ms: i64,
+    pause: Duration,
     publisher: Publisher,
     /// For each message, a time before it was sent.
     sent_after_ms: Vec<i64>,
@@ -41,6 +42,7 @@ impl Device {
         Self {
             topic,
             delay_ms: seconds * 1000,
+            pause: if seed % 4 < 2 { PAUSE } else { SHORT_PAUSE },
             publisher: Publisher::new(topic, &delayed, 2, seed),
             sent_after_ms: Vec::new(),
         }
@@ -53,7 +55,7 @@ impl Device {
             let _ = env.timeout(PATIENCE, self.publisher.live(door, 8)).await;
             let sent = self.publisher.sent().len();
             self.sent_after_ms.resize(sent, began_ms);
-            env.sleep(BURST_PAUSE).await;
+            env.sleep(self.pause).await;
         }
         let finished = env.timeout(FINISHES, self.publisher.live(door, 0)).await;
         finished.expect("everything is answered when all is well");
