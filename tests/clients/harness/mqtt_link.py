@@ -28,7 +28,7 @@ class MosquittoServer:
     host = "127.0.0.1"
 
     def __init__(self, directory: Path, *lines: str) -> None:
-        (self.mqtt_port,) = free_ports(1)  # type: ignore[no-untyped-call]
+        (self.mqtt_port,) = free_ports(1)
         self.config, self.database = directory / "mosquitto.conf", directory / "mosquitto.db"
         own = [f"listener {self.mqtt_port} {self.host}", "allow_anonymous true", f"user {getpass.getuser()}"]
         own += ["max_queued_messages 0", "persistence true", f"persistence_location {directory}/"]
@@ -65,7 +65,7 @@ def mosquitto(directory: Path, *lines: str) -> Iterator[MosquittoServer]:
 
 @contextmanager
 def device(target: object) -> Iterator[Any]:
-    client: Any = Device(target).start()  # type: ignore[no-untyped-call]
+    client: Any = Device(target).start()
     try:
         yield client
     finally:
