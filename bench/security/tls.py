@@ -48,9 +48,16 @@ def run(context: Context) -> None:
         messages(context, columns)
 
 
+def client_tls(context: Context) -> ssl.SSLContext:
+    """With OpenSSL's own first key exchange, whatever the machine's openssl.cnf prefers."""
+    tls = ssl.create_default_context(cafile=init(context) / "ca.pem")
+    tls.set_ecdh_curve("X25519")
+    return tls
+
+
 def idle_connections(context: Context, target: Target) -> dict[str, float]:
     """In a process of its own."""
-    tls = ssl.create_default_context(cafile=init(context) / "ca.pem") if target.tls_port else None
+    tls = client_tls(context) if target.tls_port else None
     count = int(CONNECTIONS * context.scale)
     with ExitStack() as opened:
         target.broker.start()  # type: ignore[no-untyped-call]
@@ -67,7 +74,7 @@ def idle_connections(context: Context, target: Target) -> dict[str, float]:
 
 def handshakes(context: Context, target: Target) -> dict[str, float]:
     """No session is resumed."""
-    tls = ssl.create_default_context(cafile=init(context) / "ca.pem") if target.tls_port else None
+    tls = client_tls(context) if target.tls_port else None
     count = max(1, int(HANDSHAKES * context.scale))
     before = process.cpu_seconds(target.broker.pid)
     for number in range(count):
