@@ -11,6 +11,7 @@ use std::{
 use mainstem_broker::{Caller, Protocol, mqtt_api::Error};
 use mainstem_env::Clock as _;
 use mainstem_links::{AddOptions, LinkSpec, api::State};
+use mainstem_record::{Batches, records};
 use mainstem_simulation::{
     ChaosOptions, Dice, Fault, FaultClass, HostId, LinkOptions, Seeds, SimFs, Step, World, schedule,
 };
@@ -105,44 +106,68 @@ impl Side {
         }
     }
 
-    /// Its log of [`TOPIC`].
-    async fn log(&self) -> Vec<String> {
+    /// The payloads in its log of [`TOPIC`], each with the client id that has published it.
+    async fn read(&self) -> Result<Vec<(String, String)>, Gone> {
+        let mut leader = Kafka::leading(&self.door, TOPIC, &[]).await?;
+        let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap()).into_owned();
+        let (mut all, mut next) = (Vec::new(), 0);
+        loop {
+            let (batches, end) = leader.fetch(TOPIC, next).await?.map_err(|_| Gone)?;
+            if next >= end {
+                return Ok(all);
+            }
+            for (header, batch) in Batches::new(batches).flatten() {
+                next = header.next_offset().0;
+                if header.attributes.is_control() {
+                    continue;
+                }
+                for record in records(&batch, 1 << 20).unwrap().iter() {
+                    let record = record.unwrap();
+                    all.push((
+                        text(record.value),
+                        text(record.headers.last(b"mqtt.client")),
+                    ));
+                }
+            }
+        }
+    }
+
+    /// What its log has of the messages of the device at `origin`.
+    async fn log(&self, origin: &str) -> Vec<String> {
         let env = &self.door.clients;
         for _ in 0..HEALS.as_secs() {
-            let read = async {
-                let mut leader = Kafka::leading(&self.door, TOPIC, &[]).await?;
-                leader.read_all(TOPIC).await
-            };
-            if let Ok(Ok(records)) = env.timeout(PATIENCE, Box::pin(read)).await {
-                return records.into_values().collect();
+            if let Ok(Ok(mut all)) = env.timeout(PATIENCE, Box::pin(self.read())).await {
+                let name = self.name;
+                let echo = all
+                    .iter()
+                    .find(|(text, by)| text.starts_with(name) && by != name);
+                assert_eq!(echo, None, "the {name} got an echo");
+                all.retain(|(text, _)| text.starts_with(origin));
+                return all.into_iter().map(|(text, _)| text).collect();
             }
             env.sleep(LOOK).await;
         }
         panic!("the log of the {} cannot be read", self.name);
     }
 
-    /// Waits until `other` has all of this side's messages. Returns how many copies of them it has.
-    async fn check_copied_to(&self, other: &Self) -> usize {
+    /// Waits until `other` has all of this side's messages. Returns how many repeats the link has added.
+    async fn check_copied_to(&self, other: &Self) -> isize {
         let env = &self.door.clients;
-        let own = |log: Vec<String>| log.into_iter().filter(|it| it.starts_with(self.name));
         let deadline = env.now() + HEALS;
         loop {
-            let source: Vec<_> = own(self.log().await).collect();
-            let stored: BTreeSet<_> = source.iter().collect();
-            assert_eq!(stored.len(), source.len(), "the {} got an echo", self.name);
-            assert!(self.acknowledged.iter().all(|it| stored.contains(it)));
-            let copies: Vec<_> = own(other.log().await).collect();
-            let mut seen = BTreeSet::new();
-            let first = copies.iter().filter(|it| seen.insert(*it));
-            for (copy, original) in first.zip(&source) {
+            let (source, copies) = (self.log(self.name).await, other.log(self.name).await);
+            // A failover can store a publish of QoS 1 twice at its own side too.
+            let (stored, arrived) = (first_arrivals(&source), first_arrivals(&copies));
+            assert!(self.acknowledged.iter().all(|it| stored.contains(&it)));
+            for (copy, original) in arrived.iter().zip(&stored) {
                 assert_eq!(
                     copy, original,
                     "missing or out of order at the {}",
                     other.name
                 );
             }
-            if seen.len() == source.len() {
-                return copies.len();
+            if arrived.len() == stored.len() {
+                return copies.len().cast_signed() - source.len().cast_signed();
             }
             assert!(
                 env.now() < deadline,
@@ -152,6 +177,11 @@ impl Side {
             env.sleep(LOOK * 2).await;
         }
     }
+}
+
+fn first_arrivals(log: &[String]) -> Vec<&String> {
+    let mut seen = BTreeSet::new();
+    log.iter().filter(|text| seen.insert(*text)).collect()
 }
 
 /// Faults of all nodes, and outages of the line in one direction or both.
@@ -339,17 +369,13 @@ fn run(seed: u64, protocol: Protocol) -> usize {
 
 /// All has arrived, and without faults each further message arrives once.
 async fn check(from: &mut Side, to: &Side) {
-    let copies = from.check_copied_to(to).await;
-    let (published, acknowledged) = (from.next, from.acknowledged.len());
+    let repeats = from.check_copied_to(to).await;
+    let acknowledged = from.acknowledged.len();
     from.publish_until(|it| it.acknowledged.len() >= acknowledged + 10)
         .await;
     from.door.clients.sleep(LOOK * 2).await;
-    let more = from.check_copied_to(to).await - copies;
-    assert!(
-        more as u64 <= from.next - published,
-        "{more} copies at the {}",
-        to.name
-    );
+    let then = from.check_copied_to(to).await;
+    assert_eq!(then, repeats, "further copies at the {}", to.name);
 }
 
 #[test]
