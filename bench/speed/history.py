@@ -4,6 +4,7 @@ import struct
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from socket import socket
 from typing import Any
 
@@ -13,7 +14,7 @@ from .brokers import REPACKED, Target, Values
 from .devices import TOPIC
 from .readings import enable_repacking, reading, seal, wait_for, wait_repacked
 
-READINGS, DEVICES = 300_000, 2000
+READINGS, DEVICES = 200_000, 2000
 # What a fleet of 10,000 messages a second puts into one batch.
 BURST = 10
 REPEATS, SINGLE_DEVICES = 3, 100
@@ -25,6 +26,11 @@ PACKET_BYTES = ID_AT + 2 + PAYLOAD_BYTES
 
 def topic_of(number: int) -> str:
     return f"{TOPIC}/device-{number % DEVICES:04}"
+
+
+@cache
+def first_readings(count: int) -> list[bytes]:
+    return [reading(number) for number in range(count)]
 
 
 def persistent(node: Any, client_id: str) -> socket:
@@ -109,7 +115,7 @@ class History:
 
 def load(target: Target) -> Values:
     (node,) = target.nodes
-    history = History(node, [reading(number) for number in range(int(READINGS * target.context.scale))])
+    history = History(node, first_readings(int(READINGS * target.context.scale)))
     history.write(is_repacked=target.setup == REPACKED)
     return {
         **timed(target, "catch_up", [history.catch_up(number) for number in range(REPEATS)]),
