@@ -348,7 +348,10 @@ fn run(seed: u64, protocol: Protocol) -> usize {
         };
         if protocol == Protocol::Kafka {
             // Reading creates the topic.
-            tokio::join!(Box::pin(site.log()), Box::pin(centre.log()));
+            tokio::join!(
+                Box::pin(site.log(site.name)),
+                Box::pin(centre.log(centre.name))
+            );
         }
         Box::pin(add_link(&nodes, at, spec)).await;
         let stops = Cell::new(false);
