@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use super::metrics::RepackMetrics;
 use crate::core::Core;
 
-/// Bytes of a merged batch before compression. Larger ones save little more, and a reader of one MQTT
+/// Bytes of a merged batch before compression. Larger ones save a little more, but a reader of one MQTT
 /// topic unpacks a whole batch for each of its records.
-const BATCH_BYTES_MAX: usize = 16 << 10;
+const BATCH_BYTES_MAX: usize = 4 << 10;
 /// A smaller segment is not worth a metadata command.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 /// An active segment of this size and age is rolled, so that a slow topic is repacked too.
