@@ -168,7 +168,10 @@ const PROTOCOL: &[&str] = &[
 const CONFINED: &[(&str, &[&str])] = &[
     ("rocksdb", &["mainstem-metadata"]),
     ("openraft", &["mainstem-metadata"]),
-    ("kafka-protocol", &["mainstem-kafka", "mainstem-fuzz"]),
+    (
+        "kafka-protocol",
+        &["mainstem-kafka", "mainstem-links", "mainstem-fuzz"],
+    ),
     ("tokio-tungstenite", &["mainstem-mqtt"]),
     ("hmac", &["mainstem-peers"]),
     ("sha2", &["mainstem-peers"]),
