@@ -53,7 +53,7 @@ impl<'a> LocalTopic<'a> {
                 created.map_err(|error| blocked(&format!("failed to create it: {error}")))?
             }
         };
-        if topic.internal {
+        if topic.is_brokers_own() {
             return Err(blocked("it is internal"));
         }
         let (config, now) = (core.topic_config(&topic), link.remote.env.wall_ms());
