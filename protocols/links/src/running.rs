@@ -119,7 +119,7 @@ impl Running {
         let env = &self.remote.env;
         let (mut back_off, mut caution) = (BACK_OFF_MIN, mqtt::Caution::default());
         loop {
-            let failure = match (self.selection.check(), Kind::of(&self.link.spec)) {
+            let failure = match (self.check(), Kind::of(&self.link.spec)) {
                 (Err(failure), _) => failure,
                 (Ok(()), Kind::Mqtt) => Box::pin(mqtt::run(self, &mut caution)).await,
                 (Ok(()), Kind::Kafka) => Box::pin(kafka::run(self)).await,
@@ -135,6 +135,15 @@ impl Running {
                 Err(_) => BACK_OFF_MAX.min(back_off * 2),
             };
         }
+    }
+
+    /// Whether an attempt may begin. Until the users are loaded, an ACL that denies a role misses the link.
+    fn check(&self) -> Result<(), Failure> {
+        let security = self.broker.security();
+        if security.is_some_and(|it| !it.users().is_loaded()) {
+            return Err(Failure::retry("the users of this node are not loaded yet"));
+        }
+        self.selection.check()
     }
 
     /// Records the end of an attempt. Returns whether its connection had worked.
