@@ -127,7 +127,10 @@ impl<'a> Decoder<'a> {
         };
         let Some(view) = &self.selection.view else {
             let mark = (MARK_HEADER.as_bytes(), Some(self.selection.mark.as_bytes()));
-            if record.headers.iter().any(|header| header == mark) {
+            // In any other topic, an application has copied the header to a record of its own.
+            if record.headers.iter().any(|header| header == mark)
+                && self.selection.inbound.iter().any(|it| **it == *self.topic)
+            {
                 return None;
             }
             let is_hidden = is_mqtt

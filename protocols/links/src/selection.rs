@@ -25,6 +25,8 @@ pub(crate) struct Selection {
     pub(crate) view: Option<LinkView>,
     /// The topics of a Kafka link.
     topics: BTreeSet<String>,
+    /// The local names of `--in`.
+    pub(crate) inbound: Vec<String>,
 }
 
 impl Selection {
@@ -56,6 +58,7 @@ impl Selection {
             caller,
             view,
             topics,
+            inbound: prefixed(&spec.local_prefix, &spec.inbound),
         }
     }
 
