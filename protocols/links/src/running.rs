@@ -191,7 +191,7 @@ impl Running {
             },
             last_error: attempts.last_failure.as_ref().map(|it| it.reason.clone()),
             blocked_record: blocked.and_then(|failure| failure.record.clone()),
-            lag_records: unread.map(|unread| unread + pending + attempts.inbound_lag),
+            lag_records: unread.map(|it| (it + pending).saturating_add(attempts.inbound_lag)),
             lag_seconds: unread.map(|_| age_ms.unsigned_abs() / 1000),
             sent: Some(self.counters.sent.get()),
             received: Some(self.counters.received.get()),

@@ -195,19 +195,39 @@ impl<'a> Consumer<'a> {
         }
         loop {
             let (leader, response) = self.cluster.next::<FetchRequest>().await?;
-            if !self.take(leader, &response).await? {
+            // Also before the copy, which may block the link.
+            self.report_lag(&response);
+            let has_advanced = self.take(leader, &response).await?;
+            self.report_lag(&response);
+            if !has_advanced {
                 self.link.remote.env.sleep(IDLE_PAUSE).await;
             }
             if unanswered.remove(&leader) && unanswered.is_empty() {
                 patience.works();
             }
-            self.link.inbound_lag(
-                self.lags
-                    .values()
-                    .fold(0, |sum, lag| lag.saturating_add(sum)),
-            );
             self.fetch(leader, FETCH_WAIT_MS)?;
         }
+    }
+
+    /// Compares the positions with the ends in `response`.
+    fn report_lag(&mut self, response: &FetchResponse) {
+        for topic in &response.responses {
+            let name = topic.topic.0.as_str();
+            for data in topic.partitions.iter().filter(|it| it.error_code == 0) {
+                let index = data.partition_index;
+                let Some(position) = self.link.remote_position(name, index) else {
+                    continue;
+                };
+                let lag = data.last_stable_offset.saturating_sub(position.offset);
+                match u64::try_from(lag) {
+                    Ok(lag @ 1..) => self.lags.insert((name.to_owned(), index), lag),
+                    _ => self.lags.remove(&(name.to_owned(), index)),
+                };
+            }
+        }
+        let lags = self.lags.values();
+        let total = lags.fold(0, |sum, lag| lag.saturating_add(sum));
+        self.link.inbound_lag(total);
     }
 
     fn fetch(&mut self, leader: i32, wait_ms: i32) -> Result<(), Failure> {
@@ -263,11 +283,6 @@ impl<'a> Consumer<'a> {
                 let position = self.take_partition(leader, name, data, before).await?;
                 has_advanced |= position.offset > before.offset;
                 self.link.set_remote_position(name, index, position);
-                let lag = data.last_stable_offset.saturating_sub(position.offset);
-                match u64::try_from(lag) {
-                    Ok(lag @ 1..) => self.lags.insert((name.to_owned(), index), lag),
-                    _ => self.lags.remove(&(name.to_owned(), index)),
-                };
             }
         }
         Ok(has_advanced)
