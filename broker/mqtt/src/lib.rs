@@ -32,7 +32,7 @@
 //! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
 //!   retained message, before the live ones (`retained/join.rs`, `session/inbox/overtakers.rs`). If the join
 //!   times out, it comes late, unless a live one has replaced it (`session/late_join.rs`).
-//! - I-MQTT-9: in `mqtt.presence`, a client's `connected` and `disconnected` alternate in the order of its
+//! - I-MQTT-11: in `mqtt.presence`, a client's `connected` and `disconnected` alternate in the order of its
 //!   connections, and once faults have ended the last one is true (`presence/ledger.rs`).
 
 pub mod backup;

@@ -13,7 +13,7 @@
 //!   round.rs     publishes the due messages of one lane, once
 //! ```
 //!
-//! I-MQTT-10: a delayed message that is stored and not cancelled is appended to its topic once, not before it
+//! I-MQTT-12: a delayed message that is stored and not cancelled is appended to its topic once, not before it
 //! is due by the leader's clock, and behind the messages of that topic that were due earlier.
 
 mod accept;

@@ -1,4 +1,4 @@
-//! Publishing the due messages of one lane, once (I-MQTT-10).
+//! Publishing the due messages of one lane, once (I-MQTT-12).
 //!
 //! ```text
 //! intent: their partitions ──> appends, each under a QoS 2 identity ──> tombstones

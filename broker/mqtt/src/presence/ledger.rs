@@ -1,7 +1,7 @@
 //! The last record of each client in one partition of `mqtt.presence`, and the records that may follow it. Pure.
 //!
 //! Events may repeat or be missing, since their appends are retried and their nodes die. Records alternate
-//! all the same (I-MQTT-9): a repeat is skipped, and a connection without an end gets one before the next begins.
+//! all the same (I-MQTT-11): a repeat is skipped, and a connection without an end gets one before the next begins.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 

@@ -1,5 +1,5 @@
 //! Delayed publishes while nodes are killed, stopped and cut off: each is published once, in order, and none
-//! early (I-MQTT-10). No clock is set, because a delay is measured by the clocks of two nodes.
+//! early (I-MQTT-12). No clock is set, because a delay is measured by the clocks of two nodes.
 
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Presence (I-MQTT-9) while nodes die, stall and lose each other, and devices move between them.
+//! Presence (I-MQTT-11) while nodes die, stall and lose each other, and devices move between them.
 
 use std::{cell::Cell, collections::BTreeMap, sync::Arc, time::Duration};
 
