@@ -203,6 +203,8 @@ def test_reading_needs_the_topic_or_a_filter_rule(secured):
     assert may_read(resource="topic", name=TOPIC) and may_read(resource="mqtt", name="$presence/pump")
     site.deny(whole, "read", "$presence/pump")
     assert not may_read(resource="topic", name=TOPIC)
+    assert not may_read(resource="mqtt", name="$SYS/brokers/1/clients/pump/connected")
+    assert may_read(resource="mqtt", name="$SYS/brokers/1/clients/valve/connected")
 
 
 @pytest.mark.parametrize("has_records", [True, False], ids=["store", "file"])

@@ -60,6 +60,12 @@ pub fn alias(name: &str, value: &[u8]) -> Option<String> {
     (alias.len() <= TOPIC_BYTES_MAX).then_some(alias)
 }
 
+/// The own topic of the record that [`alias`] has named.
+pub fn name_of_alias(alias: &str) -> Option<String> {
+    let client = alias.split('/').nth(4)?;
+    Some(format!("{LEVEL}/{client}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -79,6 +85,7 @@ mod tests {
         let found = alias("$presence/a%2Fb", value);
         let expected = "$SYS/brokers/12/clients/a%2Fb/connected";
         assert_eq!(found.as_deref(), Some(expected));
+        assert_eq!(name_of_alias(expected).as_deref(), Some("$presence/a%2Fb"));
         assert_eq!(alias("$presence/a", b""), None);
     }
 }

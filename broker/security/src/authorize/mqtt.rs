@@ -24,7 +24,7 @@ use crate::{
 
 /// One subject's rules over MQTT at one version: immutable, Send + Sync, pure. Nothing here audits.
 /// `topic` is the MQTT topic, `stored_in` the name of the Kafka topic of its record. No method that
-/// returns `bool` for a topic allocates.
+/// returns `bool` for a topic allocates, except for an alias of presence.
 #[derive(Debug, Clone)]
 pub struct MqttRights {
     version: u64,
@@ -207,6 +207,16 @@ impl MqttRights {
             && let Some(is_allowed) = listed(list)
         {
             return Verdict::Login(is_allowed);
+        }
+        // Without a rule of its own, an alias must not be a way around a denial under `$presence`.
+        if levels.0 == SYS
+            && stored_in == Some(PRESENCE_TOPIC)
+            && first.is_none()
+            && on_filter(Allow).is_none()
+            && let Some(own) = presence::name_of_alias(topic)
+            && !self.record(operation, &own, stored_in).is_allowed()
+        {
+            return self.record(operation, &own, stored_in);
         }
         let rule = first
             .or_else(|| {
@@ -403,7 +413,10 @@ impl MqttRights {
     /// A topic Allow, if all Kafka topics that publishes to `asked` go to are allowed.
     fn topic_allows_covering(&self, asked: &str) -> Option<&Rule> {
         if self.routing.is_presence(asked) {
-            return self.topic_rule(Allow, PRESENCE_TOPIC);
+            let is_denied = !presence::is_name(asked)
+                && (self.filter_rule(Deny, presence::NAMES, filter::overlaps)).is_some();
+            let allow = self.topic_rule(Allow, PRESENCE_TOPIC);
+            return allow.filter(|_| !is_denied);
         }
         let mut allow = match self.routing.route_covering(asked) {
             Some(_) => None,
