@@ -132,6 +132,10 @@ impl<'a> Round<'a> {
         if hub.is_will_revoked(&caller, envelope.user.as_ref()) {
             return Err(Rejection::NotAuthorized.into());
         }
+        // Presence may have been switched on while it waited.
+        if crate::presence::is_reserved(&hub.core, topic) {
+            return Err(Rejection::NotAuthorized.into());
+        }
         // Its rights were checked when it was accepted.
         let mut destination = hub.publisher.destination(&caller, topic, None).await?;
         let earlier = earlier.and_then(|it| Some((*it.partitions.get(&id)?, it.since_ms)));
