@@ -207,6 +207,25 @@ def test_reading_needs_the_topic_or_a_filter_rule(secured):
     assert may_read(resource="mqtt", name="$SYS/brokers/1/clients/valve/connected")
 
 
+def test_what_a_client_has_published_under_presence_is_hidden_once_it_is_on(make_broker):
+    node = make_broker("presence-forged")
+    api, real = Api(node), Device(node, "real").start()
+    forged = {"event": "connected", "node": 1, "seq": 0, "ts": 1, "clientid": "forged", "username": None}
+    forged |= {"ipaddress": "10.0.0.1", "proto_ver": 5, "connected_at": 1}
+    assert real.publish("$presence/forged", json.dumps(forged).encode(), retain=True) == 0
+    assert switch(node, "true") == 200
+    until(lambda: api.get_status("/mqtt/presence", client="real") == 200, "the record of a connected client")
+    assert api.get_status("/mqtt/presence", client="forged") == 404
+    for topic_filter in ("$presence/#", "$replay/1h/$presence/#"):
+        watcher = Device(node, "").start()
+        watcher.subscribe(topic_filter, qos=1)
+        assert [one.topic for one in watcher.expect(1)] == ["$presence/real"]
+        assert watcher.settled() == []
+        watcher.drop()
+    real.drop()
+    node.stop()
+
+
 @pytest.mark.parametrize("has_records", [True, False], ids=["store", "file"])
 def test_a_restore_shows_no_client_as_connected(make_broker, make_store, tmp_path, has_records):
     old = make_broker(f"presence-old-{has_records}", SETTINGS)

@@ -163,6 +163,7 @@ impl OwnFilters {
             image: &image,
             decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
             metrics: &hub.metrics,
+            core: &hub.core,
         };
         let mut scratch = Scratch::default();
         inspect(&how, &chunk, from, &mut String::new(), |scanned| {
@@ -309,6 +310,7 @@ impl OwnFilters {
             image: &image,
             decompressed_bytes_max: deliverer.core.config.storage.decompressed_batch_bytes_max,
             metrics: &deliverer.metrics,
+            core: &deliverer.core,
         };
         let now_ms = deliverer.core.env.wall_ms();
         let mut scratch = Scratch::default();

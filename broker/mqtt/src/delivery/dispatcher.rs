@@ -188,6 +188,7 @@ fn plan_round(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut B
             image: &image,
             decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
             metrics: &hub.metrics,
+            core: &hub.core,
         };
         scan(&how, chunk, from, topic, |scanned| {
             if records >= ROUND_RECORDS_MIN && plan.is_full() {

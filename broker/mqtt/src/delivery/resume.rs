@@ -63,6 +63,7 @@ impl Deliverer {
             image: &image,
             decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
             metrics: &self.metrics,
+            core: &self.core,
         };
         let mut found = None;
         scan(&how, &chunk, offset, &mut String::new(), |scanned| {

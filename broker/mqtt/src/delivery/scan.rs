@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use mainstem_broker_core::Core;
 use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, View, presence};
 use mainstem_log::Chunk;
 use mainstem_metadata::Image;
@@ -25,6 +26,8 @@ pub(crate) struct Scan<'a> {
     pub(crate) decompressed_bytes_max: usize,
     /// Where to count what cannot be read.
     pub(crate) metrics: &'a MqttMetrics,
+    /// Tells whether presence is on.
+    pub(crate) core: &'a Core,
 }
 
 /// One record.
@@ -167,7 +170,10 @@ fn scan_batch(
         if record.offset < from {
             continue;
         }
-        if !topic_of.write(&record, topic) {
+        // A client may have published under `$presence` while presence was off.
+        if !topic_of.write(&record, topic)
+            || (is_mqtt && crate::presence::is_reserved(scan.core, topic))
+        {
             tally.skipped += 1;
             continue;
         }

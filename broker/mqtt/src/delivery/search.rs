@@ -44,6 +44,7 @@ impl Deliverer {
             image: &image,
             decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
             metrics: &self.metrics,
+            core: &self.core,
         };
         inspect(&how, chunk, from, &mut String::new(), |scanned| {
             found.extend(scanned.view.qos2());

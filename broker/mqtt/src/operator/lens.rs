@@ -81,6 +81,7 @@ impl Lens {
             is_mqtt,
         };
         topic_of.write(record, name)
+            && !(is_mqtt && crate::presence::is_reserved(&self.hub.core, name))
             && !(self.rights.is_some() && mapping::is_misrouted(&self.image, name, &topic.name))
     }
 

@@ -24,9 +24,10 @@ impl Retained {
             bytes: RETAINED_PAGE_BYTES,
         };
         let selection = {
+            // Without the name, so that a message is found even while presence hides it.
             let is_live = self.liveness();
             let index = self.index.read();
-            index.search("", after, budget, |_, slot| is_live(slot))
+            index.search("", after, budget, |_, slot| is_live("", slot))
         };
         let mut entries = self.load(selection.found).await?.entries;
         entries.retain(|entry| {

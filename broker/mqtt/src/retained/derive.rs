@@ -321,6 +321,7 @@ impl Retained {
             image: &image,
             decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
             metrics: &self.metrics,
+            core: &self.core,
         };
         scan(&how, chunk, from, &mut String::new(), |scanned| {
             // A record whose key cannot be part of an MQTT topic goes by the name of its Kafka topic.

@@ -115,7 +115,7 @@ impl Retained {
         let is_live = self.liveness();
         let index = self.index.read();
         let Selection { found, next } = index.search(prefix, after, budget, |topic, slot| {
-            is_live(slot) && is_wanted(topic)
+            is_live(topic, slot) && is_wanted(topic)
         });
         (found.into_iter().next().map(|(topic, _)| topic), next)
     }
@@ -150,17 +150,21 @@ impl Retained {
             bytes: RETAINED_PAGE_BYTES,
         };
         let is_live = self.liveness();
-        let is_wanted = |topic: &str, slot: &Slot| is_live(slot) && is_wanted(topic, slot);
+        let is_wanted = |topic: &str, slot: &Slot| is_live(topic, slot) && is_wanted(topic, slot);
         self.index.read().matching(filter, after, budget, is_wanted)
     }
 
     /// Tells the messages that count from those that wait for the sweep: expired ones, and those of
-    /// deleted Kafka topics.
-    pub(super) fn liveness(&self) -> impl Fn(&Slot) -> bool + use<> {
+    /// deleted Kafka topics. While presence is on, only the broker's count under `$presence`.
+    pub(super) fn liveness(&self) -> impl Fn(&str, &Slot) -> bool + use<> {
         let (image, now_ms) = (self.core.image(), self.core.env.wall_ms());
-        move |slot| {
+        let core = self.core.clone();
+        move |name: &str, slot: &Slot| {
+            let stored_in = image.topic_by_id(slot.place.partition.topic);
             slot.deadline_ms.is_none_or(|deadline| deadline > now_ms)
-                && image.topic_by_id(slot.place.partition.topic).is_some()
+                && stored_in.is_some_and(|it| {
+                    it.is_presence() || !crate::presence::is_reserved(&core, name)
+                })
         }
     }
 

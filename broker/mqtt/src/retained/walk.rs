@@ -257,7 +257,7 @@ impl Retained {
                 next = location;
                 return ControlFlow::Break(());
             }
-            let is_current = |slot: Slot| slot.location == location && is_live(&slot);
+            let is_current = |slot: Slot| slot.location == location && is_live(name, &slot);
             let is_wanted = after < Some(name)
                 && topic::matches(filter, name)
                 && self.index.read().get(name).is_some_and(is_current);

@@ -132,6 +132,7 @@ impl Search<'_> {
                 image: self.image,
                 decompressed_bytes_max: core.config.storage.decompressed_batch_bytes_max,
                 metrics: &self.hub.metrics,
+                core: &self.hub.core,
             };
             let mut moved = None;
             inspect(&how, &chunk, from, &mut String::new(), |scanned| {

@@ -107,6 +107,7 @@ impl Router {
                 image: &image,
                 decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
                 metrics: &self.metrics,
+                core: &self.core,
             };
             let found = self.search(&how, level).await;
             if found.map_err(|code| self.unsearchable(partition, code))? {

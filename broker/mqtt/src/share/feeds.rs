@@ -269,6 +269,7 @@ impl Group {
             image: &image,
             decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
             metrics: &hub.metrics,
+            core: &hub.core,
         };
         let (filter, client_id) = (filter_of(&self.name), state.client_id());
         let (now_ms, mut drops) = (hub.core.env.wall_ms(), Drops::default());
