@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 from harness.api import Api
 from harness.broker import Broker
 from harness.device import V31, V311, Device
+from harness.login_service import PASSWORD, LoginService
 from harness.operations import ask
 from harness.presence import LIMIT_S, TOPIC, history, story, wait_story
 from harness.records import Message
@@ -223,6 +224,21 @@ def test_what_a_client_has_published_under_presence_is_hidden_once_it_is_on(make
         assert watcher.settled() == []
         watcher.drop()
     real.drop()
+    node.stop()
+
+
+def test_a_logins_denial_keeps_it_out_of_a_share_group_of_aliases(make_secured):
+    service = LoginService()
+    service.start()
+    service.allow("member", "deny subscribe $presence/pump")
+    node = make_secured("presence-login", {**SETTINGS, **service.settings})
+    node.allow("User:member", "read", "--topic", TOPIC)
+    node.allow("User:member", "read", "--group", "*")
+    with closing(Site(node, "l")) as site:
+        site.passwords["member"] = PASSWORD
+        filters = [f"$share/g/{EMQX.format(level)}" for level in ("+", "pump", "valve")]
+        assert site.connect("member").subscribe(*filters, qos=1) == [NOT_AUTHORIZED, NOT_AUTHORIZED, 1]
+    service.stop()
     node.stop()
 
 

@@ -320,11 +320,28 @@ impl MqttRights {
         {
             return verdict;
         }
+        if deny.is_none()
+            && self.list_denies_behind_alias(asked)
+            && self.filter_rule(Allow, asked, filter::covers).is_none()
+        {
+            return Verdict::Login(false);
+        }
         self.verdict(deny.or_else(|| {
             rights.on(Allow, Read, Group, &group)?;
             let on_topic = self.topic_allows_covering(asked);
             on_topic.or_else(|| self.filter_rule(Allow, asked, filter::covers))
         }))
+    }
+
+    /// Whether `asked` has aliases of presence records that the login's list denies under `$presence`.
+    fn list_denies_behind_alias(&self, asked: &str) -> bool {
+        if presence::is_name(asked) || !self.routing.overlaps_presence(asked) {
+            return false;
+        }
+        let own = presence::name_of_alias(asked).filter(|own| !own.ends_with('#'));
+        let own = own.as_deref().unwrap_or(presence::NAMES);
+        let denies = |list: &List| list.whole(Read, own, ANY_QOS).for_any() == Some(false);
+        self.list.as_deref().is_some_and(denies)
     }
 
     /// Whether every topic of `asked` is readable: one Allow covers it, and no Deny overlaps it.
