@@ -12,11 +12,12 @@ from harness.api import Api
 from harness.broker import Broker
 from harness.device import V31, V311, Device
 from harness.login_service import PASSWORD, LoginService
+from harness.mqtt_operator import Operator
 from harness.operations import ask
 from harness.presence import LIMIT_S, TOPIC, history, story, wait_story
 from harness.records import Message
 from harness.ruled import NOT_AUTHORIZED, Site
-from harness.secured import basic
+from harness.secured import ADMIN, basic
 from harness.wait import until
 
 KEY = "mqtt.presence.enable"
@@ -240,6 +241,19 @@ def test_a_logins_denial_keeps_it_out_of_a_share_group_of_aliases(make_secured):
         assert site.connect("member").subscribe(*filters, qos=1) == [NOT_AUTHORIZED, NOT_AUTHORIZED, 1]
     service.stop()
     node.stop()
+
+
+def test_a_trace_withholds_an_alias_from_who_is_denied_the_topic(secured):
+    with closing(Site(secured, "t")) as site:
+        user = site.user("tracer", "read", "$SYS/#")
+        secured.allow(f"User:{user}", "describe,alter", "--cluster")
+        secured.deny(f"User:{user}", "read", "--topic", TOPIC)
+        with Operator(secured, (user, site.passwords[user])).tracing("t-watcher") as trace:
+            watcher = site.subscriber(ADMIN, EMQX.format("t-seen"), client_id="t-watcher")
+            site.connect(ADMIN, "t-seen")
+            assert watcher.message().payload
+            watcher.leave()
+            assert [one["message"]["payload"] for one in trace.until_closed() if one["message"]] == [None]
 
 
 @pytest.mark.parametrize("has_records", [True, False], ids=["store", "file"])

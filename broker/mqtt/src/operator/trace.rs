@@ -11,8 +11,9 @@ use mainstem_broker_core::{
         page::{decode_cursor, encode_cursor},
     },
 };
-use mainstem_broker_mapping::topic;
+use mainstem_broker_mapping::{presence, topic};
 use mainstem_env::BoxFuture;
+use mainstem_metadata::PRESENCE_TOPIC;
 
 use super::{
     MqttAdmin,
@@ -117,7 +118,12 @@ impl MqttAdmin {
         for message in events.iter_mut().filter_map(|event| event.message.as_mut()) {
             let name = message.topic.as_str();
             let is_allowed = topic::is_legal_name(name) && {
-                let stored_in = hub.router.read_from(&image, name);
+                let is_alias =
+                    image.presence_topic().is_some() && topic::matches(presence::ALIASES, name);
+                let stored_in = match is_alias {
+                    true => Some(PRESENCE_TOPIC),
+                    false => hub.router.read_from(&image, name),
+                };
                 let store = stored_in.and_then(|stored_in| image.topic(stored_in));
                 rights.may_read(name, stored_in) && store.is_none_or(|store| hub.is_readable(store))
             };
