@@ -226,3 +226,20 @@ def test_logins_and_rights_at_a_secured_mainstem(make_broker, secured):
         with linked(node, "login", *login, "site.password", "--sasl-mechanism", mechanism):
             local.write("t", [mechanism.encode()])
             remote.wait_for("t", [mechanism.encode()])
+
+
+def test_inbound_begins_at_the_ends_of_add_and_alter_whatever_the_timestamps(node, local, remote):
+    hour_ms, now_ms = 3_600_000, int(time.time() * 1000)
+    for name in ("added", "altered"):
+        remote.create(name)
+    remote.write("added", [b"before"])
+    with linked(node, "ends", *remote.options, "--in", "added", "--paused") as link:
+        remote.write("altered", [b"before"])
+        link.run("alter", "--in", "added", "--in", "altered")
+        for name in ("added", "altered"):
+            remote.write(name, [b"after"], timestamp=now_ms - hour_ms)
+            local.create(name)
+        link.run("resume")
+        for name in ("added", "altered"):
+            local.wait_for(name, [b"after"])
+            assert local.values(name) == [b"after"]

@@ -100,6 +100,19 @@ pub struct Link {
     pub created_ms: i64,
     /// It sends nothing from the log below these offsets. Sorted.
     pub starts: Vec<(PartitionId, Offset)>,
+    /// Where a Kafka link begins in these remote topics, whatever `from` says.
+    #[serde(default)]
+    pub remote_starts: std::collections::BTreeMap<String, RemoteStart>,
+}
+
+/// The ends of a remote topic when a link was given it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoteStart {
+    /// Zeros where the remote has no topic ids.
+    pub topic_id: [u8; 16],
+    /// By partition. Any other partition is read from its start.
+    pub offsets: Vec<i64>,
 }
 
 /// Adds, replaces or removes a link, by compare-and-set.
@@ -149,6 +162,7 @@ mod tests {
                 paused: false,
                 created_ms: 0,
                 starts: Vec::new(),
+                remote_starts: Default::default(),
             })),
         })
     }

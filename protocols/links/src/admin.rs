@@ -10,7 +10,7 @@ use mainstem_broker_core::query::{
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
     Command, TopicOrigin,
-    links::{AlterLink, LINKS_MAX, Link},
+    links::{AlterLink, LINKS_MAX, Link, RemoteStart},
 };
 use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Offset, PartitionId, TimestampMs};
@@ -26,6 +26,8 @@ use crate::{
     spec::{self, Kind, Start},
     supervisor::Supervisor,
 };
+
+mod remote_starts;
 
 /// How long the check of a remote may take. The node that asks waits 10 s.
 const PROBE_WAIT: Duration = Duration::from_secs(9);
@@ -52,6 +54,8 @@ pub(crate) enum Request {
     Skip(String, u64, u64),
     /// With the remote filters that the link has already.
     Probe(String, Box<LinkSpec>, Vec<String>),
+    /// The ends of the remote topics of `--in`.
+    Ends(String, Box<LinkSpec>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -59,6 +63,7 @@ pub(crate) enum Answer {
     Status(BTreeMap<String, Status>),
     Skipped(String),
     Reachable,
+    Ends(BTreeMap<String, RemoteStart>),
 }
 
 impl Responder for Supervisor {
@@ -92,6 +97,7 @@ impl Responder for Supervisor {
                     skipped.map(Answer::Skipped).ok_or_else(free)
                 }
                 Request::Probe(name, spec, known) => probe(self.core(), &name, &spec, &known).await,
+                Request::Ends(name, spec) => remote_starts::answer(self.core(), &name, &spec).await,
             }
         })
     }
@@ -188,6 +194,10 @@ impl Links {
             let created_ms = env.wall_ms();
             let selection = self.check(name, &spec, Vec::new(), options.check).await?;
             let from = spec::start(&spec).map_err(Error::Invalid)?;
+            let remote_starts = match from {
+                None => self.remote_starts(name, &spec, None, options.check).await?,
+                Some(_) => BTreeMap::new(),
+            };
             let mut starts = Vec::new();
             for (id, ..) in selection.partitions(&image) {
                 starts.push((id, self.start_of(id, from).await?));
@@ -202,12 +212,14 @@ impl Links {
                 paused: options.paused,
                 created_ms,
                 starts,
+                remote_starts,
             });
             self.commit(caller, "add-link", name, None, Some(link.clone()))
                 .await?;
             let notes = self
                 .retention_note(&selection, &link.spec)
                 .into_iter()
+                .chain(remote_starts::note(&link, None))
                 .collect();
             Ok(self.info(name, link, notes).await)
         })
@@ -233,6 +245,7 @@ impl Links {
             }
             let known = spec::prefixed(&old.spec.remote_prefix, &old.spec.inbound);
             let selection = self.check(name, &spec, known, check).await?;
+            let remote_starts = self.remote_starts(name, &spec, Some(&*old), check).await?;
             let followed = Selection::new(&self.0.broker, name, &old.spec).partitions(&image);
             let mut starts: BTreeMap<_, _> = old.starts.iter().copied().collect();
             starts.retain(|id, _| image.partition(*id).is_some());
@@ -245,11 +258,15 @@ impl Links {
                 revision: old.revision + 1,
                 spec,
                 starts: starts.into_iter().collect(),
+                remote_starts,
                 ..*old
             });
             self.commit(caller, "alter-link", name, Some(&old), Some(link.clone()))
                 .await?;
-            Ok(self.info(name, link, Vec::new()).await)
+            let notes = remote_starts::note(&link, Some(&*old))
+                .into_iter()
+                .collect();
+            Ok(self.info(name, link, notes).await)
         })
     }
 

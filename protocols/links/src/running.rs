@@ -277,10 +277,10 @@ impl Running {
         self.received.lock().positions.insert(key, next);
     }
 
-    /// Where a remote partition without a position begins.
+    /// Where a remote partition without a position or a noted end begins.
     pub(crate) fn start(&self) -> Start {
         let chosen = spec::start(&self.link.spec).ok().flatten();
-        chosen.unwrap_or(Start::Time(self.link.created_ms))
+        chosen.unwrap_or(Start::Earliest)
     }
 
     /// The filters of the session at the remote, with their QoS.

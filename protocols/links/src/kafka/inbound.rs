@@ -10,10 +10,9 @@ use bytes::Bytes;
 use kafka_protocol::{
     ResponseError,
     messages::{
-        BrokerId, FetchRequest, FetchResponse, ListOffsetsRequest,
+        FetchRequest, FetchResponse,
         fetch_request::{FetchPartition, FetchTopic},
         fetch_response::PartitionData,
-        list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
     },
 };
 use mainstem_env::charge_work;
@@ -23,9 +22,10 @@ use super::{
     Patience, accepted,
     cluster::{Cluster, Missing},
     committed::{Committed, DECOMPRESSED_BYTES_MAX, Fetched},
-    connection::Connection,
     local::{LocalTopic, Unfit},
-    local_name, remote_names, topic_name,
+    local_name, remote_names,
+    start::{EARLIEST, LATEST, READ_COMMITTED, list_offsets},
+    topic_name,
 };
 use crate::{
     MARK_HEADER,
@@ -34,9 +34,6 @@ use crate::{
     running::{RemotePosition, Running, Start},
 };
 
-const READ_COMMITTED: i8 = 1;
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
 const NO_EPOCH: i32 = -1;
 /// The first version of Fetch in which the broker compares its log with the epoch of the last record read.
 const EPOCH_FROM: i16 = 12;
@@ -87,41 +84,6 @@ pub(super) async fn run(link: &Running, opened: impl FnOnce()) -> Result<Infalli
     }
 }
 
-/// The offset of `timestamp` in each of `partitions`; negative if no record is that late.
-async fn list_offsets(
-    connection: &mut Connection,
-    topic: &str,
-    partitions: &[i32],
-    timestamp: i64,
-) -> Result<Vec<i64>, Failure> {
-    let asked = partitions.iter().map(|index| {
-        ListOffsetsPartition::default()
-            .with_partition_index(*index)
-            .with_timestamp(timestamp)
-    });
-    let asked = ListOffsetsTopic::default()
-        .with_name(topic_name(topic))
-        .with_partitions(asked.collect());
-    let request = ListOffsetsRequest::default()
-        .with_replica_id(BrokerId(-1))
-        .with_isolation_level(READ_COMMITTED)
-        .with_topics(vec![asked]);
-    let response = connection.call(&request).await?;
-    let found = response.topics.iter().flat_map(|topic| &topic.partitions);
-    let found: BTreeMap<_, _> = found.map(|it| (it.partition_index, it)).collect();
-    let offset = |index: &i32| {
-        let what = format!("remote partition {topic}-{index}");
-        let missing = || Failure::retry(format!("{what} has no offset"));
-        let found = found.get(index).ok_or_else(missing)?;
-        accepted(&what, found.error_code, None)?;
-        match found.offset < 0 && timestamp < 0 {
-            true => Err(missing()),
-            false => Ok(found.offset),
-        }
-    };
-    partitions.iter().map(offset).collect()
-}
-
 // === impl Consumer ===
 
 impl<'a> Consumer<'a> {
@@ -146,7 +108,7 @@ impl<'a> Consumer<'a> {
     }
 
     /// Gives the partitions without a position one. Only a topic that the link has never read begins at
-    /// `--from`: all records of an added partition, or of a recreated topic, are new.
+    /// its noted ends or `--from`: all records of an added partition, or of a recreated topic, are new.
     async fn place(&mut self, name: &str) -> Result<bool, Failure> {
         let (link, topic) = (self.link, &self.cluster.topics[name]);
         let topic_id = topic.id;
@@ -157,9 +119,11 @@ impl<'a> Consumer<'a> {
                 unplaced.entry(*leader).or_default().push(index);
             }
         }
-        let start = match link.remote_position(name, 0) {
-            Some(_) => Start::Earliest,
-            None => link.start(),
+        let is_new = link.remote_position(name, 0).is_none();
+        let noted = link.link.remote_starts.get(name);
+        let start = match is_new && noted.is_none() {
+            true => link.start(),
+            false => Start::Earliest,
         };
         let mut offsets = BTreeMap::new();
         for (leader, partitions) in unplaced {
@@ -175,6 +139,11 @@ impl<'a> Consumer<'a> {
                 }
             };
             offsets.extend(partitions.into_iter().zip(found));
+        }
+        if let Some(noted) = noted.filter(|it| is_new && it.topic_id == topic_id.to_be_bytes()) {
+            for (offset, end) in offsets.values_mut().zip(&noted.offsets) {
+                *offset = *end;
+            }
         }
         // Partition 0 last, since its position says that all have one.
         for (&index, &offset) in offsets.iter().rev() {

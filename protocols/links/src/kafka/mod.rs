@@ -13,6 +13,7 @@ mod lane;
 mod local;
 mod outbound;
 mod sasl;
+mod start;
 
 use std::{
     collections::BTreeSet,
@@ -26,6 +27,7 @@ use kafka_protocol::{ResponseError, messages::TopicName, protocol::StrBytes};
 use mainstem_env::Env;
 
 use self::cluster::{Cluster, Missing, Right};
+pub(crate) use self::start::ends;
 use crate::{LinkSpec, failure::Failure, remote::Remote, running::Running};
 
 /// How long sessions may fail before the attempt does.

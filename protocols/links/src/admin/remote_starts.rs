@@ -1,0 +1,84 @@
+//! Where a Kafka link begins in the remote topics that `add` or `alter` gives it.
+
+use std::collections::BTreeMap;
+
+use mainstem_broker::Core;
+use mainstem_broker_core::query::common::Error;
+use mainstem_metadata::links::{Link, RemoteStart};
+
+use super::{Answer, Links, PROBE_WAIT, Request};
+use crate::{
+    LinkSpec, kafka,
+    remote::Remote,
+    spec::{Kind, prefixed},
+};
+
+fn topics(spec: &LinkSpec) -> Vec<String> {
+    match Kind::of(spec) {
+        Kind::Kafka => prefixed(&spec.remote_prefix, &spec.inbound),
+        Kind::Mqtt => Vec::new(),
+    }
+}
+
+/// The remote topics that `spec` reads and `old` does not.
+fn added(spec: &LinkSpec, old: Option<&Link>) -> Vec<String> {
+    let known = old.map(|old| topics(&old.spec)).unwrap_or_default();
+    let mut all = topics(spec);
+    all.retain(|topic| !known.contains(topic));
+    all
+}
+
+/// Names the new topics whose ends are not known.
+pub(super) fn note(link: &Link, old: Option<&Link>) -> Option<String> {
+    let mut names = added(&link.spec, old);
+    names.retain(|name| {
+        let start = link.remote_starts.get(name);
+        start.is_some_and(|it| it.offsets.is_empty())
+    });
+    let list = names.join(", ");
+    (!names.is_empty()).then(|| {
+        format!("the link reads these remote topics from their start, since their ends are not known: {list}")
+    })
+}
+
+pub(super) async fn answer(core: &Core, name: &str, spec: &LinkSpec) -> Result<Answer, Error> {
+    let remote = Remote::new(core, name, spec);
+    let ends = Box::pin(kafka::ends(&remote));
+    let reason = match core.env.timeout(PROBE_WAIT, ends).await {
+        Ok(Ok(ends)) => return Ok(Answer::Ends(ends)),
+        Ok(Err(failure)) => failure.reason,
+        Err(_) => format!("no answer within {PROBE_WAIT:?}"),
+    };
+    Err(Error::Unavailable(format!(
+        "failed to get the ends of the remote topics: {reason}"
+    )))
+}
+
+impl Links {
+    /// Those of `old` that stay, and with `tries` the present ends of the new topics. A topic whose ends
+    /// are not known is read from its start, since any later place might skip a record.
+    pub(super) async fn remote_starts(
+        &self,
+        name: &str,
+        spec: &LinkSpec,
+        old: Option<&Link>,
+        tries: bool,
+    ) -> Result<BTreeMap<String, RemoteStart>, Error> {
+        let (all, new) = (topics(spec), added(spec, old));
+        let mut starts = old.map(|it| it.remote_starts.clone()).unwrap_or_default();
+        starts.retain(|topic, _| all.contains(topic));
+        let mut ends = BTreeMap::new();
+        if tries && !new.is_empty() {
+            let request = Request::Ends(name.to_owned(), Box::new(spec.clone()));
+            let Answer::Ends(found) = self.ask(name, request).await? else {
+                return Err(Error::Unavailable("unexpected response".to_owned()));
+            };
+            ends = found;
+        }
+        for topic in new {
+            let start = ends.remove(&topic).unwrap_or_default();
+            starts.insert(topic, start);
+        }
+        Ok(starts)
+    }
+}
