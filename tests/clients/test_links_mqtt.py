@@ -278,3 +278,25 @@ def test_a_restored_link_is_paused_and_keeps_its_position(make_broker, make_stor
         Api(new).post("/links/resume", name="kept")
         there.expect_payloads(b"unsent")
         assert wait_drained(new, "kept")["skipped"] == {}
+
+
+def test_nothing_overtakes_the_rejected_first_message_of_a_topic(broker, cli):
+    got, rejected = [], []
+
+    def answer(first, body):
+        if first >> 4 != 3:
+            return {1: b"\x20\x03\x00\x00\x00", 12: b"\xd0\x00"}.get(first >> 4)
+        packet_id = body[2 + body[1] :][:2]
+        if body.endswith(b"b") and not rejected:
+            rejected.append(body)
+            return b"\x40\x03" + packet_id + b"\x97"
+        got.append(body[-1:])
+        return b"\x40\x02" + packet_id
+
+    with scripted(answer) as address:
+        cli.run("link", "add", "trial", "--url", address, "--out", "trial/#", "--paused", "--no-check")
+        publish_all(broker, "trial/known", ["a"])
+        publish_all(broker, "trial/new", ["b", "c", "d"])
+        cli.run("link", "resume", "trial")
+        wait_link(broker, "trial", "all are sent", lambda link: link["sent"] == 4)
+    assert rejected and [text for text in got if text != b"a"] == [b"b", b"c", b"d"]

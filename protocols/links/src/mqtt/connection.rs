@@ -109,6 +109,10 @@ impl<'a> Connection<'a> {
             if !self.is_writing && !self.answers.is_empty() {
                 (self.out, self.is_writing) = (self.answers.split(), true);
             }
+            if !self.is_writing && self.outbound.has_due() {
+                self.outbound.publish(Vec::new(), &mut self.out);
+                self.is_writing = true;
+            }
             let may_publish = self.is_set_up() && !self.is_writing;
             let room = if may_publish { self.outbound.room() } else { 0 };
             let may_read = self.may_read();

@@ -4,7 +4,11 @@
 //! hold packet ids of the last one, and would take a new message under such an id for a repeat. So ids rise
 //! from 1 and begin again only when none is in flight, and a new connection first releases them all, in order.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::RangeInclusive,
+    sync::Arc,
+};
 
 use bytes::BytesMut;
 use mainstem_broker::{Message, USER_PROPERTIES_MAX};
@@ -32,6 +36,8 @@ const PLAIN_IDS: RangeInclusive<u16> = 1025..=65_533;
 const ORIGIN_TIME: &str = "origin-time-ms";
 /// After this many closes at the same message, messages are sent singly.
 const CLOSES_MAX: u32 = 3;
+/// The accepted topics are forgotten when they take this many bytes.
+const ACCEPTED_BYTES_MAX: usize = 4 << 20;
 
 /// What a link remembers between connections of a remote that rejects a message by closing.
 #[derive(Debug, Default)]
@@ -59,6 +65,13 @@ pub(super) struct Outbound<'a> {
     releasing: usize,
     /// Of QoS 0: what counts as sent once it is written.
     unwritten: Vec<u64>,
+    /// Taken records, of which the first waits for the answer to a trial.
+    held: VecDeque<Arc<Outgoing>>,
+    /// The topics whose first message is in flight. No second follows, which could overtake a rejected one.
+    on_trial: BTreeSet<String>,
+    /// The topics of which the remote has accepted a message, and their bytes.
+    accepted: BTreeSet<String>,
+    accepted_bytes: usize,
 }
 
 /// The reason to skip a message that the remote has rejected for good.
@@ -101,6 +114,10 @@ impl<'a> Outbound<'a> {
             ids,
             releasing,
             unwritten: Vec::new(),
+            held: VecDeque::new(),
+            on_trial: BTreeSet::new(),
+            accepted: BTreeSet::new(),
+            accepted_bytes: 0,
         }
     }
 
@@ -111,7 +128,7 @@ impl<'a> Outbound<'a> {
 
     /// How many more messages may be published now.
     pub(super) fn room(&mut self) -> usize {
-        if self.releasing > 0 {
+        if self.releasing > 0 || !self.held.is_empty() {
             return 0;
         }
         if self.flights.is_empty() && self.next_id > *self.ids.end() {
@@ -126,10 +143,33 @@ impl<'a> Outbound<'a> {
         window.saturating_sub(self.flights.len()).min(ids)
     }
 
-    /// Appends the PUBLISH of each record to `out`; at most [`Outbound::room`] of them.
+    /// Whether a held record may be published now. Until the remote has accepted one, each goes alone.
+    pub(super) fn has_due(&self) -> bool {
+        self.held.front().is_some_and(|record| {
+            self.flights.is_empty()
+                || !(self.accepted.is_empty() || self.on_trial.contains(topic_of(record)))
+        })
+    }
+
+    fn end_trial(&mut self, record: &Outgoing, is_accepted: bool) {
+        let Some(topic) = self.on_trial.take(topic_of(record)).filter(|_| is_accepted) else {
+            return;
+        };
+        if self.accepted_bytes >= ACCEPTED_BYTES_MAX {
+            self.accepted.clear();
+            self.accepted_bytes = 0;
+        }
+        self.accepted_bytes += topic.len() + size_of::<String>();
+        self.accepted.insert(topic);
+    }
+
+    /// Takes at most [`Outbound::room`] records, and appends the PUBLISH of those that are due to `out`.
     pub(super) fn publish(&mut self, records: Vec<Arc<Outgoing>>, out: &mut BytesMut) {
         let now_ms = self.link.remote.env.wall_ms();
-        for record in records {
+        self.held.extend(records);
+        while self.has_due()
+            && let Some(record) = self.held.pop_front()
+        {
             let encoded = match &record.body {
                 Body::Message(message) => self.encode(message, now_ms, out),
                 Body::Record(_) => Err(Skip::Invalid),
@@ -146,6 +186,9 @@ impl<'a> Outbound<'a> {
                 (Ok(()), QoS::AtLeastOnce) => AckKind::PubAck,
                 (Ok(()), QoS::ExactlyOnce) => AckKind::PubRec,
             };
+            if !self.accepted.contains(topic_of(&record)) {
+                self.on_trial.insert(topic_of(&record).to_owned());
+            }
             self.flights.insert(self.next_id, Flight { record, awaits });
             self.next_id += 1;
         }
@@ -226,7 +269,9 @@ impl<'a> Outbound<'a> {
         } else {
             self.link.outbox.confirm([record.sequence]);
         }
-        self.flights.remove(&id);
+        if let Some(flight) = self.flights.remove(&id) {
+            self.end_trial(&flight.record, !ack.reason.is_error());
+        }
         Ok(())
     }
 
@@ -268,12 +313,15 @@ impl<'a> Outbound<'a> {
     }
 }
 
-fn rejected(record: &Outgoing, how: &str) -> Failure {
-    let topic = match &record.body {
+fn topic_of(record: &Outgoing) -> &str {
+    match &record.body {
         Body::Message(message) => message.topic.as_str(),
         Body::Record(_) => "",
-    };
-    let source = &record.source;
+    }
+}
+
+fn rejected(record: &Outgoing, how: &str) -> Failure {
+    let (topic, source) = (topic_of(record), &record.source);
     let reason = format!("the message to {topic} ({source}) is blocked; the remote {how}");
     Failure::blocked_at(source, reason)
 }
