@@ -2164,7 +2164,7 @@ components:
         client_id: {type: string}, keep_alive: {type: integer}, max_inflight: {type: integer}, no_retain: {type: boolean},
         sasl_mechanism: {type: string, enum: [PLAIN, SCRAM-SHA-256, SCRAM-SHA-512]}, create_topics: {type: boolean}}
     Link:
-      description: The figures are null if the link's node did not answer. Counts begin when the link comes to that node.
+      description: The figures are null if the link's node did not answer, and a lag also if it is not known. Counts begin when the link comes to that node.
       type: object
       required: [name, kind, options, node, state, last_error, blocked_record, lag_records, lag_seconds, sent, received, skipped]
       properties: {name: {type: string}, kind: {type: string, enum: [mqtt, kafka]},

@@ -243,3 +243,12 @@ def test_inbound_begins_at_the_ends_of_add_and_alter_whatever_the_timestamps(nod
         for name in ("added", "altered"):
             local.wait_for(name, [b"after"])
             assert local.values(name) == [b"after"]
+
+
+def test_an_inbound_lag_is_absent_while_it_is_not_known(node, remote):
+    remote.create("unknown")
+    with linked(node, "unknown", *remote.options, "--in", "unknown") as link:
+        link.wait("it has no lag", lambda shown: (shown["lag_records"], shown["lag_seconds"]) == (0, 0))
+        link.run("pause")
+        shown = link.wait_state("paused")
+        assert (shown["lag_records"], shown["lag_seconds"]) == (None, None)

@@ -21,7 +21,8 @@ pub enum State {
     Blocked,
 }
 
-/// What the node that runs a link knows of it. The figures are `None` if that node did not answer.
+/// What the node that runs a link knows of it. The figures are `None` if that node did not answer,
+/// and a lag also if that node does not know it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Status {
     /// What it is doing.

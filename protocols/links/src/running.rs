@@ -37,7 +37,8 @@ struct Attempts {
     last_failure: Option<Failure>,
     /// The inbound record that an operator has skipped.
     skip: Option<String>,
-    inbound_lag: u64,
+    /// Of a Kafka link, while it fetches.
+    inbound_lag: Option<u64>,
 }
 
 pub(crate) struct Running {
@@ -157,6 +158,7 @@ impl Running {
                 false => tracing::warn!(%link, %reason, "link is disconnected; retrying"),
             }
         }
+        attempts.inbound_lag = None;
         (attempts.connected, attempts.last_failure) = (None, Some(failure));
         has_worked
     }
@@ -182,6 +184,14 @@ impl Running {
         let age_ms = since_ms.map_or(0, |since| now_ms.saturating_sub(since).max(0));
         let attempts = self.attempts.lock();
         let blocked = self.blocked_by(&attempts);
+        let spec = &self.link.spec;
+        let inbound = match Kind::of(spec) {
+            _ if spec.inbound.is_empty() => Some(0),
+            Kind::Kafka => attempts.inbound_lag,
+            // MQTT does not tell what the remote holds, so the lag is that of `--out`.
+            Kind::Mqtt => (!spec.out.is_empty()).then_some(0),
+        };
+        let lags = unread.zip(inbound);
         Status {
             state: match (blocked, attempts.connected) {
                 _ if self.link.paused => State::Paused,
@@ -191,8 +201,11 @@ impl Running {
             },
             last_error: attempts.last_failure.as_ref().map(|it| it.reason.clone()),
             blocked_record: blocked.and_then(|failure| failure.record.clone()),
-            lag_records: unread.map(|it| (it + pending).saturating_add(attempts.inbound_lag)),
-            lag_seconds: unread.map(|_| age_ms.unsigned_abs() / 1000),
+            lag_records: lags.map(|(out, inbound)| (out + pending).saturating_add(inbound)),
+            // The age of a record that is still at the remote is not known.
+            lag_seconds: lags
+                .filter(|it| it.1 == 0)
+                .map(|_| age_ms.unsigned_abs() / 1000),
             sent: Some(self.counters.sent.get()),
             received: Some(self.counters.received.get()),
             skipped: self.counters.skipped(),
@@ -261,8 +274,8 @@ impl Running {
         skip.take_if(|skipped| *skipped == *record).is_some()
     }
 
-    /// The records that the remote has for this link.
-    pub(crate) fn inbound_lag(&self, records: u64) {
+    /// The records that the remote has for this link, if that is known.
+    pub(crate) fn inbound_lag(&self, records: Option<u64>) {
         self.attempts.lock().inbound_lag = records;
     }
 

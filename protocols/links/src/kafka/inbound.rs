@@ -51,6 +51,8 @@ struct Consumer<'a> {
     turns: BTreeMap<i32, usize>,
     /// The offsets that each partition has left, where there are any.
     lags: BTreeMap<(String, i32), u64>,
+    /// The leaders whose last response had the ends of all their partitions.
+    measured: BTreeSet<i32>,
 }
 
 /// Copies the batches of one partition of a response.
@@ -80,6 +82,7 @@ pub(super) async fn run(link: &Running, opened: impl FnOnce()) -> Result<Infalli
             }
             Err(failure) => Err(failure),
         };
+        link.inbound_lag(None);
         patience.endure(failure).await?;
     }
 }
@@ -95,6 +98,7 @@ impl<'a> Consumer<'a> {
             cluster: Cluster::open(&link.remote, names.clone(), Missing::Create, known).await?,
             turns: BTreeMap::new(),
             lags: BTreeMap::new(),
+            measured: BTreeSet::new(),
         };
         let mut has_placed = false;
         for name in &names {
@@ -165,9 +169,9 @@ impl<'a> Consumer<'a> {
         loop {
             let (leader, response) = self.cluster.next::<FetchRequest>().await?;
             // Also before the copy, which may block the link.
-            self.report_lag(&response);
+            self.report_lag(leader, &response);
             let has_advanced = self.take(leader, &response).await?;
-            self.report_lag(&response);
+            self.report_lag(leader, &response);
             if !has_advanced {
                 self.link.remote.env.sleep(IDLE_PAUSE).await;
             }
@@ -179,7 +183,12 @@ impl<'a> Consumer<'a> {
     }
 
     /// Compares the positions with the ends in `response`.
-    fn report_lag(&mut self, response: &FetchResponse) {
+    fn report_lag(&mut self, leader: i32, response: &FetchResponse) {
+        let mut partitions = response.responses.iter().flat_map(|it| &it.partitions);
+        match response.error_code == 0 && partitions.all(|it| it.error_code == 0) {
+            true => self.measured.insert(leader),
+            false => self.measured.remove(&leader),
+        };
         for topic in &response.responses {
             let name = topic.topic.0.as_str();
             for data in topic.partitions.iter().filter(|it| it.error_code == 0) {
@@ -196,7 +205,8 @@ impl<'a> Consumer<'a> {
         }
         let lags = self.lags.values();
         let total = lags.fold(0, |sum, lag| lag.saturating_add(sum));
-        self.link.inbound_lag(total);
+        let is_known = self.measured.len() == self.cluster.leaders.len();
+        self.link.inbound_lag(is_known.then_some(total));
     }
 
     fn fetch(&mut self, leader: i32, wait_ms: i32) -> Result<(), Failure> {
