@@ -114,10 +114,10 @@ pub(crate) struct LinkArguments {
     #[arg(long = "as", value_name = "USER")]
     #[serde(rename = "as")]
     local_user: Option<String>,
-    /// The most messages to send in a second [default: no limit].
+    /// The most messages in a second, in each direction [default: no limit].
     #[arg(long, value_name = "N")]
     max_messages_per_second: Option<u64>,
-    /// The most bytes of messages to send in a second [default: no limit].
+    /// The most bytes of messages in a second, in each direction [default: no limit].
     #[arg(long, value_name = "N")]
     max_bytes_per_second: Option<u64>,
     /// The client id at the remote [default: mainstem-CLUSTER-NAME].

@@ -252,3 +252,13 @@ def test_an_inbound_lag_is_absent_while_it_is_not_known(node, remote):
         link.run("pause")
         shown = link.wait_state("paused")
         assert (shown["lag_records"], shown["lag_seconds"]) == (None, None)
+
+
+def test_a_rate_paces_inbound_records(node, remote):
+    remote.create("paced")
+    remote.write("paced", numbered(2000))
+    began, paced = time.monotonic(), ("--from", "earliest", "--max-messages-per-second", "10")
+    with linked(node, "paced", *remote.options, "--in", "paced", *paced) as link:
+        shown = link.wait("some are received", lambda shown: (shown["received"] or 0) >= 5)
+        assert shown["received"] <= 10 * (time.monotonic() - began) + 2
+        assert shown["lag_records"] and shown["lag_seconds"] is None

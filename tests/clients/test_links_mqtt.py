@@ -300,3 +300,14 @@ def test_nothing_overtakes_the_rejected_first_message_of_a_topic(broker, cli):
         cli.run("link", "resume", "trial")
         wait_link(broker, "trial", "all are sent", lambda link: link["sent"] == 4)
     assert rejected and [text for text in got if text != b"a"] == [b"b", b"c", b"d"]
+
+
+def test_a_rate_paces_inbound_messages(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote:
+        cli.run("link", "add", "slow", "--url", url(remote), "--in", "slow", "--max-messages-per-second", 10)
+        wait_link(broker, "slow", "it is connected", lambda link: link["state"] == "connected")
+        began = time.monotonic()
+        publish_all(remote, "slow", numbers(500))
+        link = wait_link(broker, "slow", "some are received", lambda link: link["received"] >= 5)
+        assert link["received"] <= 10 * (time.monotonic() - began) + 2
+        assert link["lag_records"] is None

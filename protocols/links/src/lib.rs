@@ -29,6 +29,7 @@ mod kafka;
 mod metrics;
 mod mqtt;
 mod outbox;
+mod pace;
 pub mod planted;
 mod remote;
 mod running;

@@ -16,6 +16,7 @@ use crate::{
     checkpoint::{RetainedSent, Sent},
     failure::Failure,
     metrics::{Counters, Skip},
+    pace::Rates,
     planted,
     selection::Selection,
 };
@@ -30,8 +31,6 @@ const READ_AHEAD_BYTES: usize = 512 << 10;
 const TAKE_BYTES: usize = 1 << 20;
 /// What a record costs in memory besides its content.
 const OVERHEAD_BYTES: usize = 128;
-/// After an idle time, a paced link sends this much of its rate at once.
-const BURST: Duration = Duration::from_millis(100);
 
 /// Where a record is stored.
 #[derive(Debug, Clone)]
@@ -109,8 +108,7 @@ struct Queue {
 pub(crate) struct Outbox {
     selection: Arc<Selection>,
     counters: Counters,
-    /// Messages and bytes in a second.
-    rates: [Option<u64>; 2],
+    rates: Rates,
     queue: Mutex<Queue>,
     filled: Notify,
     emptied: Notify,
@@ -253,7 +251,7 @@ impl Outbox {
         Self {
             selection,
             counters,
-            rates: [spec.max_messages_per_second, spec.max_bytes_per_second],
+            rates: Rates::of(spec),
             queue: Mutex::new(Queue {
                 sent,
                 ..Queue::default()
@@ -338,12 +336,9 @@ impl Outbox {
                 continue;
             }
             bytes += record.body.queued_bytes();
-            let amounts = [1, record.body.content_bytes()].into_iter().zip(self.rates);
-            let costs =
-                amounts.filter_map(|(amount, rate)| Some(amount as f64 / rate?.max(1) as f64));
-            if let Some(cost) = costs.map(Duration::from_secs_f64).max() {
-                queue.ready_at = queue.ready_at.max(now.saturating_sub(BURST)) + cost;
-            }
+            queue.ready_at = self
+                .rates
+                .after(queue.ready_at, record.body.content_bytes(), now);
             taken.push(record);
         }
         Ok(taken)

@@ -16,6 +16,7 @@ use crate::{
     metrics::{Counters, Metrics, Skip},
     mqtt,
     outbox::Outbox,
+    pace::Pace,
     remote::Remote,
     selection::Selection,
     spec::{self, Kind},
@@ -48,6 +49,7 @@ pub(crate) struct Running {
     /// The link's local user.
     pub(crate) caller: Caller,
     pub(crate) outbox: Outbox,
+    pub(crate) pace: Pace,
     /// The value of [`crate::MARK_HEADER`] in the records that it stores.
     pub(crate) mark: String,
     pub(crate) link: Arc<Link>,
@@ -75,6 +77,7 @@ impl Running {
         Self {
             name: name.to_owned(),
             remote: Remote::new(broker.core(), name, &link.spec),
+            pace: Pace::new(&broker.core().env, &link.spec),
             broker: broker.clone(),
             caller: selection.caller.clone(),
             mark: selection.mark.clone(),
@@ -277,6 +280,12 @@ impl Running {
     /// The records that the remote has for this link, if that is known.
     pub(crate) fn inbound_lag(&self, records: Option<u64>) {
         self.attempts.lock().inbound_lag = records;
+    }
+
+    /// A position has moved by this many offsets since the last [`Running::inbound_lag`].
+    pub(crate) fn inbound_passed(&self, offsets: u64) {
+        let mut attempts = self.attempts.lock();
+        attempts.inbound_lag = attempts.inbound_lag.map(|it| it.saturating_sub(offsets));
     }
 
     pub(crate) fn remote_position(&self, topic: &str, partition: i32) -> Option<RemotePosition> {

@@ -210,7 +210,8 @@ impl<'a> Consumer<'a> {
     }
 
     fn fetch(&mut self, leader: i32, wait_ms: i32) -> Result<(), Failure> {
-        let bytes = FETCH_BYTES_MAX.min(ALL_FETCHES_BYTES_MAX / self.cluster.leaders.len()) as i32;
+        let bytes = FETCH_BYTES_MAX.min(ALL_FETCHES_BYTES_MAX / self.cluster.leaders.len());
+        let bytes = self.link.pace.fetch_bytes(bytes) as i32;
         let has_epochs = self.cluster.leader(leader)?.version::<FetchRequest>()? >= EPOCH_FROM;
         let mut topics = Vec::new();
         for (name, topic) in &self.cluster.topics {
@@ -394,6 +395,10 @@ impl Copier<'_> {
     async fn copy_record(&mut self, record: &RecordView<'_>) -> Result<(), Failure> {
         match self.local.encode(record) {
             Ok(encoded) => {
+                while !self.link.pace.admit(encoded.size_bytes()) {
+                    self.flush().await?;
+                    self.link.pace.ready().await;
+                }
                 if self.local.is_full(&encoded) {
                     self.flush().await?;
                 }
@@ -443,6 +448,10 @@ impl Copier<'_> {
     async fn flush(&mut self) -> Result<(), Failure> {
         self.local.flush().await?;
         let position = self.position;
+        if let Some(before) = self.link.remote_position(self.topic, self.partition) {
+            self.link
+                .inbound_passed(position.offset.abs_diff(before.offset));
+        }
         self.link
             .set_remote_position(self.topic, self.partition, position);
         Ok(())

@@ -92,12 +92,21 @@ pub(super) async fn store(
 ) -> Failure {
     let (env, spec) = (&link.remote.env, &link.remote.spec);
     let filters = prefixed(&spec.remote_prefix, &spec.inbound);
-    let mut batch = Vec::new();
+    let mut batch: Vec<Arrival> = Vec::new();
     while arrivals.recv_many(&mut batch, QUEUE_MAX).await > 0 {
         batch.iter_mut().for_each(|it| it.localize(link, &filters));
         let mut progress_at = env.now();
+        // How many at the front of `batch` the rates have allowed.
+        let mut admitted = 0;
         while !batch.is_empty() {
-            let (done, error) = Box::pin(append(link, &batch)).await;
+            if admitted == 0 {
+                link.pace.ready().await;
+                let sizes = batch.iter().map(|it| it.receipt.bytes);
+                admitted = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
+                progress_at = env.now();
+            }
+            let (done, error) = Box::pin(append(link, &batch[..admitted])).await;
+            admitted -= done;
             for Arrival { receipt, content } in batch.drain(..done) {
                 match content {
                     Ok(_) => link.received(1),
