@@ -311,3 +311,16 @@ def test_a_rate_paces_inbound_messages(broker, cli, tmp_path):
         link = wait_link(broker, "slow", "some are received", lambda link: link["received"] >= 5)
         assert link["received"] <= 10 * (time.monotonic() - began) + 2
         assert link["lag_records"] is None
+
+
+def test_a_link_that_is_added_again_does_not_return_retained_messages(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote, device(remote) as there:
+        there.publish("again/theirs", b"theirs", qos=1, retain=True)
+        cli.run("link", "add", "again", "--url", url(remote), "--out", "again/#", "--in", "again/#")
+        wait_link(broker, "again", "it is received", lambda link: link["received"] == 1)
+        cli.run("link", "remove", "again")
+        there.subscribe("again/#")
+        there.expect_payloads(b"theirs")
+        cli.run("link", "add", "again", "--url", url(remote), "--out", "again/#")
+        publish_all(broker, "again/ours", ["ours"])
+        there.expect_payloads(b"ours")

@@ -222,7 +222,8 @@ impl LinkView {
         })
     }
 
-    /// The retained messages after the topic `after`; `None` if they cannot be read now.
+    /// The retained messages after the topic `after`, without those that a link of this name has stored;
+    /// `None` if they cannot be read now.
     pub fn retained(&self, after: Option<Arc<str>>) -> BoxFuture<'_, Option<RetainedPage>> {
         Box::pin(async move {
             let retained = &self.hub.retained;
@@ -233,6 +234,8 @@ impl LinkView {
                 return None;
             }
             self.hub.withhold_retained(&mut page.entries);
+            let own: &str = &self.caller.client_id;
+            page.entries.retain(|entry| *entry.publisher != *own);
             let record = |entry: RetainedEntry| RetainedRecord {
                 message: entry.message,
                 partition: entry.partition,
