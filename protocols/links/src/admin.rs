@@ -23,7 +23,7 @@ use crate::{
     kafka, mqtt,
     remote::Remote,
     selection::Selection,
-    spec::{self, Kind, Start},
+    spec::{self, Kind, Start, merged},
     supervisor::Supervisor,
 };
 
@@ -128,14 +128,6 @@ async fn probe(
 fn link_of(image: &Image, name: &str) -> Result<Arc<Link>, Error> {
     let link = image.links.get(name).cloned();
     link.ok_or_else(|| Error::NotFound(format!("link {name} does not exist")))
-}
-
-/// `spec` with the options of `changes`, where null stands for the default.
-fn merged(spec: &LinkSpec, changes: Map<String, Value>) -> Result<LinkSpec, serde_json::Error> {
-    let mut options: Map<String, Value> = serde_json::from_value(serde_json::to_value(spec)?)?;
-    options.extend(changes);
-    options.retain(|_, value| !value.is_null());
-    serde_json::from_value(Value::Object(options))
 }
 
 impl Links {

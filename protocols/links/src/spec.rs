@@ -7,6 +7,7 @@ use std::{
 
 use mainstem_broker_core::core::is_legal_topic_name;
 use mainstem_broker_mapping::topic;
+use serde_json::{Map, Value};
 
 use crate::LinkSpec;
 
@@ -114,6 +115,17 @@ pub(crate) fn start(spec: &LinkSpec) -> Result<Option<Start>, String> {
             _ => Err("--from must be now, earliest, or milliseconds since the epoch".into()),
         },
     }
+}
+
+/// `spec` with the options of `changes`, where null stands for the default.
+pub(crate) fn merged(
+    spec: &LinkSpec,
+    changes: Map<String, Value>,
+) -> Result<LinkSpec, serde_json::Error> {
+    let mut options: Map<String, Value> = serde_json::from_value(serde_json::to_value(spec)?)?;
+    options.extend(changes);
+    options.retain(|_, value| !value.is_null());
+    serde_json::from_value(Value::Object(options))
 }
 
 /// `names` as one side calls them.
