@@ -262,3 +262,18 @@ def test_a_rate_paces_inbound_records(node, remote):
         shown = link.wait("some are received", lambda shown: (shown["received"] or 0) >= 5)
         assert shown["received"] <= 10 * (time.monotonic() - began) + 2
         assert shown["lag_records"] and shown["lag_seconds"] is None
+
+
+def test_a_missing_remote_topic_blocks_the_link(node, remote, way):
+    name = f"missing{way[0]}"
+    with linked(node, name, *remote.options, way[0], name, "--no-check") as link:
+        assert "does not exist" in link.wait_state("blocked")["last_error"]
+        remote.create(name)
+        link.wait_state("connected")
+
+
+def test_a_topic_that_is_closed_to_mqtt_makes_the_lag_unknown(node, local):
+    local.create("closed", config={"mqtt.access": "none"})
+    options = ("--url", f"mqtt://127.0.0.1:{node.mqtt_port}", "--out", "closed/#", "--paused", "--no-check")
+    with linked(node, "closed", *options) as link:
+        assert link.wait("it runs", lambda shown: shown["sent"] == 0)["lag_records"] is None
