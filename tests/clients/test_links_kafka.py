@@ -270,10 +270,3 @@ def test_a_missing_remote_topic_blocks_the_link(node, remote, way):
         assert "does not exist" in link.wait_state("blocked")["last_error"]
         remote.create(name)
         link.wait_state("connected")
-
-
-def test_a_topic_that_is_closed_to_mqtt_makes_the_lag_unknown(node, local):
-    local.create("closed", config={"mqtt.access": "none"})
-    options = ("--url", f"mqtt://127.0.0.1:{node.mqtt_port}", "--out", "closed/#", "--paused", "--no-check")
-    with linked(node, "closed", *options) as link:
-        assert link.wait("it runs", lambda shown: shown["sent"] == 0)["lag_records"] is None

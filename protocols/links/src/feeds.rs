@@ -45,8 +45,6 @@ struct State {
     feeds: BTreeMap<PartitionId, Feed>,
     /// Where the partitions go on that have no feed.
     left: BTreeMap<PartitionId, Offset>,
-    /// Whether `mqtt.access` closes a topic of the link, which then has no feed.
-    has_closed: bool,
     /// The image that `feeds` follows.
     image: Option<Arc<Image>>,
     /// The version of the routes whose changes all feeds have passed.
@@ -110,9 +108,6 @@ impl Feeds {
     /// The offsets that are not read yet; `None` if the end of a partition is not known.
     pub(crate) fn unread(&self) -> Option<u64> {
         let (image, state) = (self.selection.core.image(), self.state.lock());
-        if state.has_closed {
-            return None;
-        }
         let counts = state
             .feeds
             .iter()
@@ -211,10 +206,8 @@ impl Feeds {
         let is_new = before.as_ref().is_none_or(|it| it.version != image.version);
         if is_new {
             let mut former = std::mem::take(&mut state.feeds);
-            state.has_closed = false;
             for (id, topic, first) in self.selection.partitions(image) {
                 if !self.selection.is_open(topic) {
-                    state.has_closed = true;
                     continue;
                 }
                 let feed = former.remove(&id).unwrap_or_else(|| {
