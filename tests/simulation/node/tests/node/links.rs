@@ -106,7 +106,7 @@ impl Side {
         }
     }
 
-    /// The payloads in its log of [`TOPIC`], each with the client id that has published it.
+    /// The payloads in its log of [`TOPIC`], each with the client or link that has stored it.
     async fn read(&self) -> Result<Vec<(String, String)>, Gone> {
         let mut leader = Kafka::leading(&self.door, TOPIC, &[]).await?;
         let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap()).into_owned();
@@ -123,10 +123,10 @@ impl Side {
                 }
                 for record in records(&batch, 1 << 20).unwrap().iter() {
                     let record = record.unwrap();
-                    all.push((
-                        text(record.value),
-                        text(record.headers.last(b"mqtt.client")),
-                    ));
+                    // A Kafka link keeps the header of the client, and adds its own.
+                    let header = |name: &[u8]| record.headers.last(name);
+                    let by = header(b"mqtt.link").or_else(|| header(b"mqtt.client"));
+                    all.push((text(record.value), text(by)));
                 }
             }
         }
