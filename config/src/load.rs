@@ -33,9 +33,12 @@ pub(crate) const KAFKA_UNITS: [(&str, &str); 4] = [
 const INTERVAL_KEY: &str = "mainstem.flush.interval.ms";
 const KAFKA_INTERVAL_KEY: &str = "log.flush.interval.ms";
 /// The keys whose value is a path.
-const PATH_KEYS: [&str; 9] = [
+const PATH_KEYS: [&str; 12] = [
     "data.dir",
     "mainstem.audit.file",
+    "mainstem.auth.http.ca.file",
+    "mainstem.auth.http.headers.file",
+    "mainstem.auth.jwt.secret.file",
     "mainstem.bootstrap.password.file",
     "mainstem.link.secrets.dir",
     "mainstem.ssl.crl.location",
