@@ -163,7 +163,8 @@ def test_a_manifest_that_is_corrupted_under_its_leader_is_replaced(node, store):
 def test_corrupt_manifests_and_a_store_that_is_ahead_stop_only_their_partitions(node, store):
     ahead, local = filled(node, store, "ahead"), filled(node, store, "all-local")
     put_back, given_up = (filled(node, store, topic, config=tier.TOPIC) for topic in ("put-back", "given-up"))
-    rows = {topic: tier.wait_only_active(node, topic) for topic in ("put-back", "given-up")}
+    for topic in ("put-back", "given-up"):
+        tier.wait_only_active(node, topic)
     manifests = {objects: objects.wait_one_manifest() for objects in (ahead, local, put_back, given_up)}
     node.stop()
     intact = store.get(manifests[put_back])
@@ -175,6 +176,8 @@ def test_corrupt_manifests_and_a_store_that_is_ahead_stop_only_their_partitions(
         store.put(key, b"planted")
     before = {objects: objects.keys() for objects in (ahead, put_back, given_up)}
     node.start()
+    # Only now: a full active segment may have been rolled and dropped before the stop.
+    rows = {topic: tier.status(node, topic)[0] for topic in ("put-back", "given-up")}
     alter(node, "ahead", DROP_ALL)
     for topic in ("ahead", "put-back", "given-up"):
         produce(node, topic, numbered(50, 100))
