@@ -8,8 +8,8 @@ use std::{
     task::{Context, Wake, Waker},
 };
 
-/// Stands before futures that a task would poll at each wake-up, and that are ready once in its life. Polling a
-/// cancellation token or a notifier takes locks that many tasks share.
+/// Spares a task from polling, at each wake-up, futures that complete only once. Polling a cancellation token or
+/// a notifier takes locks that many tasks share.
 #[derive(Default)]
 pub struct Seldom(Option<Arc<Signal>>);
 

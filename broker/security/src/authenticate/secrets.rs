@@ -13,7 +13,7 @@ use crate::PASSWORD_BYTES_MAX;
 
 /// Bytes of the password file and of a JWKS file.
 const FILE_BYTES_MAX: usize = 1 << 20;
-/// RFC 7518, section 3.2. Whoever has a token can search for a shorter secret.
+/// RFC 7518, section 3.2. Anyone with a token can search for a shorter secret.
 const JWT_SECRET_BYTES_MIN: usize = 32;
 /// What some editors put at the start of a file.
 const BOM: &[u8] = b"\xef\xbb\xbf";
