@@ -147,7 +147,7 @@ pub(crate) mod group {
     use super::{Allowed, Assignor, MigrationPolicy, int_from, ints, long_from, section};
 
     section! {
-        /// What concerns consumer groups and their offsets.
+        /// What concerns consumer groups, their offsets, and share groups.
         pub struct GroupConfig, at group, titled "Consumer groups" {
             /// Milliseconds that the first rebalance of an empty group waits for more members.
             "group.initial.rebalance.delay.ms" => initial_rebalance_delay_ms: u64 = 3000, Int,
@@ -193,6 +193,62 @@ pub(crate) mod group {
             "group.consumer.migration.policy" => consumer_migration: MigrationPolicy =
                 MigrationPolicy::Bidirectional, String,
                 Allowed::OneOf(&["bidirectional", "upgrade", "downgrade", "disabled"]);
+            /// Milliseconds without a heartbeat after which a member of a share group is removed. A
+            /// group can override it with `share.session.timeout.ms`.
+            "group.share.session.timeout.ms" => share_session_ms: i32 = 45_000, Int, int_from(1);
+            /// The minimum of `share.session.timeout.ms`.
+            "group.share.min.session.timeout.ms" => share_session_ms_min: i32 = 45_000, Int,
+                int_from(1);
+            /// The maximum of `share.session.timeout.ms`.
+            "group.share.max.session.timeout.ms" => share_session_ms_max: i32 = 60_000, Int,
+                int_from(1);
+            /// Milliseconds between the heartbeats of a member of a share group. A group can
+            /// override it with `share.heartbeat.interval.ms`.
+            "group.share.heartbeat.interval.ms" => share_heartbeat_ms: i32 = 5000, Int, int_from(1);
+            /// The minimum of `share.heartbeat.interval.ms`.
+            "group.share.min.heartbeat.interval.ms" => share_heartbeat_ms_min: i32 = 5000, Int,
+                int_from(1);
+            /// The maximum of `share.heartbeat.interval.ms`.
+            "group.share.max.heartbeat.interval.ms" => share_heartbeat_ms_max: i32 = 15_000, Int,
+                int_from(1);
+            /// Milliseconds that a member of a share group holds a record before it is delivered
+            /// again. A group can override it with `share.record.lock.duration.ms`.
+            "group.share.record.lock.duration.ms" => share_lock_ms: i32 = 30_000, Int,
+                ints(1000, 3_600_000);
+            /// The minimum of `share.record.lock.duration.ms`.
+            "group.share.min.record.lock.duration.ms" => share_lock_ms_min: i32 = 15_000, Int,
+                ints(1000, 3_600_000);
+            /// The maximum of `share.record.lock.duration.ms`.
+            "group.share.max.record.lock.duration.ms" => share_lock_ms_max: i32 = 60_000, Int,
+                ints(1000, 3_600_000);
+            /// The number of deliveries after which a share group gives up on a record. A group can
+            /// override it with `share.delivery.count.limit`.
+            "group.share.delivery.count.limit" => share_deliveries: i32 = 5, Int, ints(2, 25);
+            /// The minimum of `share.delivery.count.limit`.
+            "group.share.min.delivery.count.limit" => share_deliveries_min: i32 = 2, Int,
+                ints(2, 25);
+            /// The maximum of `share.delivery.count.limit`.
+            "group.share.max.delivery.count.limit" => share_deliveries_max: i32 = 10, Int,
+                ints(2, 25);
+            /// The maximum number of records of one partition that a share group has in flight. A
+            /// group can override it with `share.partition.max.record.locks`.
+            "group.share.partition.max.record.locks" => share_locks: i32 = 2000, Int,
+                ints(100, 10_000);
+            /// The minimum of `share.partition.max.record.locks`.
+            "group.share.min.partition.max.record.locks" => share_locks_min: i32 = 100, Int,
+                ints(100, 10_000);
+            /// The maximum of `share.partition.max.record.locks`.
+            "group.share.max.partition.max.record.locks" => share_locks_max: i32 = 4000, Int,
+                ints(100, 10_000);
+            /// The maximum number of members in a share group.
+            "group.share.max.size" => share_size_max: usize = 200, Int, ints(1, 1000);
+            /// The maximum number of share sessions at one broker. A member of a share group has
+            /// one at each broker from which it fetches.
+            "group.share.max.share.sessions" => share_sessions_max: usize = 2000, Int, int_from(1);
+            /// The number of partitions of `__share_group_state`, fixed when the topic is created.
+            /// Kafka's default is 50.
+            "share.coordinator.state.topic.num.partitions" => share_state_partitions: i32 = 16, Int,
+                ints(1, 10_000);
             /// The number of partitions of `__consumer_offsets`, fixed when the topic is created.
             /// Kafka's default is 50.
             "offsets.topic.num.partitions" => offsets_partitions: i32 = 16, Int, ints(1, 10_000);

@@ -240,51 +240,40 @@ fn bounds(config: &Config) -> [(&'static str, i128, &'static str, i128); 3] {
     ]
 }
 
-/// As [`bounds`], for the consumer protocol.
+/// As [`bounds`], for the consumer protocol and share groups.
 fn group_bounds(config: &Config) -> Vec<(&'static str, i128, &'static str, i128)> {
-    let group = &config.group;
-    let session = (
-        "group.consumer.session.timeout.ms",
-        group.consumer_session_ms,
-    );
-    let heartbeat = (
-        "group.consumer.heartbeat.interval.ms",
-        group.consumer_heartbeat_ms,
-    );
-    let pairs = [
-        (
-            (
-                "group.consumer.min.session.timeout.ms",
-                group.consumer_session_ms_min,
-            ),
-            session,
-        ),
-        (
-            session,
-            (
-                "group.consumer.max.session.timeout.ms",
-                group.consumer_session_ms_max,
-            ),
-        ),
-        (
-            (
-                "group.consumer.min.heartbeat.interval.ms",
-                group.consumer_heartbeat_ms_min,
-            ),
-            heartbeat,
-        ),
-        (
-            heartbeat,
-            (
-                "group.consumer.max.heartbeat.interval.ms",
-                group.consumer_heartbeat_ms_max,
-            ),
-        ),
-        (heartbeat, session),
+    macro_rules! ascending {
+        ($kind:literal, $name:literal) => {
+            [
+                concat!("group.", $kind, ".min.", $name),
+                concat!("group.", $kind, ".", $name),
+                concat!("group.", $kind, ".max.", $name),
+            ]
+        };
+    }
+    let chains: [&[&'static str]; 9] = [
+        &ascending!("consumer", "session.timeout.ms"),
+        &ascending!("consumer", "heartbeat.interval.ms"),
+        &[
+            "group.consumer.heartbeat.interval.ms",
+            "group.consumer.session.timeout.ms",
+        ],
+        &ascending!("share", "session.timeout.ms"),
+        &ascending!("share", "heartbeat.interval.ms"),
+        &[
+            "group.share.heartbeat.interval.ms",
+            "group.share.session.timeout.ms",
+        ],
+        &ascending!("share", "record.lock.duration.ms"),
+        &ascending!("share", "delivery.count.limit"),
+        &ascending!("share", "partition.max.record.locks"),
     ];
-    let pairs = pairs.into_iter();
+    let value = |key: &str| config.value_of(key)?.parse::<i128>().ok();
+    let pairs = chains
+        .into_iter()
+        .flat_map(|keys| keys.iter().zip(keys.iter().skip(1)));
     pairs
-        .map(|((key, value), (other, bound))| (key, value.into(), other, bound.into()))
+        .filter_map(|(&key, &other)| Some((key, value(key)?, other, value(other)?)))
         .collect()
 }
 

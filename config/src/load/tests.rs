@@ -361,6 +361,17 @@ fn limits_must_not_cross() {
     );
     let message = failure(flags(&[("group.consumer.session.timeout.ms", "10000")]));
     assert!(message.contains("group.consumer.min.session.timeout.ms: 45000 exceeds"));
+    for (name, above) in [
+        ("session.timeout.ms", "60001"),
+        ("heartbeat.interval.ms", "15001"),
+        ("record.lock.duration.ms", "60001"),
+        ("delivery.count.limit", "11"),
+        ("partition.max.record.locks", "4001"),
+    ] {
+        let message = failure(flags(&[(format!("group.share.{name}").as_str(), above)]));
+        let expected = format!("{above} exceeds group.share.max.{name}");
+        assert!(message.contains(&expected), "{message}");
+    }
 }
 
 #[test]

@@ -43,6 +43,11 @@ const FEATURES: &[Feature] = &[
         name: "metadata.version",
         levels: [25, 25, 25],
     },
+    // Share groups (KIP-932).
+    Feature {
+        name: "share.version",
+        levels: [0, 0, 1],
+    },
     // Java clients use KIP-890 from level 2.
     Feature {
         name: "transaction.version",

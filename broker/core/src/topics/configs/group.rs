@@ -1,9 +1,12 @@
 //! Describing and changing the configs of one group.
 
-use mainstem_config::{ConfigKind, broker_key};
+use mainstem_config::{ConfigKind, GroupConfig, broker_key};
 use mainstem_metadata::{Command, GROUP_CONFIGS_MAX, GROUP_NAME_BYTES_MAX, Image};
 
-use super::{AlterOp, ConfigEntry, ConfigSource};
+use super::{
+    AlterOp, ConfigEntry, ConfigSource,
+    share::{self, WORD_KEYS},
+};
 use crate::{
     core::Core,
     error_code::ErrorCode,
@@ -43,7 +46,26 @@ impl Core {
                 synonyms,
             }
         });
-        Ok(entries.collect())
+        let words = WORD_KEYS.iter().map(|key| {
+            let own = image.group_config(group, key.name);
+            let set = own.map(|it| (it, ConfigSource::DynamicGroup));
+            let (value, source) = set.unwrap_or((key.default, ConfigSource::Default));
+            let synonym =
+                |(it, source): (&str, _)| (key.name.to_owned(), Some(it.to_owned()), source);
+            ConfigEntry {
+                name: key.name.to_owned(),
+                value: Some(value.to_owned()),
+                read_only: false,
+                source,
+                sensitive: false,
+                kind: key.kind.code(),
+                doc: key.doc,
+                synonyms: set.into_iter().map(synonym).collect(),
+            }
+        });
+        let mut entries: Vec<_> = entries.chain(words).collect();
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
     }
 
     /// The command that changes a group's configs.
@@ -58,20 +80,23 @@ impl Core {
         let config = &self.config.group;
         let (mut set, mut delete) = (std::collections::BTreeMap::new(), Vec::new());
         for (name, op, value) in ops {
-            let value = value.and_then(|text| text.trim().parse::<i32>().ok());
-            let key = GROUP_KEYS.iter().find(|key| key.name == name);
-            match (op, key.map(|key| (key.bounds)(config)), value) {
-                (AlterOp::Delete, Some(_), _) => delete.push(name),
-                (AlterOp::Delete, None, _) => {}
-                (_, None, _) => return invalid(format!("unknown group config {name}")),
-                (AlterOp::Set, Some(bounds), Some(value)) if bounds.contains(&value) => {
-                    set.insert(name, value.to_string());
+            let value = value.filter(|_| op == AlterOp::Set).unwrap_or_default();
+            match (op, normalize(config, &name, value.trim())) {
+                (AlterOp::Delete, Some(_)) => delete.push(name),
+                (AlterOp::Delete, None) => {}
+                (_, None) => return invalid(format!("unknown group config {name}")),
+                (_, Some(Err(allowed))) => {
+                    return invalid(format!("{name} must be set to {allowed}"));
                 }
-                (_, Some(bounds), _) => {
-                    let (min, max) = bounds.into_inner();
+                (_, Some(Ok(_)))
+                    if name.starts_with("share.") && !share::has_share_groups(image) =>
+                {
                     return invalid(format!(
-                        "{name} must be set to an integer from {min} to {max}"
+                        "{name} needs all nodes of the cluster to be upgraded"
                     ));
+                }
+                (_, Some(Ok(value))) => {
+                    set.insert(name, value);
                 }
             }
         }
@@ -80,9 +105,14 @@ impl Core {
             let kept = image.group_config(group, key.name).filter(|_| is_kept);
             key.in_force(config, set.get(key.name).map(String::as_str).or(kept))
         };
-        if after(&SESSION_TIMEOUT) <= after(&HEARTBEAT_INTERVAL) {
-            let (session, interval) = (SESSION_TIMEOUT.name, HEARTBEAT_INTERVAL.name);
-            return invalid(format!("{session} must be greater than {interval}"));
+        for (session, interval) in [
+            (SESSION_TIMEOUT, HEARTBEAT_INTERVAL),
+            (share::SESSION_TIMEOUT, share::HEARTBEAT_INTERVAL),
+        ] {
+            if after(&session) <= after(&interval) {
+                let (session, interval) = (session.name, interval.name);
+                return invalid(format!("{session} must be greater than {interval}"));
+            }
         }
         let is_new = !set.is_empty() && !image.group_configs.contains_key(group);
         if is_new && image.group_configs.len() >= GROUP_CONFIGS_MAX {
@@ -97,6 +127,19 @@ impl Core {
         }
         Ok(command)
     }
+}
+
+/// The value as it is stored, or what is allowed instead. `None` if there is no such config.
+fn normalize(config: &GroupConfig, name: &str, text: &str) -> Option<Result<String, String>> {
+    if let Some(key) = WORD_KEYS.iter().find(|key| key.name == name) {
+        return Some((key.normalize)(text).ok_or_else(|| key.allowed.to_owned()));
+    }
+    let key = GROUP_KEYS.iter().find(|key| key.name == name)?;
+    let (min, max) = (key.bounds)(config).into_inner();
+    Some(match text.parse::<i32>() {
+        Ok(value) if (min..=max).contains(&value) => Ok(value.to_string()),
+        _ => Err(format!("an integer from {min} to {max}")),
+    })
 }
 
 fn check_name(group: &str) -> Result<(), TopicError> {

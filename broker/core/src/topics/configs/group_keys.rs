@@ -4,14 +4,16 @@ use std::ops::RangeInclusive;
 
 use mainstem_config::GroupConfig;
 
-/// A config of a group: milliseconds, within bounds of the broker.
+use super::share;
+
+/// A config of a group: an integer within bounds of the broker.
 pub struct GroupKey {
     /// Its name in Kafka's config APIs.
     pub name: &'static str,
     /// The broker config that is its default.
     pub(crate) broker_key: &'static str,
     pub(crate) doc: &'static str,
-    default: fn(&GroupConfig) -> i32,
+    pub(crate) default: fn(&GroupConfig) -> i32,
     pub(crate) bounds: fn(&GroupConfig) -> RangeInclusive<i32>,
 }
 
@@ -34,8 +36,16 @@ pub const SESSION_TIMEOUT: GroupKey = GroupKey {
     bounds: |config| config.consumer_session_ms_min..=config.consumer_session_ms_max,
 };
 
-/// All configs of a group.
-pub(crate) const GROUP_KEYS: [GroupKey; 2] = [HEARTBEAT_INTERVAL, SESSION_TIMEOUT];
+/// All configs of a group that are integers.
+pub(crate) const GROUP_KEYS: [GroupKey; 7] = [
+    HEARTBEAT_INTERVAL,
+    SESSION_TIMEOUT,
+    share::DELIVERIES,
+    share::HEARTBEAT_INTERVAL,
+    share::LOCKS,
+    share::LOCK_DURATION,
+    share::SESSION_TIMEOUT,
+];
 
 // === impl GroupKey ===
 

@@ -10,6 +10,7 @@ mod describe;
 mod group;
 pub mod group_keys;
 pub(crate) mod run_time;
+pub mod share;
 mod static_keys;
 pub(super) mod tier;
 pub(crate) mod validate;
@@ -30,7 +31,7 @@ pub enum ConfigResource {
     Broker(String),
     /// The log levels of a broker, by id in decimal.
     BrokerLogger(String),
-    /// A consumer group, by id.
+    /// A group, by id.
     Group(String),
 }
 
