@@ -1375,7 +1375,7 @@ components:
         `counters` are those of the present connection. `backlog` and `rights` are null without a session, and `rights`
         also without security.
       type: object
-      required: [client_id, session, counters, last_disconnect, backlog, rights, login_rights, has_presence, unreachable]
+      required: [client_id, session, counters, last_disconnect, backlog, rights, login_rights, by_service, has_presence, unreachable]
       properties:
         client_id: {type: string}
         session: {oneOf: [{$ref: '#/components/schemas/Session'}, {type: 'null'}]}
@@ -1384,6 +1384,7 @@ components:
         backlog: {oneOf: [{$ref: '#/components/schemas/Backlog'}, {type: 'null'}]}
         rights: {oneOf: [{$ref: '#/components/schemas/Rights'}, {type: 'null'}]}
         login_rights: {oneOf: [{$ref: '#/components/schemas/LoginRights'}, {type: 'null'}]}
+        by_service: {type: boolean, description: Whether the login service has admitted the session's last login.}
         has_presence: {type: boolean, description: Whether the cluster has mqtt.presence.}
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
     Presence:

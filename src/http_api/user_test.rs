@@ -69,6 +69,7 @@ pub(super) async fn test(mut call: Call) -> Reply {
         }
     });
     let login = outcome.as_ref().ok();
+    let rights = login.and_then(|login| login.rights.as_deref());
     Ok(as_json(&UserTested {
         result: match &outcome {
             Ok(_) => TestResult::Allowed,
@@ -78,6 +79,6 @@ pub(super) async fn test(mut call: Call) -> Reply {
         by_service: is_of_service,
         reason: outcome.as_ref().err().map(|(_, reason)| reason.clone()),
         expires_at_ms: login.and_then(|login| login.expires_at_ms),
-        rights: login.and_then(|login| login.rights.as_deref().map(ShownRights::from)),
+        rights: rights.filter(|it| it.has_any()).map(ShownRights::from),
     }))
 }

@@ -96,4 +96,9 @@ impl Caller {
             login_rights: None,
         }
     }
+
+    /// Whether the login service has admitted it.
+    pub fn is_of_service(&self) -> bool {
+        (self.login_rights.as_ref()).is_some_and(|rights| rights.is_of_service)
+    }
 }

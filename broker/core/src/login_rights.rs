@@ -1,7 +1,7 @@
 //! The rights that come with a login, as sessions, retained messages and tunnels carry them.
 //!
 //! ```text
-//! rights: flags u8 (1 allows all, 2 denies the rest) | roles, each a text | rules
+//! rights: flags u8 (1 allows all, 2 denies the rest, 4 of the service) | roles, each a text | rules
 //! rule:   flags u8 (1 allow, 2 publish, 4 subscribe, 8 exact) | QoS bits u8 | optional retain u8 | topic
 //! ```
 
@@ -22,6 +22,8 @@ pub struct LoginRights {
     pub allows_all: bool,
     /// Whether what no rule matches is denied, instead of being left to the stored Allows.
     pub denies_rest: bool,
+    /// Whether the login service has admitted it. A stored user of the same name is then somebody else.
+    pub is_of_service: bool,
 }
 
 /// One rule of a login.
@@ -66,9 +68,18 @@ impl LoginRights {
         !self.rules.is_empty() || self.allows_all || self.denies_rest
     }
 
+    /// Whether they have a list or roles.
+    pub fn has_any(&self) -> bool {
+        self.has_list() || !self.roles.is_empty()
+    }
+
     /// Their stored form, which belongs to feature level 3.
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(pack([self.allows_all, self.denies_rest]));
+        let mut writer = Writer::new(pack([
+            self.allows_all,
+            self.denies_rest,
+            self.is_of_service,
+        ]));
         writer.varint(self.roles.len() as u64);
         for role in &self.roles {
             writer.text(role);
@@ -93,7 +104,7 @@ impl LoginRights {
     /// `None` if they are corrupt.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
-        let [allows_all, denies_rest] = unpack(reader.u8()?)?;
+        let [allows_all, denies_rest, is_of_service] = unpack(reader.u8()?)?;
         let roles = reader.list(|r| r.text().map(str::to_owned))?;
         let rules = reader.list(|r| {
             let [is_allow, on_publish, on_subscribe, is_exact] = unpack(r.u8()?)?;
@@ -112,6 +123,7 @@ impl LoginRights {
             rules,
             allows_all,
             denies_rest,
+            is_of_service,
         })
     }
 
@@ -150,13 +162,14 @@ mod tests {
             }],
             allows_all: false,
             denies_rest: true,
+            is_of_service: true,
         };
-        let stored = b"\x02\x01\x01r\x01\x0a\x06\x01\x01\x01t";
+        let stored = b"\x06\x01\x01r\x01\x0a\x06\x01\x01\x01t";
         assert_eq!(rights.encode()[..], stored[..]);
         assert_eq!(LoginRights::decode(stored), Some(rights));
         for cut in 0..stored.len() {
             assert_eq!(LoginRights::decode(&stored[..cut]), None, "cut at {cut}");
         }
-        assert_eq!(LoginRights::decode(b"\x04\0\0"), None, "an unknown flag");
+        assert_eq!(LoginRights::decode(b"\x08\0\0"), None, "an unknown flag");
     }
 }

@@ -33,6 +33,15 @@ pub struct Author {
     pub verdict: AtomicU64,
 }
 
+// === impl UserId ===
+
+impl UserId {
+    /// Stands for whom the login service has admitted, who is never a stored user.
+    pub const OF_SERVICE: Self = Self(-1);
+    /// In a backup and after its restore, a user that had been removed. The first record is no user's.
+    pub const REMOVED: Self = Self(0);
+}
+
 // === impl User ===
 
 impl User {

@@ -49,10 +49,11 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
     let named = |name: &str| Principal(format!("User:{name}").into());
     let user = device.session.as_ref()?.user.as_deref();
     let principal = user.map_or_else(Principal::anonymous, named);
-    let (authorizer, mut roles) = (
-        security.authorizer(),
-        security.users().roles(principal.name()),
-    );
+    let authorizer = security.authorizer();
+    let mut roles = match device.by_service {
+        true => Vec::new(),
+        false => security.users().roles(principal.name()),
+    };
     roles.extend(device.login_rights.iter().flat_map(|it| it.roles.clone()));
     roles.sort_unstable();
     roles.dedup();

@@ -99,6 +99,9 @@ pub struct Device {
     /// Those of the session's last login; `None` if that brought none.
     #[serde(default)]
     pub login_rights: Option<ShownRights>,
+    /// Whether the login service has admitted that login.
+    #[serde(default)]
+    pub by_service: bool,
     /// The nodes that may know more.
     pub unreachable: Vec<Unreachable>,
 }

@@ -24,8 +24,10 @@ pub(super) async fn here(hub: &Hub, client_id: &str) -> Option<Device> {
     if let Some(view) = View::of(hub, client_id, Scope::All) {
         device.backlog = Some(waiting::backlog(hub, &view.entry).await);
         (device.session, device.counters) = (Some(view.session()), view.counters());
-        let rights = view.entry.state.lock().caller.login_rights.clone();
-        device.login_rights = rights.as_deref().map(Into::into);
+        let caller = view.entry.state.lock().caller.clone();
+        let rights = caller.login_rights.as_deref();
+        device.login_rights = rights.filter(|it| it.has_any()).map(Into::into);
+        device.by_service = caller.is_of_service();
     }
     let node = hub.core.node_id().0;
     device.last_disconnect = hub.sessions.devices.last_disconnect(client_id, node);

@@ -24,6 +24,8 @@ fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool)
     let namesake = claimant.filter(|claimant| claimant.principal == user.principal);
     match namesake.map(|claimant| (user.id, claimant.id)) {
         Some((own, other)) if own == other => Standing::Own,
+        // A device that moves from the login service to the stored users keeps its session.
+        Some((Some(UserId::OF_SERVICE), _)) => Standing::Own,
         // The name was given again, whether this node knows of that or not.
         Some((Some(own), Some(other))) if own.0 < other.0 => Standing::Over,
         _ if is_removed() => Standing::Over,
@@ -67,7 +69,10 @@ impl Rules {
         if principal.is_anonymous() {
             return Ok(None);
         }
-        let id = id.or_else(|| self.security.users().id_of(principal.name()));
+        let id = match caller.is_of_service() {
+            true => Some(UserId::OF_SERVICE),
+            false => id.or_else(|| self.security.users().id_of(principal.name())),
+        };
         let user = User { principal, id };
         match self.is_removed(&user) {
             true => Err(ConnectError::NotAuthorized),
@@ -139,6 +144,7 @@ mod tests {
     #[test]
     fn a_session_goes_on_only_for_its_own_user() {
         use Standing::{Foreign, Over, Own};
+        let of_service = Some(UserId::OF_SERVICE.0);
         for (id, claimant, is_removed, expected) in [
             (Some(5), Some(user("ann", Some(5))), false, Own),
             (None, Some(user("ann", None)), false, Own),
@@ -149,6 +155,10 @@ mod tests {
             (Some(5), Some(user("ann", Some(2))), false, Foreign),
             (Some(5), Some(user("bob", Some(9))), false, Foreign),
             (Some(5), Some(user("bob", Some(9))), true, Over),
+            (Some(5), Some(user("ann", of_service)), false, Foreign),
+            (Some(5), Some(user("ann", of_service)), true, Over),
+            (of_service, Some(user("ann", Some(5))), false, Own),
+            (of_service, Some(user("bob", of_service)), false, Foreign),
             (None, Some(user("bob", None)), false, Foreign),
             (Some(5), None, false, Foreign),
             (Some(5), None, true, Over),

@@ -36,7 +36,7 @@ pub struct Session {
     pub(super) epoch: u32,
     /// Its user; `None` if it is anonymous.
     pub(super) user: Option<Arc<User>>,
-    /// Whether its login came with rules or roles.
+    /// Whether its caller has [`Caller::login_rights`].
     pub(super) has_login_rights: bool,
     /// Whether its client can be told of a rejection.
     pub(super) is_v5: bool,

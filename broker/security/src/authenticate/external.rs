@@ -123,9 +123,13 @@ impl Authenticator {
         if !self.is_free(name) {
             return Err(Failure::CredentialChanged);
         }
+        let rights = LoginRights {
+            is_of_service: true,
+            ..rights.map(Arc::unwrap_or_clone).unwrap_or_default()
+        };
         Ok(Login {
             expires_at_ms,
-            rights: self.storable(rights)?,
+            rights: self.storable(Some(Arc::new(rights)))?,
             is_of_service: true,
             ..login_of(name, None)
         })

@@ -86,8 +86,8 @@ pub enum LoginError {
     /// client should try again.
     #[error("too many logins are waiting")]
     Busy,
-    /// The login service has given no usable answer, or the login has rights before the cluster has
-    /// reached feature level 3. The client should try again.
+    /// The login service has given no usable answer, or the login is the service's or has rights before the
+    /// cluster has reached feature level 3. The client should try again.
     #[error("the login cannot be checked now")]
     Unavailable,
 }

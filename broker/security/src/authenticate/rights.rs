@@ -48,6 +48,7 @@ pub(crate) fn parse(acl: &Value, roles: &Value) -> Result<LoginRights, String> {
         allows_all: false,
         // As in EMQX, the older form lists all that is allowed.
         denies_rest: acl.is_object(),
+        is_of_service: false,
     })
 }
 

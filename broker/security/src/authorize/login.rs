@@ -66,20 +66,21 @@ impl MqttRights {
         self.list.as_deref().is_some_and(List::depends_on_qos)
     }
 
-    /// What a retained message keeps of its publisher's login, for the check of its Write when it is
-    /// delivered: the roles, and whether the list has allowed it.
+    /// What a retained or delayed message keeps of its publisher's login, for later checks of its Write:
+    /// the roles, whether the list has allowed it, and whether the login is the service's.
     pub fn retained_note(&self, topic: &str, kind: PublishKind) -> Option<LoginRights> {
-        let roles = self.rights.login()?.roles.clone();
+        let login = self.rights.login()?;
         let listed = self
             .list
             .as_ref()
             .and_then(|list| list.publish(topic, kind));
-        let allows_all = listed == Some(true);
-        (allows_all || !roles.is_empty()).then(|| LoginRights {
-            roles,
-            allows_all,
+        let note = LoginRights {
+            roles: login.roles.clone(),
+            allows_all: listed == Some(true),
+            is_of_service: login.is_of_service,
             ..LoginRights::default()
-        })
+        };
+        (note.is_of_service || note.has_any()).then_some(note)
     }
 
     /// What the list grants of a subscription that no stored Deny covers, with what the `stored` Allows add.

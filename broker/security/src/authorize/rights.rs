@@ -71,11 +71,15 @@ impl Rights {
         subject.host = subject.host.map(|host| host.to_canonical());
         let name = subject.principal.name();
         let roles = || {
-            let mut roles = roles();
-            if let Some(login) = &subject.login_rights {
-                roles.extend_from_slice(&login.roles);
+            match subject.login_rights.as_deref() {
+                None => roles(),
+                // A user that was stored under its name since has not logged in here.
+                Some(login) if login.is_of_service => login.roles.clone(),
+                Some(login) => roles()
+                    .into_iter()
+                    .chain(login.roles.iter().cloned())
+                    .collect(),
             }
-            roles
         };
         Self {
             is_super_user,

@@ -174,7 +174,18 @@ impl Users {
     /// Whether that user is known to be gone (also if the name was given again). False while this
     /// node's copy has not reached `id`.
     pub fn is_removed(&self, name: &str, id: UserId) -> bool {
-        self.0.local.is_removed(name, id)
+        match id {
+            UserId::OF_SERVICE => false,
+            UserId::REMOVED => true,
+            _ => self.0.local.is_removed(name, id),
+        }
+    }
+
+    /// Waits, without a limit, until every change that has been acknowledged by now holds on this node.
+    pub async fn catch_up(&self) {
+        if let Some(store) = &self.0.store {
+            store.catch_up().await;
+        }
     }
 
     /// Moves when a user is removed or some user's roles change (also by being added with roles).

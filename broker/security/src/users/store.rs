@@ -76,6 +76,10 @@ impl Store {
         })
     }
 
+    pub(super) async fn catch_up(&self) {
+        self.local.catch_up(&self.core, self.partition).await;
+    }
+
     /// Changes the users that `edits` name, each once, and returns when that holds on this node.
     /// `decide` gets an edit and the present user, and may be asked again. After an error, some of
     /// the users may be changed.
@@ -107,7 +111,7 @@ impl Store {
         may_be_stored: &mut bool,
     ) -> Result<(), AdminError> {
         // So that a rejection, which the leader never sees, is not based on an old copy.
-        self.local.catch_up(&self.core, self.partition).await;
+        self.catch_up().await;
         let mut waiting: VecDeque<_> = edits.iter().collect();
         while !waiting.is_empty() {
             let mut request = Request {

@@ -191,3 +191,28 @@ fn a_retained_message_keeps_only_what_the_list_allowed_of_it() {
     let denied = Fixture::with(&["deny User:dev write topic a"]);
     assert!(!denied.mqtt(&author).may_write("a/x", "a"));
 }
+
+#[test]
+fn only_a_token_gets_the_roles_of_the_stored_user_with_its_name() {
+    let allow = format!("allow Role:{ROLE} write topic a");
+    let stored = Fixture::with(&[allow.as_str()]);
+    for is_of_service in [false, true] {
+        let alice = |login| Subject {
+            login_rights: Some(Arc::new(login)),
+            ..subject("alice", "c")
+        };
+        let connection = alice(LoginRights {
+            roles: vec!["other".to_owned()],
+            is_of_service,
+            ..LoginRights::default()
+        });
+        let (rights, kind) = (stored.mqtt(&connection), PublishKind::new(AtMostOnce, true));
+        let author = alice(rights.retained_note("a/x", kind).unwrap());
+        let found = [
+            rights.may_write("a/x", "a"),
+            stored.kafka(&connection, Operation::Write, Resource::Topic("a")),
+            stored.mqtt(&author).may_write("a/x", "a"),
+        ];
+        assert_eq!(found, [!is_of_service; 3]);
+    }
+}
