@@ -211,19 +211,16 @@ impl Publisher {
     ) -> Result<Append, PublishError> {
         let scheduled = self.delayed.schedule(&publish.topic);
         let (target, due_ms) = scheduled.map_err(|why| self.delayed.reject(from.client_id, why))?;
-        let (rights, kind) = (
-            from.rights.filter(|_| publish.retain),
-            PublishKind::new(publish.qos, true),
-        );
+        let kind = PublishKind::new(publish.qos, publish.retain);
         let envelope = Envelope {
-            note: rights.and_then(|rights| rights.retained_note(target, kind)),
+            note: (from.rights).and_then(|rights| rights.retained_note(target, kind)),
             publish: Publish {
                 topic: target.to_owned(),
                 ..publish.clone()
             },
             client_id: from.client_id.into(),
             address: from.address,
-            user: from.user.cloned(),
+            user: (self.rules.as_ref()).map(|rules| rules.author_of(from.user).clone()),
         };
         self.check_fits(&envelope)?;
         let value = envelope.encode();

@@ -45,8 +45,9 @@ pub(crate) struct Envelope {
     pub(crate) publish: Publish,
     pub(crate) client_id: Arc<str>,
     pub(super) address: IpAddr,
-    /// What a retained message keeps of its publisher's login.
+    /// What it keeps of its publisher's login.
     pub(super) note: Option<LoginRights>,
+    /// `None` if it was accepted without security.
     pub(crate) user: Option<User>,
 }
 

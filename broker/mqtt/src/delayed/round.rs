@@ -11,6 +11,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
 };
 
 use mainstem_broker_core::{Caller, Principal, Protocol};
@@ -33,6 +34,8 @@ pub(super) struct Round<'a> {
     lane: Lane,
     /// By partition and by whether all of it had to be searched: the sequences found, and where the search ended.
     searched: BTreeMap<(PartitionId, bool), (BTreeSet<u64>, Offset)>,
+    /// Whether this node has all ACLs and roles that the round's messages were accepted under.
+    knows_rules: bool,
 }
 
 /// A due message, and where it goes.
@@ -57,7 +60,7 @@ fn caller_of(envelope: &Envelope) -> Caller {
         protocol: Protocol::Mqtt,
         address: SocketAddr::new(envelope.address, 0),
         client_id: envelope.client_id.clone(),
-        login_rights: None,
+        login_rights: envelope.note.clone().map(Arc::new),
     }
 }
 
@@ -82,6 +85,7 @@ impl<'a> Round<'a> {
             term,
             lane,
             searched: BTreeMap::new(),
+            knows_rules: false,
         }
     }
 
@@ -136,8 +140,7 @@ impl<'a> Round<'a> {
         if crate::presence::is_reserved(&hub.core, topic) {
             return Err(Rejection::NotAuthorized.into());
         }
-        // Its rights were checked when it was accepted.
-        let mut destination = hub.publisher.destination(&caller, topic, None).await?;
+        let mut destination = self.authorize(&caller, envelope).await?;
         let earlier = earlier.and_then(|it| Some((*it.partitions.get(&id)?, it.since_ms)));
         let Some((former, since_ms)) = earlier else {
             return Ok(Some((destination, None)));
@@ -157,6 +160,39 @@ impl<'a> Round<'a> {
             searched_to: *searched_to,
         });
         Ok((!found.contains(&id.number)).then_some((destination, doubt)))
+    }
+
+    /// Where a message goes, if its publisher may still write there, as for a will.
+    async fn authorize(
+        &mut self,
+        caller: &Caller,
+        envelope: &Envelope,
+    ) -> Result<Destination, PublishError> {
+        let (hub, topic) = (self.hub, envelope.publish.topic.as_str());
+        let Some(rules) = hub.rules.as_ref().filter(|_| envelope.user.is_some()) else {
+            return hub.publisher.destination(caller, topic, None).await;
+        };
+        loop {
+            let rights = rules.compile(caller);
+            match hub
+                .publisher
+                .destination(caller, topic, Some(&rights))
+                .await
+            {
+                Err(PublishError::Rejected(Rejection::NotAuthorized)) => {}
+                found => return found,
+            }
+            if self.knows_rules {
+                rules.audit_denial(caller, "write", topic);
+                return Err(Rejection::NotAuthorized.into());
+            }
+            // The node that accepted it may know of a grant that this one lacks.
+            if !rules.catch_up(&hub.core).await {
+                let reason = "the ACLs or the users may be out of date";
+                return Err(PublishError::Transient(reason.to_owned()));
+            }
+            self.knows_rules = true;
+        }
     }
 
     /// The sequences of this lane that a partition has from `since_ms` on, and may not recognise: all of

@@ -19,7 +19,7 @@ mod write;
 
 use std::sync::{Arc, atomic::AtomicBool};
 
-use mainstem_broker_core::{Caller, Principal, Protocol};
+use mainstem_broker_core::{Caller, Core, Principal, Protocol};
 use mainstem_broker_mapping::User;
 use mainstem_broker_security::{MqttRights, PublishKind, Security, Subject};
 use mainstem_config::SecurityConfig;
@@ -32,6 +32,7 @@ pub(crate) use self::{
     user::Standing,
     write::{check_store, check_write},
 };
+use crate::limits::APPLY_WAIT;
 
 /// What the engine needs to enforce the ACLs.
 pub(crate) struct Rules {
@@ -71,6 +72,17 @@ impl Rules {
     /// Whether no rule has changed since `rights` were compiled.
     pub(crate) fn is_current(&self, rights: &MqttRights) -> bool {
         rights.version() == self.version()
+    }
+
+    /// Waits until the ACLs and roles that hold on any node hold here; `false` if that is not confirmed in time.
+    pub(crate) async fn catch_up(&self, core: &Arc<Core>) -> bool {
+        let current = async {
+            self.security.users().catch_up().await;
+            core.newest_image().await.is_ok()
+        };
+        let is_current = core.env.timeout(APPLY_WAIT, Box::pin(current)).await;
+        self.security.authorizer().refresh();
+        is_current.unwrap_or(false)
     }
 
     /// Compiles the present rules of a caller.
