@@ -102,10 +102,39 @@ pub fn restored_delayed(value: Vec<u8>, users: Option<&Users>) -> Option<Bytes> 
     Some(envelope.encode())
 }
 
-/// A restored user has a new id. One that the backup lacks was removed, and stays so: every later user of
-/// its name has a higher id than 0.
+/// What a backup holds in place of a value of `topic` that names a removed user; `None` for any other value.
+/// A restore finds users by name, and would give the record to a later user of that name.
+pub fn of_removed_user(topic: &str, key: &[u8], value: &[u8], users: &Users) -> Option<Bytes> {
+    let mark = |user: &mut User| {
+        let is_removed = users.is_removed(user.principal.name(), user.id?);
+        is_removed.then(|| user.id = Some(UserId::REMOVED))
+    };
+    match topic {
+        SESSIONS_TOPIC if is_session(key) => {
+            let mut session = SessionRecord::decode(value)?;
+            mark(&mut session.user.as_mut()?.0)?;
+            Some(session.encode())
+        }
+        RETAINED_TOPIC => {
+            let mut marked = None;
+            let value = with_user(value, |user| marked = mark(user));
+            marked.and(value)
+        }
+        DELAYED_TOPIC => {
+            let mut envelope = Envelope::decode(&Bytes::copy_from_slice(value))?;
+            mark(envelope.user.as_mut()?)?;
+            Some(envelope.encode())
+        }
+        _ => None,
+    }
+}
+
+/// A restored user has a new id. One that the backup lacks was removed, and stays so.
 fn renumber(user: &mut User, users: Option<&Users>) {
-    if let (Some(id), Some(users)) = (&mut user.id, users) {
-        *id = users.id_of(user.principal.name()).unwrap_or(UserId(0));
+    if let (Some(id), Some(users)) = (&mut user.id, users)
+        && ![UserId::OF_SERVICE, UserId::REMOVED].contains(id)
+    {
+        let restored = users.id_of(user.principal.name());
+        *id = restored.unwrap_or(UserId::REMOVED);
     }
 }

@@ -267,7 +267,31 @@ impl Broker {
         let mut each = |record: ReplayRecord<'_>| page.entries.extend(store.entry(&record));
         let next = read_page(&topic, (PartitionIndex(partition), Offset(from)), &mut each).await?;
         page.next = next.map(|next| next.0);
+        self.mark_removed_users(store, &mut page).await?;
         Ok(page)
+    }
+
+    async fn mark_removed_users(&self, store: Store, page: &mut Page) -> Result<(), TopicError> {
+        let names_users = !matches!(store, Store::Users | Store::Offsets);
+        let Some(users) = self.security().filter(|_| names_users).map(|it| it.users()) else {
+            return Ok(());
+        };
+        if let Some(topic) = InternalTopic::find(&self.core, USERS_TOPIC) {
+            let id = topic.partition_id(PartitionIndex(0));
+            let current = (self.core.env).timeout(PAGE_WAIT_MAX, Box::pin(users.catch_up()));
+            current
+                .await
+                .map_err(|late| unavailable(&self.core, id, &late))?;
+        }
+        for entry in &mut page.entries {
+            if let Entry::Record(key, Some(value), _) = entry
+                && let Some(marked) =
+                    mqtt::of_removed_user(store.topic_name(), &key.0, &value.0, users)
+            {
+                value.0 = marked.into();
+            }
+        }
+        Ok(())
     }
 }
 
