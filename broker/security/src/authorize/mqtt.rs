@@ -321,10 +321,10 @@ impl MqttRights {
             return verdict;
         }
         if deny.is_none()
-            && self.list_denies_behind_alias(asked)
+            && let Some(denial) = self.denial_behind_alias(asked)
             && self.filter_rule(Allow, asked, filter::covers).is_none()
         {
-            return Verdict::Login(false);
+            return denial;
         }
         self.verdict(deny.or_else(|| {
             rights.on(Allow, Read, Group, &group)?;
@@ -333,15 +333,17 @@ impl MqttRights {
         }))
     }
 
-    /// Whether `asked` has aliases of presence records that the login's list denies under `$presence`.
-    fn list_denies_behind_alias(&self, asked: &str) -> bool {
+    /// What denies, under `$presence`, a record that has an alias in `asked`.
+    fn denial_behind_alias(&self, asked: &str) -> Option<Verdict<'_>> {
         if presence::is_name(asked) || !self.routing.overlaps_presence(asked) {
-            return false;
+            return None;
         }
         let own = presence::name_of_alias(asked).filter(|own| !own.ends_with('#'));
         let own = own.as_deref().unwrap_or(presence::NAMES);
         let denies = |list: &List| list.whole(Read, own, ANY_QOS).for_any() == Some(false);
-        self.list.as_deref().is_some_and(denies)
+        let listed = self.list.as_deref().is_some_and(denies);
+        let stored = self.filter_rule(Deny, own, filter::overlaps);
+        (stored.map(Verdict::Rule)).or_else(|| listed.then_some(Verdict::Login(false)))
     }
 
     /// Whether every topic of `asked` is readable: one Allow covers it, and no Deny overlaps it.
