@@ -1,18 +1,25 @@
 //! The last presence record of a client, which is its retained message.
 
+use std::time::Duration;
+
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::presence;
 use mainstem_env::BoxFuture;
 
 use super::{MqttAdmin, api::Presence, check_client_id};
+use crate::limits::APPLY_WAIT;
 
-const MISSING: &str = "no presence record of this client id is retained";
+const MISSING: &str = "this client id has no presence record";
+const BEHIND: &str = "mqtt.presence is behind or unavailable, so this client id may have a record";
+/// The first and the longest pause between two looks for a record that may be on its way.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 impl MqttAdmin {
     /// The last record of a client in `mqtt.presence`, if `caller` may read it as a subscriber.
     ///
     /// # Errors
-    /// As [`MqttAdmin::retained_message`].
+    /// As [`MqttAdmin::retained_message`]. [`Error::NotFound`] only if no stored event is left to be copied.
     pub fn presence<'a>(
         &'a self,
         caller: &'a Caller,
@@ -29,12 +36,45 @@ impl MqttAdmin {
                 let text = "this client id is too long for an MQTT topic; read mqtt.presence";
                 return Err(Error::Invalid(text.to_owned()));
             }
-            let payload = match self.retained_message(caller, &name).await {
-                Err(Error::NotFound(_)) => None,
-                found => found?.payload.into_bytes(),
-            };
-            let record = payload.and_then(|json| Presence::from_json(&json));
-            record.ok_or_else(|| Error::NotFound(MISSING.to_owned()))
+            if let Some(record) = self.retained_presence(caller, &name).await? {
+                return Ok(record);
+            }
+            let awaited = Box::pin(self.await_presence(caller, client_id, &name));
+            let awaited = self.0.hub.core.env.timeout(APPLY_WAIT, awaited).await;
+            awaited.unwrap_or_else(|_| Err(Error::Unavailable(BEHIND.to_owned())))
         })
+    }
+
+    /// Looks for a client's first record until the events that are stored by now are copied and retained.
+    async fn await_presence(
+        &self,
+        caller: &Caller,
+        client_id: &str,
+        name: &str,
+    ) -> Result<Presence, Error> {
+        let (hub, mut pause) = (&self.0.hub, PAUSE_MIN);
+        let end = hub.presence.events_end(client_id).await;
+        let end = end.ok_or_else(|| Error::Unavailable(BEHIND.to_owned()))?;
+        loop {
+            let is_complete = hub.presence.has_copied(end) && hub.join_retained(&[name]).await;
+            match self.retained_presence(caller, name).await? {
+                Some(record) => return Ok(record),
+                None if is_complete => return Err(Error::NotFound(MISSING.to_owned())),
+                None => hub.core.env.sleep(pause).await,
+            }
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    async fn retained_presence(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<Option<Presence>, Error> {
+        let payload = match self.retained_message(caller, name).await {
+            Err(Error::NotFound(_)) => None,
+            found => found?.payload.into_bytes(),
+        };
+        Ok(payload.and_then(|json| Presence::from_json(&json)))
     }
 }

@@ -141,6 +141,25 @@ impl Reporter {
         position.map_or(Offset::ZERO, |(_, offset)| offset)
     }
 
+    /// The partition of a client's events, and the offset after all that are stored there by now. `None` if
+    /// that partition is unavailable.
+    pub(crate) async fn events_end(&self, client_id: &str) -> Option<(PartitionIndex, Offset)> {
+        let (store, owners) = (&self.sessions.store, &self.sessions.owners);
+        let index = store.partition_of(client_id.as_bytes());
+        let end = self.core.leader_end(store.partition_id(index)).await.ok()?;
+        owners.wait_applied(index, end).await.ok()?;
+        Some((
+            index,
+            self.progress(index).events_end.unwrap_or(Offset::ZERO),
+        ))
+    }
+
+    /// Whether the events below an offset are known to be copied.
+    pub(crate) fn has_copied(&self, (index, end): (PartitionIndex, Offset)) -> bool {
+        let topic = self.core.image().presence_topic().map(|topic| topic.id);
+        topic.is_some_and(|topic| self.position(PartitionId { topic, index }) >= end)
+    }
+
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let task = self
             .core

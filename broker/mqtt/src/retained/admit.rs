@@ -5,13 +5,15 @@
 //! Only a new topic needs room: replacing and clearing always work, and take no memory. A node counts
 //! the topics that it has admitted and that are not in its index yet. It does not know those of other
 //! nodes, so a cluster can exceed the limit by the new topics that are in flight at once.
+//!
+//! Presence is outside these limits: its table must be complete, and must not take the room of users' messages.
 
 use std::{collections::HashMap, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 
-use super::Retained;
+use super::{Retained, index::Index};
 use crate::{
     Publish, PublishError, Rejection,
     drops::Dropped,
@@ -165,12 +167,13 @@ impl Retained {
         }
         let claims = &mut self.admitted.claims.lock().by_topic;
         let index = self.index.read();
+        let (stored, memory_bytes) = self.usage(&index);
         // An upper bound, unless that is too high to tell.
-        let mut taken = index.len() + claims.len();
-        if index.len() < limit && taken + topics.len() > limit {
-            taken = index.len() + claims.keys().filter(|it| !index.contains(it)).count();
+        let mut taken = stored + claims.len();
+        if stored < limit && taken + topics.len() > limit {
+            taken = stored + claims.keys().filter(|it| !index.contains(it)).count();
         }
-        let has_memory = index.memory_bytes() < RETAINED_INDEX_BYTES_MAX;
+        let has_memory = memory_bytes < RETAINED_INDEX_BYTES_MAX;
         let reserve = |topic: &&str| {
             if !index.contains(topic) && !claims.contains_key(*topic) {
                 if taken >= limit || !has_memory {
@@ -186,10 +189,15 @@ impl Retained {
         topics.iter().map(reserve).collect()
     }
 
+    /// The messages that count against the limits, and their memory.
+    fn usage(&self, index: &Index) -> (usize, usize) {
+        index.usage_without(self.core.image().presence_topic().map(|topic| topic.id))
+    }
+
     /// Whether there is room for `topics` even if this node is a little behind.
     fn surely_fit(&self, topics: &[&str], limit: usize) -> bool {
         let (claims, index) = (self.admitted.claims.lock(), self.index.read());
-        let taken = index.len() + claims.by_topic.len();
+        let taken = self.usage(&index).0 + claims.by_topic.len();
         let is_known = |topic: &&str| index.contains(topic);
         claims.ended - claims.settled < RETAINED_UNAPPLIED_MAX
             && (taken + topics.len() + RETAINED_MARGIN <= limit || topics.iter().all(is_known))

@@ -51,7 +51,7 @@ struct Derived {
     place: Place,
     records: Vec<KeyValue>,
     is_deletion: bool,
-    /// It was checked against the limits when it was published.
+    /// It was checked against the limits when it was published, or is of presence, which they do not bind.
     is_admitted: bool,
     /// A Kafka producer wrote it, and chose its timestamp.
     is_produced: bool,
@@ -337,7 +337,7 @@ impl Retained {
                 next = scanned.offset;
                 return ControlFlow::Break(());
             }
-            let derived = self.derived(id, scanned);
+            let derived = self.derived(topic, id, scanned);
             bytes += bytes_of(&derived.records);
             latest.insert(scanned.topic.to_owned(), derived);
             ControlFlow::Continue(())
@@ -345,7 +345,7 @@ impl Retained {
         (latest, next)
     }
 
-    fn derived(&self, partition: PartitionId, scanned: &Scanned<'_>) -> Derived {
+    fn derived(&self, topic: &Topic, partition: PartitionId, scanned: &Scanned<'_>) -> Derived {
         let now = TimestampMs(self.core.env.wall_ms());
         let place = Place {
             partition,
@@ -354,7 +354,7 @@ impl Retained {
             timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
         };
         let message = scanned.message("");
-        let is_admitted = message.retain;
+        let is_admitted = message.retain || topic.is_presence();
         let is_too_large = message.payload.len() > self.core.config.mqtt.retained_bytes_max
             || message.queued_bytes() > STORED_PACKET_BYTES_MAX;
         let publisher = String::from_utf8_lossy(scanned.view.publisher().unwrap_or_default());

@@ -16,6 +16,9 @@ use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
 use self::{deletions::Deletions, origins::Origins};
 use super::{Place, packed::PackedMap, records::Entry};
 
+/// About what the index holds for a message beside its topic, in bytes.
+const SLOT_BYTES: usize = 20;
+
 /// What is in memory of one retained message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Slot {
@@ -81,6 +84,16 @@ impl Index {
     /// The approximate memory of the index in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.slots.bytes()
+    }
+
+    /// The number of messages and their approximate memory, without those from one Kafka topic.
+    pub(super) fn usage_without(&self, exempt: Option<TopicId>) -> (usize, usize) {
+        let (messages, name_bytes) = exempt.map_or((0, 0), |topic| self.origins.totals(topic));
+        let bytes = name_bytes + messages * SLOT_BYTES;
+        (
+            self.len() - messages,
+            self.memory_bytes().saturating_sub(bytes),
+        )
     }
 
     /// The bytes of all entries in the log.
@@ -168,7 +181,7 @@ impl Index {
         }
         self.overtaken.remove(topic);
         if let Some(former) = &former {
-            self.release(former);
+            self.release(topic, former);
         }
         if entry.is_deletion() {
             self.slots.remove(topic.as_bytes());
@@ -198,7 +211,7 @@ impl Index {
     pub(super) fn remove(&mut self, topic: &str) {
         self.overtaken.remove(topic);
         if let Some(former) = self.get(topic) {
-            self.release(&former);
+            self.release(topic, &former);
             self.slots.remove(topic.as_bytes());
         }
     }
@@ -261,7 +274,7 @@ impl Index {
         self.expiring += usize::from(slot.deadline_ms.is_some());
         let mut writer = Writer::default();
         writer
-            .varint(self.origins.acquire(slot.place.partition) as u64)
+            .varint(self.origins.acquire(slot.place.partition, topic) as u64)
             .offset(slot.place.offset)
             .varint(slot.place.timestamp.0.cast_unsigned())
             .offset(slot.location)
@@ -273,10 +286,10 @@ impl Index {
     }
 
     /// Takes a slot that is replaced or removed out of the counts.
-    fn release(&mut self, slot: &Slot) {
+    fn release(&mut self, topic: &str, slot: &Slot) {
         self.stored_bytes -= slot.bytes as u64;
         self.expiring -= usize::from(slot.deadline_ms.is_some());
-        self.origins.release(slot.place.partition);
+        self.origins.release(slot.place.partition, topic);
     }
 
     fn unpack(&self, packed: &[u8]) -> Option<Slot> {

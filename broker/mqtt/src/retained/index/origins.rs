@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_record::{PartitionId, TopicId};
+use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
 #[derive(Debug, Default)]
 pub(super) struct Origins {
@@ -16,6 +16,8 @@ pub(super) struct Origins {
 struct Origin {
     number: usize,
     messages: usize,
+    /// The length of their topics.
+    name_bytes: usize,
 }
 
 // === impl Origins ===
@@ -26,7 +28,7 @@ impl Origins {
     }
 
     /// The number of a partition, for one more message.
-    pub(super) fn acquire(&mut self, id: PartitionId) -> usize {
+    pub(super) fn acquire(&mut self, id: PartitionId, name: &str) -> usize {
         let origin = self.by_id.entry(id).or_insert_with(|| {
             let number = self.free.pop().unwrap_or(self.by_number.len());
             match self.by_number.get_mut(number) {
@@ -36,18 +38,33 @@ impl Origins {
             Origin {
                 number,
                 messages: 0,
+                name_bytes: 0,
             }
         });
         origin.messages += 1;
+        origin.name_bytes += name.len();
         origin.number
     }
 
     /// A partition has one message less.
-    pub(super) fn release(&mut self, id: PartitionId) {
+    pub(super) fn release(&mut self, id: PartitionId, name: &str) {
         match self.by_id.get_mut(&id) {
-            Some(origin) if origin.messages > 1 => origin.messages -= 1,
+            Some(origin) if origin.messages > 1 => {
+                origin.messages -= 1;
+                origin.name_bytes -= name.len();
+            }
             _ => self.free.extend(self.by_id.remove(&id).map(|it| it.number)),
         }
+    }
+
+    /// The number of the messages from a Kafka topic, and the length of their topics.
+    pub(super) fn totals(&self, topic: TopicId) -> (usize, usize) {
+        let index = PartitionIndex(0);
+        let from = self.by_id.range(PartitionId { topic, index }..);
+        from.take_while(|(id, _)| id.topic == topic)
+            .fold((0, 0), |sum, (_, it)| {
+                (sum.0 + it.messages, sum.1 + it.name_bytes)
+            })
     }
 
     /// The topics of the partitions that have messages, in order.
