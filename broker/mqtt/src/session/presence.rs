@@ -1,7 +1,7 @@
 //! The owner of a session reports the beginning and the end of its connections to `__mqtt_sessions`.
 //!
-//! No client waits for an event to be stored. An end is enqueued before the session's next record, so it precedes
-//! the next connection and the next claim. A beginning may come late: the end repeats it.
+//! CONNACK waits until the beginning is stored. An end is enqueued before the session's next record, so it precedes
+//! the next connection and the next claim. It repeats the beginning, which comes late when presence is switched on.
 
 use std::sync::Arc;
 
@@ -13,8 +13,9 @@ use mainstem_log::AppendError;
 
 use super::{Session, SessionEntry, State, subscribe::pace};
 use crate::{
+    ConnectError,
     hub::Hub,
-    limits::RETRY_PAUSE,
+    limits::{APPLY_WAIT, RETRY_PAUSE},
     mqtt_api::{Presence, PresenceEvent},
     presence::{ConnectionId, Event},
 };
@@ -37,18 +38,28 @@ type Attempt = (Result<AccessTicket, AppendError>, Option<Claim>);
 
 impl Session {
     /// After [`Session::set_connection_info`], for a client that has chosen its id: reports this connection
-    /// to presence, now or when that is switched on.
-    pub fn note_arrival(&self, arrival: Arrival) {
-        {
-            let mut state = self.entry.state.lock();
+    /// to presence, now or when that is switched on. CONNACK may be sent when it returns.
+    ///
+    /// # Errors
+    /// The event is not known to be stored. The caller rejects the CONNECT, and disconnects the session.
+    pub async fn note_arrival(&self, arrival: Arrival) -> Result<(), ConnectError> {
+        let (hub, entry) = (&self.hub, &self.entry);
+        let event = {
+            let mut state = entry.state.lock();
             let is_own = state.epoch == self.epoch;
-            let Some(link) = state.link.as_mut().filter(|_| is_own) else {
-                return;
-            };
-            link.arrival = Some(arrival);
-        }
-        if self.hub.presence.is_on() {
-            self.hub.report_beginning(&self.entry);
+            if let Some(link) = state.link.as_mut().filter(|_| is_own) {
+                link.arrival = Some(arrival);
+            }
+            if !hub.presence.is_on() {
+                return Ok(());
+            }
+            is_own.then(|| hub.open_event(entry, &mut state)).flatten()
+        };
+        let event = event.ok_or(ConnectError::Unavailable)?;
+        let storing = hub.store_event(entry, &event, None);
+        match Box::pin(hub.core.env.timeout(APPLY_WAIT, storing)).await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err(ConnectError::Unavailable),
         }
     }
 }
@@ -81,21 +92,19 @@ impl Hub {
     pub(crate) async fn report_connected(self: &Arc<Self>) {
         for (at, entry) in self.sessions.all_online().iter().enumerate() {
             pace(at).await;
-            self.report_beginning(entry);
+            let event = self.open_event(entry, &mut entry.state.lock());
+            if let Some(event) = event {
+                self.keep_reporting(entry, event, None);
+            }
         }
     }
 
-    fn report_beginning(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let event = {
-            let mut state = entry.state.lock();
-            if state.presence.is_none() {
-                state.presence = self.beginning(entry, &state).map(Box::new);
-            }
-            state.presence.clone()
-        };
-        if let Some(event) = event.filter(|event| !event.has_ended()) {
-            self.keep_reporting(entry, event, None);
+    /// The beginning of a session's connection, which is reported from now on; `None` if it has none to report.
+    fn open_event(&self, entry: &SessionEntry, state: &mut State) -> Option<Box<Event>> {
+        if state.presence.is_none() {
+            state.presence = self.beginning(entry, state).map(Box::new);
         }
+        state.presence.clone().filter(|event| !event.has_ended())
     }
 
     fn beginning(&self, entry: &SessionEntry, state: &State) -> Option<Event> {
@@ -147,37 +156,46 @@ impl Hub {
         Some((self.append_owned(guard, &[event.encode()]).await, claim))
     }
 
-    /// Appends an event until it is stored, or until a later claim or connection has taken its place.
+    /// As [`Hub::store_event`], in the background.
     fn keep_reporting(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         event: Box<Event>,
-        mut first: Option<Attempt>,
+        first: Option<Attempt>,
     ) {
-        let (hub, entry, stop) = (self.clone(), entry.clone(), self.core.stop.clone());
-        let reporting = async move {
-            loop {
-                let attempt = match first.take() {
-                    None => hub.append_event(&entry, &event).await,
-                    first => first,
-                };
-                let Some((ticket, claim)) = attempt else {
-                    return;
-                };
-                let Err(error) = async { ticket?.await }.await else {
-                    return;
-                };
-                let is_fenced = error == AppendError::InvalidProducerEpoch;
-                if (is_fenced && entry.state.lock().claim == claim) || hub.has_later(&event) {
-                    return;
-                }
-                tracing::warn!(client_id = %entry.client_id, %error, "failed to store a presence event; retrying");
-                hub.core.env.sleep(RETRY_PAUSE).await;
-            }
-        };
+        let (hub, entry) = (self.clone(), entry.clone());
         self.sessions.spawn_ending("mqtt presence", async move {
-            stop.run_until_cancelled(reporting).await;
+            let storing = hub.store_event(&entry, &event, first);
+            hub.core.stop.run_until_cancelled(storing).await;
         });
+    }
+
+    /// Appends an event until it is stored, or until a later claim or connection has taken its place. Returns
+    /// whether it is stored.
+    async fn store_event(
+        &self,
+        entry: &SessionEntry,
+        event: &Event,
+        mut first: Option<Attempt>,
+    ) -> bool {
+        loop {
+            let attempt = match first.take() {
+                None => self.append_event(entry, event).await,
+                first => first,
+            };
+            let Some((ticket, claim)) = attempt else {
+                return false;
+            };
+            let Err(error) = async { ticket?.await }.await else {
+                return true;
+            };
+            let is_fenced = error == AppendError::InvalidProducerEpoch;
+            if (is_fenced && entry.state.lock().claim == claim) || self.has_later(event) {
+                return false;
+            }
+            tracing::warn!(client_id = %entry.client_id, %error, "failed to store a presence event; retrying");
+            self.core.env.sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// Whether this node reports a later connection of the same client.

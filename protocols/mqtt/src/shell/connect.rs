@@ -14,7 +14,8 @@ mod rejection;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mainstem_broker::{
-    Arrival, Caller, ConnectRequest, Connected, ConnectionInfo, Protocol, Session, security::Meter,
+    Arrival, Caller, ConnectRequest, Connected, ConnectionInfo, Disconnect, Protocol, Session,
+    security::Meter,
 };
 use mainstem_env::Stream;
 use mainstem_net::{Connection, PendingLogin};
@@ -171,13 +172,13 @@ pub(crate) async fn open(
         let identified = identify(&mut handshake, &connect, address, proved, allow_anonymous);
         let identity = limit.run("login", identified).await?;
         pending = None;
-        match enter(context, &connect, identity).await {
+        match enter(context, &connect, identity, transport).await {
             Ok(entered) => Ok((connect, entered)),
             Err(error) => Err(Rejected::of_client(&connect, error)),
         }
     };
     match entered.await {
-        Ok((connect, entered)) => Some(begin(handshake, &connect, entered, transport)),
+        Ok((connect, entered)) => Some(begin(handshake, &connect, entered)),
         Err(rejected) => {
             rejected.report(context, address);
             rejected.answer(handshake, transport).await;
@@ -248,6 +249,7 @@ async fn enter(
     context: &Context,
     connect: &Connect,
     mut identity: Identity,
+    transport: Transport,
 ) -> Result<Entered, DecodeError> {
     if context.broker.image().is_restoring() {
         let what = "a backup is being restored";
@@ -284,6 +286,12 @@ async fn enter(
     let mqtt = context.broker.mqtt();
     let connected = mqtt.connect_as(caller, identity.user_id, request).await;
     let connected = connected.map_err(session_error)?;
+    connected.session.set_connection_info(ConnectionInfo {
+        protocol: trace::version_name(connect.version),
+        transport: transport.name(),
+        keep_alive_s: granted.keep_alive_s,
+    });
+    let connected = report(connect, connected).await?;
     if caller.client_id.is_empty() {
         let assigned = Arc::from(connected.client_id.as_str());
         meter.set_client_id(&assigned);
@@ -298,6 +306,28 @@ async fn enter(
         guard: identity.guard,
         auth_success: identity.auth_success,
     })
+}
+
+/// Reports the connection to presence, or ends it without its will.
+async fn report(connect: &Connect, connected: Connected) -> Result<Connected, DecodeError> {
+    // An assigned id would add a key to presence with each connection.
+    if connect.client_id.is_empty() {
+        return Ok(connected);
+    }
+    let arrival = Arrival {
+        protocol_level: connect.version.level(),
+        clean_start: connect.clean_start,
+        session_present: connected.session_present,
+    };
+    let Err(error) = connected.session.note_arrival(arrival).await else {
+        return Ok(connected);
+    };
+    let quietly = Disconnect {
+        publish_will: false,
+        session_expiry_s: None,
+    };
+    Box::pin(connected.session.disconnect(quietly)).await;
+    Err(session_error(error))
 }
 
 fn window(context: &Context, connect: &Connect) -> u16 {
@@ -327,12 +357,7 @@ fn grant(context: &Context, connect: &Connect) -> Granted {
     }
 }
 
-fn begin(
-    handshake: Handshake<'_>,
-    connect: &Connect,
-    entered: Entered,
-    transport: Transport,
-) -> Opened {
+fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opened {
     let context = handshake.context;
     let peer = connect.peer();
     let mut output = Output::default();
@@ -353,19 +378,6 @@ fn begin(
     let Entered {
         connected, granted, ..
     } = entered;
-    connected.session.set_connection_info(ConnectionInfo {
-        protocol: trace::version_name(connect.version),
-        transport: transport.name(),
-        keep_alive_s: granted.keep_alive_s,
-    });
-    // An assigned id would add a key to presence with each connection.
-    if !connect.client_id.is_empty() {
-        connected.session.note_arrival(Arrival {
-            protocol_level: connect.version.level(),
-            clean_start: connect.clean_start,
-            session_present: connected.session_present,
-        });
-    }
     let keep_alive = u64::from(granted.keep_alive_s) * 1500;
     Opened {
         peer,

@@ -80,7 +80,7 @@ impl Device {
         }
     }
 
-    /// Its records alternate, `seq` rises, and accepted connections come in their order.
+    /// Its records alternate, `seq` rises, and each accepted connection is among them, in its order.
     fn check_order(&self, records: &[Presence]) -> Result<(), String> {
         let alternates = records.chunks(2).all(|pair| {
             let is_end = |end: &Presence| {
@@ -92,11 +92,14 @@ impl Device {
         // A CONNECT that the device has given up on may be served at any time.
         let numbers = records.iter().filter_map(|record| record.keepalive);
         let accepted = numbers.filter(|number| self.accepted.contains(number));
-        let is_ordered = accepted.is_sorted_by(|one, next| one < next)
+        let is_ordered = accepted.eq(self.accepted.iter().copied())
             && records.is_sorted_by(|one, next| one.seq < next.seq);
         match alternates && is_ordered {
             true => Ok(()),
-            false => Err(format!("{} is out of order: {records:#?}", self.id)),
+            false => Err(format!(
+                "{} is out of order, with {:?} accepted: {records:#?}",
+                self.id, self.accepted
+            )),
         }
     }
 }
