@@ -5,6 +5,7 @@
 mod items;
 mod ledger;
 mod scenes;
+mod service;
 
 use std::{
     cell::{Cell, RefCell},
@@ -61,12 +62,16 @@ struct Secured {
 
 impl Secured {
     async fn start(world: &World) -> Self {
+        Box::pin(Self::start_with(world, &[])).await
+    }
+
+    async fn start_with(world: &World, flags: &[(&str, &str)]) -> Self {
         world.net().set_links(LinkOptions {
             delay: Duration::from_micros(200),
             jitter: Duration::from_millis(2),
             loss_per_10_000: 0,
         });
-        let nodes = Nodes::new(world, node::configs(3, &[FLAGS, SECURITY].concat()));
+        let nodes = Nodes::new(world, node::configs(3, &[FLAGS, SECURITY, flags].concat()));
         nodes.install(PASSWORD_FILE, b"the bootstrap password\n");
         let this = Self {
             world: world.clone(),
