@@ -123,13 +123,23 @@ impl<T> Trie<T> {
         scratch: &mut Scratch,
         mut visit: impl FnMut(&'a T),
     ) {
+        // The levels that all filters share are compared without splitting or hashing.
+        let (mut start, mut rest) = (ROOT, Some(topic));
+        while let Some((text, (level, child))) = rest.zip(self.nodes[start].only_way()) {
+            rest = match text.strip_prefix(level) {
+                Some("") => None,
+                Some(after) if after.starts_with('/') => after.get(1..),
+                _ => return,
+            };
+            start = child;
+        }
         let Scratch { current, next } = scratch;
         current.clear();
-        current.push(ROOT);
+        current.push(start);
         // Wildcards in the first level do not match topics that begin with `$`
         // (MQTT 5.0 section 4.7.2).
-        let mut wildcards = !topic.starts_with('$');
-        for level in topic.split('/') {
+        let mut wildcards = start != ROOT || !topic.starts_with('$');
+        for level in rest.into_iter().flat_map(|rest| rest.split('/')) {
             next.clear();
             for &index in current.iter() {
                 let node = &self.nodes[index];
@@ -246,6 +256,16 @@ impl<T> Node<T> {
             here: Values::default(),
             hash: Values::default(),
         }
+    }
+
+    /// The level and the child, if no other matches a topic that goes on below this node.
+    fn only_way(&self) -> Option<(&str, usize)> {
+        if self.children.len() != 1 || self.plus.is_some() || !self.hash.entries.is_empty() {
+            return None;
+        }
+        // A table that was large once takes long to walk.
+        let only = (self.children.capacity() < 16).then(|| self.children.iter().next())?;
+        only.map(|(level, child)| (&**level, *child))
     }
 
     fn is_unused(&self) -> bool {

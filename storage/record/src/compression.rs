@@ -1,8 +1,8 @@
 //! The codecs of record batches (batch attribute bits 0-2), in the framing that Kafka's clients
 //! use.
 //!
-//! Decompression is capped by its caller and never allocates by a size that the input claims:
-//! memory grows with what has really been produced.
+//! Decompression is capped by its caller and never allocates much by a size that the input
+//! claims: memory grows with what has really been produced.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -99,6 +99,9 @@ const ZSTD_GROWTH: usize = 4;
 
 /// The smallest first output buffer.
 const OUTPUT_BYTES_MIN: usize = 4 * 1024;
+
+/// The most that is allocated because the input says so.
+const CLAIMED_BYTES_MAX: usize = 64 * 1024;
 
 // === impl Codec ===
 
@@ -246,6 +249,28 @@ pub fn decompress(codec: Codec, input: &[u8], bytes_max: usize) -> Result<Vec<u8
         }
         Codec::Zstd => decompress_zstd(input, bytes_max),
     }
+}
+
+/// As [`decompress`], and faster for what [`compress`] has made of a few kilobytes. Of gzip it may read only
+/// the first member, so it is not for a producer's bytes.
+pub(crate) fn decompress_own(
+    codec: Codec,
+    input: &[u8],
+    bytes_max: usize,
+) -> Result<Vec<u8>, CodecError> {
+    // A gzip member ends with its unpacked length.
+    let claimed = input
+        .last_chunk()
+        .map(|it| u32::from_le_bytes(*it) as usize);
+    if let Some(bytes) = claimed.filter(|it| *it <= bytes_max.min(CLAIMED_BYTES_MAX))
+        && codec == Codec::Gzip
+    {
+        let mut out = vec![0; bytes];
+        if libdeflater::Decompressor::new().gzip_decompress(input, &mut out) == Ok(bytes) {
+            return Ok(out);
+        }
+    }
+    decompress(codec, input, bytes_max)
 }
 
 /// Reads `decoder` to its end, or until it has yielded one byte more than allowed.

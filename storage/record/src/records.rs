@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use thiserror::Error;
 
 use crate::batch::{BATCH_HEADER_BYTES, BatchError, BatchHeader, TimestampType, whole};
-use crate::compression::{Codec, decompress};
+use crate::compression::{Codec, decompress, decompress_own};
 use crate::ids::{Offset, TimestampMs};
 use crate::varint::{VarintError, read_varint, read_varlong};
 
@@ -148,6 +148,9 @@ pub fn records(batch: &[u8], decompressed_bytes_max: usize) -> Result<Records<'_
         Codec::None => Cow::Borrowed(body),
         // What compaction has emptied has nothing to unpack.
         _ if header.record_count == 0 && body.is_empty() => Cow::Borrowed(body),
+        codec if header.attributes.is_mqtt() => {
+            Cow::Owned(decompress_own(codec, body, decompressed_bytes_max)?)
+        }
         codec => Cow::Owned(decompress(codec, body, decompressed_bytes_max)?),
     };
     Ok(Records { header, body })

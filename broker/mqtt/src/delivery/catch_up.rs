@@ -209,7 +209,7 @@ impl OwnFilters {
             Reading::Chunk(chunk) => {
                 let matched = self.match_chunk(&hub.delivery, entry, at, &chunk, room);
                 if matched.next < chunk.next && !is_compacted(&hub.delivery, at.0) {
-                    self.unread.keep(at, chunk);
+                    self.unread.keep(&hub.delivery, (at.0, matched.next), chunk);
                 }
                 Fetched::Matched(matched)
             }
@@ -258,7 +258,7 @@ impl OwnFilters {
     /// Reads from `from` on what may concern the filters: from sealed segments with a dictionary only
     /// the batches that have one of their topics.
     async fn read(&mut self, deliverer: &Deliverer, (id, from): (PartitionId, Offset)) -> Reading {
-        let unread = self.unread.take((id, from));
+        let unread = self.unread.take((id, from)).await;
         let partition = match deliverer.core.reader_when_open(id).await {
             Ok(partition) => partition,
             Err(ErrorCode::UnknownTopicOrPartition) => return Reading::Gone,

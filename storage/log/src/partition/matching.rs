@@ -18,7 +18,7 @@ use crate::{
         Located, Segment,
         index_file::{self, Labelled},
         open_files::Files,
-        scan::{BatchReader, SEEK_WINDOW_BYTES},
+        scan::{BatchReader, BatchRule, SEEK_WINDOW_BYTES},
     },
 };
 
@@ -164,16 +164,37 @@ pub(super) async fn read_hits(
 }
 
 impl Hits {
+    /// A compacted segment is read by whole chunks, which are compared with their digests. A repacked one
+    /// has that form but no gaps, so a hit's neighbours vouch for its offset, at a fraction of the cost.
     fn read(&self, files: &Files, from: Offset, bytes_max: usize) -> Result<Chunk, ReadError> {
+        let gapless = self.segment.rule.without_gaps();
+        match gapless.map(|rule| self.read_by(Some(rule), files, from, bytes_max)) {
+            Some(Ok(chunk)) => Ok(chunk),
+            Some(Err(_)) | None => self.read_by(None, files, from, bytes_max),
+        }
+    }
+
+    /// With `gapless`, it reads without the digests, and fails at the first gap or damage that it meets.
+    fn read_by(
+        &self,
+        gapless: Option<BatchRule>,
+        files: &Files,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<Chunk, ReadError> {
         let segment = &*self.segment;
         let from = from.max(segment.base);
         let io = |error| io_error(&error, segment, from, self.end);
         let located = segment.locate_offset(files, from).map_err(io)?;
-        let file = located.file.clone();
+        let file = match gapless {
+            Some(_) => files.get(segment, located.limit).map_err(io)?.unchecked(),
+            None => located.file.clone(),
+        };
         let mut reader = BatchReader::new(&*file, located.limit, SEEK_WINDOW_BYTES);
         let start = located.start;
         let mut walk = Walk {
             segment,
+            gapless,
             at: located,
         };
         let before = |position: &u32| u64::from(*position) < start;
@@ -185,7 +206,7 @@ impl Hits {
                 Ok(Some(batch)) => batch,
                 Ok(None) => continue,
                 // First what lies before the damage, then the damage itself.
-                Err(ReadError::Damaged { base, .. }) if base > from => {
+                Err(ReadError::Damaged { base, .. }) if base > from && gapless.is_none() => {
                     chunk.next = base;
                     return Ok(chunk);
                 }
@@ -207,6 +228,7 @@ impl Hits {
 /// of a batch be trusted, which its checksum does not cover.
 struct Walk<'a> {
     segment: &'a Segment,
+    gapless: Option<BatchRule>,
     at: Located,
 }
 
@@ -225,6 +247,7 @@ impl Walk<'_> {
         if nearer.start > self.at.start {
             self.at = nearer;
         }
+        let rule = self.gapless.unwrap_or(self.segment.rule);
         loop {
             let damaged = |at: &Located| {
                 let after = self.segment.offset_after(files, at.start, end);
@@ -236,7 +259,7 @@ impl Walk<'_> {
                 }
             };
             let header = match reader.header(self.at.start).map_err(io)? {
-                Ok(header) if self.segment.rule.check(&header, self.at.next).is_ok() => header,
+                Ok(header) if rule.check(&header, self.at.next).is_ok() => header,
                 Ok(_) | Err(_) => return Err(damaged(&self.at)),
             };
             if self.at.start > position {
@@ -247,6 +270,21 @@ impl Walk<'_> {
                 self.at.start += header.size_bytes() as u64;
                 self.at.next = header.next_offset();
                 continue;
+            }
+            // A batch behind a gap whose offset has rotted could close that gap, but not the next one too.
+            if self.gapless.is_some() {
+                let after = position + header.size_bytes() as u64;
+                let next = match after == self.at.limit {
+                    true => Some(end),
+                    false => reader
+                        .header(after)
+                        .map_err(io)?
+                        .ok()
+                        .map(|it| it.base_offset),
+                };
+                if next != Some(header.next_offset()) {
+                    return Err(damaged(&self.at));
+                }
             }
             if header.last_offset() < from {
                 return Ok(None);

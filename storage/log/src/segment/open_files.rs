@@ -65,6 +65,11 @@ impl OpenSegment {
         }
     }
 
+    /// The file without the comparison with its digests, for a reader that checks offsets by itself.
+    pub(crate) fn unchecked(&self) -> Arc<dyn File> {
+        self.file.clone()
+    }
+
     /// The file for one read.
     pub(crate) fn file(&self) -> Arc<dyn File> {
         match &self.checks {

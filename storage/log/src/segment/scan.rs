@@ -97,6 +97,11 @@ impl BatchRule {
         }
     }
 
+    /// For a compacted segment of one epoch: the rule that its parts without a gap keep.
+    pub(crate) fn without_gaps(&self) -> Option<Self> {
+        (self.compacted_from == Some(self.epoch)).then(|| Self::new(self.epoch, None))
+    }
+
     /// Whether a batch has an epoch of the segment.
     pub(crate) fn has_epoch(&self, header: &BatchHeader) -> bool {
         let lowest = self.compacted_from.unwrap_or(self.epoch);

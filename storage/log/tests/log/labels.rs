@@ -4,9 +4,13 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use mainstem_env::{Fs, MemFs, OpenMode};
 use mainstem_log::{
-    Flush, Label, Labeller, Labels, LogOptions, Partition, SegmentSpec, verify::verify,
+    CompactOptions, Flush, Label, Labeller, Labels, LogOptions, Partition, SegmentSpec,
+    verify::verify,
 };
-use mainstem_record::{BatchHeader, Batches, Codec, Offset, PartitionId, RecordView, records};
+use mainstem_record::{
+    BatchBuilder, BatchHeader, BatchOptions, Batches, Codec, Offset, PartitionId, RecordView,
+    TimestampMs, records,
+};
 use proptest::prelude::*;
 
 use crate::support::{
@@ -304,5 +308,68 @@ fn damaged_hit_is_named_and_the_others_are_read() {
         }
         assert_eq!(seen, BTreeSet::from([0, 180]));
         assert_eq!(lost, BTreeSet::from([90]));
+    });
+}
+
+/// Compacts 200 batches, of which the one at 90 is overwritten by the next and that at `needle` is looked
+/// for. Then clears the lowest bit of the offset 91 in the file, and returns the offset of the hit.
+async fn hit_beside_a_rotten_offset(needle: i64) -> Result<Offset, mainstem_log::ReadError> {
+    let fs: Arc<dyn Fs> = Arc::new(MemFs::new());
+    let (log, _events) = start(&fs, small()).await;
+    log.set_labels(Arc::new(ByValue));
+    let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+    for number in 0..200 {
+        let key = (number + i64::from(number == 90)).to_string();
+        let value = [&b"hay"[..], b"needle"][usize::from(number == needle)];
+        let mut builder = BatchBuilder::new(BatchOptions::default());
+        let none: [(&[u8], Option<&[u8]>); 0] = [];
+        builder.push_record(0, TimestampMs(1), Some(key.as_bytes()), Some(value), none);
+        let ticket = partition.append(append(builder.finish().unwrap().freeze()));
+        ticket.await.unwrap().await.unwrap();
+    }
+    seal(&partition, 1).await;
+    let options = CompactOptions {
+        first_dirty: Offset(0),
+        end: Offset(200),
+        segment_bytes_max: 1 << 20,
+        delete_retention_ms: 0,
+        map_bytes_max: 1 << 20,
+        io_bytes_per_second: None,
+    };
+    let id = segment_spec(7, 0).id;
+    let mut compaction = partition.compact(options).await.unwrap();
+    let replacement = compaction.next(id).await.unwrap().unwrap();
+    let replacing = partition.replace_segments(&replacement.old, replacement.new);
+    replacing.await.unwrap();
+    log.make_dictionaries().await;
+    let dir = PathBuf::from(format!("/log/partitions/{}/0", partition_id(0).topic));
+    let path = dir.join(format!("{:020}-{}.log", 0, id.0));
+    let batches = Batches::new(fs.read(&path, 1 << 20).unwrap().into()).map(Result::unwrap);
+    let before = batches.take_while(|(header, _)| header.base_offset < Offset(91));
+    let position: usize = before.map(|(_, batch)| batch.len()).sum();
+    let file = fs.open(&path, OpenMode::ReadWrite).unwrap();
+    file.write_all_vectored_at(&[std::io::IoSlice::new(&[90])], position as u64 + 7)
+        .unwrap();
+    let hits = partition.matching(Offset(0), |label| label == b"needle");
+    let hits = hits.await.unwrap().hits().expect("few");
+    let chunk = partition.read_hits(&hits, Offset(0), 1 << 20).await?;
+    let chunk = match chunk.batches.is_empty() {
+        true => partition.read_hits(&hits, chunk.next, 1 << 20).await?,
+        false => chunk,
+    };
+    Ok(BatchHeader::parse(&chunk.batches[0]).unwrap().base_offset)
+}
+
+#[test]
+fn hit_among_gapless_batches_is_read_without_its_chunk() {
+    run(async { assert_eq!(hit_beside_a_rotten_offset(5).await.unwrap(), Offset(5)) });
+}
+
+#[test]
+fn hit_whose_rotten_offset_closes_a_gap_is_damaged() {
+    run(async {
+        let read = hit_beside_a_rotten_offset(91).await;
+        let is_damaged = matches!(read, Err(mainstem_log::ReadError::Damaged { .. }));
+        assert!(is_damaged, "{read:?}");
     });
 }

@@ -244,6 +244,8 @@ impl Lane {
             fate == Qos0::Deliver
         });
         let mut reached = next;
+        let acked = deliveries.iter().filter(|it| it.qos > QoS::AtMostOnce);
+        self.acked_queue.reserve(acked.count());
         for delivery in deliveries {
             if let Err(left) = self.push(delivery, &mut spare) {
                 reached = left.token.offset;
@@ -338,6 +340,8 @@ impl Lane {
     /// Moves what may be sent now to `batch`.
     pub(super) fn take(&mut self, batch: &mut Batch) {
         self.is_full = false;
+        let due = self.unacked_queue.len() + self.acked_queue.len().min(batch.window);
+        batch.taken.reserve(due.min(DELIVERIES_PER_CALL_MAX));
         while batch.taken.len() < batch.count_max && batch.bytes <= batch.bytes_max {
             let queue = match (self.unacked_queue.front(), self.next_acked(batch.window)) {
                 (Some((first, _)), Some(second)) if second < *first => &mut self.acked_queue,

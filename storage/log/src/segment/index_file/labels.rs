@@ -172,13 +172,13 @@ impl Dictionary {
         let mut fields = self.body()?;
         let (_, count) = (fields.u32()?, fields.u32()?);
         let mut positions = Vec::new();
-        read_postings(&mut fields, Some(&mut positions))?;
+        read_postings(&mut fields, &mut positions)?;
         visit(None, &positions);
         let mut label = Vec::new();
         for number in 0..count {
             positions.clear();
             read_label(&mut fields, number == 0, &mut label)?;
-            read_postings(&mut fields, Some(&mut positions))?;
+            read_postings(&mut fields, &mut positions)?;
             visit(Some(&label), &positions);
         }
         fields.0.is_empty().then_some(())
@@ -189,12 +189,14 @@ impl Dictionary {
         let mut fields = self.body()?;
         let (batches, count) = (fields.u32()?, fields.u32()?);
         let mut positions = Vec::new();
-        read_postings(&mut fields, Some(&mut positions))?;
+        read_postings(&mut fields, &mut positions)?;
         let mut label: Vec<u8> = Vec::new();
         for number in 0..count {
             read_label(&mut fields, number == 0, &mut label)?;
-            let wanted = matches(&label).then_some(&mut positions);
-            read_postings(&mut fields, wanted)?;
+            match matches(&label) {
+                true => read_postings(&mut fields, &mut positions)?,
+                false => skip_postings(&mut fields)?,
+            }
         }
         positions.sort_unstable();
         positions.dedup();
@@ -231,7 +233,7 @@ fn read_label(fields: &mut Fields<'_>, is_first: bool, label: &mut Vec<u8>) -> O
 }
 
 /// Reads postings, which rise, and adds them to `out`.
-fn read_postings(fields: &mut Fields<'_>, mut out: Option<&mut Vec<u32>>) -> Option<()> {
+fn read_postings(fields: &mut Fields<'_>, out: &mut Vec<u32>) -> Option<()> {
     let count = read_varint(fields)?;
     let mut position = 0u32;
     for number in 0..count {
@@ -240,9 +242,18 @@ fn read_postings(fields: &mut Fields<'_>, mut out: Option<&mut Vec<u32>>) -> Opt
             return None;
         }
         position = position.checked_add(delta)?;
-        if let Some(out) = &mut out {
-            out.push(position);
-        }
+        out.push(position);
+    }
+    Some(())
+}
+
+/// Passes postings without decoding them: a varint ends with each byte below 0x80.
+fn skip_postings(fields: &mut Fields<'_>) -> Option<()> {
+    let mut left = read_varint(fields)? as usize;
+    while left > 0 {
+        // As many bytes as there are varints left cannot reach past the last. Short sums vectorise.
+        let bytes = fields.slice(left.min(u8::MAX.into()))?;
+        left -= usize::from(bytes.iter().map(|byte| !byte >> 7).sum::<u8>());
     }
     Some(())
 }
