@@ -4,7 +4,7 @@
 
 use std::{fs, os::unix::fs::DirBuilderExt, path::Path};
 
-use mainstem_links::{LinkSpec, validate};
+use mainstem_links::{LinkSpec, check_loops, validate};
 
 use super::{
     Failure, SUPER_USER, at,
@@ -94,10 +94,24 @@ impl Bridges {
             if number > 0 {
                 spec.client_id = None;
             }
-            if let Err(why) = validate(&name, &spec) {
+            let others = self.links.iter().map(|(name, spec)| (name.as_str(), spec));
+            let checked = validate(&name, &spec).and_then(|()| check_loops(&name, &spec, others));
+            if let Err(why) = checked {
                 return Ok(Err(why));
             }
             self.links.push((name, spec));
+        }
+        if let Some(user) = &common.local_user {
+            let rights = match user.as_str() {
+                SUPER_USER => {
+                    "so its link runs as the super user, and only its topics limit it".to_owned()
+                }
+                _ => format!("but its link needs the user {user}, and obeys that user's ACLs"),
+            };
+            self.notes.push(connection.note(&format!(
+                "Mosquitto applies no ACL to a bridge, {rights}; `mainstem link alter {name} --as \
+                 USER` changes that"
+            )));
         }
         Ok(Ok(()))
     }

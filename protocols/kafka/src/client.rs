@@ -20,7 +20,8 @@ pub trait Call: Request {
     const SHAPE: Shape;
 }
 
-/// The versions of an API that a link speaks. Kafka 2.4 has the lowest of each.
+/// The versions of an API that a link speaks. Kafka 2.4 has the lowest of each, except of Fetch,
+/// which names topics by their ids from Kafka 3.1.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     /// The API's name.
@@ -67,7 +68,7 @@ calls! {
     "InitProducerId" InitProducerIdRequest 0..=1, NEVER, INIT_PRODUCER_ID;
     "Produce" ProduceRequest 7..=8, NEVER, PRODUCE;
     "ListOffsets" ListOffsetsRequest 4..=5, NEVER, LIST_OFFSETS;
-    "Fetch" FetchRequest 10..=12, 12, FETCH;
+    "Fetch" FetchRequest 13..=13, 12, FETCH;
 }
 
 /// The frame of a request, with its length.

@@ -20,9 +20,9 @@ use serde_json::{Map, Value};
 use crate::{
     LinkSpec,
     api::{LinkInfo, State, Status},
-    kafka, mqtt,
+    kafka, loops, mqtt,
     remote::Remote,
-    selection::Selection,
+    selection::{NEEDS_USER, Selection},
     spec::{self, Kind, Start, merged},
     supervisor::Supervisor,
 };
@@ -346,9 +346,11 @@ impl Links {
     ) -> Result<Selection, Error> {
         spec::validate(name, spec).map_err(Error::Invalid)?;
         if self.0.broker.security().is_some() && spec.local_user.is_none() {
-            let missing = "with security, a link needs --as: the local user whose ACLs bind it";
-            return Err(Error::Invalid(missing.to_owned()));
+            return Err(Error::Invalid(NEEDS_USER.to_owned()));
         }
+        let image = self.0.broker.image();
+        let others = image.links.iter().map(|(name, it)| (&**name, &it.spec));
+        loops::check_loops(name, spec, others).map_err(Error::Invalid)?;
         let selection = Selection::new(&self.0.broker, name, spec);
         if tries {
             selection.check().map_err(|it| Error::Invalid(it.reason))?;

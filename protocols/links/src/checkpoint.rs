@@ -2,16 +2,28 @@
 //!
 //! ```text
 //! format 1, the link's id, per partition the next offset to send, how far the retained messages are
-//! sent, per remote partition the position, the subscriptions at the remote
+//! sent, per remote partition the position, the subscriptions at the remote, per local topic what is unsent
 //! ```
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{Offset, PartitionId, TopicId};
+use uuid::Uuid;
 
 const FORMAT: u8 = 1;
+/// Further topics are stored without their names, which keeps a checkpoint small.
+const NAMES_MAX: usize = 1000;
+
+/// A local topic of the link. If it is gone when the link next starts, this says what was lost with it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Backlog {
+    pub(crate) name: Arc<str>,
+    pub(crate) unsent: u64,
+    /// False once the link has only records of it in memory.
+    pub(crate) is_read: bool,
+}
 
 /// How far the remote has acknowledged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,6 +64,7 @@ pub(crate) struct Checkpoint {
     pub(crate) link_id: u64,
     pub(crate) sent: Sent,
     pub(crate) received: Received,
+    pub(crate) backlogs: BTreeMap<TopicId, Backlog>,
 }
 
 impl Checkpoint {
@@ -77,6 +90,16 @@ impl Checkpoint {
         for (filter, qos) in &self.received.subscribed {
             writer.text(filter).u8(*qos);
         }
+        writer.varint(self.backlogs.len() as u64);
+        for (place, (id, backlog)) in self.backlogs.iter().enumerate() {
+            let name = if place < NAMES_MAX {
+                &*backlog.name
+            } else {
+                ""
+            };
+            writer.raw(id.0.as_bytes()).text(name);
+            writer.varint(backlog.unsent).u8(backlog.is_read.into());
+        }
         writer.finish()
     }
 
@@ -100,8 +123,21 @@ impl Checkpoint {
             Some((key, at))
         })?;
         let subscribed = reader.list(|r| Some((r.text()?.to_owned(), r.u8()?)))?;
+        let backlogs = reader.list(|r| {
+            let id = Uuid::from_bytes(r.id()?);
+            let backlog = Backlog {
+                name: match r.text()? {
+                    "" => id.to_string().into(),
+                    name => name.into(),
+                },
+                unsent: r.varint()?,
+                is_read: r.bool()?,
+            };
+            Some((TopicId(id), backlog))
+        })?;
         Some(Self {
             link_id,
+            backlogs: backlogs.into_iter().collect(),
             sent: Sent {
                 offsets: offsets.into_iter().collect(),
                 retained,
@@ -129,6 +165,14 @@ mod tests {
         };
         checkpoint.received.positions.insert(("t".into(), 2), at);
         checkpoint.received.subscribed.insert("c/#".into(), 1);
+        let backlog = Backlog {
+            name: "t".into(),
+            unsent: 300,
+            is_read: true,
+        };
+        checkpoint
+            .backlogs
+            .insert(TopicId(Uuid::from_u128(3)), backlog);
         let bytes = checkpoint.encode();
         assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint));
         assert!((0..bytes.len()).all(|cut| Checkpoint::decode(&bytes[..cut]).is_none()));

@@ -6,10 +6,12 @@ use bytes::Bytes;
 use mainstem_broker::{Chunk, Image};
 use mainstem_broker_mapping::{self as mapping, TopicOf, View, topic};
 use mainstem_config::OVERFLOW_TOPIC;
-use mainstem_record::{BatchHeader, Batches, Offset, PartitionId, RecordView, records};
+use mainstem_record::{
+    BatchHeader, Batches, EncodedRecord, Offset, PartitionId, RecordView, records,
+};
 
 use crate::{
-    MARK_HEADER,
+    loops::{MARK_HEADER, Mark, Passed, Way},
     metrics::Skip,
     outbox::{Body, Item, Progress, Record, Source},
     selection::Selection,
@@ -126,12 +128,24 @@ impl<'a> Decoder<'a> {
             is_mqtt,
         };
         let Some(view) = &self.selection.view else {
-            let mark = (MARK_HEADER.as_bytes(), Some(self.selection.mark.as_bytes()));
-            // In any other topic, an application has copied the header to a record of its own.
-            if record.headers.iter().any(|header| header == mark)
-                && self.selection.inbound.iter().any(|it| **it == *self.topic)
-            {
-                return None;
+            let (key, value) = (
+                record.key.unwrap_or_default(),
+                record.value.unwrap_or_default(),
+            );
+            let mark = self
+                .selection
+                .marker
+                .mark(Way::Out, &self.topic, key, value);
+            match mark.in_headers(record.headers.iter()) {
+                Passed::OtherWay if self.selection.inbound.iter().any(|it| **it == *self.topic) => {
+                    return None;
+                }
+                Passed::SameWay => {
+                    let (source, next) = (self.source(record.offset), record.offset.next());
+                    self.items.push(Item::Lost(source, next, Skip::Loop, 1));
+                    return None;
+                }
+                Passed::Never | Passed::OtherWay => {}
             }
             let is_hidden = is_mqtt
                 && record.headers.last(b"mqtt.topic").is_none()
@@ -139,7 +153,7 @@ impl<'a> Decoder<'a> {
                     || record.headers.last(b"mqtt.routed").is_some());
             let is_named = is_hidden && topic_of.write(record, &mut self.mqtt_topic);
             let name = is_named.then_some(self.mqtt_topic.as_str());
-            return Some(Body::Record(copy(record, name)));
+            return Some(Body::Record(copy(record, name, &mark)));
         };
         let marks = View::new(record, is_mqtt);
         let matches = |name: &str| view.filters().iter().any(|it| topic::matches(it, name));
@@ -154,19 +168,15 @@ impl<'a> Decoder<'a> {
     }
 }
 
-fn copy(record: &RecordView<'_>, mqtt_topic: Option<&str>) -> Record {
-    let own = Bytes::copy_from_slice;
+fn copy<'r>(record: &RecordView<'r>, mqtt_topic: Option<&'r str>, mark: &'r Mark) -> Record {
     let named = mqtt_topic.map(|name| (&b"mqtt.topic"[..], Some(name.as_bytes())));
-    let headers = named
-        .into_iter()
-        .map(|(name, value)| (own(name), value.map(own)));
-    let stored = record
-        .headers
-        .iter()
-        .map(|(name, value)| (own(name), value.map(own)));
+    let headers = named.into_iter().chain(record.headers.iter());
+    let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
+    let header_bytes = headers.clone().map(|(name, value)| name.len() + len(value));
+    let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
     Record {
-        key: record.key.map(own),
-        value: record.value.map(own),
-        headers: headers.chain(stored).collect(),
+        key: record.key.map(Bytes::copy_from_slice),
+        content_bytes: len(record.key) + len(record.value) + header_bytes.sum::<usize>(),
+        encoded: EncodedRecord::new(record.key, record.value, headers.chain([mark])),
     }
 }

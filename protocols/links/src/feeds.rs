@@ -13,14 +13,14 @@ use mainstem_broker_core::routing::Reader;
 use mainstem_broker_mapping::Handovers;
 use mainstem_log::{Read, ReadError};
 use mainstem_metadata::links::Link;
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{Offset, PartitionId, TopicId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    checkpoint::RetainedSent,
+    checkpoint::{Backlog, Checkpoint, RetainedSent},
     decode::Decoder,
-    metrics::Skip,
+    metrics::{Counters, Skip},
     outbox::{Item, Outbox, Progress, Source},
     selection::Selection,
 };
@@ -29,12 +29,17 @@ use crate::{
 const READ_BYTES: usize = 256 << 10;
 /// The pause after a read that has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// A Kafka link that has caught up reads nothing for this long. Each read becomes a request, which costs
+/// both clusters far more than a record does.
+const REST: Duration = Duration::from_millis(15);
 
 /// One partition.
 struct Feed {
     topic: Arc<str>,
     /// The next offset to read.
     next: Offset,
+    /// The end that its last reader knew.
+    end: Offset,
     /// `None` while the partition cannot be read. The second part wakes the loop.
     reader: Option<(Reader, Box<dyn Send>)>,
     retry_at: Duration,
@@ -62,6 +67,7 @@ struct Fetch {
 pub(crate) struct Feeds {
     selection: Arc<Selection>,
     link: Arc<Link>,
+    counters: Counters,
     state: Mutex<State>,
     readable: Arc<Notify>,
 }
@@ -83,26 +89,66 @@ impl Feed {
         let (reader, _) = self.reader.as_ref()?;
         Some(self.next..reader.ends().committed_end.max(self.next))
     }
+
+    fn drop_reader(&mut self) {
+        self.end = self.unread().map_or(self.end, |unread| unread.end);
+        self.reader = None;
+    }
+
+    /// Adds what is known to be unread to the backlog of its topic.
+    fn add_to(&self, backlogs: &mut BTreeMap<TopicId, Backlog>, image: &Image, id: PartitionId) {
+        let backlog = backlogs.entry(id.topic).or_insert_with(|| Backlog {
+            name: self.topic.clone(),
+            unsent: 0,
+            is_read: true,
+        });
+        let end = self.unread().map_or(self.end, |unread| unread.end);
+        let count = image.count_offsets(id, self.next..end.max(self.next));
+        backlog.unsent += count.unsigned_abs();
+    }
 }
 
 impl Feeds {
-    /// `sent` has the positions of the checkpoint.
+    /// Counts what was lost with the topics that have been deleted since `checkpoint`.
     pub(crate) fn new(
         selection: Arc<Selection>,
         link: Arc<Link>,
-        sent: BTreeMap<PartitionId, Offset>,
+        counters: Counters,
+        checkpoint: &Checkpoint,
     ) -> Self {
+        let image = selection.core.image();
+        for (id, backlog) in &checkpoint.backlogs {
+            if image.topic_by_id(*id).is_none() {
+                let topic = format!("topic {}", backlog.name);
+                if backlog.is_read {
+                    counters.deleted(&topic);
+                }
+                counters.lost_with(&topic, backlog.unsent);
+            }
+        }
         let feeds = Self {
             selection,
             link,
+            counters,
             state: Mutex::new(State {
-                left: sent,
+                left: checkpoint.sent.offsets.clone(),
                 ..State::default()
             }),
             readable: Arc::default(),
         };
-        feeds.refresh(&feeds.selection.core.image());
+        feeds.refresh(&image);
         feeds
+    }
+
+    /// The link's topics, each with what is known to be unread.
+    pub(crate) fn backlogs(&self) -> BTreeMap<TopicId, Backlog> {
+        let (state, mut backlogs) = (self.state.lock(), BTreeMap::new());
+        if let Some(image) = &state.image {
+            for (id, feed) in &state.feeds {
+                feed.add_to(&mut backlogs, image, *id);
+            }
+        }
+        backlogs
     }
 
     /// The offsets that are not read yet; `None` if the end of a partition is not known.
@@ -127,14 +173,12 @@ impl Feeds {
         }
         let core = &self.selection.core;
         let (mut changes, mut opened) = (core.metadata.changes(), core.opened_partitions());
+        let mut may_rest = false;
         loop {
             changes.borrow_and_update();
             opened.borrow_and_update();
             let image = core.image();
-            let lost = self.refresh(&image);
-            if !lost.is_empty() {
-                outbox.push(lost);
-            }
+            self.refresh(&image);
             let has_room = outbox.has_room();
             let next = if has_room {
                 self.next(&image)
@@ -145,11 +189,16 @@ impl Feeds {
                 Ok(fetch) => {
                     Box::pin(self.read(&image, fetch, outbox)).await;
                     tokio::task::yield_now().await;
+                    may_rest = self.selection.view.is_none();
                     continue;
                 }
                 Err(is_held) => is_held,
             };
             drop(image);
+            if std::mem::take(&mut may_rest) && has_room {
+                core.env.sleep(REST).await;
+                continue;
+            }
             tokio::select! {
                 biased;
                 () = outbox.room(), if !has_room => {}
@@ -175,7 +224,10 @@ impl Feeds {
         }
         let mut is_left = !partitions.is_empty();
         while is_left {
-            outbox.room().await;
+            self.refresh(&core.image());
+            if core.env.timeout(RETRY_PAUSE, outbox.room()).await.is_err() {
+                continue;
+            }
             let Some(page) = view.retained(after.clone()).await else {
                 core.env.sleep(RETRY_PAUSE).await;
                 continue;
@@ -199,9 +251,8 @@ impl Feeds {
     }
 
     /// Follows the partitions of `image`, each by the way in which it can be read now.
-    /// Returns what deleted topics have left unread.
-    fn refresh(&self, image: &Arc<Image>) -> Vec<Item> {
-        let (state, mut lost) = (&mut *self.state.lock(), Vec::new());
+    fn refresh(&self, image: &Arc<Image>) {
+        let state = &mut *self.state.lock();
         let before = state.image.replace(image.clone());
         let is_new = before.as_ref().is_none_or(|it| it.version != image.version);
         if is_new {
@@ -215,36 +266,48 @@ impl Feeds {
                     Feed {
                         topic: topic.name.as_str().into(),
                         next: state.left.remove(&id).unwrap_or(first).max(self.start(id)),
+                        end: Offset::ZERO,
                         reader: None,
                         retry_at: Duration::ZERO,
                     }
                 });
                 state.feeds.insert(id, feed);
             }
-            for (id, feed) in former {
-                state.left.insert(id, feed.next);
-                let unread = feed.unread().filter(|_| image.partition(id).is_none());
-                if let Some((unread, before)) = unread.zip(before.as_ref()) {
-                    let from = Source {
-                        topic: feed.topic,
-                        partition: id,
-                        offset: feed.next,
-                    };
-                    lost.push(lose(before, from, unread.end, Skip::Retention));
-                }
+            state
+                .left
+                .extend(former.iter().map(|(id, it)| (*id, it.next)));
+            former.retain(|id, _| image.partition(*id).is_none());
+            if let Some(before) = &before {
+                self.count_deleted(before, &former);
             }
             state.left.retain(|id, _| image.partition(*id).is_some());
         }
         for (id, feed) in &mut state.feeds {
             // A replica may have left and come back since the last look.
             if is_new || feed.reader.as_ref().is_none_or(|it| !it.0.is_current()) {
+                feed.drop_reader();
                 feed.reader = self.selection.core.reader(*id).ok().map(|reader| {
                     let subscription: Box<dyn Send> = Box::new(reader.subscribe(&self.readable));
                     (reader, subscription)
                 });
             }
         }
-        lost
+    }
+
+    /// What the outbox has of deleted topics is still sent, and the rest is lost.
+    fn count_deleted(&self, before: &Image, feeds: &BTreeMap<PartitionId, Feed>) {
+        let mut backlogs = BTreeMap::new();
+        for (id, feed) in feeds {
+            feed.add_to(&mut backlogs, before, *id);
+        }
+        let is_blind = feeds.values().any(|feed| feed.reader.is_none());
+        for backlog in backlogs.values() {
+            let topic = format!("topic {}", backlog.name);
+            self.counters.deleted(&topic);
+            if backlog.unsent > 0 || is_blind {
+                self.counters.lost_with(&topic, backlog.unsent);
+            }
+        }
     }
 
     /// The next read. Without one: whether a feed waits for something that wakes nobody.
@@ -323,7 +386,7 @@ impl Feeds {
             }
             None => {
                 // The replica may have been replaced.
-                feed.reader = None;
+                feed.drop_reader();
                 feed.retry_at = self.selection.core.env.now() + RETRY_PAUSE;
             }
         }

@@ -7,6 +7,7 @@
 //!   admin.rs       an operator's changes and questions      spec.rs    the options and their checks
 //!   supervisor.rs  which links run at this node             remote.rs  TCP, TLS and secrets
 //!   running.rs     one link: attempts, back-off, checkpoints, state
+//!   loops.rs       what keeps links from copying in a circle
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
 //!                                     ▲ acknowledgements ◄────────────┘
@@ -26,6 +27,7 @@ mod decode;
 mod failure;
 mod feeds;
 mod kafka;
+mod loops;
 mod metrics;
 mod mqtt;
 mod outbox;
@@ -42,9 +44,7 @@ pub use mainstem_metadata::links::LinkSpec;
 pub use crate::{
     admin::{AddOptions, Links},
     kafka::fuzz as fuzz_kafka,
+    loops::check_loops,
     mqtt::fuzz as fuzz_mqtt,
     spec::validate,
 };
-
-/// The header with which a Kafka link marks the records that it copies.
-pub(crate) const MARK_HEADER: &str = "mqtt.link";

@@ -1,8 +1,9 @@
 //! The metrics of links. A link has them only at the node that runs it.
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
 use mainstem_broker_core::gauges::count;
+use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
 use crate::api::{State, Status};
@@ -22,6 +23,8 @@ pub(crate) enum Skip {
     NotAuthorized,
     /// By `link skip`.
     Operator,
+    /// It has passed the link before.
+    Loop,
 }
 
 pub(crate) struct Metrics {
@@ -30,6 +33,8 @@ pub(crate) struct Metrics {
     sent: IntCounterVec,
     received: IntCounterVec,
     skipped: IntCounterVec,
+    overtaking: IntCounterVec,
+    deleted_topics: IntCounterVec,
 }
 
 /// The counters of one link.
@@ -39,11 +44,15 @@ pub(crate) struct Counters {
     pub(crate) sent: IntCounter,
     pub(crate) received: IntCounter,
     skipped: [IntCounter; Skip::LABELS.len()],
+    overtaking: IntCounter,
+    deleted_topics: IntCounter,
+    /// What the last deletion of a topic has cost, for the link's last error.
+    deletion: Arc<Mutex<Option<String>>>,
 }
 
 impl Skip {
     /// In the order of the variants.
-    const LABELS: [&str; 7] = [
+    const LABELS: [&str; 8] = [
         "retention",
         "corrupt",
         "too_large",
@@ -51,6 +60,7 @@ impl Skip {
         "expired",
         "not_authorized",
         "operator",
+        "loop",
     ];
 }
 
@@ -100,6 +110,16 @@ impl Metrics {
                 "Records that the link has not copied.",
                 &["link", "reason"],
             )?,
+            overtaking: counter(
+                "mainstem_link_overtaking_total",
+                "MQTT messages that were in flight behind a rejected one, and may have arrived before it.",
+                &["link"],
+            )?,
+            deleted_topics: counter(
+                "mainstem_link_deleted_topics_total",
+                "Topics, here or at the remote, that were deleted while the link read them.",
+                &["link"],
+            )?,
         })
     }
 
@@ -109,6 +129,9 @@ impl Metrics {
             sent: self.sent.with_label_values(&[link]),
             received: self.received.with_label_values(&[link]),
             skipped: Skip::LABELS.map(|reason| self.skipped.with_label_values(&[link, reason])),
+            overtaking: self.overtaking.with_label_values(&[link]),
+            deleted_topics: self.deleted_topics.with_label_values(&[link]),
+            deletion: Arc::default(),
         }
     }
 
@@ -135,7 +158,12 @@ impl Metrics {
         for gauge in &self.gauges {
             let _ = gauge.remove_label_values(&[link]);
         }
-        for counter in [&self.sent, &self.received] {
+        for counter in [
+            &self.sent,
+            &self.received,
+            &self.overtaking,
+            &self.deleted_topics,
+        ] {
             let _ = counter.remove_label_values(&[link]);
         }
         for reason in Skip::LABELS {
@@ -152,6 +180,36 @@ impl Counters {
         self.skipped[why as usize].inc_by(count);
         let reason = Skip::LABELS[why as usize];
         tracing::warn!(link = %self.link, reason, count, %record, "link skipped records");
+    }
+
+    /// `count` messages were in flight behind `record`, which the remote has rejected.
+    pub(crate) fn overtaking(&self, count: u64, record: &dyn Display) {
+        self.overtaking.inc_by(count);
+        tracing::warn!(link = %self.link, count, %record, "messages may have overtaken a rejected one");
+    }
+
+    /// A topic that the link reads is deleted.
+    pub(crate) fn deleted(&self, topic: &str) {
+        self.deleted_topics.inc();
+        tracing::warn!(link = %self.link, topic, "a topic that the link reads was deleted");
+    }
+
+    /// A deleted topic had `unsent` records when the link last saw its end.
+    pub(crate) fn lost_with(&self, topic: &str, unsent: u64) {
+        let how = match unsent {
+            0 => ", perhaps with records".to_owned(),
+            _ => {
+                self.skip(Skip::Retention, unsent, &topic);
+                format!(" with at least {unsent} records")
+            }
+        };
+        let text = format!("the {topic} was deleted{how} that the link had not copied");
+        *self.deletion.lock() = Some(text);
+    }
+
+    /// The last [`Counters::lost_with`], in words.
+    pub(crate) fn deletion(&self) -> Option<String> {
+        self.deletion.lock().clone()
     }
 
     /// The reasons that have occurred.

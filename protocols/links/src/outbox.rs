@@ -3,17 +3,22 @@
 //! They stand in one queue, in the order in which they are sent. Positions move as entries leave its front,
 //! so they pass nothing that is still unacknowledged (I-LINK-1), whatever order the acknowledgements have.
 
-use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use mainstem_broker::Message;
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{EncodedRecord, Offset, PartitionId, TopicId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
     LinkSpec,
-    checkpoint::{RetainedSent, Sent},
+    checkpoint::{Backlog, RetainedSent, Sent},
     failure::Failure,
     metrics::{Counters, Skip},
     pace::Rates,
@@ -44,8 +49,10 @@ pub(crate) struct Source {
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub(crate) key: Option<Bytes>,
-    pub(crate) value: Option<Bytes>,
-    pub(crate) headers: Vec<(Bytes, Option<Bytes>)>,
+    /// With the link's mark.
+    pub(crate) encoded: EncodedRecord,
+    /// Of its key, value and own headers.
+    pub(crate) content_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -126,26 +133,21 @@ impl fmt::Display for Source {
 impl Body {
     /// The bytes of its content, which `max_bytes_per_second` limits.
     fn content_bytes(&self) -> usize {
-        let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
         match self {
             Self::Message(message) => {
                 message.queued_bytes() - mainstem_broker_mapping::QUEUED_OVERHEAD_BYTES
             }
-            Self::Record(record) => {
-                let headers = record.headers.iter();
-                let headers = headers.map(|(name, value)| name.len() + len(value));
-                len(&record.key) + len(&record.value) + headers.sum::<usize>()
-            }
+            Self::Record(record) => record.content_bytes,
         }
     }
 
     /// What it costs in memory.
     pub(crate) fn queued_bytes(&self) -> usize {
-        let headers = match self {
-            Self::Message(_) => 0,
-            Self::Record(record) => size_of_val(&*record.headers),
+        let bytes = match self {
+            Self::Message(_) => self.content_bytes(),
+            Self::Record(it) => it.encoded.size_bytes() + it.key.as_ref().map_or(0, Bytes::len),
         };
-        self.content_bytes() + headers + OVERHEAD_BYTES
+        bytes + OVERHEAD_BYTES
     }
 }
 
@@ -380,6 +382,24 @@ impl Outbox {
         self.queue.lock().sent.clone()
     }
 
+    /// Adds the records that are neither acknowledged nor counted as skipped.
+    pub(crate) fn add_unsent(&self, backlogs: &mut BTreeMap<TopicId, Backlog>) {
+        for (_, outcome) in &self.queue.lock().entries {
+            let (source, count) = match outcome {
+                Outcome::Pending(record) => (&record.source, 1),
+                Outcome::Skipped(source, _, count) => (source, *count),
+                Outcome::Sent | Outcome::Nothing => continue,
+            };
+            let backlog = backlogs.entry(source.partition.topic);
+            let backlog = backlog.or_insert_with(|| Backlog {
+                name: source.topic.clone(),
+                unsent: 0,
+                is_read: false,
+            });
+            backlog.unsent += count;
+        }
+    }
+
     /// How many records are unacknowledged, and the timestamp of the first. A retained message counts as
     /// of `created_ms`.
     pub(crate) fn backlog(&self, created_ms: i64) -> (u64, Option<i64>) {
@@ -395,7 +415,7 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use mainstem_record::{PartitionIndex, TopicId};
+    use mainstem_record::PartitionIndex;
 
     use super::*;
     use crate::metrics::Metrics;
@@ -417,8 +437,8 @@ mod tests {
             };
             let record = Record {
                 key: None,
-                value: None,
-                headers: Vec::new(),
+                encoded: EncodedRecord::new(None, None, []),
+                content_bytes: 0,
             };
             queue.push(Item::Record(source, 0, Body::Record(record)));
         }

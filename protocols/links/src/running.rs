@@ -13,6 +13,7 @@ use crate::{
     failure::Failure,
     feeds::Feeds,
     kafka,
+    loops::Marker,
     metrics::{Counters, Metrics, Skip},
     mqtt,
     outbox::Outbox,
@@ -50,12 +51,11 @@ pub(crate) struct Running {
     pub(crate) caller: Caller,
     pub(crate) outbox: Outbox,
     pub(crate) pace: Pace,
-    /// The value of [`crate::MARK_HEADER`] in the records that it stores.
-    pub(crate) mark: String,
+    pub(crate) marker: Marker,
     pub(crate) link: Arc<Link>,
-    selection: Arc<Selection>,
+    pub(crate) selection: Arc<Selection>,
     feeds: Feeds,
-    counters: Counters,
+    pub(crate) counters: Counters,
     received: Mutex<Received>,
     /// The last checkpoint that is known to be durable. Held during a write.
     stored: tokio::sync::Mutex<Checkpoint>,
@@ -80,8 +80,13 @@ impl Running {
             pace: Pace::new(&broker.core().env, &link.spec),
             broker: broker.clone(),
             caller: selection.caller.clone(),
-            mark: selection.mark.clone(),
-            feeds: Feeds::new(selection.clone(), link.clone(), sent.offsets.clone()),
+            marker: selection.marker.clone(),
+            feeds: Feeds::new(
+                selection.clone(),
+                link.clone(),
+                counters.clone(),
+                &checkpoint,
+            ),
             outbox: Outbox::new(selection.clone(), &link.spec, counters.clone(), sent),
             link,
             selection,
@@ -123,13 +128,14 @@ impl Running {
         let env = &self.remote.env;
         let (mut back_off, mut caution) = (BACK_OFF_MIN, mqtt::Caution::default());
         loop {
-            let failure = match (self.check(), Kind::of(&self.link.spec)) {
-                (Err(failure), _) => failure,
-                (Ok(()), Kind::Mqtt) => Box::pin(mqtt::run(self, &mut caution)).await,
-                (Ok(()), Kind::Kafka) => Box::pin(kafka::run(self)).await,
+            let failure = tokio::select! {
+                biased;
+                failure = self.selection.revoked() => failure,
+                failure = self.attempt(&mut caution) => failure,
             };
             self.outbox.rewind();
-            if self.note(failure) {
+            // An attempt without a user does not reach the remote, so it needs no back-off.
+            if self.note(failure) || self.selection.check_user().is_err() {
                 back_off = BACK_OFF_MIN;
             }
             // Up to a quarter less, so that the links of many sites do not return at once.
@@ -141,13 +147,12 @@ impl Running {
         }
     }
 
-    /// Whether an attempt may begin. Until the users are loaded, an ACL that denies a role misses the link.
-    fn check(&self) -> Result<(), Failure> {
-        let security = self.broker.security();
-        if security.is_some_and(|it| !it.users().is_loaded()) {
-            return Err(Failure::retry("the users of this node are not loaded yet"));
+    async fn attempt(&self, caution: &mut mqtt::Caution) -> Failure {
+        match (self.selection.check(), Kind::of(&self.link.spec)) {
+            (Err(failure), _) => failure,
+            (Ok(()), Kind::Mqtt) => Box::pin(mqtt::run(self, caution)).await,
+            (Ok(()), Kind::Kafka) => Box::pin(kafka::run(self)).await,
         }
-        self.selection.check()
     }
 
     /// Records the end of an attempt. Returns whether its connection had worked.
@@ -195,6 +200,8 @@ impl Running {
             Kind::Mqtt => (!spec.out.is_empty()).then_some(0),
         };
         let lags = unread.zip(inbound);
+        let failure = attempts.last_failure.as_ref().map(|it| it.reason.clone());
+        let errors = failure.into_iter().chain(self.counters.deletion());
         Status {
             state: match (blocked, attempts.connected) {
                 _ if self.link.paused => State::Paused,
@@ -202,7 +209,7 @@ impl Running {
                 (None, Some(_)) => State::Connected,
                 (None, None) => State::Connecting,
             },
-            last_error: attempts.last_failure.as_ref().map(|it| it.reason.clone()),
+            last_error: errors.reduce(|first, second| format!("{first}; {second}")),
             blocked_record: blocked.and_then(|failure| failure.record.clone()),
             lag_records: lags.map(|(out, inbound)| (out + pending).saturating_add(inbound)),
             // The age of a record that is still at the remote is not known.
@@ -235,7 +242,10 @@ impl Running {
         let mut stored = self.stored.lock().await;
         let (image, mut sent) = (self.broker.image(), self.outbox.sent());
         sent.offsets.retain(|id, _| image.partition(*id).is_some());
+        let mut backlogs = self.feeds.backlogs();
+        self.outbox.add_unsent(&mut backlogs);
         let checkpoint = Checkpoint {
+            backlogs,
             link_id: self.link.id,
             sent,
             received: self.received.lock().clone(),

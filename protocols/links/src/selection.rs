@@ -11,16 +11,22 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use crate::{
     LinkSpec,
     failure::Failure,
+    loops::Marker,
     outbox::{Body, Outgoing},
     spec::{Kind, prefixed},
 };
 
+pub(crate) const NEEDS_USER: &str =
+    "with security, a link needs --as: the local user whose ACLs bind it";
+
 pub(crate) struct Selection {
+    broker: Broker,
+    /// False for a link that was added without security, and without `--as`.
+    has_user: bool,
     pub(crate) core: Arc<Core>,
     /// The link's user, with the client id of the messages that it stores.
     pub(crate) caller: Caller,
-    /// The value of [`crate::MARK_HEADER`] in the records that it stores.
-    pub(crate) mark: String,
+    pub(crate) marker: Marker,
     /// The filters of an MQTT link.
     pub(crate) view: Option<LinkView>,
     /// The topics of a Kafka link.
@@ -53,7 +59,9 @@ impl Selection {
             Kind::Kafka => (None, names.collect()),
         };
         Self {
-            mark: format!("{}/{name}", core.image().cluster_id),
+            broker: broker.clone(),
+            has_user: user.is_some(),
+            marker: Marker::new(&core.image().cluster_id, name),
             core,
             caller,
             view,
@@ -89,8 +97,57 @@ impl Selection {
             .is_none_or(|view| view.is_readable(topic))
     }
 
+    /// Fails unless the link's user exists and is not banned.
+    pub(crate) fn check_user(&self) -> Result<(), Failure> {
+        let Some(security) = self.broker.security() else {
+            return Ok(());
+        };
+        if !self.has_user {
+            return Err(Failure::blocked(NEEDS_USER));
+        }
+        // Until then, an ACL that denies a role misses the link.
+        if !security.users().is_loaded() {
+            return Err(Failure::retry("the users of this node are not loaded yet"));
+        }
+        let user = &self.caller.principal;
+        let is_built_in =
+            user.is_anonymous() || user.name() == self.core.config.security.bootstrap_user;
+        if !is_built_in && security.users().id_of(user.name()).is_none() {
+            return Err(Failure::blocked(format!("the local {user} does not exist")));
+        }
+        match security.bans().is_banned(&self.caller) {
+            true => Err(Failure::blocked(format!(
+                "the local {user}, or the client id {}, is banned",
+                self.caller.client_id
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    /// Waits until [`Selection::check_user`] fails.
+    pub(crate) async fn revoked(&self) -> Failure {
+        let Some(security) = self.broker.security() else {
+            return std::future::pending().await;
+        };
+        let (mut bans, mut users) = (self.core.metadata.changes(), security.users().changes());
+        loop {
+            bans.borrow_and_update();
+            users.borrow_and_update();
+            if let Err(failure) = self.check_user() {
+                return failure;
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = bans.changed() => {}
+                Ok(()) = users.changed() => {}
+                else => return Failure::retry("the node is stopping"),
+            }
+        }
+    }
+
     /// Fails unless the link's user may read each topic, or something of each filter.
     pub(crate) fn check(&self) -> Result<(), Failure> {
+        self.check_user()?;
         if let Some(view) = &self.view {
             view.may_read(None).map_err(Failure::blocked)?;
         }

@@ -8,7 +8,7 @@ use mainstem_record::LeaderEpoch;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::{checkpoint::Checkpoint, metrics::Metrics, running::Running};
+use crate::{checkpoint::Checkpoint, metrics::Metrics, running::Running, selection::Selection};
 
 /// How often a node with links checks that it is not fenced, and retries a load.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ impl Supervisor {
     async fn supervise(self: Arc<Self>) {
         let (core, _ended) = (self.broker.core(), self.ended.clone().drop_guard());
         let (mut changes, mut led) = (core.metadata.changes(), core.led_changes());
-        let mut tasks = BTreeMap::new();
+        let (mut tasks, mut before) = (BTreeMap::new(), None::<Arc<Image>>);
         loop {
             changes.borrow_and_update();
             led.borrow_and_update();
@@ -89,18 +89,37 @@ impl Supervisor {
                 return;
             }
             let image = core.image();
+            if let Some(before) = before.take() {
+                self.log_deletions(&before, &image, &tasks);
+            }
             if self.is_active(&image) {
                 self.begin_missing(&image, &mut tasks);
                 self.delete_orphans(&image, &tasks).await;
             }
             let is_idle = image.links.is_empty() && self.store.names().is_empty();
-            drop(image);
+            before = Some(image).filter(|image| !image.links.is_empty());
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => {}
                 Ok(()) = changes.changed() => {}
                 Ok(()) = led.changed() => {}
                 () = async { core.env.sleep(CHECK_INTERVAL).await }, if !is_idle => {}
+            }
+        }
+    }
+
+    /// While a link changes its node, a topic can come and go that the link never sees.
+    fn log_deletions(&self, before: &Image, image: &Image, tasks: &BTreeMap<String, Task>) {
+        let is_gone = |id| image.topic_by_id(id).is_none();
+        if before.version == image.version || !before.topics_by_id.keys().any(|id| is_gone(*id)) {
+            return;
+        }
+        for (name, link) in before.links.iter().filter(|it| !tasks.contains_key(it.0)) {
+            for (id, topic, _) in Selection::new(&self.broker, name, &link.spec).partitions(before)
+            {
+                if id.index.0 == 0 && is_gone(id.topic) {
+                    tracing::warn!(link = %name, topic = %topic.name, "a topic that the link reads was deleted");
+                }
             }
         }
     }

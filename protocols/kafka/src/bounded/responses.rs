@@ -87,7 +87,7 @@ static FETCH_PARTITION: Struct = Struct {
         all(One(I64)),
         all(One(I64)),
         all(Structs(&ABORTED)),
-        from(11, One(I32)),
+        all(One(I32)),
         all(One(Bytes)),
     ],
     tags: &[
@@ -96,7 +96,7 @@ static FETCH_PARTITION: Struct = Struct {
         nested(2, &SNAPSHOT_ID),
     ],
 };
-static FETCH_TOPIC: Struct = plain(&[all(One(Str)), all(Structs(&FETCH_PARTITION))]);
+static FETCH_TOPIC: Struct = plain(&[all(One(Uuid)), all(Structs(&FETCH_PARTITION))]);
 pub(crate) static FETCH: Struct = plain(&[
     all(One(I32)),
     all(One(I16)),

@@ -127,6 +127,22 @@ impl Cluster {
         }
     }
 
+    /// Without its id, a recreated topic would be read from the position in the old one.
+    pub(super) fn check_ids(&self) -> Result<(), Failure> {
+        match self.topics.iter().find(|(_, topic)| topic.id == 0) {
+            Some((name, _)) => Err(Failure::blocked(format!(
+                "remote topic {name} has no topic id, which --in needs"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// The name of the topic that a response calls `id`.
+    pub(super) fn name_of(&self, id: u128) -> Option<String> {
+        let found = self.topics.iter().find(|(_, topic)| topic.id == id);
+        found.map(|(name, _)| name.clone())
+    }
+
     pub(super) fn leader(&mut self, id: i32) -> Result<&mut Connection, Failure> {
         let connection = self.leaders.get_mut(&id);
         connection.ok_or_else(|| Failure::retry(format!("no connection to broker {id}")))

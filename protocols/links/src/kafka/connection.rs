@@ -11,7 +11,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kafka_protocol::{
-    messages::{ApiKey, ApiVersionsRequest, api_versions_response::ApiVersion},
+    messages::{ApiKey, ApiVersionsRequest, FetchRequest, api_versions_response::ApiVersion},
     protocol::StrBytes,
 };
 use mainstem_env::{BoxFuture, Env};
@@ -85,6 +85,9 @@ impl Connection {
         })?;
         accepted(&address, versions.error_code, None)?;
         connection.apis = versions.api_keys.iter().take(APIS_MAX).cloned().collect();
+        if !remote.spec.inbound.is_empty() {
+            connection.version::<FetchRequest>()?;
+        }
         Box::pin(sasl::log_in(remote, &mut connection)).await?;
         Ok(connection)
     }
@@ -97,7 +100,8 @@ impl Connection {
         api.map(|api| api.max_version.min(shape.max))
             .ok_or_else(|| {
                 Failure::blocked(format!(
-                    "{} does not support {} in versions {} to {}; a link needs Kafka 2.4 or later",
+                    "{} does not support {} in versions {} to {}; a link needs Kafka 2.4 or later, \
+                     and 3.1 or later for --in",
                     self.address, shape.name, shape.min, shape.max
                 ))
             })

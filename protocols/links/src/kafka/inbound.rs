@@ -17,6 +17,7 @@ use kafka_protocol::{
 };
 use mainstem_env::charge_work;
 use mainstem_record::{BatchError, BatchHeader, RecordView, records};
+use uuid::Uuid;
 
 use super::{
     Patience, accepted,
@@ -25,18 +26,15 @@ use super::{
     local::{LocalTopic, Unfit},
     local_name, remote_names,
     start::{EARLIEST, LATEST, READ_COMMITTED, list_offsets},
-    topic_name,
 };
 use crate::{
-    MARK_HEADER,
     failure::Failure,
+    loops::Passed,
     metrics::Skip,
     running::{RemotePosition, Running, Start},
 };
 
 const NO_EPOCH: i32 = -1;
-/// The first version of Fetch in which the broker compares its log with the epoch of the last record read.
-const EPOCH_FROM: i16 = 12;
 const FETCH_WAIT_MS: i32 = 5_000;
 /// After a response without records, in case the remote does not wait.
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
@@ -100,6 +98,7 @@ impl<'a> Consumer<'a> {
             lags: BTreeMap::new(),
             measured: BTreeSet::new(),
         };
+        consumer.cluster.check_ids()?;
         let mut has_placed = false;
         for name in &names {
             LocalTopic::open(link, &local_name(link, name)).await?;
@@ -116,7 +115,7 @@ impl<'a> Consumer<'a> {
     async fn place(&mut self, name: &str) -> Result<bool, Failure> {
         let (link, topic) = (self.link, &self.cluster.topics[name]);
         let topic_id = topic.id;
-        let is_same = |it: RemotePosition| [0, topic_id].contains(&it.topic_id) || topic_id == 0;
+        let is_same = |it: RemotePosition| it.topic_id == topic_id;
         let mut unplaced = BTreeMap::<i32, Vec<i32>>::new();
         for (index, leader) in (0..).zip(&topic.leaders) {
             if !link.remote_position(name, index).is_some_and(is_same) {
@@ -148,6 +147,16 @@ impl<'a> Consumer<'a> {
             for (offset, end) in offsets.values_mut().zip(&noted.offsets) {
                 *offset = *end;
             }
+        }
+        let noted_id = noted.map(|it| u128::from_be_bytes(it.topic_id));
+        let known_id = link.remote_position(name, 0).map(|it| it.topic_id);
+        if known_id
+            .or(noted_id)
+            .is_some_and(|id| id != 0 && id != topic_id)
+        {
+            let topic = format!("remote topic {name}");
+            link.counters.deleted(&topic);
+            link.counters.lost_with(&topic, 0);
         }
         // Partition 0 last, since its position says that all have one.
         for (&index, &offset) in offsets.iter().rev() {
@@ -190,7 +199,10 @@ impl<'a> Consumer<'a> {
             false => self.measured.remove(&leader),
         };
         for topic in &response.responses {
-            let name = topic.topic.0.as_str();
+            let name = &self
+                .cluster
+                .name_of(topic.topic_id.as_u128())
+                .unwrap_or_default();
             for data in topic.partitions.iter().filter(|it| it.error_code == 0) {
                 let index = data.partition_index;
                 let Some(position) = self.link.remote_position(name, index) else {
@@ -212,7 +224,6 @@ impl<'a> Consumer<'a> {
     fn fetch(&mut self, leader: i32, wait_ms: i32) -> Result<(), Failure> {
         let bytes = FETCH_BYTES_MAX.min(ALL_FETCHES_BYTES_MAX / self.cluster.leaders.len());
         let bytes = self.link.pace.fetch_bytes(bytes) as i32;
-        let has_epochs = self.cluster.leader(leader)?.version::<FetchRequest>()? >= EPOCH_FROM;
         let mut topics = Vec::new();
         for (name, topic) in &self.cluster.topics {
             let led = (0..).zip(&topic.leaders).filter(|(_, id)| **id == leader);
@@ -221,12 +232,13 @@ impl<'a> Consumer<'a> {
                 let partition = FetchPartition::default()
                     .with_partition(index)
                     .with_fetch_offset(position.offset)
-                    .with_last_fetched_epoch(if has_epochs { position.epoch } else { NO_EPOCH })
+                    .with_last_fetched_epoch(position.epoch)
                     .with_partition_max_bytes(bytes);
                 Some(partition)
             });
+            // By its id, so that a recreated topic is not read at this position.
             let topic = FetchTopic::default()
-                .with_topic(topic_name(name))
+                .with_topic_id(Uuid::from_u128(topic.id))
                 .with_partitions(partitions.collect());
             topics.extend((!topic.partitions.is_empty()).then_some(topic));
         }
@@ -253,7 +265,10 @@ impl<'a> Consumer<'a> {
         accepted(&connection.address, response.error_code, None)?;
         let mut has_advanced = false;
         for topic in &response.responses {
-            let name = topic.topic.0.as_str();
+            let name = &self
+                .cluster
+                .name_of(topic.topic_id.as_u128())
+                .unwrap_or_default();
             for data in &topic.partitions {
                 let index = data.partition_index;
                 let leaders = self.cluster.topics.get(name).map(|it| &it.leaders);
@@ -379,7 +394,7 @@ impl Copier<'_> {
                 Ok(record) => record,
                 Err(error) => return Ok(Err(error)),
             };
-            if record.offset.0 >= self.position.offset && !self.is_echo(&record) {
+            if record.offset.0 >= self.position.offset {
                 self.copy_record(&record).await?;
             }
             self.advance(header, record.offset.next().0);
@@ -387,13 +402,14 @@ impl Copier<'_> {
         Ok(Ok(()))
     }
 
-    fn is_echo(&self, record: &RecordView<'_>) -> bool {
-        let mark = (MARK_HEADER.as_bytes(), Some(self.link.mark.as_bytes()));
-        self.has_echoes && record.headers.iter().any(|header| header == mark)
-    }
-
     async fn copy_record(&mut self, record: &RecordView<'_>) -> Result<(), Failure> {
-        match self.local.encode(record) {
+        let mark = self.local.mark(record);
+        let encoded = match mark.in_headers(record.headers.iter()) {
+            Passed::OtherWay if self.has_echoes => return Ok(()),
+            Passed::SameWay => Err(Unfit::Never(Skip::Loop)),
+            Passed::Never | Passed::OtherWay => self.local.encode(record, &mark),
+        };
+        match encoded {
             Ok(encoded) => {
                 while !self.link.pace.admit(encoded.size_bytes()) {
                     self.flush().await?;
@@ -404,9 +420,9 @@ impl Copier<'_> {
                 }
                 self.local.push(self.partition, record, encoded);
             }
-            Err(Unfit::TooLarge) => {
+            Err(Unfit::Never(why)) => {
                 let name = self.record_name(record.offset.0);
-                self.link.skipped(Skip::TooLarge, 1, &name);
+                self.link.skipped(why, 1, &name);
             }
             Err(Unfit::Invalid(why)) => self.block(record.offset.0, 1, why).await?,
         }

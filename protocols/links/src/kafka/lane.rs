@@ -8,11 +8,11 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_record::{
-    BatchBuilder, BatchOptions, Codec, ProducerEpoch, ProducerId, Sequence, TimestampMs,
+    BatchBuilder, BatchOptions, Codec, Compression, ProducerEpoch, ProducerId, Sequence,
+    TimestampMs, recompress,
 };
 
 use crate::{
-    MARK_HEADER,
     failure::Failure,
     outbox::{Body, Outgoing, Record},
 };
@@ -21,9 +21,13 @@ use crate::{
 pub(super) const IN_FLIGHT_MAX: usize = 5;
 /// Far below the time for which Kafka keeps an idle producer.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
-/// The lengths and deltas of a record, or the lengths of a header: an estimate.
+/// The lengths and deltas of a record: an estimate.
 const RECORD_OVERHEAD_BYTES: usize = 10;
-const HEADER_OVERHEAD_BYTES: usize = 2;
+/// Level 1 takes far less time than the default, for a slightly larger result.
+const COMPRESSION: Compression = Compression {
+    codec: Codec::Zstd,
+    level: 1,
+};
 
 pub(super) struct Batch {
     pub(super) records: Vec<Arc<Outgoing>>,
@@ -55,11 +59,7 @@ pub(super) fn record_of(outgoing: &Outgoing) -> &Record {
 }
 
 fn size_bytes(outgoing: &Outgoing) -> usize {
-    let record = record_of(outgoing);
-    let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-    let headers = record.headers.iter();
-    let headers = headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.len() + length(value));
-    RECORD_OVERHEAD_BYTES + length(&record.key) + length(&record.value) + headers.sum::<usize>()
+    RECORD_OVERHEAD_BYTES + record_of(outgoing).content_bytes
 }
 
 impl Lane {
@@ -89,24 +89,32 @@ impl Lane {
             return None;
         }
         match self.sealed.get(self.sent) {
-            Some(batch) => Some((batch.records.first()?.sequence, batch.bytes)),
+            Some(batch) => Some((
+                batch.records.first()?.sequence,
+                batch.bytes + self.waiting_bytes,
+            )),
             None => Some((self.waiting.front()?.sequence, self.waiting_bytes)),
         }
     }
 
     /// The next batch of a lane that is ready. It is in flight from now on.
-    pub(super) fn send(&mut self, bytes_max: usize, mark: &str) -> Result<&Batch, Failure> {
+    pub(super) fn send(&mut self, bytes_max: usize) -> Result<&Batch, Failure> {
         if self.sent == self.sealed.len() {
-            let batch = self.seal(bytes_max.min(self.batch_bytes_max), mark)?;
-            self.sealed.push_back(batch);
+            self.seal(bytes_max)?;
         }
         self.sent += 1;
         Ok(&self.sealed[self.sent - 1])
     }
 
-    fn seal(&mut self, bytes_max: usize, mark: &str) -> Result<Batch, Failure> {
+    /// Whether a full batch waits that the next window will send.
+    pub(super) fn may_seal_ahead(&self, bytes_max: usize) -> bool {
+        self.waiting_bytes >= bytes_max && self.sealed.len() < self.sent + IN_FLIGHT_MAX
+    }
+
+    /// Encodes the next batch of the records that wait.
+    pub(super) fn seal(&mut self, bytes_max: usize) -> Result<(), Failure> {
+        let bytes_max = bytes_max.min(self.batch_bytes_max);
         let options = BatchOptions {
-            codec: Codec::Zstd,
             producer_id: self.producer_id,
             producer_epoch: self.epoch,
             base_sequence: self.next_sequence,
@@ -114,30 +122,28 @@ impl Lane {
         };
         let mut builder = BatchBuilder::with_capacity(options, self.waiting_bytes.min(bytes_max));
         let (mut records, mut bytes) = (Vec::new(), 0);
-        let mark = (MARK_HEADER.as_bytes(), Some(mark.as_bytes()));
         while let Some(outgoing) = self.waiting.pop_front() {
             let size = size_bytes(&outgoing);
             if bytes > 0 && bytes + size > bytes_max {
                 self.waiting.push_front(outgoing);
                 break;
             }
-            let record = record_of(&outgoing);
-            let (key, value) = (record.key.as_deref(), record.value.as_deref());
-            let headers = record.headers.iter();
-            let headers = headers.map(|(name, value)| (&name[..], value.as_deref()));
             let timestamp = TimestampMs(outgoing.timestamp_ms);
-            builder.push_record(0, timestamp, key, value, headers.chain([mark]));
+            builder.push(0, timestamp, &record_of(&outgoing).encoded);
             bytes += size;
             records.push(outgoing);
         }
         self.waiting_bytes -= bytes;
         self.next_sequence = self.next_sequence.next(records.len() as i32);
-        Ok(Batch {
+        let plain = builder.finish().map_err(Failure::blocked)?;
+        let encoded = recompress(&plain, COMPRESSION, usize::MAX).map_err(Failure::blocked)?;
+        self.sealed.push_back(Batch {
             records,
-            encoded: builder.finish().map_err(Failure::blocked)?.freeze(),
+            encoded: encoded.freeze(),
             bytes,
             is_repeated: false,
-        })
+        });
+        Ok(())
     }
 
     /// The remote has stored the oldest batch. Returns its records.

@@ -9,7 +9,12 @@ use mainstem_record::{
     TimestampType, partition_for_key,
 };
 
-use crate::{MARK_HEADER, failure::Failure, running::Running};
+use crate::{
+    failure::Failure,
+    loops::{MARK_HEADER, Mark, Way},
+    metrics::Skip,
+    running::Running,
+};
 
 /// What waits for all partitions, unless it is one record.
 const PENDING_BYTES_MAX: usize = 256 << 10;
@@ -18,7 +23,7 @@ const RECORD_OVERHEAD_BYTES: usize = 21;
 
 /// Why the topic does not take a record.
 pub(super) enum Unfit {
-    TooLarge,
+    Never(Skip),
     /// By a config, which an operator can change.
     Invalid(String),
 }
@@ -74,8 +79,20 @@ impl<'a> LocalTopic<'a> {
         })
     }
 
+    pub(super) fn mark(&self, record: &RecordView<'_>) -> Mark {
+        let (key, value) = (
+            record.key.unwrap_or_default(),
+            record.value.unwrap_or_default(),
+        );
+        self.link.marker.mark(Way::In, &self.topic.name, key, value)
+    }
+
     /// The record with the link's mark, which keeps it from leaving by the same link.
-    pub(super) fn encode(&self, record: &RecordView<'_>) -> Result<EncodedRecord, Unfit> {
+    pub(super) fn encode(
+        &self,
+        record: &RecordView<'_>,
+        mark: &Mark,
+    ) -> Result<EncodedRecord, Unfit> {
         let invalid = |why| Unfit::Invalid(format!("local topic {}: {why}", self.topic.name));
         if self.needs_key && record.key.is_none() {
             return Err(invalid("it is compacted, and the record has no key"));
@@ -87,13 +104,13 @@ impl<'a> LocalTopic<'a> {
             .value
             .is_some_and(|it| it.len() > self.batch_bytes_max)
         {
-            return Err(Unfit::TooLarge);
+            return Err(Unfit::Never(Skip::TooLarge));
         }
-        let mark = (MARK_HEADER.as_bytes(), Some(self.link.mark.as_bytes()));
+        let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
         let headers = record.headers.iter().chain([mark]);
         let encoded = EncodedRecord::new(record.key, record.value, headers);
         match encoded.size_bytes() + RECORD_OVERHEAD_BYTES > self.batch_bytes_max {
-            true => Err(Unfit::TooLarge),
+            true => Err(Unfit::Never(Skip::TooLarge)),
             false => Ok(encoded),
         }
     }
@@ -122,6 +139,7 @@ impl<'a> LocalTopic<'a> {
         let failed = |index: PartitionIndex, why: String| {
             Failure::retry(format!("local partition {}-{index}: {why}", topic.name))
         };
+        link.selection.check_user()?;
         self.pending_bytes = 0;
         let mut tickets = Vec::new();
         for (index, records) in std::mem::take(&mut self.pending) {

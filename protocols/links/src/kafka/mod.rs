@@ -56,8 +56,9 @@ pub(crate) async fn probe(remote: &Remote) -> Result<(), Failure> {
         let names = remote_names(spec, names);
         let mut cluster = Cluster::open(remote, names, Missing::Validate, &mut Vec::new()).await?;
         cluster.check(right)?;
-        if right == Right::Write {
-            outbound::producer_id(&mut cluster).await?;
+        match right {
+            Right::Write => outbound::producer_id(&mut cluster).await.map(|_| ())?,
+            Right::Read => cluster.check_ids()?,
         }
     }
     Ok(())

@@ -28,9 +28,9 @@ use super::{
 };
 use crate::{failure::Failure, metrics::Skip, outbox::Outgoing, running::Running};
 
-/// Requests begin small, and double while responses are quick, so that a slow line makes progress between
-/// two cuts. Both sizes are before compression.
-const REQUEST_BYTES_MIN: usize = 16 << 10;
+/// Requests begin small, and grow to what the line takes in [`QUICK`], so that a slow line makes progress
+/// between two cuts. Both sizes are before compression.
+const REQUEST_BYTES_MIN: usize = 32 << 10;
 const REQUEST_BYTES_MAX: usize = 512 << 10;
 const QUICK: Duration = Duration::from_secs(2);
 /// The least time between two requests that are not full.
@@ -57,6 +57,7 @@ struct Producer<'a> {
 /// A request in flight.
 struct Sent {
     batches: Vec<(Key, ProducerEpoch)>,
+    bytes: usize,
     at: Duration,
 }
 
@@ -73,6 +74,8 @@ enum Event {
     Response(i32, ProduceResponse),
     Records(Vec<Arc<Outgoing>>),
     Lingered,
+    /// The requests are written, and nothing else has happened.
+    Idle,
 }
 
 /// Calls `opened` once the remote has let the producer in.
@@ -156,6 +159,7 @@ impl<'a> Producer<'a> {
             }
             let sent_bytes = self.send(&mut session)?;
             charge_work(sent_bytes).await;
+            let has_work = sent_bytes > 0 || self.lane_ahead(&session).is_some();
             let linger = async {
                 match &mut session.linger {
                     Some(timer) => timer.await,
@@ -169,6 +173,7 @@ impl<'a> Producer<'a> {
                 }
                 () = linger => Ok(Event::Lingered),
                 records = self.link.outbox.take(TAKE_MAX) => records.map(Event::Records),
+                () = tokio::task::yield_now(), if has_work => Ok(Event::Idle),
             };
             match event? {
                 Event::Response(leader, response) => {
@@ -176,8 +181,23 @@ impl<'a> Producer<'a> {
                 }
                 Event::Records(records) => self.enqueue(&session, records)?,
                 Event::Lingered => session.linger = None,
+                Event::Idle => {
+                    if let Some(lane) = self.lane_ahead(&session).filter(|_| sent_bytes == 0) {
+                        lane.seal(REQUEST_BYTES_MAX)?;
+                        charge_work(REQUEST_BYTES_MAX).await;
+                    }
+                }
             }
         }
+    }
+
+    /// A lane whose next batch can be compressed while the window is full, so that it leaves at once.
+    fn lane_ahead(&mut self, session: &Session) -> Option<&mut Lane> {
+        if session.request_bytes < REQUEST_BYTES_MAX {
+            return None;
+        }
+        let mut lanes = self.lanes.values_mut();
+        lanes.find(|lane| lane.may_seal_ahead(REQUEST_BYTES_MAX))
     }
 
     /// Records without a key stay in the order of their local partition.
@@ -198,23 +218,17 @@ impl<'a> Producer<'a> {
         Ok(())
     }
 
-    /// Fills the window of each leader. Returns the bytes that it has encoded.
+    /// Enqueues a request to each leader that has room. Returns the bytes that it has encoded.
     fn send(&mut self, session: &mut Session) -> Result<usize, Failure> {
         let env = &self.link.remote.env;
         let (mut sent_bytes, mut has_sent_part) = (0, false);
-        loop {
-            let before = sent_bytes;
-            for (leader, (mut keys, bytes)) in self.ready(session)? {
-                let is_full = bytes >= session.request_bytes;
-                if is_full || session.linger.is_none() {
-                    has_sent_part |= !is_full;
-                    // The oldest records first, so that no partition starves.
-                    keys.sort_unstable();
-                    sent_bytes += self.request(session, leader, &keys)?;
-                }
-            }
-            if sent_bytes == before {
-                break;
+        for (leader, (mut keys, bytes)) in self.ready(session)? {
+            let is_full = bytes >= session.request_bytes;
+            if is_full || session.linger.is_none() {
+                has_sent_part |= !is_full;
+                // The oldest records first, so that no partition starves.
+                keys.sort_unstable();
+                sent_bytes += self.request(session, leader, &keys)?;
             }
         }
         if has_sent_part {
@@ -254,7 +268,7 @@ impl<'a> Producer<'a> {
                 continue;
             };
             batches.push((*key, lane.epoch));
-            let batch = lane.send(session.request_bytes, &self.link.mark)?;
+            let batch = lane.send(session.request_bytes)?;
             let data = PartitionProduceData::default()
                 .with_index(key.1)
                 .with_records(Some(batch.encoded.clone()));
@@ -277,7 +291,7 @@ impl<'a> Producer<'a> {
         session.cluster.leader(leader)?.send(&request)?;
         let at = self.link.remote.env.now();
         let in_flight = session.in_flight.entry(leader).or_default();
-        in_flight.push_back(Sent { batches, at });
+        in_flight.push_back(Sent { batches, bytes, at });
         Ok(bytes)
     }
 
@@ -293,8 +307,10 @@ impl<'a> Producer<'a> {
         let in_flight = session.in_flight.entry(leader).or_default();
         let sent = in_flight.pop_front();
         let sent = sent.ok_or_else(|| Failure::retry("unexpected Produce response"))?;
-        if self.link.remote.env.now() < sent.at + QUICK {
-            session.request_bytes = REQUEST_BYTES_MAX.min(session.request_bytes * 2);
+        let took = self.link.remote.env.now().saturating_sub(sent.at);
+        if took < QUICK {
+            let fits = (sent.bytes as f64 * QUICK.div_duration_f64(took)) as usize;
+            session.request_bytes = REQUEST_BYTES_MAX.min(fits.max(session.request_bytes * 2));
         }
         let mut results = BTreeMap::new();
         for topic in &response.responses {

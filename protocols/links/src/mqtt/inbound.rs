@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use mainstem_broker::{AppendOrder, Publish, PublishError, QoS, Rejection, Sender};
+use mainstem_broker::{
+    AppendOrder, Publish, PublishError, QoS, Rejection, Sender, USER_PROPERTIES_MAX,
+};
 use mainstem_broker_mapping::topic;
 use mainstem_mqtt::{
     codec::{self, AckKind, PacketId},
@@ -10,8 +12,14 @@ use mainstem_mqtt::{
 };
 use tokio::sync::mpsc;
 
-use super::rename;
-use crate::{failure::Failure, metrics::Skip, running::Running, spec::prefixed};
+use super::{login::version, rename};
+use crate::{
+    failure::Failure,
+    loops::{MARK_PROPERTY, Passed, Way},
+    metrics::Skip,
+    running::Running,
+    spec::prefixed,
+};
 
 /// The messages that are read and not yet acknowledged.
 pub(super) const QUEUE_MAX: usize = 1024;
@@ -65,7 +73,7 @@ impl Arrival {
         Self::new(publish.qos, publish.packet_id, Ok(message), bytes)
     }
 
-    /// Gives the message its local topic.
+    /// Gives the message its local topic, and in MQTT 5 the link's mark.
     fn localize(&mut self, link: &Running, filters: &[String]) {
         let (Ok(publish), spec) = (&mut self.content, &link.remote.spec) else {
             return;
@@ -73,10 +81,22 @@ impl Arrival {
         // The remote's session may have subscriptions that the link does not.
         let is_wanted = filters.iter().any(|it| topic::matches(it, &publish.topic));
         let local = rename(&publish.topic, &spec.remote_prefix, &spec.local_prefix);
-        match is_wanted && topic::is_safe_name(&local) && !topic::is_reserved(&local) {
-            true => publish.topic = local,
-            false => self.content = Err((Skip::Invalid, std::mem::take(&mut publish.topic))),
+        if !is_wanted || !topic::is_safe_name(&local) || topic::is_reserved(&local) {
+            self.content = Err((Skip::Invalid, std::mem::take(&mut publish.topic)));
+            return;
         }
+        if version(spec).is_v5() {
+            let mark = link.marker.mark(Way::In, &local, &[], &publish.payload);
+            let user = &mut publish.properties.user;
+            if mark.in_properties(user) == Passed::SameWay {
+                self.content = Err((Skip::Loop, local));
+                return;
+            }
+            if user.len() < USER_PROPERTIES_MAX {
+                user.push((MARK_PROPERTY.to_owned(), mark.as_str().to_owned()));
+            }
+        }
+        publish.topic = local;
     }
 }
 
@@ -104,6 +124,9 @@ pub(super) async fn store(
                 let sizes = batch.iter().map(|it| it.receipt.bytes);
                 admitted = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
                 progress_at = env.now();
+            }
+            if let Err(failure) = link.selection.check_user() {
+                return failure;
             }
             let (done, error) = Box::pin(append(link, &batch[..admitted])).await;
             admitted -= done;
@@ -141,14 +164,6 @@ async fn append(link: &Running, batch: &[Arrival]) -> (usize, Option<PublishErro
         meter: None,
         must_keep_retain: true,
     };
-    if link
-        .broker
-        .security()
-        .is_some_and(|it| !it.users().is_loaded())
-    {
-        let reason = "the users of this node are not loaded yet";
-        return (0, Some(PublishError::Transient(reason.to_owned())));
-    }
     let (mut order, mut tickets, mut failed) = (AppendOrder::default(), Vec::new(), None);
     for (index, arrival) in batch.iter().enumerate() {
         let Ok(publish) = &arrival.content else {

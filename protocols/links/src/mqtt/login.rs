@@ -49,7 +49,7 @@ pub(super) struct Session {
     pub(super) terms: Terms,
 }
 
-fn version(spec: &LinkSpec) -> Version {
+pub(super) fn version(spec: &LinkSpec) -> Version {
     match spec.protocol.as_deref() {
         Some("3.1.1") => Version::V311,
         _ => Version::V5,

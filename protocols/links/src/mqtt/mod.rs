@@ -39,7 +39,7 @@ pub(crate) async fn run(link: &Running, caution: &mut Caution) -> Failure {
 }
 
 /// The other side's name for a topic that begins with `from`. A filter such as `a/#` also matches `a`.
-fn rename(topic: &str, from: &str, to: &str) -> String {
+pub(crate) fn rename(topic: &str, from: &str, to: &str) -> String {
     match topic.strip_prefix(from) {
         Some(rest) => format!("{to}{rest}"),
         None => to.strip_suffix('/').unwrap_or(to).to_owned(),

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     failure::Failure,
+    loops::{MARK_PROPERTY, Passed, Way},
     metrics::Skip,
     outbox::{Body, Outgoing},
     running::Running,
@@ -206,14 +207,22 @@ impl<'a> Outbound<'a> {
         let mut properties = Vec::new();
         if terms.peer.version.is_v5() {
             properties.extend_from_slice(properties_down(&message.properties).raw());
-            let user = &message.properties.user;
-            // A message that has come by another link keeps its first time.
-            if user.len() < USER_PROPERTIES_MAX && user.iter().all(|it| it.0 != ORIGIN_TIME) {
-                let (mut origin, time) = (PropertyWriter::new(), message.timestamp_ms.to_string());
-                let written = origin.user(ORIGIN_TIME.as_bytes(), time.as_bytes());
-                written.map_err(|_| Skip::Invalid)?;
-                properties.extend_from_slice(origin.finish().raw());
+            let (user, marker) = (&message.properties.user, &self.link.marker);
+            let mark = marker.mark(Way::Out, message.topic.as_str(), &[], &message.payload);
+            if mark.in_properties(user) == Passed::SameWay {
+                return Err(Skip::Loop);
             }
+            // A message that has come by another link keeps its first time.
+            let has_time = user.iter().any(|it| it.0 == ORIGIN_TIME);
+            let time = message.timestamp_ms.to_string();
+            let own = [(MARK_PROPERTY, mark.as_str()), (ORIGIN_TIME, time.as_str())];
+            let room = USER_PROPERTIES_MAX.saturating_sub(user.len());
+            let mut added = PropertyWriter::new();
+            for (name, value) in own.iter().take(room.min(2 - usize::from(has_time))) {
+                let written = added.user(name.as_bytes(), value.as_bytes());
+                written.map_err(|_| Skip::Invalid)?;
+            }
+            properties.extend_from_slice(added.finish().raw());
         }
         let publish = PublishOut {
             dup: false,
@@ -261,7 +270,9 @@ impl<'a> Outbound<'a> {
             // Nothing behind it is sent again and again while it is retried.
             self.caution.single_until = self.caution.single_until.max(record.sequence + 1);
             let why = explain(ack.reason, &ack.properties);
-            return Err(rejected(record, &format!("rejected it: {why}")));
+            let record = record.clone();
+            self.count_overtaking(&record);
+            return Err(rejected(&record, &format!("rejected it: {why}")));
         } else if kind == AckKind::PubRec {
             flight.awaits = AckKind::PubComp;
             acknowledge(AckKind::PubRel, ack.packet_id, &self.terms, out);
@@ -273,6 +284,17 @@ impl<'a> Outbound<'a> {
             self.end_trial(&flight.record, !ack.reason.is_error());
         }
         Ok(())
+    }
+
+    /// MQTT cannot recall what is in flight behind a rejected message.
+    fn count_overtaking(&self, rejected: &Outgoing) {
+        let behind = self.flights.values().filter(|Flight { record, .. }| {
+            record.sequence > rejected.sequence
+                && record.source.partition == rejected.source.partition
+        });
+        if let count @ 1.. = behind.count() as u64 {
+            self.link.counters.overtaking(count, &rejected.source);
+        }
     }
 
     /// The remote has closed the connection, perhaps to reject a message in flight. Returns the failure to show.

@@ -22,16 +22,21 @@ use super::{
     batch::{marker, repair_first, sample},
 };
 
-/// Where the records begin in a seed of Fetch version 10, behind one aborted transaction.
-const RECORDS_AT: usize = 2 + 4 + 14 + 7 + 34 + 16 + 4;
+/// Where the length of the records begins in a seed of Fetch, behind one aborted transaction.
+const LENGTH_AT: usize = 2 + 5 + 11 + 17 + 30 + 18 + 4;
 
 pub(super) const RESPONSES: Target = Target {
     name: "kafka-link",
     run: |input, trace| trace.note(mainstem_links::fuzz_kafka::response(input)),
     seeds,
     repair: |input| {
-        if input.starts_with(&[1, 10]) {
-            repair_first(input.get_mut(RECORDS_AT..).unwrap_or_default());
+        let mut length = input.iter().skip(LENGTH_AT);
+        if let Some(last) = length.position(|byte| *byte < 0x80)
+            && input.starts_with(&[1])
+        {
+            // The tagged fields of the partition, the topic and the response follow.
+            let records = LENGTH_AT + last + 1..input.len() - 3;
+            repair_first(input.get_mut(records).unwrap_or_default());
         }
     },
     // The gate's allowance for a small message, and the buffers of the codecs.
@@ -53,9 +58,7 @@ fn fetch(records: Vec<u8>) -> m::FetchResponse {
     let partition = PartitionData::default()
         .with_aborted_transactions(Some(vec![aborted]))
         .with_records(Some(records.into()));
-    let topic = FetchableTopicResponse::default()
-        .with_topic(m::TopicName("t".into()))
-        .with_partitions(vec![partition]);
+    let topic = FetchableTopicResponse::default().with_partitions(vec![partition]);
     m::FetchResponse::default().with_responses(vec![topic])
 }
 
@@ -109,8 +112,8 @@ fn seeds() -> Vec<Vec<u8>> {
         ),
     ];
     let transaction = sample(Codec::None, 2, Attributes(0).with_transactional(true));
-    seeds.push(seed(1, 12, &fetch([transaction, marker()].concat())));
-    let batch = |codec| seed(1, 10, &fetch(sample(codec, 3, Attributes(0))));
+    seeds.push(seed(1, 13, &fetch([transaction, marker()].concat())));
+    let batch = |codec| seed(1, 13, &fetch(sample(codec, 3, Attributes(0))));
     seeds.extend(Codec::ALL.map(batch));
     seeds
 }
