@@ -4,7 +4,8 @@
 //! an I/O shard to its subscribers without waking a thread. A second worker is woken only
 //!
 //! - for a backlog: tasks still wait after a whole [slice](SchedulerOptions::slice);
-//! - before a slow task: one that recently took longer than a slice, or may block while another such is blocked;
+//! - before a slow task: one that recently took longer than four slices, or than one if it may block, and one that
+//!   may block while another such is blocked;
 //! - by the monitor, which finds a worker that is blocked in a task.
 //!
 //! In the last two cases the worker is **detached**: its queue goes to the others, and so does whatever its task

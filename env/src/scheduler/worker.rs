@@ -21,6 +21,10 @@ use super::{
 /// turns between two writes.
 const SLOW_POLLS: u8 = 8;
 
+/// A poll that does not block is slow beyond this many slices. A shorter one has copied a response, or was preempted
+/// by the client that it wrote to. Detaching for those would wake a thread with cold caches for each next poll.
+const SLOW_SLICES: u32 = 4;
+
 sys::thread_local! {
     static CURRENT: OnceCell<Arc<Worker>> = const { OnceCell::new() };
 }
@@ -114,7 +118,8 @@ pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
         let began = worker.begin_poll(profile);
         let output = poll();
         worker.end_poll();
-        profile.slow_polls = match worker.pool.now() - began > worker.pool.options.slice {
+        let limit = worker.pool.options.slice * profile.slices_per_poll_max();
+        profile.slow_polls = match worker.pool.now() - began > limit {
             true => SLOW_POLLS,
             false => profile.slow_polls.saturating_sub(1),
         };
@@ -129,6 +134,13 @@ impl Profile {
         Self {
             may_block: true,
             slow_polls: 0,
+        }
+    }
+
+    fn slices_per_poll_max(&self) -> u32 {
+        match self.may_block {
+            true => 1,
+            false => SLOW_SLICES,
         }
     }
 }

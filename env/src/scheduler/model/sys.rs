@@ -39,7 +39,13 @@ impl RealClock {
 impl Clock for RealClock {
     fn now(&self) -> Duration {
         if shuttle::rand::thread_rng().gen_ratio(1, 8) {
-            NOW.set(NOW.get() + 2 * SLICE);
+            // Slow for a task that may block, or for any.
+            let slices = if shuttle::rand::thread_rng().gen_ratio(1, 2) {
+                2
+            } else {
+                5
+            };
+            NOW.set(NOW.get() + SLICE * slices);
         }
         NOW.get()
     }
