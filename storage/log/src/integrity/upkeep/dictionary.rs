@@ -13,12 +13,15 @@ use crate::{
         Segment,
         index_file::{self, Labelled, LabelsBuilder},
         labels::{Label, Labeller},
-        scan::{BatchReader, WINDOW_BYTES},
+        scan::BatchReader,
     },
 };
 
 /// Bytes that are read before the task pauses.
 const SLICE_BYTES: u64 = 4 << 20;
+
+/// Bytes of one read. They are cleared, copied, checked and decoded while they are in the processor's cache.
+const WINDOW_BYTES: usize = 128 << 10;
 
 /// A byte of a rewritten segment counts as so many, because reading a repacked one means unpacking it.
 const REWRITTEN_WEIGHT: u64 = 16;
