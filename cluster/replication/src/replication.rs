@@ -7,8 +7,8 @@ use bytes::Bytes;
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_log::{
-    Chunk, Log, LogEvent, Partition, PartitionError, PartitionSettings, ReadError, Replacement,
-    Sought, TimeFound,
+    Chunk, Log, LogEvent, Moved, Partition, PartitionError, PartitionSettings, ReadError,
+    Replacement, Sought, TimeFound,
 };
 use mainstem_metadata::{
     BrokerAttributes, DiskFault, Endpoint, IncarnationFile, Metadata, MetadataError, NewSegment,
@@ -409,6 +409,12 @@ impl Replication {
     /// Moves after each change of what is led or held here: look again then.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.host.changes()
+    }
+
+    /// Collects the partitions that [`Self::changes`] moves for, beginning with all that are open. The set is
+    /// filled for as long as the node runs.
+    pub fn changed_partitions(&self) -> Arc<Moved> {
+        self.host.watch()
     }
 
     /// Chooses who holds and leads new partitions.

@@ -5,6 +5,7 @@
 
 mod error;
 mod leading;
+mod partition_changes;
 mod policies;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -35,8 +36,11 @@ use self::policies::TopicConfigs;
 pub use self::{
     error::{BrokerError, SecurityError},
     leading::leads_since,
+    partition_changes::PartitionChanges,
 };
-pub(crate) use self::{leading::check_epoch, policies::flush_of};
+pub(crate) use self::{
+    leading::check_epoch, partition_changes::PartitionWaiters, policies::flush_of,
+};
 use crate::{
     error_code::ErrorCode,
     fairness::Lane,

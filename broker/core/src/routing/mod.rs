@@ -56,7 +56,10 @@ use self::{
     tail::Tails,
     wire::{Guard, Item},
 };
-use crate::{core::Core, error_code::ErrorCode};
+use crate::{
+    core::{Core, PartitionWaiters},
+    error_code::ErrorCode,
+};
 
 /// How long another node may take to answer a question.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -111,6 +114,8 @@ pub struct Access {
     /// By leader, how many more batches may be forwarded to it now.
     call_credits: DashMap<BrokerId, Arc<Semaphore>>,
     tails: Arc<Tails>,
+    /// The readers that wait at the end of a partition, whose replicas may move meanwhile.
+    waiting_readers: Arc<PartitionWaiters>,
     /// See [`Core::take_awaited_topics`].
     awaited: parking_lot::Mutex<std::collections::BTreeSet<mainstem_record::TopicId>>,
     /// Numbers of batches of appends; they only grow.
@@ -163,8 +168,15 @@ impl Access {
     /// Serves reads of other nodes from now on.
     pub(crate) fn start(core: &Arc<Core>, peers: Peers) -> Self {
         serve_reads::serve(core, &peers);
+        let waiting_readers = Arc::<PartitionWaiters>::default();
+        let (waiting, changes) = (waiting_readers.clone(), core.partition_changes());
+        let stop = core.stop.clone();
+        core.spawn("waiting readers", async move {
+            stop.run_until_cancelled(waiting.follow(changes)).await;
+        });
         Self {
             peers,
+            waiting_readers,
             forwarders: DashMap::new(),
             call_credits: DashMap::new(),
             tails: Arc::default(),

@@ -268,26 +268,19 @@ impl Reader {
     /// Waits until `notify`, which is subscribed, tells of more to read; `false`: it is to be read
     /// another way from now on.
     pub async fn more(&self, notify: &Notify) -> bool {
-        let changes = || (self.core.metadata.changes(), self.core.opened_partitions());
-        let mut moves = self.core.access().map(|_| changes());
+        let Some(access) = self.core.access() else {
+            notify.notified().await;
+            return true;
+        };
         loop {
+            let mut change = access.waiting_readers.subscribe(self.id);
             if !self.is_current() {
                 return false;
             }
-            let moved = async {
-                let Some((placed, opened)) = &mut moves else {
-                    return std::future::pending().await;
-                };
-                tokio::select! {
-                    biased;
-                    placed = placed.changed() => placed.is_ok(),
-                    opened = opened.changed() => opened.is_ok(),
-                }
-            };
             tokio::select! {
                 biased;
                 () = notify.notified() => return true,
-                is_open = moved => if !is_open { return false },
+                _ = change.changed() => {}
             }
         }
     }

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     PublishError,
-    delivery::{Scan, Scanned, partitions_of, scan},
+    delivery::{Scan, Scanned, scan},
     drops::Dropped,
     limits::{FOLLOW_READ_BYTES, RETAINED_PAGE_BYTES, RETRY_PAUSE, STORED_PACKET_BYTES_MAX},
 };
@@ -137,32 +137,29 @@ impl Retained {
         ends.map_or(end, |ends| ends.stable_end.min(end))
     }
 
-    /// Wakes the tasks and the sweep when leaders, topics or configs change.
+    /// Wakes the tasks of the partitions whose leaders, replicas or configs change, and the sweep.
     pub(super) async fn watch_metadata(self: Arc<Self>) {
-        let (mut metadata, mut led) = (self.core.metadata.changes(), self.core.led_changes());
-        let mut routes_version = 0;
-        loop {
-            let version = self.core.image().mqtt_routes.version();
+        let (mut changes, mut routes_version) = (self.core.partition_changes(), 0);
+        while let Some(ids) = changes.wait().await {
+            let image = self.core.image();
+            let version = image.mqtt_routes.version();
             if std::mem::replace(&mut routes_version, version) != version {
                 // A scan from an old mark would meet records that another Kafka topic has replaced.
                 self.all_sources().iter().for_each(|it| it.request_mark());
             }
-            for topic in self.last_value_topics().iter() {
-                for id in partitions_of(topic).filter(|id| self.core.leads(*id)) {
+            let mut is_sweep_due = self.index.read().overtaken().next().is_some();
+            for id in ids {
+                if self.is_last_value(id) && self.core.leads(id) {
                     self.source(id);
                 }
+                if let Some(source) = self.known_source(id) {
+                    source.wake.notify_one();
+                }
+                is_sweep_due |=
+                    image.partition(id).is_none() || id == self.store.topic.partition_id(id.index);
             }
-            for source in self.all_sources() {
-                source.wake.notify_one();
-            }
-            self.sweep.notify_one();
-            let changed = tokio::select! {
-                biased;
-                changed = metadata.changed() => changed,
-                changed = led.changed() => changed,
-            };
-            if changed.is_err() {
-                return;
+            if is_sweep_due {
+                self.sweep.notify_one();
             }
         }
     }

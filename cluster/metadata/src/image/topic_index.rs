@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use imbl::{OrdMap, ordmap::DiffItem};
-use mainstem_record::TopicId;
+use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
 use super::{Image, Topic, TopicOrigin};
 
@@ -108,6 +108,28 @@ impl Image {
             ids.extend(self.topics_by_id.keys());
             ids.sort_unstable();
             ids.dedup();
+        }
+        ids
+    }
+
+    /// The partitions that were created, written or deleted since `before`, and those whose configs have changed.
+    pub fn affected_partitions(&self, before: &Self) -> Vec<PartitionId> {
+        let has_same_defaults = before.broker_configs == self.broker_configs
+            && before.per_broker_configs == self.per_broker_configs;
+        let mut ids = Vec::new();
+        for topic in self.affected_topics(before) {
+            let (old, new) = (before.topic_by_id(topic), self.topic_by_id(topic));
+            let comparable = old
+                .zip(new)
+                .filter(|(old, new)| has_same_defaults && old.configs == new.configs);
+            let count = new.or(old).map_or(0, |topic| topic.partitions.len());
+            for (at, index) in (0..count).zip((0..).map(PartitionIndex)) {
+                let records = comparable
+                    .and_then(|(old, new)| old.partitions.get(at).zip(new.partitions.get(at)));
+                if !records.is_some_and(|(old, new)| Arc::ptr_eq(old, new)) {
+                    ids.push(PartitionId { topic, index });
+                }
+            }
         }
         ids
     }

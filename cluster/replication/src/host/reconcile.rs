@@ -110,27 +110,7 @@ impl Host {
 
     /// Looks at what differs between two images.
     pub(super) fn look_at_changes(&self, before: &Image, now: &Image) {
-        let mut changed = BTreeSet::new();
-        let defaults_changed = before.broker_configs != now.broker_configs
-            || before.per_broker_configs != now.per_broker_configs;
-        for id in now.affected_topics(before) {
-            let known = before.topic_by_id(id);
-            let Some(topic) = now.topic_by_id(id) else {
-                if let Some(deleted) = known {
-                    let indexes = 0..deleted.partitions.len();
-                    changed.extend(indexes.filter_map(|index| partition_id(deleted, index)));
-                }
-                continue;
-            };
-            let same_configs = known.is_some_and(|known| known.configs == topic.configs);
-            for (index, record) in topic.partitions.iter().enumerate() {
-                let was = known.and_then(|known| known.partitions.get(index));
-                let is_same = was.is_some_and(|was| Arc::ptr_eq(was, record));
-                if !is_same || !same_configs || defaults_changed {
-                    changed.extend(partition_id(topic, index));
-                }
-            }
-        }
+        let mut changed = now.affected_partitions(before);
         // What a registration or a lost life changes is not in the records of partitions.
         if before.member(self.me().broker) != now.member(self.me().broker) {
             changed.extend(self.all().iter().map(|hosted| hosted.id()));
@@ -404,12 +384,4 @@ impl Host {
             self.look_later(hosted.id());
         }
     }
-}
-
-fn partition_id(topic: &Topic, index: usize) -> Option<PartitionId> {
-    let index = i32::try_from(index).ok()?;
-    Some(PartitionId {
-        topic: topic.id,
-        index: mainstem_record::PartitionIndex(index),
-    })
 }

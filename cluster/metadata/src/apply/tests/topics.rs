@@ -277,6 +277,11 @@ fn changed_topics_are_those_that_commands_have_written() {
     assert_eq!(log.image.changed_topics(&before), expected);
     assert_eq!(log.image.affected_topics(&before), expected);
     assert_eq!(log.image.topic_index.client_partitions(), 301);
+    let partitions = [(7, 0), (150, 0), (301, 0), (301, 1)].map(|(of, at)| partition(of, at));
+    assert_eq!(log.image.affected_partitions(&before), partitions);
+    let created = log.image.clone();
+    log.seal_now(partition(301, 1), 1);
+    assert_eq!(log.image.affected_partitions(&created), [partition(301, 1)]);
 
     let defaults = Command::AlterBrokerConfigs {
         set: BTreeMap::from([("log.retention.ms".to_owned(), "1".to_owned())]),
@@ -285,5 +290,6 @@ fn changed_topics_are_those_that_commands_have_written() {
     log.apply(&defaults).expect("altered");
     assert_eq!(log.image.changed_topics(&before), expected);
     assert_eq!(log.image.affected_topics(&before).len(), 301);
+    assert_eq!(log.image.affected_partitions(&created).len(), 301);
     check_invariants(&log.image);
 }
