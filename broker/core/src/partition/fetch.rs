@@ -226,6 +226,14 @@ impl FetchPartition {
         self.isolation.end_of(&self.partition.ends())
     }
 
+    /// As [`mainstem_log::Partition::prefetch_ends`].
+    #[inline]
+    pub fn prefetch_ends(&self) {
+        if let Source::Local(partition) = &self.partition {
+            partition.prefetch_ends();
+        }
+    }
+
     /// Its ends, if a read from `from` is known to find neither records nor an error.
     pub fn ends_if_caught_up(&self, from: Offset, last_fetched_epoch: LeaderEpoch) -> Option<Ends> {
         let Source::Local(partition) = &self.partition else {

@@ -29,9 +29,9 @@ impl Shared {
     /// Ends them in the partitions that this node leads. A failure is retried at the next check.
     pub(super) async fn end_orphans(self: Arc<Self>) {
         while wait(&self.core, CHECK_INTERVAL).await {
-            for partition in self.core.led_partitions() {
+            for partition in self.core.replication.all_held() {
                 let ends = partition.ends();
-                if ends.stable_end == ends.committed_end {
+                if ends.stable_end == ends.committed_end || !self.core.leads(partition.id()) {
                     continue;
                 }
                 for producer in partition.producers() {

@@ -208,7 +208,9 @@ impl<'a> Writer<'a> {
                 .put_i32(partition.preferred_replica.unwrap_or(-1));
         }
         self.count(partition.bytes());
-        self.inserts.push((self.fields.len(), &partition.records));
+        if partition.bytes() > 0 {
+            self.inserts.push((self.fields.len(), &partition.records));
+        }
         if self.flexible() {
             self.partition_tags(partition);
         }
@@ -272,9 +274,6 @@ impl<'a> Writer<'a> {
         let mut chain = Chain::default();
         let mut at = 0;
         for (place, records) in self.inserts {
-            if records.iter().all(Bytes::is_empty) {
-                continue;
-            }
             push(&mut chain, &fields, at..place);
             at = place;
             for piece in records {

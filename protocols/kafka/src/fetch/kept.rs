@@ -89,6 +89,11 @@ impl Kept {
         taken.sources.clear();
         taken.sources.extend(sources);
         taken.sources.shrink_to(2 * taken.sources.len());
+        self.put_back(taken);
+    }
+
+    /// Keeps what was `taken` as it is.
+    pub(crate) fn put_back(&self, taken: Sources) {
         *self.0.lock() = Some(taken);
     }
 
@@ -106,6 +111,18 @@ impl Kept {
     }
 }
 
+// === impl Source ===
+
+impl Source {
+    /// Whether it was found for the same name and leader epoch.
+    pub(crate) fn is_for(&self, wanted: &Wanted) -> bool {
+        let known = &self.wanted;
+        known.index == wanted.index
+            && known.topic == wanted.topic
+            && known.current_epoch == wanted.current_epoch
+    }
+}
+
 // === impl Sources ===
 
 impl Sources {
@@ -113,19 +130,26 @@ impl Sources {
         self.notify.clone()
     }
 
+    /// All partitions in the order in which they were kept, beginning with the one for `first`.
+    pub(crate) fn rotated_to(
+        &self,
+        first: &Wanted,
+    ) -> Option<impl Iterator<Item = &Source> + Clone + use<'_>> {
+        let at = self.sources.iter().position(|it| it.is_for(first))?;
+        Some(self.sources.range(at..).chain(self.sources.range(..at)))
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.sources.len()
+    }
+
     /// Takes out the partition that was found for the same name and leader epoch.
     pub(crate) fn find(&mut self, wanted: &Wanted) -> Option<Source> {
-        let is_it = |source: &Source| {
-            let known = &source.wanted;
-            known.index == wanted.index
-                && known.topic == wanted.topic
-                && known.current_epoch == wanted.current_epoch
-        };
         let found = self
             .sources
             .iter()
             .take(self.steps_left + 1)
-            .position(is_it);
+            .position(|source| source.is_for(wanted));
         let steps = found.unwrap_or(self.sources.len());
         self.steps_left = self.steps_left.saturating_sub(steps);
         self.sources.rotate_left(found?);

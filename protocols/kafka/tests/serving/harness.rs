@@ -130,7 +130,7 @@ impl Node {
         client
     }
 
-    /// The sum of a counter over all its labels.
+    /// The sum of a counter or a gauge over all its labels.
     pub(crate) fn counter(&self, name: &str) -> f64 {
         let families = self.registry.gather();
         let family = families.iter().find(|family| family.name() == name);
@@ -138,7 +138,7 @@ impl Node {
             family
                 .get_metric()
                 .iter()
-                .map(|metric| metric.get_counter().get_value())
+                .map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value())
                 .sum()
         })
     }

@@ -82,6 +82,36 @@ async fn records_come_between_and_during_repeated_fetches() {
 }
 
 #[tokio::test]
+async fn repeated_fetch_without_news_gets_the_answer_of_the_first() {
+    let (node, _, mut writer) = start().await;
+    writer.produce(9, "a", batch(&["old"])).await;
+    for isolation in [0, 1] {
+        let mut reader = node.connect();
+        for first in 0..PARTITIONS {
+            let idle = fetch(first, 1, 5).with_isolation_level(isolation);
+            let expected = node.connect().call(12, &idle).await;
+            assert_eq!(reader.call(12, &idle).await, expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn deletion_ends_the_wait_of_a_repeated_fetch() {
+    let (node, mut reader, mut writer) = start().await;
+    assert_eq!(read(&mut reader, &fetch(0, 0, 5)).await, (0, 0, vec![]));
+    let deleting = async {
+        while node.counter("mainstem_kafka_parked_fetches") < 1.0 {
+            Env::real().sleep(Duration::from_millis(1)).await;
+        }
+        let delete = DeleteTopicsRequest::default().with_topic_names(vec![topic_name("a")]);
+        writer.call(5, &delete.with_timeout_ms(30_000)).await
+    };
+    let waiting = fetch(1, 0, 60_000);
+    let (found, _) = tokio::join!(read(&mut reader, &waiting), deleting);
+    assert_eq!(found.0, ErrorCode::UnknownTopicOrPartition.code());
+}
+
+#[tokio::test]
 async fn threshold_of_one_fetch_does_not_hold_the_next_back() {
     let (_node, mut reader, mut writer) = start().await;
     let greedy = fetch(0, 0, 300).with_min_bytes(1 << 19);

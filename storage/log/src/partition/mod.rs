@@ -158,6 +158,13 @@ impl Partition {
         self.inner.shared.ends()
     }
 
+    /// Brings the ends into the processor's cache. A look at them takes a lock, so a loop over many partitions
+    /// waits for one cache miss after the other. In a loop of these calls, the misses overlap.
+    #[inline]
+    pub fn prefetch_ends(&self) {
+        std::hint::black_box(self.inner.shared.state.is_locked());
+    }
+
     /// [`Partition::ends`], if it is open and `from` is in its local range.
     pub fn ends_if_readable(&self, from: Offset) -> Option<Ends> {
         let state = *self.inner.shared.state.read();

@@ -1,5 +1,6 @@
 //! Fetch: reads what is there and waits, on the partitions' own wake-ups, for what is not.
 
+mod idle;
 mod poll;
 mod reading;
 
@@ -54,7 +55,7 @@ pub(crate) async fn handle(
         by_id,
         principal: call.caller.principal.clone(),
     };
-    let limits = limits(call, &request);
+    let mut limits = limits(call, &request);
     // Each version has one of the two fields, and the other is -1.
     let replica_id = request.replica_id.max(request.replica_state.replica_id);
     let mut check = ReadCheck {
@@ -73,10 +74,15 @@ pub(crate) async fn handle(
             return (response, None);
         }
     };
-    let mut poll = Poll::new(call, limits, &checkout, &mut check);
-    checkout.release_if_sessionless();
-    poll.run().await;
-    let (mut partitions, lease) = poll.into_responses();
+    let (mut partitions, lease) = match idle::wait(call, &mut limits, &checkout, &mut check).await {
+        Some(partitions) => (partitions, None),
+        None => {
+            let mut poll = Poll::new(call, limits, &checkout, &mut check);
+            checkout.release_if_sessionless();
+            poll.run().await;
+            poll.into_responses()
+        }
+    };
     // Not only after a change of ACLs: a new route can bring denied records into the overflow topic.
     if call.authorizer().is_some() {
         check.again(&mut partitions);
@@ -145,6 +151,8 @@ fn response(
     let metrics = &call.context.metrics;
     let mut topics: Vec<TopicResponse> = Vec::new();
     let (mut last, mut bytes) = (None, 0);
+    let runs = partitions.chunk_by(|one, next| one.1 == next.1);
+    let mut run_lengths = Vec::from_iter(runs.map(<[_]>::len)).into_iter();
     let mut hints = Hints::new(call.listener.clone());
     for (_, key, mut partition) in partitions {
         if call.version >= HINTS_FROM {
@@ -168,10 +176,12 @@ fn response(
                     TopicKey::Name(name) => (text(&**name), Uuid::nil()),
                     TopicKey::Id(id) => (text(""), *id),
                 };
+                let mut partitions = Vec::with_capacity(run_lengths.next().unwrap_or(1));
+                partitions.push(partition);
                 topics.push(TopicResponse {
                     name,
                     id,
-                    partitions: vec![partition],
+                    partitions,
                 });
                 last = Some(key);
             }

@@ -23,8 +23,8 @@ use crate::{
 };
 
 /// Reading so many partitions counts as so many bytes of work, besides their records.
-const PARTITIONS_PER_CHARGE: usize = 32;
-const CHARGE_BYTES: usize = 32 << 10;
+pub(super) const PARTITIONS_PER_CHARGE: usize = 32;
+pub(super) const CHARGE_BYTES: usize = 32 << 10;
 
 /// The most partitions of one fetch that are read from files at a time.
 const CONCURRENT_READS_MAX: usize = 8;
