@@ -23,6 +23,8 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// The variable that gives the child its data directory.
 const DATA_DIR: &str = "HOT_PATHS_DATA_DIR";
+/// Replaces the node's `mqtt.linger.ms`. With 0 the fleet must exceed its budget.
+const LINGER_MS: &str = "HOT_PATHS_LINGER_MS";
 /// Precedes each of the child's reports, among the test harness's own output.
 const REPORT: &str = "report: ";
 /// Fixed, so that the counts do not depend on the machine's cores.
@@ -131,14 +133,15 @@ fn child() {
 
 async fn serve(env: Env, data_dir: &str) -> Node {
     let shards = THREADS.to_string();
+    // The longest, so that a pass finds many packets however slow the machine is.
+    let linger_ms = std::env::var(LINGER_MS).unwrap_or_else(|_| "50".to_owned());
     let flags = [
         ("data.dir", data_dir),
         ("kafka.listen", "127.0.0.1:0"),
         ("mqtt.listen", "127.0.0.1:0"),
         ("mqtt.ws.listen", "127.0.0.1:0"),
         ("mainstem.flush", "os"),
-        // The longest, so that a pass finds many packets however slow the machine is.
-        ("mqtt.linger.ms", "50"),
+        ("mqtt.linger.ms", linger_ms.as_str()),
         ("mainstem.io.shards", shards.as_str()),
     ];
     let flags = flags
